@@ -157,7 +157,11 @@ def _with_update(seed, settings):
     source = random.Random(f"{seed}/update")
     if source.random() >= UPDATE_SHARE:
         return settings
-    config = replace(settings.config, digest_ms=source.choice(UPDATE_DIGESTS_MS))
+    # Some of its programs go on writing while others end. With a queue of three messages, a mirror would never catch up.
+    queue = Config().client_queue_max_messages
+    config = replace(
+        settings.config, digest_ms=source.choice(UPDATE_DIGESTS_MS), client_queue_max_messages=queue
+    )
     return settings._replace(update=True, config=config)
 
 
