@@ -41,7 +41,7 @@ class EtcdFailed(Exception):
         self.code = code
 
 
-class Change(NamedTuple):
+class EtcdEvent(NamedTuple):
     """A key as it is now. `value` is None if it was deleted; `lease` is 0 if it has none."""
 
     key: bytes
@@ -49,11 +49,11 @@ class Change(NamedTuple):
     lease: int
 
 
-class Changes(NamedTuple):
+class EtcdEvents(NamedTuple):
     """Keys that were read together, up to this revision."""
 
     revision: int
-    changes: list[Change]
+    changes: list[EtcdEvent]
     more: bool = False
 
 
@@ -68,10 +68,10 @@ class EtcdSource:
         self._user = {"name": name, "password": variables.get("ETCDCTL_PASSWORD") or password}
         self._headers = {"Content-Type": "application/json"}
 
-    def page(self, start: bytes) -> Changes:
+    def page(self, start: bytes) -> EtcdEvents:
         """The next keys from `start` on."""
         found = self._call("kv/range", **{**EVERYTHING, "key": _encoded(start)}, limit=PAGE)
-        return Changes(
+        return EtcdEvents(
             _revision(found), [_change(kv) for kv in found.get("kvs", ())], found.get("more", False)
         )
 
@@ -92,7 +92,7 @@ class EtcdSource:
         """The ids of all leases."""
         return {int(each["ID"]) for each in self._call("lease/leases").get("leases", ())}
 
-    def watch(self, revision: int) -> Iterator[Changes]:
+    def watch(self, revision: int) -> Iterator[EtcdEvents]:
         """All changes from this revision on, as they happen. Raises EtcdFailed when the connection ends."""
         request = {**EVERYTHING, "start_revision": str(revision)}
         try:
@@ -104,7 +104,7 @@ class EtcdSource:
                         raise EtcdFailed(message.get("cancel_reason", "the watch was canceled"), code)
                     if events := message.get("events"):
                         changes = [_change(event["kv"], event.get("type") == "DELETE") for event in events]
-                        yield Changes(int(events[-1]["kv"]["mod_revision"]), changes)
+                        yield EtcdEvents(int(events[-1]["kv"]["mod_revision"]), changes)
         except (OSError, HTTPException) as error:
             raise self._failed(error) from None
         raise EtcdFailed(f"{self._servers[0].netloc} has ended the watch", UNAVAILABLE)
@@ -218,6 +218,6 @@ def _encoded(key: bytes) -> str:
     return base64.b64encode(key).decode()
 
 
-def _change(kv: dict[str, Any], is_deleted: bool = False) -> Change:
+def _change(kv: dict[str, Any], is_deleted: bool = False) -> EtcdEvent:
     value = None if is_deleted else base64.b64decode(kv.get("value", ""))
-    return Change(base64.b64decode(kv["key"]), value, int(kv.get("lease", 0)))
+    return EtcdEvent(base64.b64decode(kv["key"]), value, int(kv.get("lease", 0)))

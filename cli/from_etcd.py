@@ -34,7 +34,7 @@ from danube_raft.errors import (
 from danube_raft.wire.byte_key import key_of
 from danube_raft.wire.limits import MAX_STEPS
 
-from .etcd_source import COMPACTED, FIRST, Change, Changes, EtcdFailed, EtcdSource
+from .etcd_source import COMPACTED, FIRST, EtcdEvent, EtcdEvents, EtcdFailed, EtcdSource
 from .exit_codes import FAILED
 from .listing import refusal
 from .output import Format, line, show_json, shown_key, warn
@@ -105,12 +105,12 @@ class Copy:
             found.update(change.key for change in changes)
             if changes:
                 start = changes[-1].key + b"\0"
-        self.write([Change(key, None, 0) for key in self.keys - found])
+        self.write([EtcdEvent(key, None, 0) for key in self.keys - found])
         self.revision = first
 
-    def write(self, changes: Iterable[Change]) -> None:
+    def write(self, changes: Iterable[EtcdEvent]) -> None:
         """Write keys in as few transactions as possible: of several changes of a key, the last one."""
-        batch: dict[bytes, Change] = {}
+        batch: dict[bytes, EtcdEvent] = {}
         size = 0
         for change in changes:
             more = len(change.key) + len(change.value or b"")
@@ -121,7 +121,7 @@ class Copy:
             size += more
         self._write(list(batch.values()))
 
-    def _write(self, batch: list[Change]) -> None:
+    def _write(self, batch: list[EtcdEvent]) -> None:
         try:
             if steps := [step for change in batch if (step := self._step(change))]:
                 self._store.txn(when().then(*steps))
@@ -141,7 +141,7 @@ class Copy:
                 if value is None:
                     self.keys.discard(key)
 
-    def _step(self, change: Change) -> Step[Any] | None:
+    def _step(self, change: EtcdEvent) -> Step[Any] | None:
         """What to do for this change; None: nothing, because the key cannot be written, or its lease has just ended."""
         raw, value, lease = change
         key = key_of(raw)
@@ -196,7 +196,7 @@ class Follower:
     def __init__(self, source: EtcdSource, copy: Copy) -> None:
         self._source = source
         self._copy = copy
-        self._changes: queue.Queue[Changes | EtcdFailed] | None = None
+        self._changes: queue.Queue[EtcdEvents | EtcdFailed] | None = None
         """What the watch has brought; None: there is no watch."""
 
     def catch_up(self, at_least_s: float) -> bool:
@@ -231,9 +231,9 @@ class Follower:
             stalled = time.monotonic() + STALLED_S
         return copy.is_whole
 
-    def _watch(self) -> queue.Queue[Changes | EtcdFailed]:
+    def _watch(self) -> queue.Queue[EtcdEvents | EtcdFailed]:
         """Let a thread wait for the changes after those that are here."""
-        changes: queue.Queue[Changes | EtcdFailed] = queue.Queue(WAITING)
+        changes: queue.Queue[EtcdEvents | EtcdFailed] = queue.Queue(WAITING)
         first = self._copy.revision + 1
 
         def receive() -> None:

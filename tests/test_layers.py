@@ -152,6 +152,14 @@ def test_no_imports_go_in_a_circle():
     TopologicalSorter({_module(path): _imported(path) for path in SOURCES}).prepare()
 
 
+def test_no_two_classes_have_one_name():
+    """A reader who meets a name knows what it stands for."""
+    names = Counter(
+        node.name for path in SOURCES for node in parsed(path).body if isinstance(node, ast.ClassDef)
+    )
+    assert [name for name, count in names.items() if count > 1 and name[0] != "_"] == []
+
+
 def test_a_room_has_few_files():
     """A folder that grows wants a new room, or fewer ideas."""
     for room in ROOT.glob("danube_raft/node/*/"):

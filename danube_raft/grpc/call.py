@@ -9,8 +9,8 @@ from typing import Any, Final, Protocol
 from urllib.parse import quote
 
 from danube_raft.grpc.exchange import Exchange
-from danube_raft.grpc.http2 import Stream, block_of
 from danube_raft.grpc.limits import MESSAGE_BYTES
+from danube_raft.grpc.streams import Stream, block_of
 
 _HEAD: Final = struct.Struct(">BI")
 """Whether the message is compressed, and its size."""
@@ -39,7 +39,7 @@ class Status(IntEnum):
     UNAUTHENTICATED = 16
 
 
-class Call(Protocol):
+class Rpc(Protocol):
     """One call, however its messages travel. `on_message` gets each one, `on_end` is called after the last."""
 
     path: str

@@ -22,10 +22,10 @@ BACKLOG = 1_024
 log = logging.getLogger("danube_raft.etcd")
 
 
-class Connection(asyncio.Protocol):
+class HttpConnection(asyncio.Protocol):
     """One connection. What is sent in one turn of the loop leaves in one write."""
 
-    def __init__(self, port: Port) -> None:
+    def __init__(self, port: GrpcPort) -> None:
         self._port = port
         self._loop = asyncio.get_running_loop()
         self._out: list[bytes] = []
@@ -131,7 +131,7 @@ def _prepare(connection: socket.socket) -> None:
     connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, silent_s * 1_000)
 
 
-class Port:
+class GrpcPort:
     """Serves all connections of an address."""
 
     def __init__(
@@ -143,7 +143,7 @@ class Port:
         """`user_of` finds the name of the user in the certificate of a client."""
         self.serve = serve
         self.user_of = user_of
-        self.connections: set[Connection] = set()
+        self.connections: set[HttpConnection] = set()
         self._connections_max = connections_max
         self._refused = 0
         self._server: asyncio.Server | None = None
@@ -153,11 +153,11 @@ class Port:
         """Accept connections from now on. `bound` has its address already. Raises OSError."""
         loop = asyncio.get_running_loop()
         self._server = await loop.create_server(
-            lambda: Connection(self), sock=bound, ssl=context, backlog=BACKLOG
+            lambda: HttpConnection(self), sock=bound, ssl=context, backlog=BACKLOG
         )
         self._check()
 
-    def admit(self, connection: Connection) -> bool:
+    def admit(self, connection: HttpConnection) -> bool:
         """Take the place of one more connection, if there is one."""
         if len(self.connections) >= self._connections_max:
             self._refused += 1

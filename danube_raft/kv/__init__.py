@@ -6,7 +6,8 @@
 | When does a key with a TTL end? | `leases.py` |
 | Who holds a lock? | `locks.py` |
 | Why does a repeated write happen once? | `sessions.py`, `results.py` |
-| Who may do what? | `users.py` |
+| Who may do what? | `users.py`, `reserved.py` |
+| What does a full store still take? | `growth.py` |
 | What does a read or a watch return? | `reads.py`; `watches.py`, `events.py` |
 | What is in a snapshot? | `snapshot.py` |
 

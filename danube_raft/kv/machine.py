@@ -35,6 +35,7 @@ from danube_raft.errors import (
 )
 from danube_raft.kv import limits
 from danube_raft.kv.digests import Digests, Report
+from danube_raft.kv.growth import renewed_by, steps_grow
 from danube_raft.kv.history import History
 from danube_raft.kv.leases import Leases, LeaseState
 from danube_raft.kv.locks import check_room, place_of
@@ -48,7 +49,7 @@ from danube_raft.kv.record import (
     Record,
     successor,
 )
-from danube_raft.kv.reserved import Reserved, reserved_at
+from danube_raft.kv.reserved import reserved_at
 from danube_raft.kv.results import RESERVED_KEY, Result, records_in, refusal, without_records
 from danube_raft.kv.sessions import Sessions
 from danube_raft.kv.transaction import Draft, next_block
@@ -66,14 +67,7 @@ from danube_raft.wire.commands import (
 )
 from danube_raft.wire.entry import KIND_BATCH, KIND_CONFIGURATION, NO_ORIGIN, Entry, unpack_configuration
 from danube_raft.wire.limits import MAX_READ_BYTES
-from danube_raft.wire.transactions import TXN, Step
-
-_SMALL = (
-    "delete", "delete_prefix", "compact", "digest", "user_set", "user_remove", "user_key_remove",
-    "lease_keep_alive", "lease_revoke", "lease_time_to_live", "lease_list",
-)  # fmt: skip
-"""Writes that a node accepts even if its disk is nearly full. It refuses a new operation until it is listed here."""
-_GROWING_STEPS = ("put", "allocate_id")
+from danube_raft.wire.transactions import Step
 
 
 class Machine:
@@ -200,7 +194,7 @@ class Machine:
         key, value, ttl_ms, prev = command[ARGUMENTS:]
         self._check_free(key)
         old = self.history.records.get(key)
-        lease = self._renewed_by(key, value)
+        lease = renewed_by(self.history, self.leases, key, value)
         if old is not None and lease is not None:
             self.leases.renew(lease, ttl_ms, self.cluster_ms)
             return old[MOD_REVISION], old[VERSION], old if prev else None, True
@@ -271,7 +265,7 @@ class Machine:
         draft = Draft(self.history, self.reserved, self._wall_ms)
         held = draft.hold(conditions)
         steps = then if held else otherwise
-        if self._steps_grow(steps):
+        if steps_grow(steps):
             self._check_space()
         results = draft.take(steps)
         for lease in draft.leases:
@@ -319,7 +313,7 @@ class Machine:
         name = command[ARGUMENTS]
         if name not in self.users.by_name:
             return (0,)
-        self._remove(self._records_of(name), self.history.revision + 1)
+        self._remove(self.reserved.keys_of_user(self.history, name), self.history.revision + 1)
         self.users.replace(name, None)
         return (1,)
 
@@ -449,59 +443,12 @@ class Machine:
         level = command[ARGUMENTS]
         limits.check_feature_level(level)
         if level > self.feature_level:
-            self._reserve(reserved_at(level))
-            self.feature_level = level
+            reserved = reserved_at(level)
+            reserved.take_over(self.history, self.reserved, sorted(self.users.by_name), self._wall_ms)
+            self.reserved, self.feature_level = reserved, level
         return ()
 
-    def _reserve(self, reserved: Reserved) -> None:
-        """Make the records that a new feature level needs, in one revision. Raises InvalidArgument if others are in their place."""
-        if reserved is self.reserved:
-            return
-        history, revision = self.history, self.history.revision + 1
-        if history.count(*below(arguments.OWN)):
-            raise InvalidArgument(details=RESERVED_KEY)
-        records = history.records
-        made = {
-            reserved.users + name: records[self.reserved.users + name][VALUE]
-            for name in sorted(self.users.by_name)
-        }
-        for key in history.keys(*below(arguments.COUNTERS)):
-            mark = reserved.mark_of(str(key).removeprefix(arguments.COUNTERS))
-            if mark is not None:
-                made[mark] = b""
-        for new, value in made.items():
-            history.put(None, successor(None, new, value or b"", revision, 0, self._wall_ms))
-        self.reserved = reserved
-
     # ---------------------------------------------------------------- shared by commands
-
-    def grows(self, command: Command) -> bool:
-        """Whether the command needs space, judged by the state of this replica.
-
-        If its disk is nearly full, a node refuses such commands. It still accepts commands that free space or keep
-        leases alive.
-        """
-        op = command[NAME]
-        if op == "put_with_ttl":
-            key, value = command[ARGUMENTS : ARGUMENTS + 2]
-            return self._renewed_by(key, value) is None
-        if op == "txn":
-            return self._steps_grow(command[ARGUMENTS + 1] + command[ARGUMENTS + 2])
-        if op == "lock":
-            return place_of(*command[ARGUMENTS : ARGUMENTS + 2]) not in self.history.records
-        return op not in _SMALL
-
-    def _steps_grow(self, steps: tuple[Step, ...]) -> bool:
-        return any(
-            step[0] in _GROWING_STEPS or (step[0] == TXN and any(map(self._steps_grow, step[2:])))
-            for step in steps
-        )
-
-    def _renewed_by(self, key: str, value: bytes) -> LeaseState | None:
-        """The private lease that a put_with_ttl only renews, because the key has this value already; else None."""
-        old = self.history.records.get(key)
-        lease = None if old is None or old[VALUE] != value else self.leases.get(old[LEASE])
-        return lease if lease is not None and lease.private else None
 
     def _check_free(self, key: AnyKey) -> None:
         if self.reserved.covers(self.history, key):
@@ -521,21 +468,11 @@ class Machine:
     def _write_user(self, name: str, user: User) -> int:
         """Write the record of a user, also into a full store: rights can always be taken away. Returns its revision."""
         history, revision = self.history, self.history.revision + 1
-        for key in self._records_of(name):
+        for key in self.reserved.keys_of_user(self.history, name):
             old = history.records.get(key)
             history.put(old, successor(old, key, user.to_json(), revision, 0, self._wall_ms))
         self.users.replace(name, user)
         return revision
-
-    def _records_of(self, name: str) -> list[AnyKey]:
-        """The keys of a user, sorted: the record, and its copy unless somebody has changed or deleted that."""
-        records, own, copy = self.history.records, self.reserved.users + name, arguments.USER_COPIES + name
-        mine, theirs = records.get(own), records.get(copy)
-        if mine is None or theirs is None:
-            is_copied = mine is theirs
-        else:
-            is_copied = (theirs[VALUE], theirs[LEASE]) == (mine[VALUE], 0)
-        return [own, copy] if is_copied and own != copy else [own]
 
     def _remove(self, keys: Sequence[AnyKey], revision: int) -> list[Record]:
         removed = self.history.delete(keys, revision)

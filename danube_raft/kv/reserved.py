@@ -14,9 +14,12 @@ from __future__ import annotations
 
 from typing import Final
 
+from danube_raft.errors import InvalidArgument
 from danube_raft.kv.history import History
+from danube_raft.kv.record import LEASE, VALUE, successor
+from danube_raft.kv.results import RESERVED_KEY
 from danube_raft.wire.arguments import COUNTERS, OWN, USER_COPIES, USERS
-from danube_raft.wire.byte_key import AnyKey, begins, bytes_of, key_of, prefix_end
+from danube_raft.wire.byte_key import AnyKey, begins, below, bytes_of, key_of, prefix_end
 
 _MAY_BE: Final = (OWN, COUNTERS, USER_COPIES)
 """No other string is reserved."""
@@ -72,6 +75,31 @@ class Reserved:
     def other_count(self, history: History, start: AnyKey, end: AnyKey | None) -> int:
         """Their number, without a walk over them."""
         return history.count(start, end) - self.count(history, start, end)
+
+    def keys_of_user(self, history: History, name: str) -> list[AnyKey]:
+        """The keys of a user, sorted: the record, and its copy unless somebody has changed or deleted that."""
+        own, copy = self.users + name, USER_COPIES + name
+        mine, theirs = history.records.get(own), history.records.get(copy)
+        if mine is None or theirs is None:
+            is_copied = mine is theirs
+        else:
+            is_copied = (theirs[VALUE], theirs[LEASE]) == (mine[VALUE], 0)
+        return [own, copy] if is_copied and own != copy else [own]
+
+    def take_over(self, history: History, before: Reserved, users: list[str], wall_ms: int) -> None:
+        """Make the records that this feature level needs, in one revision. Raises InvalidArgument if others are in their place."""
+        if before is self:
+            return
+        if history.count(*below(OWN)):
+            raise InvalidArgument(details=RESERVED_KEY)
+        made = {self.users + name: history.records[before.users + name][VALUE] for name in users}
+        for key in history.keys(*below(COUNTERS)):
+            mark = self.mark_of(str(key).removeprefix(COUNTERS))
+            if mark is not None:
+                made[mark] = b""
+        revision = history.revision + 1
+        for new, value in made.items():
+            history.put(None, successor(None, new, value or b"", revision, 0, wall_ms))
 
 
 def _within(root: str, start: AnyKey, end: AnyKey | None) -> tuple[AnyKey, AnyKey]:

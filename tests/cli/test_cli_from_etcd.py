@@ -8,7 +8,7 @@ from real_node import free_ports, own_node, until
 
 from danube_raft import MetadataStore
 from danube_raft_cli import from_etcd
-from danube_raft_cli.etcd_source import COMPACTED, Change, Changes, EtcdFailed, EtcdSource
+from danube_raft_cli.etcd_source import COMPACTED, EtcdEvent, EtcdEvents, EtcdFailed, EtcdSource
 
 
 @pytest.fixture(scope="module")
@@ -82,7 +82,7 @@ class CompactedEtcd:
 
     def page(self, start):
         revision, kvs = next(self.pages)
-        return Changes(revision, [Change(key, value, 0) for key, value in kvs.items()])
+        return EtcdEvents(revision, [EtcdEvent(key, value, 0) for key, value in kvs.items()])
 
     def revision(self):
         return 9

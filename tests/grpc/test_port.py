@@ -3,7 +3,7 @@
 import asyncio
 import socket
 
-from danube_raft.grpc.port import Port
+from danube_raft.grpc.port import GrpcPort
 
 
 def test_each_answer_leaves_at_once():
@@ -13,7 +13,7 @@ def test_each_answer_leaves_at_once():
         with socket.socket() as bound:
             bound.bind(("127.0.0.1", 0))
             served = asyncio.get_running_loop().create_future()
-            port = Port(served.set_result, 10)
+            port = GrpcPort(served.set_result, 10)
             await port.listen(bound)
             _, writer = await asyncio.open_connection(*bound.getsockname())
             writer.write(b"GET / HTTP/1.1\r\nhost: a\r\n\r\n")

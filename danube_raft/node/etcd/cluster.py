@@ -8,7 +8,7 @@ from urllib.parse import urlsplit
 from danube_raft.errors import MemberNotFound
 from danube_raft.grpc.call import Status
 from danube_raft.node.etcd import messages
-from danube_raft.node.etcd.records import Refusal, answered, refused
+from danube_raft.node.etcd.records import EtcdError, answered, refused
 from danube_raft.node.etcd.service import Ask, Plan
 from danube_raft.node.transport.node_link import Reply
 from danube_raft.wire.client import R_RESULT
@@ -75,7 +75,7 @@ def move_leader(request: Any) -> Plan:
     """Serve MoveLeader."""
     try:
         reply = yield from _change("transfer", str(request.targetID), False)
-    except Refusal as refusal:
+    except EtcdError as refusal:
         if refusal.code != MemberNotFound.code:
             raise
         raise refused(Status.FAILED_PRECONDITION, "bad leader transferee") from None

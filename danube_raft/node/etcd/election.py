@@ -6,15 +6,15 @@ import asyncio
 from typing import Any
 
 from danube_raft.errors import Compacted
-from danube_raft.grpc.call import Call, Status
+from danube_raft.grpc.call import Rpc, Status
 from danube_raft.node.etcd import messages
 from danube_raft.node.etcd.locks import LOOK_MS, await_turn, place_of, places, take_place
-from danube_raft.node.etcd.records import Refusal, answered, fill
+from danube_raft.node.etcd.records import EtcdError, answered, fill
 from danube_raft.node.etcd.service import WAIT, Ask, Client, Plan
 from danube_raft.wire.client import R_RESULT
 
 AGAIN_S = 0.2
-NO_LEADER = Refusal(Status.NOT_FOUND, "election: no leader")
+NO_LEADER = EtcdError(Status.NOT_FOUND, "election: no leader")
 
 
 def campaign(request: Any) -> Plan:
@@ -49,7 +49,7 @@ def _as_leader(leader: Any, step: str, answer: Any, *arguments: Any) -> Plan:
         "txn", ((("create_revision", leader.key, leader.rev),), ((step, leader.key, *arguments),))
     )
     if not reply[R_RESULT] and step == "put":
-        raise Refusal(Status.FAILED_PRECONDITION, "election: not leader")
+        raise EtcdError(Status.FAILED_PRECONDITION, "election: not leader")
     return answered(answer, reply)
 
 
@@ -63,7 +63,7 @@ def leader(request: Any) -> Plan:
     return answered(answer, (yield Ask("get", (request.name,))))
 
 
-def observe(call: Call, client: Client) -> None:
+def observe(call: Rpc, client: Client) -> None:
     """Serve Observe: every leader, and everything that it proclaims."""
     call.open()
     call.on_message = lambda request: Observer(call, client, request.name).look()
@@ -73,7 +73,7 @@ def observe(call: Call, client: Client) -> None:
 class Observer:
     """Follows one election."""
 
-    def __init__(self, call: Call, client: Client, name: bytes) -> None:
+    def __init__(self, call: Rpc, client: Client, name: bytes) -> None:
         self._call = call
         self._client = client
         self._name = name
@@ -100,6 +100,6 @@ class Observer:
             self._call.send(answer.SerializeToString())
         self.look()
 
-    def _fail(self, refusal: Refusal) -> None:
+    def _fail(self, refusal: EtcdError) -> None:
         pause = 0.0 if refusal.code == Compacted.code else AGAIN_S
         asyncio.get_running_loop().call_later(pause, self.look)

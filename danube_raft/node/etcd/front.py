@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable, Mapping
 from typing import Final
 
-from danube_raft.grpc.call import Call, GrpcCall, Status
+from danube_raft.grpc.call import GrpcCall, Rpc, Status
 from danube_raft.grpc.exchange import Exchange
 from danube_raft.node.etcd import cluster, election, kv, lease, locks, maintenance, watch
 from danube_raft.node.etcd.gateway import PATHS, JsonCall, answer_plain, refuse
@@ -52,7 +52,7 @@ ONCE: Final[Mapping[str, Service]] = {
     "/grpc.health.v1.Health/Check": maintenance.health,
 }
 """One message, one answer."""
-STREAMS: Final[Mapping[str, Callable[[Call, Client], None]]] = {
+STREAMS: Final[Mapping[str, Callable[[Rpc, Client], None]]] = {
     "/etcdserverpb.Watch/Watch": watch.serve,
     "/etcdserverpb.Lease/LeaseKeepAlive": lease.keep_alive,
     "/v3electionpb.Election/Observe": election.observe,
@@ -60,7 +60,7 @@ STREAMS: Final[Mapping[str, Callable[[Call, Client], None]]] = {
 }
 
 
-def serve(call: Call, client: Client) -> None:
+def serve(call: Rpc, client: Client) -> None:
     """Serve a call."""
     service = ONCE.get(call.path)
     if service is not None:

@@ -7,10 +7,11 @@ from operator import itemgetter
 from typing import Any, Final
 
 from danube_raft.errors import LeaseNotFound, NoLeader, Overloaded, Timeout, Uncertain
-from danube_raft.grpc.call import Call, Status
+from danube_raft.grpc.call import Rpc, Status
 from danube_raft.node.etcd import messages
-from danube_raft.node.etcd.records import Refusal, answered, bytes_of, refused
+from danube_raft.node.etcd.records import EtcdError, answered, refused
 from danube_raft.node.etcd.service import Ask, Client, Plan
+from danube_raft.wire.byte_key import bytes_of
 from danube_raft.wire.client import R_RESULT
 
 TTL_MIN_S: Final = 2
@@ -52,7 +53,7 @@ def time_to_live(request: Any) -> Plan:
         return answered(answer, (yield Ask("range", (b"", 1, None, None, True, True))))
     try:
         reply = yield Ask("lease_time_to_live", (request.ID, request.keys))
-    except Refusal as refusal:
+    except EtcdError as refusal:
         if refusal.code != LeaseNotFound.code:
             raise
         return answered(answer, (yield Ask("range", (b"", 1, None, None, True, True))))
@@ -77,7 +78,7 @@ def leases(request: Any) -> Plan:  # noqa: ARG001 -- it is empty
     return answered(answer, reply)
 
 
-def keep_alive(call: Call, client: Client) -> None:
+def keep_alive(call: Rpc, client: Client) -> None:
     """Serve LeaseKeepAlive."""
     call.open()
     renewals = KeepAlive(call, client)
@@ -87,7 +88,7 @@ def keep_alive(call: Call, client: Client) -> None:
 class KeepAlive:
     """The renewals of one call. Brokers of Danube take a failed one for the end, so they are repeated until the client gives up."""
 
-    def __init__(self, call: Call, client: Client) -> None:
+    def __init__(self, call: Rpc, client: Client) -> None:
         self._call = call
         self._client = client
         self._waiting: dict[int, int] = {}
@@ -120,7 +121,7 @@ class KeepAlive:
         if self._has_ended and not self._waiting:
             self._call.finish()
 
-    def _fail(self, lease: int, refusal: Refusal) -> None:
+    def _fail(self, lease: int, refusal: EtcdError) -> None:
         if refusal.code in (NoLeader.code, Timeout.code, Overloaded.code, Uncertain.code):
             asyncio.get_running_loop().call_later(AGAIN_S, self._renew, lease)
         else:

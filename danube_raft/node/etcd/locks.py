@@ -13,7 +13,7 @@ from typing import Any
 from danube_raft.errors import Compacted
 from danube_raft.grpc.call import Status
 from danube_raft.node.etcd import messages
-from danube_raft.node.etcd.records import Refusal, answered, refused
+from danube_raft.node.etcd.records import EtcdError, answered, refused
 from danube_raft.node.etcd.service import WAIT, Ask, Plan
 from danube_raft.node.transport.node_link import Reply
 from danube_raft.wire.client import LINEARIZABLE, R_RESULT
@@ -58,7 +58,7 @@ def await_turn(name: bytes, lease: int) -> Generator[Ask, Reply, Record]:
     key = place_of(name, lease)
     try:
         return (yield from _first_of(name, key))
-    except Refusal:
+    except EtcdError:
         yield Ask("delete", (key,))
         raise
 
@@ -74,7 +74,7 @@ def _first_of(name: bytes, key: bytes) -> Generator[Ask, Reply, Record]:
             return queue[0]
         try:
             yield Ask(WAIT, (keys[ahead - 1], revision, LOOK_MS), None, 2 * LOOK_MS)
-        except Refusal as refusal:
+        except EtcdError as refusal:
             if refusal.code != Compacted.code:
                 raise
 

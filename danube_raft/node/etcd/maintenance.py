@@ -5,11 +5,12 @@ from __future__ import annotations
 from typing import Any, Final
 from zlib import crc32
 
-from danube_raft.grpc.call import Call, Status
+from danube_raft.grpc.call import Rpc, Status
 from danube_raft.kv.limits import MAX_STATE_BYTES
 from danube_raft.node.etcd import messages
-from danube_raft.node.etcd.records import answered, bytes_of, refused
+from danube_raft.node.etcd.records import answered, refused
 from danube_raft.node.etcd.service import Ask, Client, Plan
+from danube_raft.wire.byte_key import bytes_of
 from danube_raft.wire.client import R_NODE_ID, R_RESULT, R_TERM, STALE
 
 VERSION: Final = "3.6.0"
@@ -87,7 +88,7 @@ def health(request: Any) -> Plan:  # noqa: ARG001
     return messages.HealthCheckResponse(status=SERVING if reply[R_RESULT]["leader_id"] else NOT_SERVING)
 
 
-def watch_health(call: Call, client: Client) -> None:
+def watch_health(call: Rpc, client: Client) -> None:
     """Serve Watch of the health service: the present state, and the call stays open."""
 
     def take(request: Any) -> None:

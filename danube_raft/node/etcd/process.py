@@ -13,7 +13,7 @@ from typing import Any
 
 from danube_raft.config import Config, split_address
 from danube_raft.errors import ConfigInvalid, DanubeRaftError, PortInUse
-from danube_raft.grpc.port import Port
+from danube_raft.grpc.port import GrpcPort
 from danube_raft.node.boot import Boot
 from danube_raft.node.etcd.front import Front
 from danube_raft.node.handler import ETCD, SUPERVISOR
@@ -61,7 +61,7 @@ class _Process:
         self._link = NodeLink(boot.config, boot.keys)
         self._front = Front(self._link, boot.keys is not None)
         most = boot.config.connections_max or resource.getrlimit(resource.RLIMIT_NOFILE)[0] // 2
-        self._port = Port(self._front.serve, most, user_of)
+        self._port = GrpcPort(self._front.serve, most, user_of)
         self._stopped = asyncio.Event()
         self._turns = 0
 

@@ -16,7 +16,7 @@ from danube_raft.wire.client import R_CLUSTER_ID, R_NODE_ID, R_RESULT, R_REVISIO
 M = TypeVar("M")
 
 
-class Refusal(Exception):
+class EtcdError(Exception):
     """A call ends with this status and text."""
 
     def __init__(self, status: Status, text: str, code: int = 0, details: Any = None) -> None:
@@ -28,9 +28,9 @@ class Refusal(Exception):
         self.details = details
 
 
-def refused(status: Status, text: str) -> Refusal:
+def refused(status: Status, text: str) -> EtcdError:
     """A refusal with the beginning that all of etcd's texts have."""
-    return Refusal(status, f"etcdserver: {text}")
+    return EtcdError(status, f"etcdserver: {text}")
 
 
 _KNOWN: Final[dict[int, tuple[Status, str]]] = {
@@ -67,14 +67,14 @@ _INVALID: Final = {
 """By details of InvalidArgument."""
 
 
-def refusal_of(reply: Reply) -> Refusal:
+def refusal_of(reply: Reply) -> EtcdError:
     """The refusal for a client whose request the node has answered with an error."""
     code, (message, details, *_) = reply[R_STATUS], (*reply[R_RESULT:], None, None)
     known = _KNOWN.get(code)
     if code == errors.InvalidArgument.code and isinstance(details, str):
         known = _INVALID.get(details)
     status, text = known or (Status.INVALID_ARGUMENT, str(message))
-    return Refusal(status, f"etcdserver: {text}", code, details)
+    return EtcdError(status, f"etcdserver: {text}", code, details)
 
 
 def answered(answer: M, reply: Reply) -> M:
@@ -83,11 +83,6 @@ def answered(answer: M, reply: Reply) -> M:
     header.cluster_id, header.member_id = reply[R_CLUSTER_ID], reply[R_NODE_ID]
     header.raft_term, header.revision = reply[R_TERM], reply[R_REVISION]
     return answer
-
-
-def bytes_of(key: str | bytes) -> bytes:
-    """A key as etcd's clients have it."""
-    return key.encode() if isinstance(key, str) else key
 
 
 def fill(into: Any, record: tuple[Any, ...]) -> None:
@@ -106,6 +101,6 @@ def end_of(range_end: bytes) -> bytes | None:
 
 
 def check_key(key: bytes) -> None:
-    """Raise Refusal if there is no key."""
+    """Raise EtcdError if there is no key."""
     if not key:
         raise refused(Status.INVALID_ARGUMENT, "key is not provided")

@@ -11,8 +11,8 @@ import logging
 from collections.abc import Callable, Generator
 from typing import Any, NamedTuple, TypeAlias
 
-from danube_raft.grpc.call import Call, Status
-from danube_raft.node.etcd.records import Refusal, refusal_of
+from danube_raft.grpc.call import Rpc, Status
+from danube_raft.node.etcd.records import EtcdError, refusal_of
 from danube_raft.node.transport.node_link import NodeLink, Reply
 from danube_raft.wire.client import R_STATUS
 
@@ -37,7 +37,7 @@ class Ask(NamedTuple):
 
 Plan: TypeAlias = Generator[Ask, Reply, Any]
 Service: TypeAlias = Callable[[Any], Plan]
-"""Takes the message of a client. The plan returns the message for it. Raises Refusal."""
+"""Takes the message of a client. The plan returns the message for it. Raises EtcdError."""
 
 
 class Client(NamedTuple):
@@ -51,16 +51,16 @@ class Client(NamedTuple):
         self,
         plan: Plan,
         done: Callable[[Any], None],
-        failed: Callable[[Refusal], None],
+        failed: Callable[[EtcdError], None],
         timeout_ms: int | None = None,
-    ) -> Run:
+    ) -> Execution:
         """Run a plan to its end. `done` gets what it returns."""
-        run = Run(self, plan, done, failed, timeout_ms or TIMEOUT_MS)
+        run = Execution(self, plan, done, failed, timeout_ms or TIMEOUT_MS)
         run.step(None)
         return run
 
 
-class Run:
+class Execution:
     """A plan on its way. Each answer of the node takes it one step further."""
 
     __slots__ = ("_client", "_done", "_failed", "_is_alone", "_plan", "_timeout_ms", "_wait")
@@ -70,7 +70,7 @@ class Run:
         client: Client,
         plan: Plan,
         done: Callable[[Any], None],
-        failed: Callable[[Refusal], None],
+        failed: Callable[[EtcdError], None],
         timeout_ms: int,
     ) -> None:
         self._client = client
@@ -100,11 +100,11 @@ class Run:
                 ask = self._plan.send(reply)
         except StopIteration as end:
             self._done(end.value)
-        except Refusal as refusal:
+        except EtcdError as refusal:
             self._failed(refusal)
         except Exception:
             log.exception("a request of an etcd client failed")
-            self._failed(Refusal(Status.INTERNAL, "etcdserver: internal error"))
+            self._failed(EtcdError(Status.INTERNAL, "etcdserver: internal error"))
         else:
             op, arguments, consistency, timeout_ms = ask
             link = self._client.link
@@ -120,7 +120,7 @@ def _ignore(request: Any) -> None:
     pass
 
 
-def serve_once(service: Service, call: Call, client: Client) -> None:
+def serve_once(service: Service, call: Rpc, client: Client) -> None:
     """Serve a call with one message and one answer."""
 
     def take(request: Any) -> None:
@@ -129,7 +129,7 @@ def serve_once(service: Service, call: Call, client: Client) -> None:
         call.exchange.is_working = True
         try:
             plan = service(request)
-        except Refusal as refusal:
+        except EtcdError as refusal:
             failed(refusal)
         else:
             run = client.run(plan, done, failed, call.exchange.headers.timeout_ms)
@@ -138,7 +138,7 @@ def serve_once(service: Service, call: Call, client: Client) -> None:
     def done(answer: Any) -> None:
         call.finish(answer.SerializeToString())
 
-    def failed(refusal: Refusal) -> None:
+    def failed(refusal: EtcdError) -> None:
         call.finish(status=refusal.status, text=refusal.text)
 
     call.on_message = take

@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from typing import Any, Final
 
 from danube_raft.errors import Compacted, PermissionDenied, Unauthenticated
-from danube_raft.grpc.call import Call, Status
+from danube_raft.grpc.call import Rpc, Status
 from danube_raft.kv.events import event_bytes
 from danube_raft.node.etcd import messages
 from danube_raft.node.etcd.records import fill, refusal_of
@@ -36,9 +36,9 @@ WATCHES_MAX: Final = 1_000
 """Watches on one call."""
 
 
-def serve(call: Call, client: Client) -> None:
+def serve(call: Rpc, client: Client) -> None:
     """Serve the watches of a call."""
-    watches = Watches(call, client)
+    watches = WatchStream(call, client)
     call.on_message = watches.take
     # Some clients end their half at once, and go on to read.
     call.on_end = lambda: None
@@ -47,13 +47,13 @@ def serve(call: Call, client: Client) -> None:
     call.open()
 
 
-class Watches:
+class WatchStream:
     """The watches of one call."""
 
-    def __init__(self, call: Call, client: Client) -> None:
+    def __init__(self, call: Rpc, client: Client) -> None:
         self.client = client
         self.call = call
-        self._by_id: dict[int, Watch] = {}
+        self._by_id: dict[int, EtcdWatch] = {}
         self._next_id = 0
         self._progress: dict[int, int | None] = {}
         """By watch: how far it is, once its node has answered the client's question for all."""
@@ -83,7 +83,7 @@ class Watches:
         elif len(self._by_id) >= WATCHES_MAX:
             reason = "etcdserver: too many requests"
         else:
-            watch = Watch(self, request.watch_id or self._free_id(), request)
+            watch = EtcdWatch(self, request.watch_id or self._free_id(), request)
             self._by_id[watch.id] = watch
             watch.begin()
             return
@@ -95,7 +95,7 @@ class Watches:
         self._next_id += 1
         return self._next_id - 1
 
-    def progressed(self, watch: Watch, revision: int) -> None:
+    def progressed(self, watch: EtcdWatch, revision: int) -> None:
         """A watch has got everything up to this revision. If the client has asked about all, answer with the lowest."""
         if watch.id not in self._progress:
             return
@@ -113,7 +113,7 @@ class Watches:
         answer.header.raft_term, answer.header.revision = link.term, revision or link.revision
         self.call.send(answer.SerializeToString())
 
-    def remove(self, watch: Watch) -> None:
+    def remove(self, watch: EtcdWatch) -> None:
         """A watch has ended."""
         self._by_id.pop(watch.id, None)
         self._progress.pop(watch.id, None)
@@ -131,10 +131,10 @@ class Watches:
         self.call.finish()
 
 
-class Watch:
+class EtcdWatch:
     """One watch."""
 
-    def __init__(self, watches: Watches, number: int, request: Any) -> None:
+    def __init__(self, watches: WatchStream, number: int, request: Any) -> None:
         self.id = number
         self._all = watches
         self._request = request

@@ -18,6 +18,7 @@ from __future__ import annotations
 
 from danube_raft.config import NEVER
 from danube_raft.errors import ClusterIdMismatch, NoLeader, NoSpace, RequestTooLarge
+from danube_raft.kv.growth import grows
 from danube_raft.node.handler import CLIENTS, OpenPort
 from danube_raft.node.kv_server.reads import READ_RETRY_MS
 from danube_raft.node.kv_server.service import NOT_CAUGHT_UP, ClientRequest, Replica, Service
@@ -102,7 +103,8 @@ class Admission(Service):
             raise NoSpace(
                 "the disk of this node is full, so it takes no writes: make room on it, or try another node"
             )
-        if self._space.low and self._replica.machine.grows(command_of(request.fields)):
+        machine = self._replica.machine
+        if self._space.low and grows(machine.history, machine.leases, command_of(request.fields)):
             raise NoSpace("the disk is nearly full: delete keys, or make room on it")
 
     # ---------------------------------------------------------------- catching up

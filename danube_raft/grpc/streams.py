@@ -1,0 +1,228 @@
+"""The requests under way on one connection of HTTP/2, and the flow control of their answers (RFC 9113, 5.2).
+
+Invariants:
+- `unsent` is the size of all that waits in the queues of the streams. It leaves as far as both windows and the transport allow.
+- A stream is in `_blocked` while it has something to send that cannot leave.
+- `_abandoned` counts the requests whose client has given up while work for them goes on. With the open streams, they are no more than `CALLS`.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from functools import lru_cache
+
+from danube_raft.grpc import limits
+from danube_raft.grpc.exchange import Exchange, Fields
+from danube_raft.grpc.frames import END_HEADERS, END_STREAM, HEAD, NUMBER, Code, Kind, frame
+from danube_raft.grpc.headers import Headers, literal
+
+FIRST_WINDOW = 65_535
+"""Of both ends, until they say something else."""
+
+
+@lru_cache(512)
+def _block(fields: tuple[tuple[str, str], ...]) -> bytes:
+    return b"".join([literal(name, value) for name, value in fields])
+
+
+def block_of(fields: Fields) -> bytes:
+    """The header block of an answer. Most answers have the same few."""
+    return _block(tuple(fields.items()))
+
+
+class Stream(Exchange):
+    """One request on a connection of HTTP/2."""
+
+    __slots__ = (
+        "_connection",
+        "_ending",
+        "_has_begun",
+        "_held",
+        "_queue",
+        "_waiting",
+        "has_ended",
+        "is_closed",
+        "number",
+        "received",
+        "window",
+    )
+
+    def __init__(self, connection: Streams, number: int, headers: Headers) -> None:
+        super().__init__(headers, connection.user)
+        self.number = number
+        self.window = connection.first_window
+        """How much the client still takes."""
+        self.received = 0
+        self.has_ended = False
+        """Whether the client has sent everything."""
+        self.is_closed = False
+        self._connection = connection
+        self._queue: deque[bytes] = deque()
+        self._waiting = 0
+        self._ending: bytes | None = None
+        """The last frames, once the answer is complete."""
+        self._has_begun = False
+        self._held = 0
+
+    @property
+    def is_over(self) -> bool:
+        return self.is_closed or self._ending is not None
+
+    def hold(self, size: int) -> bool:
+        connection = self._connection
+        connection.held += size - self._held
+        self._held = size
+        return connection.held <= limits.UNFINISHED_BYTES
+
+    def begin(self, status: int, fields: Fields) -> None:
+        if not self.is_over and not self._has_begun:
+            self._has_begun = True
+            block = block_of({":status": str(status), **fields})
+            self._connection.write(frame(Kind.HEADERS, END_HEADERS, self.number, block))
+
+    def write(self, data: bytes) -> None:
+        if data and not self.is_over:
+            self._queue.append(data)
+            self._waiting += len(data)
+            self._connection.unsent += len(data)
+            self.send()
+
+    def finish(self, trailers: Fields | None = None) -> None:
+        if self.is_working:
+            self.is_working = False
+            self._connection.work_done(self)
+        if self.is_over:
+            return
+        if trailers is None:
+            self._ending = frame(Kind.DATA, END_STREAM, self.number)
+        else:
+            self._ending = frame(Kind.HEADERS, END_HEADERS | END_STREAM, self.number, block_of(trailers))
+        self.send()
+
+    def answer(self, head: bytes, body: bytes, trailers: bytes) -> None:
+        """Send a whole answer, whose headers are packed already: the usual case, and the fastest."""
+        connection, size = self._connection, len(body)
+        if (
+            self._has_begun
+            or self.is_over
+            or connection.is_paused
+            or size > min(connection.window, self.window, connection.frame_bytes)
+        ):
+            if not self.is_over and not self._has_begun:
+                self._has_begun = True
+                connection.write(frame(Kind.HEADERS, END_HEADERS, self.number, head))
+            self.write(body)
+            self._ending = (
+                None
+                if self.is_closed
+                else frame(Kind.HEADERS, END_HEADERS | END_STREAM, self.number, trailers)
+            )
+            self._stop_working()
+            self.send()
+            return
+        connection.window -= size
+        number = self.number
+        connection.write(
+            b"".join((
+                HEAD.pack(0, len(head), Kind.HEADERS, END_HEADERS, number), head,
+                HEAD.pack(size >> 16, size & 0xFFFF, Kind.DATA, 0, number), body,
+                HEAD.pack(0, len(trailers), Kind.HEADERS, END_HEADERS | END_STREAM, number), trailers,
+            ))
+        )  # fmt: skip
+        self._stop_working()
+        connection.remove(self)
+
+    def _stop_working(self) -> None:
+        if self.is_working:
+            self.is_working = False
+            self._connection.work_done(self)
+
+    def send(self) -> None:
+        """Send what the windows allow, and the end after everything else."""
+        connection, queue = self._connection, self._queue
+        while queue:
+            room = min(connection.window, self.window, connection.frame_bytes)
+            if room <= 0 or connection.is_paused:
+                connection.block(self)
+                return
+            data = queue.popleft()
+            if len(data) > room:
+                queue.appendleft(data[room:])
+                data = data[:room]
+            size = len(data)
+            connection.window -= size
+            self.window -= size
+            self._waiting -= size
+            connection.unsent -= size
+            connection.write(frame(Kind.DATA, 0, self.number, data))
+        if self._ending is not None:
+            connection.write(self._ending)
+            connection.remove(self)
+        elif self._has_begun:
+            self.on_sent()
+
+    def drop(self) -> None:
+        """Forget what was not sent: the stream is closed."""
+        self.is_closed = True
+        self.hold(0)
+        self._connection.unsent -= self._waiting
+        self._queue.clear()
+        self._waiting = 0
+
+
+class Streams:
+    """The streams of one connection, and what they share."""
+
+    def __init__(self, write: Callable[[bytes], None], user: str | None) -> None:
+        self.write = write
+        """Sends bytes. They may wait, but are never lost while the connection lives."""
+        self.user = user
+        self.window = self.first_window = FIRST_WINDOW
+        """How much the client still takes, on the connection and in a new stream."""
+        self.frame_bytes = limits.FRAME_BYTES
+        """The largest frame that the client takes."""
+        self.unsent = 0
+        self.held = 0
+        """Bytes of unfinished messages."""
+        self.is_paused = False
+        """Whether the transport has enough to do."""
+        self.streams: dict[int, Stream] = {}
+        self._blocked: dict[int, Stream] = {}
+        self._abandoned = 0
+
+    def block(self, stream: Stream) -> None:
+        """The stream has more to send than it may."""
+        self._blocked[stream.number] = stream
+
+    def remove(self, stream: Stream) -> None:
+        """The answer has left."""
+        stream.is_closed = True
+        stream.hold(0)
+        self.streams.pop(stream.number, None)
+        self._blocked.pop(stream.number, None)
+        if not stream.has_ended:
+            # The client need not send the rest.
+            self.write(frame(Kind.RST_STREAM, 0, stream.number, NUMBER.pack(Code.NO_ERROR)))
+
+    def work_done(self, stream: Stream) -> None:
+        """The work for a request is done. If its client has given up, this makes room for another one."""
+        self._abandoned -= stream.is_closed
+
+    def resume(self) -> None:
+        """Send what waits: the transport or the client takes more."""
+        blocked, self._blocked = self._blocked, {}
+        for stream in blocked.values():
+            stream.send()
+
+    def lost(self) -> None:
+        """The connection is closed."""
+        for stream in list(self.streams.values()):
+            self._give_up(stream)
+
+    def _give_up(self, stream: Stream) -> None:
+        del self.streams[stream.number]
+        self._blocked.pop(stream.number, None)
+        stream.drop()
+        self._abandoned += stream.is_working
+        stream.on_cancel()

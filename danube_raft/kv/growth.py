@@ -1,0 +1,48 @@
+"""Which writes need more room.
+
+A full store refuses them when they are applied, and a node whose disk is nearly full before it proposes them. Both still take the writes
+that free space or keep leases alive: otherwise nobody could make room, and programs would lose their locks meanwhile.
+"""
+
+from __future__ import annotations
+
+from danube_raft.kv.history import History
+from danube_raft.kv.leases import Leases, LeaseState
+from danube_raft.kv.locks import place_of
+from danube_raft.kv.record import LEASE, VALUE
+from danube_raft.wire.commands import ARGUMENTS, NAME, Command
+from danube_raft.wire.transactions import TXN, Step
+
+_SMALL = (
+    "delete", "delete_prefix", "compact", "digest", "user_set", "user_remove", "user_key_remove",
+    "lease_keep_alive", "lease_revoke", "lease_time_to_live", "lease_list",
+)  # fmt: skip
+"""A new operation counts as one that needs room until it is listed here."""
+_GROWING_STEPS = ("put", "allocate_id")
+
+
+def grows(history: History, leases: Leases, command: Command) -> bool:
+    """Whether the command needs room, judged by the state of this replica."""
+    op = command[NAME]
+    if op == "put_with_ttl":
+        key, value = command[ARGUMENTS : ARGUMENTS + 2]
+        return renewed_by(history, leases, key, value) is None
+    if op == "txn":
+        return steps_grow(command[ARGUMENTS + 1] + command[ARGUMENTS + 2])
+    if op == "lock":
+        return place_of(*command[ARGUMENTS : ARGUMENTS + 2]) not in history.records
+    return op not in _SMALL
+
+
+def steps_grow(steps: tuple[Step, ...]) -> bool:
+    """Whether any of these steps of a transaction needs room."""
+    return any(
+        step[0] in _GROWING_STEPS or (step[0] == TXN and any(map(steps_grow, step[2:]))) for step in steps
+    )
+
+
+def renewed_by(history: History, leases: Leases, key: str, value: bytes) -> LeaseState | None:
+    """The private lease that a put_with_ttl only renews, because the key has this value already; else None."""
+    old = history.records.get(key)
+    lease = None if old is None or old[VALUE] != value else leases.get(old[LEASE])
+    return lease if lease is not None and lease.private else None
