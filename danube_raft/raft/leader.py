@@ -193,6 +193,8 @@ def _replied(state: RaftState, progress: PeerProgress, counted: bool) -> None:
 
 def _acked(state: RaftState, progress: PeerProgress, match_index: int, counted: bool) -> None:
     assert match_index <= state.log.last_index, "a peer cannot match entries that this leader does not have"
+    if counted and match_index > progress.counted_index:
+        progress.counted_at = state.now
     progress.acked(match_index, counted)
     if progress.state == SNAPSHOT and match_index >= state.log.purged_index:
         progress.probe(match_index + 1)
@@ -270,12 +272,15 @@ def _may_wait(state: RaftState, lead: LeaderState, to: int, progress: PeerProgre
 
 
 def _not_needed(state: RaftState, lead: LeaderState) -> set[int]:
-    """All but the quorum that holds most of the log. Of equals, this node comes first, then the peers whose clients wait for the next entry."""
+    """All but the quorum that holds most of the log.
+
+    Of equals, this node comes first, then the peers whose clients wait for the next entry, then the peer that acknowledged first. So a slow
+    peer also loses its place if writes are so rare that it catches up between them.
+    """
     held = {state.node_id: state.writes.durable_index}
-    for progress_waits in (True, False):
-        for to, progress in lead.peers.items():
-            if (progress.waits_for >= progress.next_index) is progress_waits:
-                held[to] = progress.counted_index
+    ranks = [(each.waits_for < each.next_index, each.counted_at, to) for to, each in lead.peers.items()]
+    for _, _, to in sorted(ranks):
+        held[to] = lead.peers[to].counted_index
     order = sorted(held, key=held.__getitem__, reverse=True)
     return held.keys() - quorum.first(state.membership.voters, state.membership.outgoing, order)
 

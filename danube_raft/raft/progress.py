@@ -23,7 +23,7 @@ class PeerProgress:
     """A leader's view of one peer."""
 
     __slots__ = (
-        "asked_at", "commit_sent", "counted_index", "inflight", "inflight_bytes", "low_space",
+        "asked_at", "commit_sent", "counted_at", "counted_index", "inflight", "inflight_bytes", "low_space",
         "match_index", "next_index", "paused", "replied_at", "round", "state", "waits_for",
     )  # fmt: skip
 
@@ -33,6 +33,8 @@ class PeerProgress:
         """The peer's log matches up to here. Reset if the peer loses entries, or if its acks do not count."""
         self.counted_index = 0
         """The part of `match_index` that commits entries: 0 while the peer is passive, so that its acks do not count."""
+        self.counted_at = now
+        """When `counted_index` last rose."""
         self.next_index = first_of_term
         self.paused = False
         """In probe: wait for a reply before the next AppendEntries."""

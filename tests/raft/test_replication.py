@@ -87,6 +87,19 @@ def test_a_follower_that_is_not_needed_gets_its_entries_together():
     assert cluster[3].commit_index == 5
 
 
+def test_a_slow_follower_is_not_needed_again_when_it_has_caught_up():
+    cluster = led()
+    cluster.silent = {2}
+    cluster.propose(1)
+    cluster.run(30)
+    cluster.silent.clear()
+    cluster.run(30)
+    assert [cluster[node].durable_index for node in (1, 2, 3)] == [3, 3, 3]
+    cluster.take_sent()
+    cluster.propose(1)
+    assert (entries_to(cluster, 2), entries_to(cluster, 3)) == ([], [1])
+
+
 def test_a_follower_whose_clients_wait_gets_its_entries_at_once():
     cluster = led()
     leader = cluster.world.nodes[1]
