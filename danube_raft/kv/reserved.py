@@ -2,9 +2,9 @@
 
 From feature level 2 on:
 
-    /danube-raft/             everything below it
-    /danube-raft/users/NAME   a user (`users.py`)
-    /counters/NAME            the counter NAME, for which there is a mark, /danube-raft/counters/NAME. Any other key below /counters/ is free
+    /danube-raft/users/NAME      a user (`users.py`)
+    /danube-raft/counters/NAME   the mark of a counter
+    /counters/NAME               that counter. A key below /counters/ that has no mark is free
 
 In a cluster of feature level 1 everything below /counters/ and /users/ is reserved, and the users are there. When the level rises, they get
 new records. Those below /users/ stay as copies, since programs of 0.1.0 read them there; nobody's rights depend on a copy.
@@ -18,10 +18,10 @@ from danube_raft.errors import InvalidArgument
 from danube_raft.kv.history import History
 from danube_raft.kv.record import LEASE, VALUE, successor
 from danube_raft.kv.results import RESERVED_KEY
-from danube_raft.wire.arguments import COUNTERS, OWN, USER_COPIES, USERS
+from danube_raft.wire.arguments import COUNTERS, MARKS, OWN, USER_COPIES, USERS
 from danube_raft.wire.byte_key import AnyKey, begins, below, bytes_of, key_of, prefix_end
 
-_MAY_BE: Final = (OWN, COUNTERS, USER_COPIES)
+_MAY_BE: Final = (*OWN, COUNTERS, USER_COPIES)
 """No other string is reserved."""
 
 
@@ -90,7 +90,7 @@ class Reserved:
         """Make the records that this feature level needs, in one revision. Raises InvalidArgument if others are in their place."""
         if before is self:
             return
-        if history.count(*below(OWN)):
+        if own_count(history):
             raise InvalidArgument(details=RESERVED_KEY)
         made = {self.users + name: history.records[before.users + name][VALUE] for name in users}
         for key in history.keys(*below(COUNTERS)):
@@ -102,6 +102,11 @@ class Reserved:
             history.put(None, successor(None, new, value or b"", revision, 0, wall_ms))
 
 
+def own_count(history: History) -> int:
+    """How many keys there are where feature level 2 has its records. Before that level, they keep the cluster from raising it."""
+    return sum([history.count(*below(root)) for root in OWN])
+
+
 def _within(root: str, start: AnyKey, end: AnyKey | None) -> tuple[AnyKey, AnyKey]:
     """The part of a span that is below `root`."""
     above = prefix_end(root)
@@ -110,7 +115,7 @@ def _within(root: str, start: AnyKey, end: AnyKey | None) -> tuple[AnyKey, AnyKe
 
 
 _LEVEL_1 = Reserved((COUNTERS, USER_COPIES), USER_COPIES, "")
-_LEVEL_2 = Reserved((OWN,), USERS, OWN + "counters/")
+_LEVEL_2 = Reserved(OWN, USERS, MARKS)
 
 
 def reserved_at(level: int) -> Reserved:

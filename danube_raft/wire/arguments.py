@@ -27,9 +27,10 @@ Check: TypeAlias = Callable[[str, Any], Any]
 
 COUNTERS = "/counters/"
 """The counter NAME is the key `/counters/NAME`, which only `allocate_id` writes."""
-OWN = "/danube-raft/"
-"""The store has its own records below this."""
-USERS = OWN + "users/"
+USERS = "/danube-raft/users/"
+MARKS = "/danube-raft/counters/"
+OWN = (USERS, MARKS)
+"""The store has its own records below these. The rest of /danube-raft/ is free: Danube's brokers elect their leader there."""
 USER_COPIES = "/users/"
 """Users are here in a cluster of feature level 1, and their copies after that (see `kv/reserved.py`)."""
 MAX_TEXT = 300

@@ -139,6 +139,15 @@ def test_the_level_stays_while_other_keys_are_in_the_way():
     assert store.machine.feature_level == 2
 
 
+def test_danubes_brokers_keep_their_election():
+    """Its keys are beside the store's own records."""
+    store = Driver(level=1)
+    store.do("put", "/danube-raft/brokers/leader/1", b"7")
+    store.do("raise_feature_level", 2)
+    store.do("put", "/danube-raft/brokers/leader/2", b"8")
+    assert (store.machine.feature_level, store.value("/danube-raft/brokers/leader/2")) == (2, b"8")
+
+
 def test_any_key_below_counters_is_free_except_for_counters():
     store = raised(2)
     store.do("allocate_id", "shop")

@@ -112,7 +112,7 @@ def test_a_write_to_a_place_passes_nothing_on(store):
     assert store.machine.history.records["/a/1"][5] == 1
 
 
-@pytest.mark.parametrize("name", ["/danube-raft", "/danube-raft/users", "/danube-raft/counters"])
+@pytest.mark.parametrize("name", ["/danube-raft/users", "/danube-raft/counters"])
 def test_nobody_makes_a_user_or_a_counter_by_a_lock(store, name):
     """The key of a place is below the name."""
     with pytest.raises(errors.InvalidArgument, match="the key is reserved"):

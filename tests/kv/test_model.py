@@ -146,7 +146,7 @@ def matches(key, prefixes):
 
 def is_own(key):
     """Whether only special operations write this key."""
-    return raw(key).startswith((b"/counters/", b"/danube-raft/"))
+    return raw(key).startswith((b"/counters/", b"/danube-raft/users/", b"/danube-raft/counters/"))
 
 
 class Model:

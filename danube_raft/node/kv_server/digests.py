@@ -28,6 +28,7 @@ from danube_raft.errors import Corrupt, DiskFailed, Overloaded, StateLost
 from danube_raft.kv import limits
 from danube_raft.kv.digests import KEPT, Verdict, judge
 from danube_raft.kv.machine import Machine
+from danube_raft.kv.reserved import own_count
 from danube_raft.kv.snapshot import FORMAT
 from danube_raft.node.background import ABANDONED, Begin, Encode, Failed, Outcome, Work, Worker
 from danube_raft.node.kv_server.admission import Admission
@@ -214,12 +215,12 @@ class DigestService(Service):
         level = machine.digests.supported_level(index, members)
         if level <= machine.feature_level:
             return
-        others = machine.history.count(*below(OWN))
+        others = own_count(machine.history)
         if machine.feature_level == 1 and others:
             if others != self._in_the_way:
                 log.warning(
                     "the feature level stays %d: level %d needs %s for records of the store, and there are %d other keys: move them",
-                    machine.feature_level, level, OWN, others,
+                    machine.feature_level, level, " and ".join(OWN), others,
                 )  # fmt: skip
             self._in_the_way = others
             return

@@ -33,7 +33,7 @@ from tests.process.bench.systems import Scale
 from tests.process.bench.table import markdown
 
 ROUNDS = 10
-OBSTACLE = "/danube-raft/obstacle"
+OBSTACLE = "/danube-raft/counters/wait"
 """While this key is there, the feature level does not rise, so the nodes can go back."""
 LONG_S = 60.0
 """How long the clients may take to end, or a command."""

@@ -23,7 +23,7 @@ from tests.simulator.holders import USER
 from tests.simulator.keepers import KEPT
 from tests.simulator.pioneers import INNER
 
-NOT_WRITTEN = (OWN, COUNTERS, USER_COPIES + USER, KEPT, INNER)
+NOT_WRITTEN = (*OWN, COUNTERS, USER_COPIES + USER, KEPT, INNER)
 """What clients do not write themselves, what the keepers write, and what transactions.py looks at alone."""
 _VALUE_AT = {"put": 1, "put_with_ttl": 1, "compare_and_swap": 2}
 

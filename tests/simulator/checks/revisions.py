@@ -26,7 +26,7 @@ def check_revisions(archive, transactions=()):
             raise Violation(f"revisions with a gap: {revision} comes after {last}")
         keys = [event[KEY] for event in events]
         writes = [event for event in events if event[VALUE] is not None]
-        own = sum(begins(key, (OWN, USER_COPIES)) for key in keys)
+        own = sum(begins(key, (*OWN, USER_COPIES)) for key in keys)
         mixed = writes and len(events) - own > 1 and revision not in transactions
         if len(events) > 1 and (mixed or len(set(keys)) < len(keys)):
             raise Violation(f"a revision of more than one command: {events}")
