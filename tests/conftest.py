@@ -1,5 +1,7 @@
 """For all tests: what they start hears the signals that it would hear in a terminal, and nobody's own key is used."""
 
+import asyncio
+import inspect
 import os
 import signal
 from concurrent.futures import ThreadPoolExecutor
@@ -17,6 +19,19 @@ os.environ["DANUBE_RAFT_KEY_FILE"] = ""
 # The same examples in every run. A busy machine may take long for one of them.
 hypothesis.settings.register_profile("all", deadline=None, derandomize=True, database=None)
 hypothesis.settings.load_profile("all")
+
+
+LIMIT_S = 60
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_pyfunc_call(pyfuncitem):
+    """A test that is a coroutine runs in an event loop of its own."""
+    if not inspect.iscoroutinefunction(pyfuncitem.obj):
+        return None
+    given = {name: pyfuncitem.funcargs[name] for name in pyfuncitem._fixtureinfo.argnames}
+    asyncio.run(asyncio.wait_for(pyfuncitem.obj(**given), LIMIT_S))
+    return True
 
 
 @pytest.fixture

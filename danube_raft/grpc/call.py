@@ -8,7 +8,7 @@ from enum import IntEnum
 from typing import Any, Final, Protocol
 from urllib.parse import quote
 
-from danube_raft.grpc.exchange import Exchange
+from danube_raft.grpc.exchange import Exchange, ignore
 from danube_raft.grpc.limits import MESSAGE_BYTES
 from danube_raft.grpc.streams import Stream, block_of
 
@@ -66,8 +66,8 @@ class GrpcCall:
         """`decode` makes of the bytes of a message what `on_message` gets. It raises ValueError if they are none."""
         self.path = exchange.headers.fields[":path"]
         self.exchange = exchange
-        self.on_message: Callable[[Any], None] = lambda _: None
-        self.on_end: Callable[[], None] = lambda: None
+        self.on_message: Callable[[Any], None] = ignore
+        self.on_end: Callable[[], None] = ignore
         self._data = b""
         self._decode = decode
         exchange.on_data = self._receive
@@ -95,8 +95,8 @@ class GrpcCall:
                 self.finish(status=Status.INTERNAL, text="grpc: error unmarshalling request")
                 return
             self.on_message(message)
-        self._data = data[place:]
-        if not self.exchange.hold(len(self._data)):
+        before, self._data = self._data, b"" if self.exchange.is_over else data[place:]
+        if (before or self._data) and not self.exchange.hold(len(self._data)):
             self.finish(status=Status.RESOURCE_EXHAUSTED, text="grpc: too many unfinished messages")
 
     def _end(self) -> None:
@@ -114,6 +114,7 @@ class GrpcCall:
     def finish(self, message: bytes | None = None, status: Status = Status.OK, text: str = "") -> None:
         exchange = self.exchange
         self._data = b""
+        self.on_message = self.on_end = ignore
         if message is not None and isinstance(exchange, Stream):
             exchange.answer(_OPENING, _HEAD.pack(0, len(message)) + message, _CLOSING)
             return

@@ -1,6 +1,6 @@
 """A request and its answer, whatever the version of HTTP.
 
-Whoever serves it sets the three functions, and then answers: once with `answer`, or with `begin`, any number of `write`s and `finish`.
+The server sets the callbacks that it needs, and then answers: `begin`, any number of `write`s, and `finish`.
 """
 
 from __future__ import annotations
@@ -14,14 +14,14 @@ from danube_raft.grpc.headers import Headers
 Fields: TypeAlias = Mapping[str, str]
 
 
-def _nothing(*_: object) -> None:
-    pass
+def ignore(*_: object) -> None:
+    """A callback that does nothing."""
 
 
 class Exchange(ABC):
     """One request. The subclasses send the answer."""
 
-    __slots__ = ("headers", "is_working", "on_cancel", "on_data", "on_end", "on_sent", "user")
+    __slots__ = ("headers", "is_working", "on_close", "on_data", "on_end", "on_sent", "user")
 
     def __init__(self, headers: Headers, user: str | None) -> None:
         self.headers = headers
@@ -29,19 +29,25 @@ class Exchange(ABC):
         """The user that the client's certificate names; None: there is no certificate."""
         self.is_working = False
         """Whether work for this request is under way that the client cannot stop."""
-        self.on_data: Callable[[bytes], None] = _nothing
+        self.on_data: Callable[[bytes], None] = ignore
         """Gets the body of the request, in parts."""
-        self.on_end: Callable[[], None] = _nothing
+        self.on_end: Callable[[], None] = ignore
         """Called when the client has sent all of it."""
-        self.on_cancel: Callable[[], None] = _nothing
-        """Called if the client gives up, or its connection is lost, before the answer is finished."""
-        self.on_sent: Callable[[], None] = _nothing
+        self.on_close: Callable[[], None] = ignore
+        """Called once: when the answer has left, the client has given up, or its connection is lost."""
+        self.on_sent: Callable[[], None] = ignore
         """Called each time when all that was written has left."""
 
     @property
     @abstractmethod
     def is_over(self) -> bool:
         """Whether nothing can be sent any more."""
+
+    def closed(self) -> None:
+        """Call `on_close`, and drop all callbacks: they refer to this, so only the garbage collector could free a request."""
+        on_close = self.on_close
+        self.on_data = self.on_end = self.on_close = self.on_sent = ignore
+        on_close()
 
     def hold(self, size: int) -> bool:  # noqa: ARG002
         """Whether the client may have so many bytes of an unfinished message wait here. They replace those of the last call."""

@@ -45,13 +45,14 @@ class Exchange1(Exchange):
         if not self._is_over:
             self._is_over = True
             self._connection.send(h11.EndOfMessage())
+            self.closed()
             self._connection.next_request()
 
     def lose(self) -> None:
         """The connection is closed."""
         if not self._is_over:
             self._is_over = True
-            self.on_cancel()
+            self.closed()
 
 
 class Http1:
@@ -61,6 +62,8 @@ class Http1:
         self, write: Callable[[bytes], None], serve: Serve, user: str | None, close: Callable[[], None]
     ) -> None:
         self.is_paused = False
+        self.has_spoken = False
+        """Whether the head of a request has arrived."""
         self._write = write
         self._serve = serve
         self._user = user
@@ -68,6 +71,8 @@ class Http1:
         self._parser = h11.Connection(h11.SERVER, max_incomplete_event_size=HEADER_BYTES)
         self._exchange: Exchange1 | None = None
         self._received = 0
+        self._unread = 0
+        """Bytes that have arrived since the parser last needed more: requests that wait for an earlier answer."""
         self._is_reading = False
 
     @property
@@ -77,6 +82,10 @@ class Http1:
 
     def receive(self, data: bytes) -> None:
         """Process bytes of the client."""
+        self._unread += len(data)
+        if self._unread > HEADER_BYTES + MESSAGE_BYTES:
+            self._close()
+            return
         self._parser.receive_data(data)
         self._read()
 
@@ -101,7 +110,8 @@ class Http1:
             self._is_reading = False
 
     def _take_events(self) -> None:
-        while True:
+        # A client that takes no answers gets no new ones.
+        while self._exchange is not None or not self.is_paused:
             event = self._parser.next_event()
             if isinstance(event, h11.Request):
                 self._begin(event)
@@ -121,12 +131,14 @@ class Http1:
                 return
             else:
                 # More data is needed, or the answer to this request comes first.
+                if event is h11.NEED_DATA:
+                    self._unread = 0
                 if self._parser.they_are_waiting_for_100_continue:
                     self.send(h11.InformationalResponse(status_code=100, headers=[], reason="Continue"))
                 return
 
     def _begin(self, request: h11.Request) -> None:
-        self._received = 0
+        self._received, self.has_spoken = 0, True
         fields = {name.decode("latin-1"): value.decode("latin-1") for name, value in request.headers}
         headers = Headers(
             {**fields, ":method": request.method.decode(), ":path": request.target.decode("latin-1")}
@@ -151,6 +163,8 @@ class Http1:
         """The transport takes more."""
         if self._exchange is not None:
             self._exchange.on_sent()
+        else:
+            self._read()
 
     def lost(self) -> None:
         """The connection is closed."""

@@ -46,7 +46,8 @@ class Http2(Streams):
         self._serve = serve
         self._headers = HeaderDecoder()
         self._data = b""
-        self._has_preface = False
+        self.has_spoken = False
+        """Whether the preface has arrived."""
         self._last = 0
         """Number of the last stream that the client has opened."""
         self._credit = 0
@@ -79,13 +80,13 @@ class Http2(Streams):
         """Process bytes of the client. Raises ConnectionFault; then the connection must end."""
         data = self._data + data
         place = 0
-        if not self._has_preface:
+        if not self.has_spoken:
             if len(data) < len(PREFACE) and PREFACE.startswith(data):
                 self._data = data
                 return
             if not data.startswith(PREFACE):
                 raise ConnectionFault(Code.PROTOCOL_ERROR, "this is no HTTP/2")
-            self._has_preface = True
+            self.has_spoken = True
             place = len(PREFACE)
             self.write(frame(Kind.SETTINGS, 0, 0, _SETTINGS))
             self._return_window(limits.WINDOW_BYTES - FIRST_WINDOW)
@@ -261,7 +262,10 @@ class Http2(Streams):
         raise ConnectionFault(Code.PROTOCOL_ERROR, "clients do not push")
 
     def _ping_frame(self, flags: int, number: int, payload: bytes) -> None:
-        self._count_control()
+        # To choose their windows, gRPC's clients send a ping after nearly every answer.
+        if not self.has_sent:
+            self._count_control()
+        self.has_sent = False
         if number:
             raise ConnectionFault(Code.PROTOCOL_ERROR, "a ping belongs to the connection")
         if len(payload) != 8:

@@ -20,9 +20,9 @@ WINDOW_BYTES = 16 << 20
 UNSENT_BYTES = 32 << 20
 """Answers that the client has not taken yet. While there are more, new requests are refused. A single answer may be larger."""
 CONTROL_FRAMES = 2_000
-"""Frames per second that carry no request: settings, pings, resets, priorities and empty data."""
+"""Frames per second that carry no request: settings, resets, priorities, empty data, and pings but the first after an answer."""
 PREFACE_S = 10.0
-"""A connection that has sent no request after this time is closed."""
+"""Time for the TLS handshake, and then for the preface of HTTP/2 or the head of the first request of HTTP/1.1."""
 SILENT_S = 60.0
 """A client whose host does not answer for this long is gone."""
 SLOW_S = 60.0

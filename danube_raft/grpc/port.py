@@ -16,6 +16,8 @@ from danube_raft.grpc.http2 import Http2
 
 CHECK_S = 1.0
 """How often the port looks at its connections."""
+TURN_BYTES = 1 << 20
+"""More than this leaves before the end of the turn, so that the transport can tell when it has enough."""
 BACKLOG = 1_024
 """Connections that the system accepts before the port does."""
 
@@ -29,6 +31,7 @@ class HttpConnection(asyncio.Protocol):
         self._port = port
         self._loop = asyncio.get_running_loop()
         self._out: list[bytes] = []
+        self._out_bytes = 0
         self._first = b""
         self._speaks: Http1 | Http2 | None = None
         self._began_at = self._moved_at = self._loop.time()
@@ -48,6 +51,7 @@ class HttpConnection(asyncio.Protocol):
         self._port.connections.discard(self)
         if self._speaks is not None:
             self._speaks.lost()
+            self._speaks = None
 
     def data_received(self, data: bytes) -> None:
         if self._speaks is None:
@@ -72,12 +76,12 @@ class HttpConnection(asyncio.Protocol):
 
     def pause_writing(self) -> None:
         self._is_paused = True
+        self._moved_at = self._loop.time()
         if self._speaks is not None:
             self._speaks.is_paused = True
 
     def resume_writing(self) -> None:
         self._is_paused = False
-        self._moved_at = self._loop.time()
         if self._speaks is not None:
             self._speaks.is_paused = False
             self._speaks.resume()
@@ -89,9 +93,12 @@ class HttpConnection(asyncio.Protocol):
         if not self._out:
             self._loop.call_soon(self._flush)
         self._out.append(data)
+        self._out_bytes += len(data)
+        if self._out_bytes > TURN_BYTES:
+            self._flush()
 
     def _flush(self) -> None:
-        out, self._out = self._out, []
+        out, self._out, self._out_bytes = self._out, [], 0
         if out and not self._transport.is_closing():
             self._transport.write(b"".join(out))
 
@@ -106,7 +113,8 @@ class HttpConnection(asyncio.Protocol):
         """Close the connection if its client is too slow."""
         if isinstance(self._speaks, Http2):
             self._speaks.control_frames = 0
-        is_silent = self._speaks is None and now - self._began_at > limits.PREFACE_S
+        has_spoken = self._speaks is not None and self._speaks.has_spoken
+        is_silent = not has_spoken and now - self._began_at > limits.PREFACE_S
         if is_silent or (self._is_paused and now - self._moved_at > limits.SLOW_S):
             self._transport.abort()
 
@@ -153,7 +161,11 @@ class GrpcPort:
         """Accept connections from now on. `bound` has its address already. Raises OSError."""
         loop = asyncio.get_running_loop()
         self._server = await loop.create_server(
-            lambda: HttpConnection(self), sock=bound, ssl=context, backlog=BACKLOG
+            lambda: HttpConnection(self),
+            sock=bound,
+            ssl=context,
+            ssl_handshake_timeout=limits.PREFACE_S if context else None,
+            backlog=BACKLOG,
         )
         self._check()
 

@@ -89,16 +89,16 @@ class Stream(Exchange):
             self.send()
 
     def finish(self, trailers: Fields | None = None) -> None:
-        if self.is_working:
-            self.is_working = False
-            self._connection.work_done(self)
-        if self.is_over:
-            return
         if trailers is None:
-            self._ending = frame(Kind.DATA, END_STREAM, self.number)
+            self._end(frame(Kind.DATA, END_STREAM, self.number))
         else:
-            self._ending = frame(Kind.HEADERS, END_HEADERS | END_STREAM, self.number, block_of(trailers))
-        self.send()
+            self._end(frame(Kind.HEADERS, END_HEADERS | END_STREAM, self.number, block_of(trailers)))
+
+    def _end(self, last: bytes) -> None:
+        self._stop_working()
+        if not self.is_over:
+            self._ending = last
+            self.send()
 
     def answer(self, head: bytes, body: bytes, trailers: bytes) -> None:
         """Send a whole answer, whose headers are packed already: the usual case, and the fastest."""
@@ -113,15 +113,10 @@ class Stream(Exchange):
                 self._has_begun = True
                 connection.write(frame(Kind.HEADERS, END_HEADERS, self.number, head))
             self.write(body)
-            self._ending = (
-                None
-                if self.is_closed
-                else frame(Kind.HEADERS, END_HEADERS | END_STREAM, self.number, trailers)
-            )
-            self._stop_working()
-            self.send()
+            self._end(frame(Kind.HEADERS, END_HEADERS | END_STREAM, self.number, trailers))
             return
         connection.window -= size
+        connection.has_sent = True
         number = self.number
         connection.write(
             b"".join((
@@ -155,6 +150,7 @@ class Stream(Exchange):
             self.window -= size
             self._waiting -= size
             connection.unsent -= size
+            connection.has_sent = True
             connection.write(frame(Kind.DATA, 0, self.number, data))
         if self._ending is not None:
             connection.write(self._ending)
@@ -187,6 +183,8 @@ class Streams:
         """Bytes of unfinished messages."""
         self.is_paused = False
         """Whether the transport has enough to do."""
+        self.has_sent = False
+        """Whether a part of an answer has left since the last ping."""
         self.streams: dict[int, Stream] = {}
         self._blocked: dict[int, Stream] = {}
         self._abandoned = 0
@@ -198,12 +196,14 @@ class Streams:
     def remove(self, stream: Stream) -> None:
         """The answer has left."""
         stream.is_closed = True
-        stream.hold(0)
+        if self.held:
+            stream.hold(0)
         self.streams.pop(stream.number, None)
         self._blocked.pop(stream.number, None)
         if not stream.has_ended:
             # The client need not send the rest.
             self.write(frame(Kind.RST_STREAM, 0, stream.number, NUMBER.pack(Code.NO_ERROR)))
+        stream.closed()
 
     def work_done(self, stream: Stream) -> None:
         """The work for a request is done. If its client has given up, this makes room for another one."""
@@ -225,4 +225,4 @@ class Streams:
         self._blocked.pop(stream.number, None)
         stream.drop()
         self._abandoned += stream.is_working
-        stream.on_cancel()
+        stream.closed()

@@ -1,8 +1,6 @@
 """Short deadlines for the tests: what takes a second in life takes a quarter here. And both stores for each test."""
 
-import asyncio
 import functools
-import inspect
 
 import pytest
 from blocking_store import BlockingStore, LoopThread
@@ -10,18 +8,6 @@ from fake_node import FakeNode
 
 from danube_raft import MetadataStore
 from danube_raft.client import call
-
-LIMIT_S = 60
-
-
-@pytest.hookimpl(tryfirst=True)
-def pytest_pyfunc_call(pyfuncitem):
-    """A test that is a coroutine runs in an event loop of its own."""
-    if not inspect.iscoroutinefunction(pyfuncitem.obj):
-        return None
-    given = {name: pyfuncitem.funcargs[name] for name in pyfuncitem._fixtureinfo.argnames}
-    asyncio.run(asyncio.wait_for(pyfuncitem.obj(**given), LIMIT_S))
-    return True
 
 
 @pytest.fixture(autouse=True)

@@ -4,13 +4,17 @@ import asyncio
 import base64
 import http.client
 import json
+import sys
 
 import pytest
 from http2_client import REQUEST, Client
 from real_node import RealNode, free_ports, until
 
+from danube_raft.config import Config
 from danube_raft.grpc.frames import Code
-from danube_raft.node.etcd import front, messages
+from danube_raft.kv.collector import collector_paused
+from danube_raft.node.etcd import front, messages, watch
+from danube_raft.node.transport.node_link import NodeLink
 from tests.etcd.gateway import ask, leader_of
 
 CHANGES = 400
@@ -95,14 +99,23 @@ def test_a_watch_with_the_records_before_gets_any_number_of_changes(address):
 class FakeLink:
     """A node at which a watch begins and ends."""
 
+    watches = cluster_id = node_id = term = revision = 1
+
     def __init__(self):
         self.told = []
+        self.frames = []
+        self.asked = []
 
     def with_room(self):
         return self
 
     def watch(self, user, arguments, frame):
-        return 1
+        self.frames.append(frame)
+        return len(self.frames)
+
+    def ask(self, user, op, arguments, done, *options):
+        self.asked.append((op, arguments, done))
+        return len(self.asked)
 
     def tell(self, user, op, *arguments):
         self.told.append((op, *arguments))
@@ -133,3 +146,124 @@ def test_a_watch_that_needs_a_leader_ends_without_one_but_not_in_an_election(mon
 
     ended = [("watch_cancel", 1)], "14", {1: Code.NO_ERROR}
     assert asyncio.run(run()) == (([], None, {}) if returns else ended)
+
+
+def reply(*result):
+    return (1, 1, 0, 1, 1, 1, 1, *result)
+
+
+def record(key, revision, value=b""):
+    return (key, value, revision, revision, 1, 0, 0)
+
+
+class Call:
+    """One call of gRPC to a port whose node the test plays."""
+
+    def __init__(self, path):
+        self.link = FakeLink()
+        self.client = Client(front.Front(self.link, has_keys=False).serve)
+        self.method = messages.METHODS[path]
+        self.number = self.client.request(headers=tuple((dict(REQUEST) | {":path": path}).items()), end=False)
+        self._taken = 0
+
+    def send(self, data=None, end=False, **fields):
+        data = self.method.request(**fields).SerializeToString() if data is None else data
+        self.client.h2.send_data(self.number, b"\0" + len(data).to_bytes(4, "big") + data, end_stream=end)
+        self.client.step()
+
+    def answers(self):
+        """Those since the last call."""
+        self.client.step()
+        body, found = self.client.answer(self.number)[1], []
+        while self._taken < len(body):
+            start = self._taken + 5
+            self._taken = start + int.from_bytes(body[start - 4 : start], "big")
+            found.append(self.method.answer.FromString(body[start : self._taken]))
+        return found
+
+
+def watching(count=1, **fields):
+    call = Call("/etcdserverpb.Watch/Watch")
+    for place in range(count):
+        call.send(create_request={"key": b"a", "range_end": b"b", **fields})
+        call.link.frames[place](reply(1, 5))
+    assert [answer.created for answer in call.answers()] == [True] * count
+    return call
+
+
+async def test_watches_end_with_their_call_also_if_the_port_ends_it():
+    call = watching()
+    call.send(b"\xff\xff")
+    assert call.link.told == [("watch_cancel", 1)]
+
+
+async def test_progress_is_not_ahead_of_events_that_wait_for_the_rest_of_their_revision():
+    call = watching()
+    (frame,) = call.link.frames
+    frame(reply(0, ((0, record("a1", 6), None), (0, record("a2", 7), None)), 7, True))
+    call.send(progress_request={})
+    frame(reply(1, 6))
+    assert [(answer.watch_id, answer.header.revision) for answer in call.answers()] == [(-1, 5)]
+
+
+async def test_progress_waits_for_a_watch_that_began_meanwhile_and_not_for_one_that_ended():
+    call = watching(2)
+    call.send(progress_request={})
+    call.send(create_request={"key": b"a", "start_revision": 3})
+    call.send(cancel_request={"watch_id": 1})
+    call.link.frames[0](reply(1, 9))
+    assert [answer.canceled for answer in call.answers()] == [True]
+    call.link.frames[2](reply(1, 2))
+    assert [answer.header.revision for answer in call.answers() if answer.watch_id == -1] == [2]
+
+
+async def test_progress_is_never_behind_an_event_that_was_sent():
+    call = watching(2)
+    call.send(progress_request={})
+    call.link.frames[0](reply(1, 5))
+    call.link.frames[1](reply(0, ((0, record("a", 6), None),), 6, False))
+    call.link.frames[1](reply(1, 6))
+    assert [answer.watch_id for answer in call.answers()] == [1]
+
+
+async def test_the_last_fragment_says_so_although_its_revision_ends_beside_the_range(monkeypatch):
+    monkeypatch.setattr(watch, "FRAGMENT_BYTES", 1)
+    call = watching(fragment=True)
+    (frame,) = call.link.frames
+    frame(reply(0, ((0, record("a1", 6), None), (0, record("a2", 6), None)), 6, True))
+    frame(reply(0, ((0, record("c", 6), None),), 6, False))
+    assert [(len(answer.events), answer.fragment) for answer in call.answers()] == [(1, True), (1, False)]
+
+
+async def test_a_lock_is_not_granted_while_an_older_place_is_on_a_later_page():
+    call = Call("/v3lockpb.Lock/Lock")
+    call.send(name=b"l", lease=1, end=True)
+    for result in ((True, ()), ((record("l/1", 9),), b"token", 9, 1), ((record("l/2", 3),), None, 9, 1)):
+        call.link.asked[-1][2](reply(*result))
+    assert call.link.asked[-1][:2] == ("watch_poll", (b"l/2", 9, 10_000))
+
+
+async def test_a_request_leaves_no_garbage():
+    """Otherwise the collector would go through all requests under way, again and again."""
+    call = Call("/etcdserverpb.KV/Put")
+    call.send(key=b"a", end=True)
+    (stream,) = call.client.server.streams.values()
+    with collector_paused():
+        call.link.asked.pop()[2](reply(2, 1, None))
+        assert len(call.answers()) == 1
+        # This name, and the argument.
+        assert sys.getrefcount(stream) == 2
+
+
+async def test_silent_watches_are_kept_alive(monkeypatch):
+    """The node ends them after 30 seconds. By the time they began again, their revision could be compacted."""
+    link = NodeLink(Config(client_listen=f"127.0.0.1:{free_ports(1)[0]}"), None)
+    try:
+        number = link.watch(b"", ("a",), print)
+        told = []
+        monkeypatch.setattr(link, "tell", lambda *request: told.append(request))
+        link._sweeping.cancel()
+        link._sweep()
+        assert told == [(b"", "watch_credit", number, 0)]
+    finally:
+        link.close()

@@ -1,5 +1,7 @@
 """HTTP/1.1: requests that follow one another on a connection."""
 
+import pytest
+
 from danube_raft.grpc.call import GrpcCall
 from danube_raft.grpc.http1 import Http1
 
@@ -27,3 +29,29 @@ def test_an_answer_begins_once():
     GrpcCall(exchanges[0], bytes).finish(b"answer")
     assert b"".join(sent).count(b"HTTP/1.1 200 ") == 1
     assert server.is_idle
+
+
+def test_requests_behind_an_open_answer_have_a_limit():
+    closed = []
+    server = Http1(lambda _: None, lambda _: None, None, lambda: closed.append(True))
+    server.receive(b"GET /watch HTTP/1.1\r\nhost: a\r\n\r\n")
+    for _ in range(3):
+        server.receive(bytes(1 << 20))
+    assert closed
+
+
+def test_a_client_that_takes_no_answers_gets_no_new_ones():
+    served = []
+
+    def serve(exchange):
+        served.append(exchange)
+        server.is_paused = True
+        exchange.begin(200, {"content-length": "0"})
+        exchange.on_end = exchange.finish
+
+    server = Http1(lambda _: None, serve, None, pytest.fail)
+    server.receive(b"GET / HTTP/1.1\r\nhost: a\r\n\r\n" * 3)
+    assert len(served) == 1
+    server.is_paused = False
+    server.resume()
+    assert len(served) == 2

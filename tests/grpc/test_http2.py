@@ -76,7 +76,7 @@ def test_a_client_that_gives_up_frees_what_waits_and_its_place_when_the_work_is_
         number = client.request(end=False)
         exchange = client.exchanges[-1]
         exchange.is_working = True
-        exchange.on_cancel = lambda number=number: cancelled.append(number)
+        exchange.on_close = lambda number=number: cancelled.append(number)
         client.h2.reset_stream(number, int(Code.CANCEL))
         client.step()
     assert cancelled == [1, 3]
@@ -94,6 +94,15 @@ def test_who_takes_no_answers_gets_no_new_ones(monkeypatch):
     client.request()
     refused = client.request()
     assert client.resets() == {refused: Code.REFUSED_STREAM}
+
+
+def test_a_ping_after_each_answer_is_no_flood(monkeypatch):
+    monkeypatch.setattr(limits, "CONTROL_FRAMES", 10)
+    client = Client(answered)
+    for _ in range(20):
+        client.request()
+        client.h2.ping(bytes(8))
+    assert client.farewell() is None
 
 
 def test_a_client_may_keep_its_table_of_headers():

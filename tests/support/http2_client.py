@@ -56,8 +56,6 @@ class Client:
                 headers = dict(event.headers)
             elif isinstance(event, DataReceived):
                 body += event.data
-                if event.flow_controlled_length:
-                    self.h2.acknowledge_received_data(event.flow_controlled_length, number) if False else None
             elif isinstance(event, TrailersReceived):
                 trailers = dict(event.headers)
             elif isinstance(event, StreamEnded):

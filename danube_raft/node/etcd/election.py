@@ -7,6 +7,7 @@ from typing import Any
 
 from danube_raft.errors import Compacted
 from danube_raft.grpc.call import Rpc, Status
+from danube_raft.grpc.exchange import ignore
 from danube_raft.node.etcd import messages
 from danube_raft.node.etcd.locks import LOOK_MS, await_turn, place_of, places, take_place
 from danube_raft.node.etcd.records import EtcdError, answered, fill
@@ -14,7 +15,6 @@ from danube_raft.node.etcd.service import WAIT, Ask, Client, Plan
 from danube_raft.wire.client import R_RESULT
 
 AGAIN_S = 0.2
-NO_LEADER = EtcdError(Status.NOT_FOUND, "election: no leader")
 
 
 def campaign(request: Any) -> Plan:
@@ -57,7 +57,7 @@ def leader(request: Any) -> Plan:
     """Serve Leader."""
     queue, _ = yield from places(request.name)
     if not queue:
-        raise NO_LEADER
+        raise EtcdError(Status.NOT_FOUND, "election: no leader")
     answer = messages.LeaderResponse()
     fill(answer.kv, queue[0])
     return answered(answer, (yield Ask("get", (request.name,))))
@@ -65,9 +65,13 @@ def leader(request: Any) -> Plan:
 
 def observe(call: Rpc, client: Client) -> None:
     """Serve Observe: every leader, and everything that it proclaims."""
+
+    def take(request: Any) -> None:
+        call.on_message = ignore
+        Observer(call, client, request.name).look()
+
     call.open()
-    call.on_message = lambda request: Observer(call, client, request.name).look()
-    call.on_end = lambda: None
+    call.on_message = take
 
 
 class Observer:
@@ -83,7 +87,8 @@ class Observer:
     def look(self) -> None:
         """Look who leads, and tell the client what is new."""
         if not self._call.exchange.is_over:
-            self._client.run(self._next(), self._tell, self._fail)
+            run = self._client.run(self._next(), self._tell, self._fail)
+            self._call.exchange.on_close = run.give_up
 
     def _next(self) -> Plan:
         queue, revision = yield from places(self._name)
@@ -101,5 +106,8 @@ class Observer:
         self.look()
 
     def _fail(self, refusal: EtcdError) -> None:
+        if refusal.status in (Status.PERMISSION_DENIED, Status.INVALID_ARGUMENT):
+            self._call.finish(status=refusal.status, text=refusal.text)
+            return
         pause = 0.0 if refusal.code == Compacted.code else AGAIN_S
         asyncio.get_running_loop().call_later(pause, self.look)

@@ -143,5 +143,3 @@ class Front:
         for call in calls:
             if not call.exchange.is_over:
                 call.finish(status=Status.UNAVAILABLE, text="etcdserver: no leader")
-                # The service has work to end, just as if the client had gone.
-                call.exchange.on_cancel()

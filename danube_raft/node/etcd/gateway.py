@@ -14,7 +14,7 @@ from typing import Any, Final
 from google.protobuf import json_format
 
 from danube_raft.grpc.call import Status
-from danube_raft.grpc.exchange import Exchange
+from danube_raft.grpc.exchange import Exchange, ignore
 from danube_raft.grpc.limits import MESSAGE_BYTES
 from danube_raft.node.etcd.maintenance import VERSION
 from danube_raft.node.etcd.messages import METHODS
@@ -107,8 +107,8 @@ class JsonCall:
     def __init__(self, exchange: Exchange, path: str) -> None:
         self.path = path
         self.exchange = exchange
-        self.on_message: Callable[[Any], None] = lambda _: None
-        self.on_end: Callable[[], None] = lambda: None
+        self.on_message: Callable[[Any], None] = ignore
+        self.on_end: Callable[[], None] = ignore
         self._method = METHODS[path]
         self._body: list[bytes] = []
         self._size = 0
@@ -158,6 +158,7 @@ class JsonCall:
         self.exchange.write(_packed({"result": self._plain(message)}) + b"\n")
 
     def finish(self, message: bytes | None = None, status: Status = Status.OK, text: str = "") -> None:
+        self.on_message = self.on_end = ignore
         if not self._has_begun:
             if status:
                 refuse(self.exchange, HTTP_STATUS[status], status, text)

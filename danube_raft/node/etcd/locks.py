@@ -16,7 +16,8 @@ from danube_raft.node.etcd import messages
 from danube_raft.node.etcd.records import EtcdError, answered, refused
 from danube_raft.node.etcd.service import WAIT, Ask, Plan
 from danube_raft.node.transport.node_link import Reply
-from danube_raft.wire.client import LINEARIZABLE, R_RESULT
+from danube_raft.wire.byte_key import bytes_of
+from danube_raft.wire.client import LINEARIZABLE, R_RESULT, STALE
 
 TTL_MS = 60_000
 """Of a lease for a client that brings none."""
@@ -49,8 +50,14 @@ def take_place(name: bytes, lease: int, value: bytes) -> Generator[Ask, Reply, t
 
 def places(name: bytes) -> Generator[Ask, Reply, tuple[list[Record], int]]:
     """The places in the queue, the first one first, and their revision."""
-    reply = yield Ask("range", (name + b"/",), LINEARIZABLE)
-    return sorted(reply[R_RESULT], key=itemgetter(2)), reply[R_RESULT + 2]
+    found: list[Record] = []
+    token = None
+    while True:
+        reply = yield Ask("range", (name + b"/", None, token), LINEARIZABLE if token is None else STALE)
+        page, token, revision, _ = reply[R_RESULT:]
+        found += page
+        if token is None:
+            return sorted(found, key=itemgetter(2)), revision
 
 
 def await_turn(name: bytes, lease: int) -> Generator[Ask, Reply, Record]:
@@ -66,14 +73,16 @@ def await_turn(name: bytes, lease: int) -> Generator[Ask, Reply, Record]:
 def _first_of(name: bytes, key: bytes) -> Generator[Ask, Reply, Record]:
     while True:
         queue, revision = yield from places(name)
-        keys = [record[0].encode() if isinstance(record[0], str) else record[0] for record in queue]
+        keys = [bytes_of(record[0]) for record in queue]
         if key not in keys:
             raise refused(Status.NOT_FOUND, "requested lease not found")
         ahead = keys.index(key)
         if not ahead:
             return queue[0]
+        # Many may wait, and each would keep the whole queue meanwhile.
+        before, queue, keys = keys[ahead - 1], [], []
         try:
-            yield Ask(WAIT, (keys[ahead - 1], revision, LOOK_MS), None, 2 * LOOK_MS)
+            yield Ask(WAIT, (before, revision, LOOK_MS), None, 2 * LOOK_MS)
         except EtcdError as refusal:
             if refusal.code != Compacted.code:
                 raise

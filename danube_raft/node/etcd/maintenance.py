@@ -6,6 +6,7 @@ from typing import Any, Final
 from zlib import crc32
 
 from danube_raft.grpc.call import Rpc, Status
+from danube_raft.grpc.exchange import ignore
 from danube_raft.kv.limits import MAX_STATE_BYTES
 from danube_raft.node.etcd import messages
 from danube_raft.node.etcd.records import answered, refused
@@ -28,7 +29,7 @@ def status(request: Any) -> Plan:  # noqa: ARG001 -- it is empty
     answer = messages.StatusResponse(
         version=VERSION, storageVersion=VERSION, raftTerm=reply[R_TERM], leader=found["leader_id"], dbSize=size, dbSizeInUse=size,
         dbSizeQuota=MAX_STATE_BYTES, raftIndex=found["commit_index"], raftAppliedIndex=found["applied_index"],
-        isLearner=found["role"] == "learner",
+        isLearner=any(row["node_id"] == found["node_id"] and row["kind"] == "learner" for row in found.get("members", ())),
     )  # fmt: skip
     if not answer.leader:
         answer.errors.append("etcdserver: no leader")
@@ -92,6 +93,7 @@ def watch_health(call: Rpc, client: Client) -> None:
     """Serve Watch of the health service: the present state, and the call stays open."""
 
     def take(request: Any) -> None:
+        call.on_message = ignore
         client.run(health(request), lambda answer: call.send(answer.SerializeToString()), lambda _: None)
 
     call.open()

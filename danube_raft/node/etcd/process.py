@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import gc
 import os
 import resource
 import socket
@@ -27,6 +28,8 @@ LEVEL = 2
 """The feature level that this API needs."""
 AGAIN_S = 0.1
 POLL_MS = 10_000
+YOUNG_OBJECTS = 50_000
+"""A garbage collection begins after so many new objects. Requests leave no garbage, but each one under way holds twenty objects."""
 LEAVE_S = 0.5
 """How long the last requests may take when the node stops."""
 
@@ -36,6 +39,8 @@ def serve(boot: Boot) -> int:
     context = open_context(io_threads=1)
     address = ipc_address(boot.sockets, boot.identity.boot_epoch)
     edge = LocalEdge(context, address(SUPERVISOR, ETCD), False, boot.identity.boot_epoch)
+    gc.freeze()
+    gc.set_threshold(YOUNG_OBJECTS)
     try:
         asyncio.run(_run(boot, edge))
     except DanubeRaftError as error:

@@ -12,6 +12,7 @@ from collections.abc import Callable, Generator
 from typing import Any, NamedTuple, TypeAlias
 
 from danube_raft.grpc.call import Rpc, Status
+from danube_raft.grpc.exchange import ignore
 from danube_raft.node.etcd.records import EtcdError, refusal_of
 from danube_raft.node.transport.node_link import NodeLink, Reply
 from danube_raft.wire.client import R_STATUS
@@ -99,9 +100,11 @@ class Execution:
             else:
                 ask = self._plan.send(reply)
         except StopIteration as end:
+            self._wait = 0
             self._done(end.value)
         except EtcdError as refusal:
-            self._failed(refusal)
+            self._wait = 0
+            self._failed(refusal.with_traceback(None))
         except Exception:
             log.exception("a request of an etcd client failed")
             self._failed(EtcdError(Status.INTERNAL, "etcdserver: internal error"))
@@ -116,16 +119,12 @@ class Execution:
                 link.abandon(number)
 
 
-def _ignore(request: Any) -> None:
-    pass
-
-
 def serve_once(service: Service, call: Rpc, client: Client) -> None:
     """Serve a call with one message and one answer."""
 
     def take(request: Any) -> None:
         # Such a call has one message. Others that follow would cause work that no limit counts.
-        call.on_message = _ignore
+        call.on_message = ignore
         call.exchange.is_working = True
         try:
             plan = service(request)
@@ -133,7 +132,8 @@ def serve_once(service: Service, call: Rpc, client: Client) -> None:
             failed(refusal)
         else:
             run = client.run(plan, done, failed, call.exchange.headers.timeout_ms)
-            call.exchange.on_cancel = run.give_up
+            if not call.exchange.is_over:
+                call.exchange.on_close = run.give_up
 
     def done(answer: Any) -> None:
         call.finish(answer.SerializeToString())
@@ -141,4 +141,8 @@ def serve_once(service: Service, call: Rpc, client: Client) -> None:
     def failed(refusal: EtcdError) -> None:
         call.finish(status=refusal.status, text=refusal.text)
 
-    call.on_message = take
+    def end() -> None:
+        if not call.exchange.is_working:
+            call.finish(status=Status.INTERNAL, text="grpc: the call has no message")
+
+    call.on_message, call.on_end = take, end

@@ -13,14 +13,16 @@ from typing import Any, Final
 
 from danube_raft.errors import Compacted, PermissionDenied, Unauthenticated
 from danube_raft.grpc.call import Rpc, Status
+from danube_raft.grpc.exchange import ignore
 from danube_raft.kv.events import event_bytes
+from danube_raft.kv.record import MOD_REVISION
 from danube_raft.node.etcd import messages
 from danube_raft.node.etcd.records import fill, refusal_of
 from danube_raft.node.etcd.service import Client
 from danube_raft.node.transport.node_link import Reply
 from danube_raft.wire.byte_key import bytes_of, key_of
 from danube_raft.wire.client import DELETE_EVENT, FRAME_PROGRESS, R_RESULT, R_STATUS
-from danube_raft.wire.limits import WATCH_CREDIT_BYTES
+from danube_raft.wire.limits import MAX_INTEGER, WATCH_CREDIT_BYTES
 from danube_raft.wire.needs import shared_prefix
 
 AGAIN_S = 0.2
@@ -28,21 +30,23 @@ AGAIN_S = 0.2
 PROGRESS_S: Final = 600.0
 """How often a client that wants to know it is told how far a silent watch is."""
 FRAGMENT_BYTES: Final = 1 << 20
-"""Events of one revision that a client takes in parts come in parts of about this size."""
+"""A client that takes answers in parts gets parts of about this size."""
 FRAME_COST: Final = 64
 """Bytes of a frame beside its events, at most."""
+CREDIT_BYTES: Final = WATCH_CREDIT_BYTES // 4
 NO_WATCH: Final = -1
-WATCHES_MAX: Final = 1_000
-"""Watches on one call."""
+WATCHES_MAX: Final = 20_000
+"""Watches on one call. The Go client has all its watches on one."""
+ALL_WATCHES_MAX: Final = 200_000
+"""Watches of all clients of this port."""
 
 
 def serve(call: Rpc, client: Client) -> None:
     """Serve the watches of a call."""
     watches = WatchStream(call, client)
     call.on_message = watches.take
-    # Some clients end their half at once, and go on to read.
-    call.on_end = lambda: None
-    call.exchange.on_cancel = watches.close
+    # No `on_end`: some clients end their half at once, and go on to read.
+    call.exchange.on_close = watches.close
     call.exchange.on_sent = watches.return_credit
     call.open()
 
@@ -55,8 +59,14 @@ class WatchStream:
         self.call = call
         self._by_id: dict[int, EtcdWatch] = {}
         self._next_id = 0
-        self._progress: dict[int, int | None] = {}
-        """By watch: how far it is, once its node has answered the client's question for all."""
+        self.owing: set[EtcdWatch] = set()
+        """Those whose events the client has not taken yet."""
+        self._asked: set[int] = set()
+        """The watches that have yet to report how far they are, after the client has asked that for all."""
+        self._lowest: int | None = None
+        """The lowest revision that the others have reported; None: the client has not asked."""
+        self._sent = 0
+        """The highest revision of all events that were sent."""
 
     def take(self, request: Any) -> None:
         """Process a request of the client."""
@@ -64,14 +74,19 @@ class WatchStream:
         if kind == "create_request":
             self._create(request.create_request)
         elif kind == "cancel_request":
-            watch = self._by_id.pop(request.cancel_request.watch_id, None)
+            watch = self._by_id.get(request.cancel_request.watch_id)
             if watch is not None:
                 watch.close()
                 self.send(watch_id=watch.id, canceled=True)
-        elif kind == "progress_request" and self._by_id:
-            self._progress = dict.fromkeys(self._by_id)
-            for watch in self._by_id.values():
-                watch.ask_progress()
+                self.remove(watch)
+        elif kind == "progress_request" and self._lowest is None:
+            self._ask_progress()
+
+    def _ask_progress(self) -> None:
+        self._asked = set(self._by_id)
+        self._lowest = MAX_INTEGER if self._asked else None
+        for watch in self._by_id.values():
+            watch.ask_progress()
 
     def _create(self, request: Any) -> None:
         if request.watch_id in self._by_id and request.watch_id:
@@ -80,11 +95,14 @@ class WatchStream:
             reason = "mvcc: watcher range is empty"
         elif request.start_revision < 0:
             reason = "etcdserver: mvcc: required revision has been compacted"
-        elif len(self._by_id) >= WATCHES_MAX:
+        elif len(self._by_id) >= WATCHES_MAX or self.client.link.watches >= ALL_WATCHES_MAX:
             reason = "etcdserver: too many requests"
         else:
             watch = EtcdWatch(self, request.watch_id or self._free_id(), request)
             self._by_id[watch.id] = watch
+            if self._lowest is not None:
+                # The answer holds for this one as well. Its first frame tells how far it is.
+                self._asked.add(watch.id)
             watch.begin()
             return
         self.send(watch_id=NO_WATCH, created=True, canceled=True, cancel_reason=reason)
@@ -97,17 +115,24 @@ class WatchStream:
 
     def progressed(self, watch: EtcdWatch, revision: int) -> None:
         """A watch has got everything up to this revision. If the client has asked about all, answer with the lowest."""
-        if watch.id not in self._progress:
+        if self._lowest is not None and watch.id in self._asked:
+            self._lowest = min(self._lowest, revision)
+            self._reported(watch)
+
+    def _reported(self, watch: EtcdWatch) -> None:
+        self._asked.discard(watch.id)
+        if self._asked or self._lowest is None:
             return
-        self._progress[watch.id] = revision
-        found = [each for each in self._progress.values() if each is not None]
-        if len(found) == len(self._progress):
-            self._progress = {}
-            self.send(min(found), watch_id=NO_WATCH)
+        lowest, self._lowest = self._lowest, None
+        # As with etcd, there is no answer while a watch lags: clients continue all watches behind it, and would get events twice.
+        if self._sent <= lowest < MAX_INTEGER:
+            self.send(lowest, watch_id=NO_WATCH)
 
     def send(self, revision: int = 0, events: Sequence[Any] = (), **fields: Any) -> None:
         """Send an answer. `revision`: that of the header; 0: the newest known one."""
         link = self.client.link
+        if events:
+            self._sent = max(self._sent, revision)
         answer = messages.WatchResponse(events=events, **fields)
         answer.header.cluster_id, answer.header.member_id = link.cluster_id, link.node_id
         answer.header.raft_term, answer.header.revision = link.term, revision or link.revision
@@ -116,19 +141,21 @@ class WatchStream:
     def remove(self, watch: EtcdWatch) -> None:
         """A watch has ended."""
         self._by_id.pop(watch.id, None)
-        self._progress.pop(watch.id, None)
+        self.owing.discard(watch)
+        self._reported(watch)
 
     def return_credit(self) -> None:
         """Everything was sent."""
-        for watch in self._by_id.values():
-            watch.return_credit()
+        while self.owing:
+            self.owing.pop().return_credit()
 
     def close(self) -> None:
-        """The client has gone."""
+        """The call is over."""
         for watch in self._by_id.values():
             watch.close()
         self._by_id.clear()
-        self.call.finish()
+        self.owing.clear()
+        self.call.on_message = ignore
 
 
 class EtcdWatch:
@@ -148,7 +175,7 @@ class EtcdWatch:
         self._parts: list[Any] = []
         """Events of a revision that is not complete yet."""
         self._owed = 0
-        """Bytes of events that the client has not taken yet."""
+        """Credit that the node has not got back yet."""
         self._silent_since = 0.0
         self._again: asyncio.TimerHandle | None = None
 
@@ -185,8 +212,8 @@ class EtcdWatch:
         self._tell("watch_progress")
 
     def return_credit(self) -> None:
-        """The client has taken all events."""
-        if self._owed:
+        """The client has taken all events. A request for each frame would cost as much as the frame, so credit goes back in parts."""
+        if self._owed >= CREDIT_BYTES:
             owed, self._owed = self._owed, 0
             self._tell("watch_credit", owed)
 
@@ -210,19 +237,16 @@ class EtcdWatch:
         events, revision, more = rest
         # The node has charged no more than this. With less in return, it would stop one day.
         cost = FRAME_COST + sum(map(event_bytes, events))
-        self._owed += cost
         self._parts += filter(self._includes, events)
         if not more:
             self._next = revision + 1
-        is_sent = len(self._parts) > 0 and (
-            not more or (self._request.fragment and self._owed > FRAGMENT_BYTES)
-        )
-        if is_sent:
-            self._send(revision, is_fragment=more)
+        if self._parts and not more:
+            self._owed += cost
+            self._all.owing.add(self)
+            self._send(revision)
         else:
             # The node sends the rest of a revision only for credit, and the client gets it as a whole. What was sent before may still wait for
             # the client, so its credit does.
-            self._owed -= cost
             self._tell("watch_credit", cost)
 
     def _includes(self, event: Any) -> bool:
@@ -231,12 +255,24 @@ class EtcdWatch:
             return bool(key == self._start)
         return bool(self._start <= key and (self._end == b"\0" or key < self._end))
 
-    def _send(self, revision: int, *, is_fragment: bool = False) -> None:
+    def _send(self, revision: int) -> None:
         events, self._parts = self._parts, []
         self._silent_since = self._now()
-        self._all.send(revision, list(map(_event, events)), watch_id=self.id, fragment=is_fragment)
+        start = size = 0
+        if self._request.fragment:
+            for place, event in enumerate(events):
+                if size > FRAGMENT_BYTES:
+                    self._all.send(
+                        revision, list(map(_event, events[start:place])), watch_id=self.id, fragment=True
+                    )
+                    start, size = place, 0
+                size += event_bytes(event)
+        self._all.send(revision, list(map(_event, events[start:])), watch_id=self.id)
 
     def _mark(self, revision: int) -> None:
+        if self._parts:
+            # The node has sent these, and the client has not got them yet.
+            revision = min(revision, self._parts[0][1][MOD_REVISION] - 1)
         self._next = max(self._next, revision + 1)
         self._all.progressed(self, revision)
         # The first mark only says where the watch begins.

@@ -36,7 +36,6 @@ from danube_raft.node.kv_server.service import ClientRequest, Replica, Service
 from danube_raft.node.kv_server.writes import WriteService
 from danube_raft.storage.snapshots import SnapshotDir
 from danube_raft.wire.arguments import OWN
-from danube_raft.wire.byte_key import below
 from danube_raft.wire.client import ARGS
 from danube_raft.wire.entry import Entry, unpack_configuration
 

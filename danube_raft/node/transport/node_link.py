@@ -24,9 +24,9 @@ from danube_raft.node.transport.authenticator import connect
 from danube_raft.node.transport.client_port import local_address, own_address
 from danube_raft.node.transport.local_edge import open_context
 from danube_raft.wire import codec
-from danube_raft.wire.client import R_REQUEST_ID, R_REVISION, VERSION, unpack_replies
+from danube_raft.wire.client import R_RESULT, VERSION
 from danube_raft.wire.keys import CLIENT_PORT, NodeKeys
-from danube_raft.wire.limits import FRAME_BYTES, FRAME_REQUESTS, REQUEST_MS
+from danube_raft.wire.limits import FRAME_BYTES, FRAME_REQUESTS, REQUEST_MS, WATCH_SILENCE_MS
 
 Reply = tuple[Any, ...]
 """As it comes from the node, see `wire/client.py`."""
@@ -34,6 +34,8 @@ Done = Callable[[Reply], None]
 
 SWEEP_S = 1.0
 """How often to look for requests that the node has not answered."""
+KEEP_ALIVE_S = WATCH_SILENCE_MS / 3_000
+"""How often the node learns that the watches are still wanted."""
 LATE_MS = 1_000
 """The node answers at the deadline. So long after that, the answer is lost."""
 RECONNECT_MS = 20
@@ -75,9 +77,12 @@ class NodeLink:
         self._numbers = itertools.count(1)
         self._waiting: dict[int, tuple[Done, float]] = {}
         """By id: who gets the answer, and when it counts as lost."""
-        self._watches: dict[int, Done] = {}
-        self._requests: list[tuple[bytes, bytes]] = []
-        """For whom, and the packed request."""
+        self._watches: dict[int, tuple[Done, bytes]] = {}
+        """By id: who gets the frames, and for whom the node serves it."""
+        self._keep_alive_at = 0.0
+        self._requests: dict[bytes, list[bytes]] = {}
+        """By user: the packed requests of this turn."""
+        self._readable = [(self._socket, zmq.POLLIN)]
         self._pack = codec.packer()
         self._loop.add_reader(int(self._socket.getsockopt(zmq.FD)), self._turn)
         self._loop.add_reader(int(self._monitor.getsockopt(zmq.FD)), self._look_at_connection)
@@ -106,6 +111,11 @@ class NodeLink:
         if waiting is not None:
             waiting[0](LOST)
 
+    @property
+    def watches(self) -> int:
+        """How many watches there are, also on the further connections."""
+        return len(self._watches) + (0 if self._next is None else self._next.watches)
+
     def with_room(self) -> NodeLink:
         """A connection for one more watch: the node limits their number on each."""
         link = self
@@ -118,7 +128,7 @@ class NodeLink:
     def watch(self, user: bytes, arguments: tuple[Any, ...], frame: Done) -> int:
         """Begin a watch. `frame` gets each answer to it, until `forget`. Returns its number."""
         number = next(self._numbers)
-        self._watches[number] = frame
+        self._watches[number] = frame, user
         self._post(user, (VERSION, "watch", number, None, None, None, None, None, None, *arguments))
         return number
 
@@ -133,46 +143,48 @@ class NodeLink:
     def _post(self, user: bytes, request: tuple[Any, ...]) -> None:
         if not self._requests:
             self._loop.call_soon(self._turn)
-        self._requests.append((user, self._pack(request)))
+        self._requests.setdefault(user, []).append(self._pack(request))
 
     # ---------------------------------------------------------------- the socket
 
     def _turn(self) -> None:
         """Send everything, then receive everything: the descriptor reports a message only once."""
-        requests, self._requests = self._requests, []
-        for user, group in itertools.groupby(requests, key=lambda request: request[0]):
-            self._send(user, [packed for _, packed in group])
-        while True:
-            try:
-                *_, body = self._socket.recv_multipart(zmq.NOBLOCK)
-            except zmq.Again:
-                break
-            for reply in unpack_replies(body):
-                self._take(reply)
-        if self._requests:
-            self._loop.call_soon(self._turn)
+        if self._socket.closed:
+            return
+        requests, self._requests = self._requests, {}
+        for user, packed in requests.items():
+            self._send(user, packed)
+        while zmq.zmq_poll(self._readable, 0):
+            frame = self._socket.recv(zmq.NOBLOCK, copy=False)
+            if not frame.more:
+                self._take(frame.bytes)
 
     def _send(self, user: bytes, requests: list[bytes]) -> None:
         frame: list[bytes] = []
         size = 0
         for request in requests:
             if frame and (len(frame) == FRAME_REQUESTS or size + len(request) > FRAME_BYTES):
-                self._socket.send_multipart((user, b"", b"".join(frame)) if user else (b"".join(frame),))
+                self._send_frame(user, frame)
                 frame, size = [], 0
             frame.append(request)
             size += len(request)
-        self._socket.send_multipart((user, b"", b"".join(frame)) if user else (b"".join(frame),))
+        self._send_frame(user, frame)
 
-    def _take(self, reply: Reply) -> None:
+    def _send_frame(self, user: bytes, requests: list[bytes]) -> None:
+        if user:
+            self._socket.send(user, zmq.SNDMORE)
+            self._socket.send(b"", zmq.SNDMORE)
+        self._socket.send(b"".join(requests))
+
+    def _take(self, body: bytes) -> None:
         first = self._first
-        first.cluster_id, first.node_id, first.term = reply[3:R_REVISION]
-        first.revision = max(first.revision, reply[R_REVISION])
-        number = reply[R_REQUEST_ID]
-        waiting = self._waiting.pop(number, None)
-        if waiting is not None:
-            _pass_on(waiting[0], reply)
-        elif number in self._watches:
-            _pass_on(self._watches[number], reply)
+        for reply in codec.unpack_stream(body):
+            _, number, _, first.cluster_id, first.node_id, first.term, revision = reply[:R_RESULT]
+            if revision > first.revision:  # noqa: PLR1730 -- without a call
+                first.revision = revision
+            waiting = self._waiting.pop(number, None) or self._watches.get(number)
+            if waiting is not None:
+                _pass_on(waiting[0], reply)
 
     # ---------------------------------------------------------------- a node that does not answer
 
@@ -183,13 +195,17 @@ class NodeLink:
             watches, self._watches = self._watches, {}
             for done, _ in waiting.values():
                 _pass_on(done, LOST)
-            for frame in watches.values():
+            for frame, _ in watches.values():
                 _pass_on(frame, LOST)
 
     def _sweep(self) -> None:
         now = self._loop.time()
         for number in [number for number, (_, until) in self._waiting.items() if until < now]:
             _pass_on(self._waiting.pop(number)[0], LOST)
+        if now >= self._keep_alive_at:
+            self._keep_alive_at = now + KEEP_ALIVE_S
+            for number, (_, user) in self._watches.items():
+                self.tell(user, "watch_credit", number, 0)
         self._sweeping = self._loop.call_later(SWEEP_S, self._sweep)
 
     def close(self) -> None:
