@@ -17,7 +17,7 @@ indexes, so that a range over the present never visits deleted keys. Compaction 
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from heapq import merge
 from operator import is_not, itemgetter
 from typing import Any
@@ -29,11 +29,13 @@ from danube_raft.kv.collector import ByKey
 from danube_raft.kv.record import KEY, MOD_REVISION, OVERHEAD_BYTES, VALUE, Record, cost, tombstone
 from danube_raft.wire.byte_key import AnyKey
 
+_key = itemgetter(KEY)
 _mod_revision = itemgetter(MOD_REVISION)
 _value = itemgetter(VALUE)
 
-PROGRESS_KEYS = 10_000
-"""A change that deletes or compacts millions of keys takes seconds. It reports its progress each time it has done this many."""
+PROGRESS_KEYS = 1_000
+"""A change that deletes or compacts millions of keys takes seconds. It goes through them in parts of this size, which fit into the
+processor's cache, and reports its progress after each."""
 AT_ONCE = 2_000
 """No compaction drops more events than this, unless they share a revision: all other writes wait for it."""
 HUGE = 4
@@ -43,6 +45,12 @@ MANY = 8
 """If more than this fraction (1/n) of the keys is deleted, their index is made anew: to remove them one by one would take longer."""
 FEW = 100
 """Up to this many keys are moved in the index of deleted keys one by one. For more, the index is made anew."""
+
+
+def _total_cost(versions: Collection[Record]) -> int:
+    """The sum of `record.cost`, without a call for each."""
+    values = filter(None, map(_value, versions))
+    return OVERHEAD_BYTES * len(versions) + sum(map(len, map(_key, versions))) + sum(map(len, values))
 
 
 def _place(chain: list[Record], version: Record) -> int:
@@ -96,9 +104,8 @@ class History:
         restored.records = records
         restored.chains = chains
         restored.events = events
-        restored.event_bytes = sum(map(cost, events))
-        values = map(_value, records.values())
-        restored.state_bytes = OVERHEAD_BYTES * len(records) + sum(map(len, records)) + sum(map(len, values))
+        restored.event_bytes = _total_cost(events)
+        restored.state_bytes = _total_cost(records.values())
         restored.state_bytes += sum(sum(map(cost, chain)) for chain in chains.values())
         restored._live = SortedList(records)
         restored._dead = None
@@ -149,9 +156,6 @@ class History:
             self._dead = None
         elif self._dead is not None:
             self._dead.update(keys)
-        size = OVERHEAD_BYTES * len(keys) + sum(map(len, keys))
-        self.event_bytes += size
-        self.state_bytes += size
         self.revision = revision
         return removed
 
@@ -159,13 +163,16 @@ class History:
         """Make tombstones the present of these keys. There may be many, so most of this are loops of the interpreter's own."""
         removed = list(map(self.records.pop, keys))
         gone = [tombstone(key, revision) for key in keys]
-        versions = list(map(list, zip(removed, gone, strict=True)))
+        versions = [[old, new] for old, new in zip(removed, gone, strict=True)]
         chains = list(map(self.chains.setdefault, keys, versions))
         if any(map(is_not, chains, versions)):
             for chain, new in zip(chains, versions, strict=True):
                 if chain is not new:
                     chain += new
         self.events += gone
+        size = OVERHEAD_BYTES * len(keys) + sum(map(len, keys))
+        self.event_bytes += size
+        self.state_bytes += size
         return removed
 
     # ---------------------------------------------------------------- compaction
@@ -193,7 +200,7 @@ class History:
         revision = self.events[0][MOD_REVISION]
         if self._oldest[0] != revision:
             together = self.position(revision + 1)
-            self._oldest = revision, together, sum(map(cost, self.events[:together]))
+            self._oldest = revision, together, _total_cost(self.events[:together])
         return self._oldest
 
     def compact(self, revision: int) -> None:
@@ -202,44 +209,51 @@ class History:
         if self.before_compaction is not None:
             self.before_compaction(revision)
         cut = self.position(revision + 1)
-        dropped = self.events[:cut]
-        del self.events[:cut]
-        self.event_bytes -= sum(map(cost, dropped))
-        self.compaction_revision = revision
-        # Each key is trimmed once, however many of its events are dropped. This has to be quick: all replicas compact
-        # at the same entry, so no node serves requests meanwhile.
-        chains, records = self.chains, self.records
-        newest = {event[KEY]: event for event in dropped}
-        gone = []
-        freed = 0
-        for done, (key, version) in enumerate(newest.items(), 1):
-            chain = chains.get(key)
-            if chain is not None:
-                cut = self._superseded(chain, version)
-                for old in chain[:cut]:
-                    # Spelled out, since `cost` would take twice as long.
-                    value = old[VALUE]
-                    freed += OVERHEAD_BYTES + len(key) + (0 if value is None else len(value))
-                if cut < len(chain):
-                    del chain[:cut]
-                else:
-                    del chains[key]
-                    if key not in records:
-                        gone.append(key)
-            if not done % PROGRESS_KEYS:
+        gone: list[AnyKey] = []
+        for start in range(0, cut, PROGRESS_KEYS):
+            if start:
                 self.progress()
-        self.state_bytes -= freed
+            self._trim(self.events[start : min(cut, start + PROGRESS_KEYS)], gone)
+        del self.events[:cut]
+        self.compaction_revision = revision
         if len(gone) > FEW:
             self._dead = None
         elif self._dead is not None:
             for key in gone:
                 self._dead.remove(key)
 
+    def _trim(self, dropped: list[Record], gone: list[AnyKey]) -> None:
+        """Drop the versions that these events have superseded. Adds the deleted keys of which nothing is left to `gone`.
+
+        This has to be quick: all replicas compact at the same entry, so no node serves requests meanwhile.
+        """
+        chains = self.chains
+        self.event_bytes -= _total_cost(dropped)
+        freed: list[Record] = []
+        # Each key is trimmed once, however many of its events there are.
+        for key, version in dict(zip(map(_key, dropped), dropped, strict=True)).items():
+            chain = chains.get(key)
+            if chain is None:
+                continue
+            cut = (
+                len(chain)
+                if version[VALUE] is None and version is chain[-1]
+                else self._superseded(chain, version)
+            )
+            if cut < len(chain):
+                freed += chain[:cut]
+                del chain[:cut]
+            else:
+                freed += chains.pop(key)
+                if key not in self.records:
+                    gone.append(key)
+        self.state_bytes -= _total_cost(freed)
+
     def _superseded(self, chain: list[Record], newest: Record) -> int:
         """How many versions of `chain` are dropped. `newest` is the one of this key that a read at the compaction revision finds."""
         if newest[VALUE] is None:
             # The tombstone is dropped as well: a read that finds no version returns the same.
-            return len(chain) if newest is chain[-1] else 1 + _place(chain, newest)
+            return 1 + _place(chain, newest)
         if newest is chain[0]:
             return 0
         return len(chain) if newest is self.records.get(newest[KEY]) else _place(chain, newest)

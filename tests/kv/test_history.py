@@ -181,5 +181,5 @@ def test_a_long_change_reports_its_progress(store, monkeypatch):
     assert reports == [15, 5]
     reports.clear()
     store.do("compact", history.revision)
-    assert len(reports) == 2
+    assert len(reports) == 14, "150 events in parts of ten"
     assert not history.chains
