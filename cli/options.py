@@ -304,7 +304,9 @@ def _checked(given: Given, default_timeout: str) -> Settings:
 
 def _warn_of_misspelt_variables() -> None:
     """Without `DANUBE_RAFT_ENDPOINTS`, a command would go to a node on this host. Others may have variables of their own."""
-    usual = {f"DANUBE_RAFT_{name}" for name in ("ENDPOINTS", "KEY", "KEY_FILE", "OUTPUT", "TIMEOUT")}
+    usual = {
+        f"DANUBE_RAFT_{name}" for name in ("ENDPOINTS", "KEY", "KEY_FILE", "OUTPUT", "PROGRESS", "TIMEOUT")
+    }
     others = {
         name: value
         for name, value in os.environ.items()

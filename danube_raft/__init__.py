@@ -26,6 +26,7 @@ if TYPE_CHECKING:
         Event,
         LeaseInfo,
         Listing,
+        LockInfo,
         MetaOptions,
         Place,
         Record,
@@ -46,7 +47,7 @@ __all__ = [
     "AsyncConnection", "AsyncElection", "AsyncLeadershipHandle", "AsyncLease", "AsyncLock",
     "AsyncMetadataStore", "AsyncMirror", "AsyncWatch", "Connection", "Counter", "DanubeRaftError", "Election",
     "Event", "Fatal", "Key", "Keys", "Leadership", "LeadershipHandle", "Lease", "LeaseInfo", "Listing", "Lock",
-    "MetaOptions", "MetadataStore", "Mirror", "Node", "Outcome", "Place", "Prefix", "Record", "Rejected",
+    "LockInfo", "MetaOptions", "MetadataStore", "Mirror", "Node", "Outcome", "Place", "Prefix", "Record", "Rejected",
     "Revision", "State", "Swapped", "Uncertain", "Versioned", "Watch", "Written", "__version__", "errors",
     "when",
 ]  # fmt: skip

@@ -16,6 +16,9 @@ signal.signal(signal.SIGHUP, signal.SIG_DFL)
 os.environ.pop("DANUBE_RAFT_KEY", None)
 os.environ["DANUBE_RAFT_KEY_FILE"] = ""
 
+# On a busy machine, any command may take more than a second.
+os.environ["DANUBE_RAFT_PROGRESS"] = "off"
+
 # The same examples in every run. A busy machine may take long for one of them.
 hypothesis.settings.register_profile("all", deadline=None, derandomize=True, database=None)
 hypothesis.settings.load_profile("all")

@@ -22,6 +22,7 @@ from danube_raft.client.operation import (
     SavedMeta,
     number,
 )
+from danube_raft.client.record import LockInfo
 from danube_raft.client.requests import Requests
 from danube_raft.client.value import JSON
 from danube_raft.errors import (
@@ -39,6 +40,21 @@ class Administration(Requests):
     def status(self, endpoint: str | None = None) -> dict[str, Any]:
         """The status of the node at `endpoint`, or of any node."""
         return self._send(Request("status", (), lambda result: dict(result[0])), None, endpoint)
+
+    def diagnostics(self, endpoint: str | None = None) -> dict[str, Any]:
+        """What `danube-raft doctor` knows of the node at `endpoint`, or of any node: its last minutes, elections, restarts and host."""
+        return self._send(Request("diagnostics", (), lambda result: dict(result[0])), None, endpoint)
+
+    def usage(self, endpoint: str | None = None) -> dict[str, Any]:
+        """The load on the node at `endpoint`, or on any node: `clients`, `prefixes` and `slowest`, within the last `window_ms`.
+
+        A node counts from the first call on, until half a minute after the last one. So the first answer has only the watches.
+        """
+        return self._send(Request("usage", (), lambda result: dict(result[0])), None, endpoint)
+
+    def lock_list(self, prefix: str | bytes = "") -> tuple[list[LockInfo], bool]:
+        """The locks and elections below a prefix, as one node knows them; and whether these are all, which a huge store may not find out."""
+        return self._send(operation.locks(self._codec, prefix))
 
     def whoami(self) -> dict[str, Any]:
         """Whose key this store has, and what that user may do. `client_port`: the public keys that nodes prove to clients."""

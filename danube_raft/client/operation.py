@@ -12,6 +12,7 @@ from typing import Any, Generic, NamedTuple, SupportsIndex, TypeVar
 
 from danube_raft.client.record import (
     LeaseInfo,
+    LockInfo,
     MetaOptions,
     Place,
     Record,
@@ -159,6 +160,15 @@ def lock(codec: Codec, name: str, lease: int, wait_ms: int, value: Any) -> Reque
     # In JSON, None is null: no reader could decode an empty value. Other codecs may be unable to encode None.
     data = b"" if value is None and codec is not JSON else codec.encode(value)
     return Request("lock", (name, lease, wait_ms, data), lambda result: Place(*result[:2]))
+
+
+def locks(codec: Codec, prefix: str | bytes) -> Request[tuple[list[LockInfo], bool]]:
+    """List the locks below a prefix."""
+
+    def read(result: Result) -> tuple[list[LockInfo], bool]:
+        return [LockInfo(row[0], Record.of(row[1], codec), *row[2:4]) for row in result[0]], result[1]
+
+    return Request("lock_list", (prefix,), read)
 
 
 # ---------------------------------------------------------------- reads

@@ -161,6 +161,15 @@ class LeaseInfo(NamedTuple):
     keys: int
 
 
+class LockInfo(NamedTuple):
+    """A lock or election: the record of its holder, about how much time that one's lease has left, and how many others wait."""
+
+    name: str
+    holder: Record
+    left_ms: int
+    waiting: int
+
+
 class Place(NamedTuple):
     """A place in the queue for a lock. It is true if the lock is held.
 

@@ -57,6 +57,13 @@ def check(config: Config) -> None:
     )
     _expect(form in ("text", "json"), f"log_format = {form!r}: expected text or json")
     _expect(bool(config.data_dir), "data_dir must not be empty")
+    _expect(
+        not (
+            config.backup_dir
+            and Path(config.backup_dir).resolve().is_relative_to(Path(config.data_dir).resolve())
+        ),
+        f"backup_dir = {config.backup_dir!r} is inside data_dir, and would be lost with it: choose a directory on another disk",
+    )
 
 
 def _check_seeds(seeds: tuple[str, ...]) -> None:

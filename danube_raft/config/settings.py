@@ -100,6 +100,9 @@ class Config:
         0,
         1 << 40,
     )
+    backup_dir: str = setting("", "directory into which the node writes backups; empty: it makes none")
+    backup_ms: int = setting(3_600_000, "time between two backups", 1_000, 1 << 40)
+    backup_keep: int = setting(24, "number of backups that stay in backup_dir", 1)
     connections_max: int = setting(
         0, "connections of clients; 0: half of the file descriptors that the node may open", 0
     )

@@ -41,6 +41,15 @@ _TRUE, _FALSE = (
     frozenset(("true", "yes", "on", "t", "y", "1")),
     frozenset(("false", "no", "off", "f", "n", "0")),
 )
+PATHS = (
+    "data_dir",
+    "cluster_key_file",
+    "backup_dir",
+    "etcd_cert_file",
+    "etcd_key_file",
+    "etcd_client_ca_file",
+)
+"""The settings that name a file or a directory."""
 _LEVELS = {"warn": "warning", "err": "error"}
 
 
@@ -52,7 +61,7 @@ def read(name: str, kind: str, value: Any) -> Any:
         return _whole_number(name, value)
     if kind == "bool":
         return _truth(value)
-    if name in ("data_dir", "cluster_key_file"):
+    if name in PATHS:
         return path(value)
     if name in ("log_level", "log_format"):
         text = _text(value).lower()
@@ -64,7 +73,11 @@ def _empty(name: str) -> str:
     """What `name:` with nothing behind it means. Where it would change what a node is, a template may have lost the value."""
     if name in ("health_listen", "raft_advertise", "client_advertise"):
         return ""
-    fixes = {"seed_nodes": "write [] for a cluster of its own", "cluster_key_file": 'write "" for no keys'}
+    fixes = {
+        "seed_nodes": "write [] for a cluster of its own",
+        "cluster_key_file": 'write "" for no keys',
+        "backup_dir": 'write "" for no backups',
+    }
     raise ValueError(fixes.get(name, "write one, or remove the setting"))
 
 

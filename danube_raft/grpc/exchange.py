@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
-from typing import Protocol, TypeAlias
+from typing import NamedTuple, Protocol, TypeAlias
 
 from danube_raft.grpc.headers import Headers
 
@@ -18,15 +18,25 @@ def ignore(*_: object) -> None:
     """A callback that does nothing."""
 
 
+class Caller(NamedTuple):
+    """Who is at the other end of a connection."""
+
+    user: str | None = None
+    """The user that its certificate names; None: there is no certificate."""
+    host: str = ""
+
+
+UNKNOWN = Caller()
+
+
 class Exchange(ABC):
     """One request. The subclasses send the answer."""
 
-    __slots__ = ("headers", "is_working", "on_close", "on_data", "on_end", "on_sent", "user")
+    __slots__ = ("caller", "headers", "is_working", "on_close", "on_data", "on_end", "on_sent")
 
-    def __init__(self, headers: Headers, user: str | None) -> None:
+    def __init__(self, headers: Headers, caller: Caller) -> None:
         self.headers = headers
-        self.user = user
-        """The user that the client's certificate names; None: there is no certificate."""
+        self.caller = caller
         self.is_working = False
         """Whether work for this request is under way that the client cannot stop."""
         self.on_data: Callable[[bytes], None] = ignore

@@ -7,7 +7,7 @@ from typing import Final
 
 import h11
 
-from danube_raft.grpc.exchange import Exchange, Fields, Serve
+from danube_raft.grpc.exchange import Caller, Exchange, Fields, Serve
 from danube_raft.grpc.headers import Headers
 from danube_raft.grpc.limits import HEADER_BYTES, MESSAGE_BYTES
 
@@ -19,8 +19,8 @@ class Exchange1(Exchange):
 
     __slots__ = ("_connection", "_has_begun", "_is_over")
 
-    def __init__(self, connection: Http1, headers: Headers, user: str | None) -> None:
-        super().__init__(headers, user)
+    def __init__(self, connection: Http1, headers: Headers, caller: Caller) -> None:
+        super().__init__(headers, caller)
         self._connection = connection
         self._has_begun = self._is_over = False
 
@@ -59,14 +59,14 @@ class Http1:
     """The server's end of a connection."""
 
     def __init__(
-        self, write: Callable[[bytes], None], serve: Serve, user: str | None, close: Callable[[], None]
+        self, write: Callable[[bytes], None], serve: Serve, caller: Caller, close: Callable[[], None]
     ) -> None:
         self.is_paused = False
         self.has_spoken = False
         """Whether the head of a request has arrived."""
         self._write = write
         self._serve = serve
-        self._user = user
+        self._caller = caller
         self._close = close
         self._parser = h11.Connection(h11.SERVER, max_incomplete_event_size=HEADER_BYTES)
         self._exchange: Exchange1 | None = None
@@ -143,7 +143,7 @@ class Http1:
         headers = Headers(
             {**fields, ":method": request.method.decode(), ":path": request.target.decode("latin-1")}
         )
-        self._exchange = Exchange1(self, headers, self._user)
+        self._exchange = Exchange1(self, headers, self._caller)
         self._serve(self._exchange)
 
     def next_request(self) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 
 from danube_raft.grpc import frames, limits
-from danube_raft.grpc.exchange import Serve
+from danube_raft.grpc.exchange import UNKNOWN, Caller, Serve
 from danube_raft.grpc.frames import (
     ACK,
     END_HEADERS,
@@ -39,8 +39,8 @@ _SETTINGS = b"".join(
 class Http2(Streams):
     """The server's end of a connection."""
 
-    def __init__(self, write: Callable[[bytes], None], serve: Serve, user: str | None = None) -> None:
-        super().__init__(write, user)
+    def __init__(self, write: Callable[[bytes], None], serve: Serve, caller: Caller = UNKNOWN) -> None:
+        super().__init__(write, caller)
         self.control_frames = 0
         """Since this was set to 0 last."""
         self._serve = serve

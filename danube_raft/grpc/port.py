@@ -9,7 +9,7 @@ import ssl
 from collections.abc import Callable
 
 from danube_raft.grpc import limits
-from danube_raft.grpc.exchange import Serve
+from danube_raft.grpc.exchange import Caller, Serve
 from danube_raft.grpc.frames import PREFACE, ConnectionFault
 from danube_raft.grpc.http1 import Http1
 from danube_raft.grpc.http2 import Http2
@@ -69,10 +69,11 @@ class HttpConnection(asyncio.Protocol):
             self.close()
 
     def _chosen(self, data: bytes) -> Http1 | Http2:
-        user = self._port.user_of(self._transport.get_extra_info("ssl_object"))
+        host, *_ = self._transport.get_extra_info("peername") or ("",)
+        caller = Caller(self._port.user_of(self._transport.get_extra_info("ssl_object")), host)
         if data.startswith(PREFACE[:4]):
-            return Http2(self.write, self._port.serve, user)
-        return Http1(self.write, self._port.serve, user, self.close)
+            return Http2(self.write, self._port.serve, caller)
+        return Http1(self.write, self._port.serve, caller, self.close)
 
     def pause_writing(self) -> None:
         self._is_paused = True

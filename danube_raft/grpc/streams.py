@@ -13,7 +13,7 @@ from collections.abc import Callable
 from functools import lru_cache
 
 from danube_raft.grpc import limits
-from danube_raft.grpc.exchange import Exchange, Fields
+from danube_raft.grpc.exchange import Caller, Exchange, Fields
 from danube_raft.grpc.frames import END_HEADERS, END_STREAM, HEAD, NUMBER, Code, Kind, frame
 from danube_raft.grpc.headers import Headers, literal
 
@@ -49,7 +49,7 @@ class Stream(Exchange):
     )
 
     def __init__(self, connection: Streams, number: int, headers: Headers) -> None:
-        super().__init__(headers, connection.user)
+        super().__init__(headers, connection.caller)
         self.number = number
         self.window = connection.first_window
         """How much the client still takes."""
@@ -170,10 +170,10 @@ class Stream(Exchange):
 class Streams:
     """The streams of one connection, and what they share."""
 
-    def __init__(self, write: Callable[[bytes], None], user: str | None) -> None:
+    def __init__(self, write: Callable[[bytes], None], caller: Caller) -> None:
         self.write = write
         """Sends bytes. They may wait, but are never lost while the connection lives."""
-        self.user = user
+        self.caller = caller
         self.window = self.first_window = FIRST_WINDOW
         """How much the client still takes, on the connection and in a new stream."""
         self.frame_bytes = limits.FRAME_BYTES

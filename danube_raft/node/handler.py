@@ -32,6 +32,9 @@ PROCESSES = (LOG, CONSENSUS, KV)
 """In the order in which they are started."""
 ETCD = "etcd"
 """The process for etcd's clients, where there is one. The others do not need it."""
+PEER_SENT_BYTES = "peer_sent_bytes"
+PEER_RECEIVED_BYTES = "peer_received_bytes"
+"""Among the counters of consensus, all others of which count what was refused."""
 
 
 class Handler:
@@ -61,6 +64,9 @@ class Handler:
     def turn(self, now: int) -> None:
         """All waiting messages were received: do the work, and what is due by time."""
 
+    def resume(self, pause_ms: int, now: int) -> None:
+        """The process did not get to its messages and timers for at least this long."""
+
     def next_timer(self) -> int:
         """When to call `turn` if no message arrives, in monotonic ms; NEVER: only after a message."""
         return NEVER
@@ -84,6 +90,22 @@ Envelope = tuple[bytes, ...]
 """The address of a reply: all frames before the body. The first one is the identity of the connection."""
 
 
+EVERYBODY = b"*"
+"""In place of the name of a user: a client that may do everything."""
+_BEHALF = b"\0for "
+
+
+def on_behalf(user: bytes, host: bytes = b"") -> bytes:
+    """The second frame of an envelope in which a process of the node sends requests of a user, whose program runs on this host."""
+    return user + _BEHALF + host
+
+
+def behalf_of(envelope: Envelope) -> tuple[bytes, bytes]:
+    """The user and the host that an envelope names; both are empty if it names none. Any client can claim them."""
+    user, mark, host = envelope[1].rpartition(_BEHALF) if len(envelope) > 2 else (b"", b"", b"")
+    return (user, host) if mark else (b"", b"")
+
+
 class FromClient(NamedTuple):
     """One body of requests, and the address of the replies."""
 
@@ -91,6 +113,8 @@ class FromClient(NamedTuple):
     body: bytes
     key: str = ""
     """The public key of the connection, in Z85. Empty if the node runs without keys."""
+    descriptor: int = -1
+    """The file descriptor of the connection, which tells the client's address; -1: not known."""
 
 
 class ClientGone(NamedTuple):

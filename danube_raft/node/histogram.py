@@ -1,4 +1,4 @@
-"""A histogram of durations for Prometheus.
+"""Durations: a histogram for Prometheus, and the last minutes for `diagnostics`.
 
 The owner measures a duration with the stopwatch that it was given, since a handler reads no clock. It observes once per
 synced write or per batch, not once per request.
@@ -7,11 +7,15 @@ synced write or per batch, not once per request.
 from __future__ import annotations
 
 from bisect import bisect_left
+from collections import deque
 from collections.abc import Callable
 from typing import Any
 
 Stopwatch = Callable[[], int]
 """Returns nanoseconds since an unknown moment: only differences mean anything."""
+
+Durations = tuple[int, float, float]
+"""Their number, their sum in ms, and the longest one in ms."""
 
 BOUNDS_S = (
     0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0,
@@ -32,12 +36,45 @@ class Histogram:
     def __init__(self) -> None:
         self._counts = [0] * (len(BOUNDS_S) + 1)
         self._sum_ns = 0
+        self._longest_ns = 0
+        self._taken = (0, 0)
+        """Number and sum at the last `take`."""
 
-    def observe(self, duration_ns: int) -> None:
-        """Count one duration. A duration that equals a bound belongs to the bucket below that bound."""
-        self._counts[bisect_left(_BOUNDS_NS, duration_ns)] += 1
-        self._sum_ns += duration_ns
+    def observe(self, duration_ns: int, count: int = 1) -> None:
+        """Count a duration. One that equals a bound belongs to the bucket below that bound."""
+        self._counts[bisect_left(_BOUNDS_NS, duration_ns)] += count
+        self._sum_ns += duration_ns * count
+        if duration_ns > self._longest_ns:  # noqa: PLR1730 -- without a call
+            self._longest_ns = duration_ns
+
+    def take(self) -> Durations:
+        """The durations since the last call."""
+        (count, sum_ns), self._taken = self._taken, (sum(self._counts), self._sum_ns)
+        longest_ns, self._longest_ns = self._longest_ns, 0
+        return self._taken[0] - count, round((self._sum_ns - sum_ns) / 1e6, 2), round(longest_ns / 1e6, 2)
 
     def report(self) -> dict[str, Any]:
         """For the status report: the count of each bucket (one more than there are bounds) and the sum in seconds."""
         return {"counts": list(self._counts), "sum_s": self._sum_ns / 1_000_000_000}
+
+
+SAMPLE_MS = 5_000
+SAMPLES = 120
+
+
+class Samples:
+    """The figures of the last ten minutes, one row for every few seconds. So a page that is opened after a fault still shows it."""
+
+    def __init__(self) -> None:
+        self._rows: deque[tuple[int, tuple[float, ...]]] = deque(maxlen=SAMPLES)
+
+    def is_due(self, now: int) -> bool:
+        """Whether it is time for another row."""
+        return not self._rows or now - self._rows[-1][0] >= SAMPLE_MS
+
+    def add(self, now: int, *figures: float) -> None:
+        self._rows.append((now, figures))
+
+    def report(self, now: int) -> list[tuple[float, ...]]:
+        """The rows, the oldest first. Each begins with its age in ms."""
+        return [(now - at, *figures) for at, figures in self._rows]

@@ -23,9 +23,11 @@ from collections.abc import Iterator
 from contextlib import closing, contextmanager, nullcontext
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 from danube_raft import errors
 from danube_raft.config import Config, split_address, unread_variables
+from danube_raft.config.values import PATHS
 from danube_raft.errors import ConfigInvalid
 from danube_raft.node import logs
 from danube_raft.node.boot import cluster_keys, node_keys
@@ -33,8 +35,10 @@ from danube_raft.node.forming.handler import Forming
 from danube_raft.node.inherited import forget_inherited
 from danube_raft.node.renewal import identify
 from danube_raft.node.signals import StopRequest
+from danube_raft.node.supervisor.backups import Backups
 from danube_raft.node.supervisor.http_port import HealthPort
 from danube_raft.node.supervisor.supervisor import Supervisor
+from danube_raft.node.supervisor.systemd import Systemd
 from danube_raft.node.supervisor.view import NodeView
 from danube_raft.node.transport.authenticator import check_library
 from danube_raft.node.transport.client_port import own_address
@@ -129,7 +133,12 @@ def serve(config: Config, program_pipe: int | None = None) -> int:
     logs.set_up(config, "supervisor")
     stop = StopRequest(program_pipe)
     descriptors = (stop.descriptor,)
-    config = replace(config, data_dir=str(Path(config.data_dir).absolute()))
+    systemd = Systemd()
+    # The node works in its data directory.
+    paths: dict[str, Any] = {
+        name: str(Path(path).absolute()) for name in PATHS if (path := getattr(config, name))
+    }
+    config = replace(config, **paths)
     check_library()
     cluster = cluster_keys(config)
     with held_data_dir(config, inheritable=True) as data_dir:
@@ -146,8 +155,12 @@ def serve(config: Config, program_pipe: int | None = None) -> int:
         os.chdir(config.data_dir)
         view = NodeView()
         with closing(HealthPort(config, view)) if config.health_listen else nullcontext():
+            systemd.status("waiting for its seed nodes")
             if belongs(config, data_dir, descriptors, view, cluster):
-                Supervisor(config, data_dir, descriptors, view, cluster, program_pipe is not None).run()
+                with closing(Backups(config, view)) if config.backup_dir else nullcontext():
+                    Supervisor(
+                        config, data_dir, descriptors, view, cluster, program_pipe is not None, systemd
+                    ).run()
             return stop.exit_code
 
 

@@ -140,6 +140,7 @@ def _kv_server(
     settled: Callable[[], None],
 ) -> KvServer:
     from danube_raft.node import background  # noqa: PLC0415
+    from danube_raft.node.host import THIS_HOST  # noqa: PLC0415
     from danube_raft.node.kv_server.handler import KvServer  # noqa: PLC0415
     from danube_raft.node.kv_server.snapshot_files import SnapshotFiles  # noqa: PLC0415
     from danube_raft.storage.snapshots import SnapshotDir  # noqa: PLC0415
@@ -147,4 +148,4 @@ def _kv_server(
     snapshots = SnapshotDir(Path(boot.config.data_dir) / SNAPSHOTS_DIR, boot.identity.cluster_id)
     files = SnapshotFiles(snapshots, counters, progress, settled, boot.read_only)
     begin: background.Begin = background.Forked if own_process else background.Sliced
-    return KvServer(boot, counters, files, begin, time.perf_counter_ns)
+    return KvServer(boot, counters, files, begin, time.perf_counter_ns, THIS_HOST)

@@ -341,6 +341,11 @@ class Core:
         lead = self._state.lead
         return 0 if lead is None or lead.transfer is None else lead.transfer.to
 
+    def sync_waits_ms(self, now: int) -> int:
+        """How long the oldest write that is not durable yet has waited for the disk."""
+        issued = self._state.writes.issued
+        return now - issued[0].issued_at if issued else 0
+
     def has_member(self, node_id: int) -> bool:
         """Whether the active configuration has this node."""
         return self._state.membership.has(node_id)

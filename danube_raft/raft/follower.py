@@ -74,7 +74,12 @@ def on_heartbeat(state: RaftState, header: peer.Header, message: peer.Heartbeat)
     match_index = min(state.verified_index, state.writes.durable_index)
     state.leader_low_space = message.low_space
     reply = peer.HeartbeatReply(
-        message.round, match_index, state.log.term(match_index), not state.passive, state.low_space
+        message.round,
+        match_index,
+        state.log.term(match_index),
+        not state.passive,
+        state.low_space,
+        message.time_ms,
     )
     state.send(header.sender, reply)
 

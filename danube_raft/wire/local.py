@@ -56,9 +56,10 @@ class Applied(NamedTuple):
 
 
 class StatusRequest(NamedTuple):
-    """Request the part of `status` that consensus knows."""
+    """Request the part of `status` that consensus knows, or that of `diagnostics`."""
 
     id: int
+    diagnostics: bool = False
 
 
 class HandOver(NamedTuple):
@@ -343,9 +344,10 @@ class Durable(NamedTuple):
 
 
 class FreeSpace(NamedTuple):
-    """Free space of the disk, measured from time to time."""
+    """Free space of the disk, measured from time to time. `syncs`: number, total ms and longest ms of those since the last one."""
 
     free_bytes: int
+    syncs: tuple[int, float, float] = (0, 0.0, 0.0)
 
 
 class LogChunk(NamedTuple):
@@ -418,6 +420,12 @@ class FailureReport(NamedTuple):
     message: str
 
 
+class SupervisorReport(NamedTuple):
+    """For the kv-server: the part of `diagnostics` that only the supervisor knows."""
+
+    status: dict[str, Any]
+
+
 class Stop(NamedTuple):
     """End in order."""
 
@@ -427,7 +435,7 @@ Message = (
     | ReadReady | Role | SnapshotInstalled | StatusReply | Write | ReadLog | Purge
     | InstallPoint | Recovered | Durable | LogChunk | Ready | ProgressReport | StatusReport | FailureReport | Stop
     | CheckSnapshot | SnapshotUnusable | SnapshotsFound | GetChain | LoadSnapshot | ReadChunk | StageChunk | Chain | Chunk | Staged | Space | FreeSpace
-    | LeaderRequest | LeaderResult | HandOver | HandingOver | CommitIndex
+    | LeaderRequest | LeaderResult | HandOver | HandingOver | CommitIndex | SupervisorReport
 )  # fmt: skip
 """All messages. The position of a class is its kind on the wire."""
 

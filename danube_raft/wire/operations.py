@@ -232,6 +232,24 @@ OPERATIONS: dict[str, Operation] = {
         needs.read_prefixes,
     ),
     "status": Operation(ADMIN, (), "map of the node's state", needs.nothing),
+    "diagnostics": Operation(
+        ADMIN,
+        (),
+        "map: the last minutes of this node, its last elections and restarts, its round trips, backups, memory and descriptors",
+        needs.admin,
+    ),
+    "usage": Operation(
+        ADMIN,
+        (),
+        "map: the load of the last seconds by client and by prefix, and the slowest requests. The first request begins the counting",
+        needs.admin,
+    ),
+    "lock_list": Operation(
+        ADMIN,
+        (Argument("prefix", arguments.prefix, ""),),
+        "[name, record of the holder, milliseconds left of its lease, number of those that wait] of each lock, and whether that is all",
+        needs.read_prefix,
+    ),
     "whoami": Operation(
         ADMIN,
         (),

@@ -122,7 +122,7 @@ class HeartbeatReply(NamedTuple):
     """Reply to the heartbeat of `round`. `low_space`: the sender's disk is nearly full.
 
     (`match_index`, `match_term`) is the last entry that is known to match the leader's log; a committed entry always
-    matches.
+    matches. `time_ms` is that of the heartbeat, from which the leader knows the round trip; 0: the sender does not repeat it.
     """
 
     round: int
@@ -130,6 +130,7 @@ class HeartbeatReply(NamedTuple):
     match_term: int
     counted: bool
     low_space: bool = False
+    time_ms: int = 0
 
 
 class SnapshotChunk(NamedTuple):

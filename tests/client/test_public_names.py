@@ -11,19 +11,19 @@ NAMES = [
     "AsyncConnection", "AsyncElection", "AsyncLeadershipHandle", "AsyncLease", "AsyncLock",
     "AsyncMetadataStore", "AsyncMirror", "AsyncWatch", "Connection", "Counter", "DanubeRaftError", "Election",
     "Event", "Fatal", "Key", "Keys", "Leadership", "LeadershipHandle", "Lease", "LeaseInfo", "Listing", "Lock",
-    "MetaOptions", "MetadataStore", "Mirror", "Node", "Outcome", "Place", "Prefix", "Record", "Rejected",
+    "LockInfo", "MetaOptions", "MetadataStore", "Mirror", "Node", "Outcome", "Place", "Prefix", "Record", "Rejected",
     "Revision", "State", "Swapped", "Uncertain", "Versioned", "Watch", "Written", "__version__", "errors",
     "when",
 ]  # fmt: skip
 
 METHODS = [
     "add_member", "add_user_key", "allocate_monotonic_id", "close", "compact", "compare_and_swap", "connection",
-    "count", "delete", "delete_prefix", "demote_member", "digest", "digest_reports", "election", "get",
+    "count", "delete", "delete_prefix", "demote_member", "diagnostics", "digest", "digest_reports", "election", "get",
     "get_bulk", "get_children", "get_childrens", "get_prefix", "keys", "leadership", "lease", "lease_grant",
     "lease_keep_alive", "lease_keys", "lease_list", "lease_revoke", "lease_time_to_live", "list_and_watch", "lock",
-    "member_history", "members", "mirror", "pages", "promote_member", "put", "put_with_ttl", "range",
+    "lock_list", "member_history", "members", "mirror", "pages", "promote_member", "put", "put_with_ttl", "range",
     "remove_member", "remove_user", "remove_user_key", "revision", "set_user", "snapshot_chunk",
-    "snapshot_take", "status", "transfer_leadership", "try_lock", "txn", "users", "watch", "whoami",
+    "snapshot_take", "status", "transfer_leadership", "try_lock", "txn", "usage", "users", "watch", "whoami",
 ]  # fmt: skip
 
 

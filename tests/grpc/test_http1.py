@@ -3,13 +3,14 @@
 import pytest
 
 from danube_raft.grpc.call import GrpcCall
+from danube_raft.grpc.exchange import UNKNOWN
 from danube_raft.grpc.http1 import Http1
 
 
 def test_what_is_no_request_behind_one_ends_the_connection_after_its_answer():
     """The answer may come from a callback, where nobody expects an error of this client."""
     sent, exchanges, closed = [], [], []
-    server = Http1(sent.append, exchanges.append, None, lambda: closed.append(True))
+    server = Http1(sent.append, exchanges.append, UNKNOWN, lambda: closed.append(True))
     server.receive(b"GET /a HTTP/1.1\r\nhost: a\r\n\r\n{}POST /b HTTP/1.1\r\nhost: a\r\n\r\n")
     (exchange,) = exchanges
     assert not closed
@@ -24,7 +25,7 @@ def test_what_is_no_request_behind_one_ends_the_connection_after_its_answer():
 def test_an_answer_begins_once():
     """gRPC needs HTTP/2. Whoever sends it over HTTP/1.1 gets some answer, and harms nobody."""
     sent, exchanges = [], []
-    server = Http1(sent.append, exchanges.append, None, lambda: None)
+    server = Http1(sent.append, exchanges.append, UNKNOWN, lambda: None)
     server.receive(b"POST /etcdserverpb.KV/Range HTTP/1.1\r\nhost: a\r\ncontent-length: 5\r\n\r\n\0\0\0\0\0")
     GrpcCall(exchanges[0], bytes).finish(b"answer")
     assert b"".join(sent).count(b"HTTP/1.1 200 ") == 1
@@ -33,7 +34,7 @@ def test_an_answer_begins_once():
 
 def test_requests_behind_an_open_answer_have_a_limit():
     closed = []
-    server = Http1(lambda _: None, lambda _: None, None, lambda: closed.append(True))
+    server = Http1(lambda _: None, lambda _: None, UNKNOWN, lambda: closed.append(True))
     server.receive(b"GET /watch HTTP/1.1\r\nhost: a\r\n\r\n")
     for _ in range(3):
         server.receive(bytes(1 << 20))
@@ -49,7 +50,7 @@ def test_a_client_that_takes_no_answers_gets_no_new_ones():
         exchange.begin(200, {"content-length": "0"})
         exchange.on_end = exchange.finish
 
-    server = Http1(lambda _: None, serve, None, pytest.fail)
+    server = Http1(lambda _: None, serve, UNKNOWN, pytest.fail)
     server.receive(b"GET / HTTP/1.1\r\nhost: a\r\n\r\n" * 3)
     assert len(served) == 1
     server.is_paused = False

@@ -70,6 +70,7 @@ LOCAL = [
     local.HandOver(),
     local.HandingOver(True),
     local.CommitIndex(9),
+    local.SupervisorReport({"restarts": 1}),
 ]  # fmt: skip
 
 
@@ -88,8 +89,8 @@ def test_fields_of_a_later_version_are_ignored(message):
 
 @pytest.mark.parametrize("message", [peer.Heartbeat(5, 7, 1_000), peer.HeartbeatReply(5, 9, 4, True)])
 def test_fields_that_an_older_version_does_not_send_take_their_defaults(message):
-    """Else the last node of a rolling upgrade would be refused by all others. `low_space` plays the new field."""
-    older = unpack(peer.pack(HEADER, message))[:-1]
+    """Else the last node of a rolling upgrade would be refused by all others. `low_space` plays a new field."""
+    older = unpack(peer.pack(HEADER, message))[: -len(message._field_defaults)]
     assert peer.unpack(pack(older)) == (HEADER, message)
     with pytest.raises(Malformed):
         peer.unpack(pack(older[:-1]))

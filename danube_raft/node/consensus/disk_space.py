@@ -17,6 +17,7 @@ The disk is low if less than `low_space_bytes` are free, or less than twice the 
 from __future__ import annotations
 
 import logging
+from collections.abc import Callable
 
 from danube_raft.config import MIB, Config
 from danube_raft.raft.core import Core
@@ -30,9 +31,10 @@ log = logging.getLogger("danube_raft.space")
 
 
 class DiskSpace:
-    """The free space on this node's disk. `snapshot_bytes` is the size of its last snapshot."""
+    """The free space on this node's disk. `snapshot_bytes` is the size of its last snapshot. `handing_over` gets the reason for a transfer."""
 
-    def __init__(self, config: Config) -> None:
+    def __init__(self, config: Config, handing_over: Callable[[str, int], None]) -> None:
+        self._handing_over = handing_over
         self.low = False
         self.free_bytes: int | None = None
         self.snapshot_bytes = 0
@@ -69,6 +71,7 @@ class DiskSpace:
             self._hand_over_at = now + (HAND_OVER_MS if refusal is None else TRY_AGAIN_MS)
             if refusal is None:
                 log.info("handing leadership over: the disk of this node is nearly full")
+                self._handing_over("since its disk is nearly full", now)
         news = (self.low or core.leader_low_space or core.passive, core.passive_index)
         if news == self._last_reported:
             return []

@@ -25,6 +25,7 @@ from danube_raft.errors import PromisesLost
 from danube_raft.node.boot import Boot
 from danube_raft.node.consensus.discovery import Discovery
 from danube_raft.node.consensus.disk_space import DiskSpace
+from danube_raft.node.consensus.elections import Elections, RoundTrips
 from danube_raft.node.consensus.forwarding import Forwarding
 from danube_raft.node.consensus.known_nodes import KnownNodes, Leaderless
 from danube_raft.node.consensus.lookup import Lookup
@@ -36,6 +37,8 @@ from danube_raft.node.handler import (
     KV,
     LINKS,
     LOG,
+    PEER_RECEIVED_BYTES,
+    PEER_SENT_BYTES,
     PEERS,
     QUESTIONS,
     FromPeer,
@@ -45,6 +48,7 @@ from danube_raft.node.handler import (
     ToPeer,
     Unsent,
 )
+from danube_raft.node.histogram import Samples
 from danube_raft.raft.core import Core
 from danube_raft.raft.output import Output, RandomSource
 from danube_raft.raft.table import RAFT_MESSAGES
@@ -57,6 +61,8 @@ APPLY_MS = 5
 Each message wakes it, which costs several times as much as to apply one more write."""
 _ORDINARY = frozenset((local.Durable, local.Propose, local.ReadIndex, local.Applied, local.LogChunk))
 """Messages of this node's processes that are about writes and reads only."""
+_TELLING = frozenset((peer.HeartbeatReply, peer.RequestVote, peer.TimeoutNow))
+"""Messages that tell a round trip, or why there is an election."""
 _FROM_NON_MEMBERS = frozenset((peer.GetNodeInfo, peer.PrepareInit, peer.Invite, peer.Join))
 """What a node may send that has only proved that it knows the cluster's key."""
 
@@ -98,8 +104,11 @@ class Consensus(Handler):
             config, boot.keys is not None, nodes, self._lookup, self._send, wall_clock_ms
         )
         self._requests = MemberRequests(config, identity, nodes, self._lookup, self._changes, self._snapshots)
-        self._space = DiskSpace(config)
         self._leaderless = Leaderless(nodes)
+        self._elections = Elections(config, identity.node_id, nodes)
+        self._space = DiskSpace(config, self._elections.handing_over)
+        self._round_trips = RoundTrips()
+        self._syncs = Samples()
         self._actions: dict[type, Callable[[Any, int], None]] = {
             # From the log-writer.
             local.Recovered: self._recover,
@@ -126,8 +135,6 @@ class Consensus(Handler):
         """When to do the work that no ordinary write or read calls for."""
         self._timer_at = NEVER
         """When that must be done even if no message arrives."""
-        self._last_leader = 0
-        self._leader_changes = 0
         self._committed_entries = 0
 
     @property
@@ -145,12 +152,16 @@ class Consensus(Handler):
                 self._housekeeping_at = now
             self._actions[kind](message, now)
         elif type(message) is LinkDown:
+            self._elections.disconnected(message.node_id, now)
             self._known_core().disconnected(message.node_id, now)
         elif edge == LINKS:
             self._unsent(message, now)
         elif edge == QUESTIONS:
             self._housekeeping_at = now
             self._replied(message, now)
+
+    def resume(self, pause_ms: int, now: int) -> None:
+        self._elections.paused(pause_ms, now)
 
     def turn(self, now: int) -> None:
         """Append the waiting batches, run due timers, and send what the core has decided."""
@@ -223,8 +234,9 @@ class Consensus(Handler):
     def _log_read(self, message: local.LogChunk, now: int) -> None:
         self._known_core().log_chunk(message.first, message.entries, now)
 
-    def _measured(self, message: local.FreeSpace, now: int) -> None:  # noqa: ARG002
+    def _measured(self, message: local.FreeSpace, now: int) -> None:
         self._space.measured(message.free_bytes)
+        self._syncs.add(now, *message.syncs)
 
     def _of_a_snapshot(self, message: local.Message, now: int) -> None:
         self._snapshots.from_log(self._known_core(), message, now)
@@ -276,10 +288,13 @@ class Consensus(Handler):
 
     def _status_requested(self, message: local.StatusRequest, now: int) -> None:
         # At once: it needs neither the log nor the state.
-        self.outbox.append((KV, local.StatusReply(message.id, self.report(now))))
+        found = self._diagnostics(now) if message.diagnostics else self.report(now)
+        self.outbox.append((KV, local.StatusReply(message.id, found)))
 
     def _hand_over(self, message: local.HandOver, now: int) -> None:  # noqa: ARG002
         begun = self._core is not None and self._core.transfer(0, now) is None
+        if begun:
+            self._elections.handing_over("since it was told to stop", now)
         self._for_kv.append(local.HandingOver(begun))
 
     def _snapshot_done(self, message: local.SnapshotDone, now: int) -> None:
@@ -291,13 +306,18 @@ class Consensus(Handler):
 
     def _answer_question(self, core: Core, question: tuple[Any, ...], now: int) -> tuple[int, Any]:
         self._housekeeping_at = now
-        return self._requests.answer(core, question, now)
+        before = core.successor
+        answer = self._requests.answer(core, question, now)
+        if core.successor != before:
+            self._elections.handing_over("as an operator has requested", now)
+        return answer
 
     # ---------------------------------------------------------------- core
 
     def _pass_on(self, output: Output, now: int) -> None:
         if output.configuration is not None:
             self._nodes.update(output.configuration)
+            self._round_trips.forget()
             peers = self._nodes.new_peers(self._known_core(), now)
             if peers is not None:
                 self.outbox.append((LINKS, peers))
@@ -305,7 +325,7 @@ class Consensus(Handler):
             self.outbox.append((LOG, output.write))
         self.outbox.extend([(LOG, read) for read in output.read_log])
         if output.role is not None:
-            self._log_role(output.role)
+            self._role_changed(output.role, now)
             self._for_kv.append(output.role)
         if output.committed:
             self._committed_entries += len(output.committed)
@@ -343,24 +363,34 @@ class Consensus(Handler):
         header = peer.Header(me.cluster_id, me.node_id, to, term, me.boot_epoch)
         self.outbox.append((LINKS, ToPeer(header, message)))
 
-    def _log_role(self, role: local.Role) -> None:
-        if role.leader_id not in (0, self._last_leader):
-            self._last_leader = role.leader_id
-            self._leader_changes += 1
+    def _role_changed(self, role: local.Role, now: int) -> None:
         fields = {"role": role.role, "term": role.term, "leader": role.leader_id}
         log.info("role=%s term=%d leader=%d", *fields.values(), extra={"fields": fields})
+        self._elections.role_changed(self._known_core(), role, now)
+        self._round_trips.forget()
+
+    def _diagnostics(self, now: int) -> dict[str, Any]:
+        return {
+            "elections": self._elections.report(now),
+            "round_trips": self._round_trips.report(),
+            "syncs": self._syncs.report(now),
+            "sync_waits_ms": 0 if self._core is None else self._core.sync_waits_ms(now),
+        }
 
     def report(self, now: int) -> dict[str, Any]:
         """See Handler. `missing` names the silent members, as text for people."""
         core = self._core
         if core is None:
             return {"role": "starting", "pids": dict(self._pids)}
+        counters = dict(self._counters)
+        traffic = {name: counters.pop(name, 0) for name in (PEER_SENT_BYTES, PEER_RECEIVED_BYTES)}
         # Followers send each other nothing. Only a leader, or a node without one, knows which members are silent.
         follows = core.leader_id not in (0, self._identity.node_id)
         return {
             "role": core.role,
             "leader_id": core.leader_id,
-            "leader_changes": self._leader_changes,
+            "leader_changes": self._elections.changes,
+            "peer_round_trip_seconds": self._round_trips.all.report(),
             "term": core.term,
             "last_index": core.last_index,
             "durable_index": core.durable_index,
@@ -378,7 +408,8 @@ class Consensus(Handler):
             "members": self._nodes.rows(core, now),
             "other_cluster": self._discovery.other_cluster,
             "pids": dict(self._pids),
-            "counters": dict(self._counters),
+            "counters": counters,
+            **traffic,
         }
 
     # ---------------------------------------------------------------- peers
@@ -390,6 +421,8 @@ class Consensus(Handler):
         elif self._core is None or not self._nodes.accepts(self._core, item, now):
             self._refused(header)
         elif type(message) in RAFT_MESSAGES:
+            if type(message) in _TELLING:
+                self._look_on(self._core, header, message, now)
             self._core.step(header, message, now)
         elif isinstance(message, peer.SnapshotChunk | peer.SnapshotChunkReply | peer.AskSnapshot):
             self._housekeeping_at = now
@@ -402,6 +435,12 @@ class Consensus(Handler):
             )
         elif not self._forwarding.from_peer(self._core, header, message, now):
             self._counters["peer_messages_refused"] += 1
+
+    def _look_on(self, core: Core, header: peer.Header, message: peer.Message, now: int) -> None:
+        if not isinstance(message, peer.HeartbeatReply):
+            self._elections.heard(message, now)
+        elif message.time_ms and header.term == core.term and core.role == "leader":
+            self._round_trips.observe(header.sender, max(0, core.cluster_time(now) - message.time_ms))
 
     def _from_non_member(self, item: FromPeer, now: int) -> None:
         """Process a message that a node may send before it is a member."""

@@ -251,6 +251,11 @@ class KnownNodes:
         """Whether the node has sent nothing at all within an election timeout."""
         return node_id != self._me.node_id and not self._is_recent(self._contact_at.get(node_id), now)
 
+    def silent_ms(self, node_id: int, now: int) -> int | None:
+        """How long the node has sent nothing; None: since this process began."""
+        at = self._contact_at.get(node_id)
+        return None if at is None else now - at
+
     def _is_recent(self, at: int | None, now: int) -> bool:
         return at is not None and now - at <= self._config.election_min_ms
 

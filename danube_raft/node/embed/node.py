@@ -35,8 +35,9 @@ class Node:
         self.config: Config = load(config, settings, {"health_listen": ""})
         self._threads: ThreadedNode | None = None
         if threads:
-            if self.config.etcd_listen:
-                raise errors.ConfigInvalid("etcd_listen needs a process of its own: leave out threads=True")
+            for name in ("etcd_listen", "backup_dir"):
+                if getattr(self.config, name):
+                    raise errors.ConfigInvalid(f"{name} needs a process of its own: leave out threads=True")
             # Only Linux has all that it needs, and clients import this module on every system.
             from danube_raft.node.embed.threads import ThreadedNode  # noqa: PLC0415
 

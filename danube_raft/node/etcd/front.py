@@ -7,20 +7,20 @@ from collections.abc import Callable, Mapping
 from typing import Final
 
 from danube_raft.grpc.call import GrpcCall, Rpc, Status
-from danube_raft.grpc.exchange import Exchange
+from danube_raft.grpc.exchange import Caller, Exchange
 from danube_raft.node.etcd import cluster, election, kv, lease, locks, maintenance, watch
 from danube_raft.node.etcd.gateway import PATHS, JsonCall, answer_plain, refuse
 from danube_raft.node.etcd.messages import METHODS
 from danube_raft.node.etcd.service import Client, Service, serve_once
+from danube_raft.node.handler import EVERYBODY, on_behalf
 from danube_raft.node.transport.node_link import NodeLink
 
-EVERYTHING = b"*"
-"""Names the cluster's admin to the node."""
 NEEDS_LEADER = "hasleader"
 """Metadata of a call that must end when the node has lost the leader."""
 LEADERLESS_S: Final = 3.0
 """Calls that are open go on without a leader for this time, as with etcd: an election is much shorter."""
 SWEEP_MIN: Final = 100
+CLIENTS_KEPT: Final = 1_000
 
 ONCE: Final[Mapping[str, Service]] = {
     "/etcdserverpb.KV/Range": kv.find,
@@ -76,6 +76,7 @@ class Front:
         self._link = link
         self._has_keys = has_keys
         self.has_leader = True
+        self._clients: dict[Caller, Client] = {}
         self._needing: set[GrpcCall] = set()
         """Calls that need a leader, and some that are over."""
         self._sweep_at = SWEEP_MIN
@@ -119,13 +120,25 @@ class Front:
             self._sweep_at = max(SWEEP_MIN, 2 * len(self._needing))
 
     def _client(self, exchange: Exchange) -> Client:
+        client = self._clients.get(exchange.caller)
+        if client is None:
+            if len(self._clients) >= CLIENTS_KEPT:
+                self._clients.clear()
+            user, host = exchange.caller
+            client = self._clients[exchange.caller] = Client(
+                self._link, on_behalf(self._name(user), host.encode())
+            )
+        return client
+
+    def _name(self, user: str | None) -> bytes:
+        """For whom the node serves a client with this name in its certificate."""
         if not self._has_keys:
-            return Client(self._link, b"")
-        if exchange.user is None:
-            return Client(self._link, EVERYTHING)
+            return b""
+        if user is None:
+            # Without certificates, the port listens on loopback only.
+            return EVERYBODY
         # No user is called so, and a certificate must not say it either.
-        name = exchange.user.encode()
-        return Client(self._link, b"" if name == EVERYTHING else name)
+        return b"" if user.encode() == EVERYBODY else user.encode()
 
     def leader_changed(self, has_leader: bool) -> None:
         """The node has found a leader, or lost it."""

@@ -8,7 +8,7 @@
 | waits for a lock | `locks.py` |
 | watches | `watches.py` |
 | saves a snapshot | `snapshots.py`, `snapshot_files.py` |
-| asks for the nodes and the leader | `admin.py` |
+| asks for the nodes, their load and the leader | `admin.py` |
 
 By itself, the kv-server expires leases and compacts the history (`housekeeping.py`), and compares its state with that of the other
 nodes (`digests.py`).

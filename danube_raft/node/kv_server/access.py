@@ -19,9 +19,10 @@ from collections.abc import Callable
 
 from danube_raft.errors import DanubeRaftError, NoLeader, PermissionDenied, Unauthenticated
 from danube_raft.kv.users import Holder, Rights, User, key_of_user
-from danube_raft.node.handler import Envelope
-from danube_raft.node.kv_server.service import NOT_CAUGHT_UP, ClientRequest, Replica, Service
+from danube_raft.node.handler import EVERYBODY, Envelope, behalf_of
+from danube_raft.node.kv_server.service import ClientRequest, Replica, Service
 from danube_raft.node.logs import LINES_MAX, LineLimit
+from danube_raft.node.troubles import NOT_CAUGHT_UP
 from danube_raft.wire import needs
 from danube_raft.wire.client import ARGS, CLIENT_ID, OP, SERIAL, needs_serial
 from danube_raft.wire.commands import Command, command_of, command_of_key
@@ -33,8 +34,6 @@ from danube_raft.wire.operations import OPERATIONS
 PATHS_NAMED = 5
 """Paths of a user that the text of a refusal names."""
 
-EVERYBODY = b"*"
-"""Stands for a client that has proven nothing, and may do everything: the port for it listens on loopback only."""
 EVERYTHING = User(admin=True, read=("*",), write=("*",))
 ADMIN = Holder("", "", Rights(EVERYTHING))
 """The holder of a key that every node knows as an admin's, or anybody where the cluster runs without keys."""
@@ -66,11 +65,19 @@ class Access(Service):
 
     def sender(self, envelope: Envelope, key: str) -> str:
         """The key whose rights count for a message. The etcd process has the key of this node, and names the user for whom it asks."""
-        if key != self._replica.identity.key or len(envelope) < 3 or not envelope[1]:
-            return key
-        if envelope[1] == EVERYBODY:
+        user = behalf_of(envelope)[0] if key == self._replica.identity.key else b""
+        if user == EVERYBODY:
             return next(iter(self._admins), key)
-        return key_of_user(envelope[1].decode(errors="replace"))
+        return key_of_user(user.decode(errors="replace")) if user else key
+
+    def name(self, key: str) -> str:
+        """The user with this key, for people; empty where the node runs without keys."""
+        holder = self.find(key) if self.has_keys else None
+        if holder is None:
+            return ""
+        if holder.user:
+            return holder.user if holder.name in ("", holder.user) else f"{holder.user} ({holder.name})"
+        return "admin" if holder is ADMIN else "node"
 
     def find(self, key: str) -> Holder | None:
         """Who has this public key; None: nobody that this node knows."""

@@ -1,22 +1,32 @@
-"""Requests about the node itself and about the members, and long polls for the leader."""
+"""Requests about the node itself, its load and the members, and long polls for the leader."""
 
 from __future__ import annotations
 
 import itertools
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 from danube_raft.config import NEVER
 from danube_raft.errors import Timeout, Uncertain, from_wire
 from danube_raft.node.handler import KV
+from danube_raft.node.histogram import Histogram, Samples
+from danube_raft.node.host import Host
 from danube_raft.node.kv_server.access import Access
+from danube_raft.node.kv_server.reads import ReadQueue
 from danube_raft.node.kv_server.service import ClientRequest, Quota, Replica, Service, Waiting
+from danube_raft.node.kv_server.watches import WatchService
 from danube_raft.node.kv_server.writes import WriteService
+from danube_raft.node.usage import Usage
 from danube_raft.version import __version__, interpreter
 from danube_raft.wire.client import ARGS, OP
 from danube_raft.wire.limits import REQUEST_MS
 from danube_raft.wire.local import LeaderRequest, LeaderResult, StatusReply, StatusRequest
 
+DIAGNOSTICS = "diagnostics"
+LOOKING_MS = 30_000
+USAGE_WORK = 5_000
+"""What an answer to `usage` costs at most beside the watches, in keys that a read looks at."""
 AGAIN_MS = 300
 ANNOUNCE_MS = 1_000
 """Until the state has the right address, the node looks this often."""
@@ -37,15 +47,25 @@ FOR_USERS = (
 
 
 class StatusService(Service):
-    """Answers `status`. Consensus knows half of the answer, so each request waits for its reply.
+    """Answers `status` and `diagnostics`. Consensus knows half of the answer, so each request waits for its reply.
 
     The requests of one turn share one StatusRequest. Consensus replies in every role and state, so these requests need no deadline.
     """
 
     def __init__(
-        self, replica: Replica, pid: int, own_report: Callable[[int], dict[str, Any]], access: Access
+        self,
+        replica: Replica,
+        pid: int,
+        own_report: Callable[[int], dict[str, Any]],
+        access: Access,
+        host: Host,
     ) -> None:
-        self.operations = {"status": self._ask}
+        self.operations = dict.fromkeys(("status", DIAGNOSTICS), self._ask)
+        self.of_supervisor: dict[str, Any] = {}
+        self._host = host
+        self._samples = Samples()
+        self._counted = (0, 0)
+        """Requests and errors at the last sample."""
         self.messages = {StatusReply: self._answer}
         self._replica = replica
         self._pid = pid
@@ -55,17 +75,44 @@ class StatusService(Service):
             Quota(replica.config, "{} status requests wait already; try again shortly")
         )
         self._next = 1
+        self._asked: set[int] = set()
+        """The numbers of this turn's requests: `_next` for `status`, one more for `diagnostics`."""
 
     def _ask(self, request: ClientRequest, now: int) -> None:  # noqa: ARG002
-        self._waiting.add(self._next, request)
+        number = self._next + (request.fields[OP] == DIAGNOSTICS)
+        self._waiting.add(number, request)
+        self._asked.add(number)
         self.wake()
 
     def turn(self, now: int) -> None:  # noqa: ARG002
-        self._replica.send(StatusRequest(self._next))
-        self._next += 1
+        self._replica.send(*[StatusRequest(number, number > self._next) for number in sorted(self._asked)])
+        self._asked.clear()
+        self._next += 2
+
+    def sample(self, writes: Histogram, now: int) -> None:
+        """Note what has happened since the last sample, if another one is due."""
+        if self._samples.is_due(now):
+            before, self._counted = (
+                self._counted,
+                (self._replica.requests, self._replica.replies.errors.total()),
+            )
+            self._samples.add(now, self._counted[0] - before[0], self._counted[1] - before[1], *writes.take())
 
     def _answer(self, message: StatusReply, now: int) -> None:
-        theirs = message.status
+        requests = [request for _, request in self._waiting.take(lambda number: number == message.id)]
+        if requests and requests[0].fields[OP] == DIAGNOSTICS:
+            found = (
+                message.status
+                | self.of_supervisor
+                | self._host.facts()
+                | {"requests": self._samples.report(now)}
+            )
+            for request in requests:
+                self._replica.answer(request, (found,))
+        else:
+            self._answer_status(requests, message.status, now)
+
+    def _answer_status(self, requests: list[ClientRequest], theirs: dict[str, Any], now: int) -> None:
         own, me = self._own_report(now), self._replica.identity
         result = {
             "node_id": me.node_id,
@@ -80,8 +127,40 @@ class StatusService(Service):
         }
         # Until the log-writer has read its log, consensus knows next to nothing.
         for_users = {name: result[name] for name in FOR_USERS if name in result}
-        for _, request in self._waiting.take(lambda number: number == message.id):
+        for request in requests:
             self._replica.answer(request, (result if self._access.is_admin(request) else for_users,))
+
+
+class UsageService(Service):
+    """Answers `usage`. The node counts from the first request on, until nobody has asked for `LOOKING_MS`."""
+
+    def __init__(
+        self, replica: Replica, queue: ReadQueue, access: Access, watches: WatchService, host: Host
+    ) -> None:
+        self.operations = {"usage": lambda request, now: queue.serve(request, self._answer, now)}
+        self._replica = replica
+        self._queue = queue
+        self._watches = watches
+        self._begin = partial(Usage, host.address_of, access.name, watches.request_of)
+        self._until = 0
+
+    def _answer(self, request: ClientRequest, now: int) -> None:
+        replies = self._replica.replies
+        usage = replies.usage = replies.usage or self._begin(now)
+        self._until = now + LOOKING_MS
+        watches = [
+            (each.envelope, each.key, each.descriptor, each.fields) for each in self._watches.requests()
+        ]
+        self._queue.spend(len(watches) + USAGE_WORK, 0)
+        self._replica.answer(request, (usage.report(watches, now),))
+
+    def count_turn(self, now: int) -> None:
+        """Call this at the end of each turn while the node counts."""
+        replies = self._replica.replies
+        if now >= self._until:
+            replies.usage = None
+        elif replies.usage is not None:
+            replies.usage.turn(now)
 
 
 class MemberService(Service):

@@ -21,7 +21,8 @@ from danube_raft.errors import ClusterIdMismatch, NoLeader, NoSpace, RequestTooL
 from danube_raft.kv.growth import grows
 from danube_raft.node.handler import CLIENTS, OpenPort
 from danube_raft.node.kv_server.reads import READ_RETRY_MS
-from danube_raft.node.kv_server.service import NOT_CAUGHT_UP, ClientRequest, Replica, Service
+from danube_raft.node.kv_server.service import ClientRequest, Replica, Service
+from danube_raft.node.troubles import NOT_CAUGHT_UP
 from danube_raft.wire import level_1
 from danube_raft.wire.client import CONSISTENCY, MIN_REVISION, OP, STALE
 from danube_raft.wire.commands import command_of

@@ -34,8 +34,15 @@ from danube_raft.node.handler import (
     Handler,
 )
 from danube_raft.node.histogram import Histogram, Stopwatch, stopped
+from danube_raft.node.host import NO_HOST, Host
 from danube_raft.node.kv_server.access import Access
-from danube_raft.node.kv_server.admin import Announcement, LeadershipService, MemberService, StatusService
+from danube_raft.node.kv_server.admin import (
+    Announcement,
+    LeadershipService,
+    MemberService,
+    StatusService,
+    UsageService,
+)
 from danube_raft.node.kv_server.admission import Admission
 from danube_raft.node.kv_server.deletes import DeleteService
 from danube_raft.node.kv_server.digests import DigestService
@@ -80,6 +87,7 @@ class KvServer(Handler):
         files: SnapshotFiles,
         begin: Begin = Sliced,
         stopwatch: Stopwatch = stopped,
+        host: Host = NO_HOST,
     ) -> None:
         config = boot.config
         replica = self.replica = Replica(config, boot.identity, counters)
@@ -109,6 +117,8 @@ class KvServer(Handler):
         self.writes = WriteService(replica, self.access, queue)
         self.deletes = DeleteService(replica, self.writes)
         self.reads = ReadService(replica, queue)
+        self._status = StatusService(replica, boot.pid, self.report, self.access, host)
+        self._usage = UsageService(replica, queue, self.access, self.watches, host)
         self._services: tuple[Service, ...] = (
             self.admission,
             DigestService(replica, self.admission, self.writes, files.store, begin),
@@ -116,14 +126,15 @@ class KvServer(Handler):
             self.deletes,
             # After the services that propose commands in their turn.
             self.writes,
-            LockService(replica, self.writes),
+            LockService(replica, self.writes, queue),
             self.reads,
             self.snapshots,
             self.watches,
             # After the services that give it requests in their turn.
             queue,
             LeadershipService(replica),
-            StatusService(replica, boot.pid, self.report, self.access),
+            self._status,
+            self._usage,
             MemberService(replica),
             Announcement(replica, self.writes),
             # After those that refuse answers in their turn.
@@ -168,6 +179,8 @@ class KvServer(Handler):
         elif edge == CONSENSUS:
             for take in self._messages[type(message)]:
                 take(message, now)
+        elif isinstance(message, local.SupervisorReport):
+            self._status.of_supervisor = message.status
 
     def turn(self, now: int) -> None:
         """Call each service that has something to do, then send the answers."""
@@ -185,6 +198,8 @@ class KvServer(Handler):
             replica.send(local.Applied(replica.machine.applied_index, replica.machine.feature_level))
         if replica.slow.lines.due_at <= now:
             replica.slow.lines.tick(now)
+        if replica.replies.usage is not None:
+            self._usage.count_turn(now)
         replica.replies.take(self.outbox)
         replica.turns += 1
 
@@ -226,10 +241,13 @@ class KvServer(Handler):
         return self.access.trusts(key)
 
     def _from_client(self, message: FromClient, now: int) -> None:
-        envelope, body, key = message
+        envelope, body, key, descriptor = message
         if self.access.has_keys:
             key = self.access.sender(envelope, key)
         requests, trouble = self._bodies.split(body)
+        replica = self.replica
+        replica.requests += len(requests)
+        replica.received_bytes += len(body)
         for raw, size in requests:
             try:
                 if self.access.has_keys:
@@ -240,14 +258,16 @@ class KvServer(Handler):
             except DanubeRaftError as error:
                 self._refuse(envelope, raw[REQUEST_ID], error)
             else:
+                if replica.replies.usage is not None:
+                    replica.replies.usage.arrived(message, key, fields, size, now)
                 timeout_ms = fields[TIMEOUT_MS]
                 allowed_ms = self._timeout_ms if timeout_ms is None else min(timeout_ms, REQUEST_MS)
-                self._serve(ClientRequest(fields, envelope, size, now + allowed_ms, key), now)
+                self._serve(ClientRequest(fields, envelope, size, now + allowed_ms, key, descriptor), now)
         if trouble:
             # The answer helps a person who writes a client.
-            self.replica.counters["client_bodies_malformed"] += 1
+            replica.counters["client_bodies_malformed"] += 1
             malformed = InvalidArgument(f"the request is {trouble}; see the protocol")
-            self.replica.replies.error(envelope, 0, self.replica.machine.revision, malformed)
+            replica.replies.error(envelope, 0, replica.machine.revision, malformed)
 
     def _serve(self, request: ClientRequest, now: int) -> None:
         """Serve a request, let it wait, or refuse it."""
@@ -313,8 +333,9 @@ class KvServer(Handler):
         for service in self._services:
             service.role_changed(now)
 
-    def report(self, now: int) -> dict[str, Any]:  # noqa: ARG002
+    def report(self, now: int) -> dict[str, Any]:
         replica, machine = self.replica, self.replica.machine
+        self._status.sample(self.writes.batches.durations, now)
         for took_ns in self._took_ns:
             self._applying.observe(took_ns)
         self._took_ns.clear()
@@ -332,6 +353,14 @@ class KvServer(Handler):
             "proposals_applied": self._applied_entries,
             "apply_seconds": self._applying.report(),
             "slow_requests": replica.slow.total,
+            "serves": self.ready,
+            "requests": replica.requests,
+            "answers": max(
+                0, replica.replies.count - replica.replies.frames - replica.replies.errors.total()
+            ),
+            "request_errors": dict(replica.replies.errors),
+            "client_received_bytes": replica.received_bytes,
+            "client_sent_bytes": replica.replies.sent_bytes,
             "counters": dict(replica.counters),
         }
         for service in self._services:

@@ -15,8 +15,9 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from danube_raft.errors import LeaseNotFound, Overloaded, Rejected, Uncertain
-from danube_raft.kv.locks import age, place_of, queue
-from danube_raft.kv.record import CREATE_REVISION, KEY, Record
+from danube_raft.kv.locks import LIST_WORK, age, all_held, place_of, queue
+from danube_raft.kv.record import CREATE_REVISION, KEY, Record, wire_bytes
+from danube_raft.node.kv_server.reads import ReadQueue
 from danube_raft.node.kv_server.service import ClientRequest, Quota, Replica, Service, Waiting
 from danube_raft.node.kv_server.writes import WriteService
 from danube_raft.wire.byte_key import AnyKey
@@ -39,8 +40,12 @@ class Turn(NamedTuple):
 class LockService(Service):
     """Proposes requests for locks, and answers them."""
 
-    def __init__(self, replica: Replica, writes: WriteService) -> None:
-        self.operations = {"lock": self._lock}
+    def __init__(self, replica: Replica, writes: WriteService, reads: ReadQueue) -> None:
+        self.operations = {
+            "lock": self._lock,
+            "lock_list": lambda request, now: reads.serve(request, self._list, now),
+        }
+        self._reads = reads
         self._replica = replica
         self._writes = writes
         self._waiting: Waiting[Turn] = Waiting(
@@ -53,6 +58,17 @@ class LockService(Service):
         self._queues: dict[str, Sequence[Record]] = {}
         """By name: the places at the revision `_read_at`."""
         self._read_at = 0
+
+    def _list(self, request: ClientRequest, now: int) -> None:  # noqa: ARG002
+        """Answer with the locks as this node knows them, as many as fit into a page."""
+        machine = self._replica.machine
+        found, work = all_held(machine.history, machine.leases, request.fields[ARGS], machine.cluster_ms)
+        size = count = 0
+        while count < len(found) and size < self._replica.config.page_max_bytes:
+            size += len(found[count].name) + wire_bytes(found[count].holder)
+            count += 1
+        self._reads.spend(work, size)
+        self._replica.answer(request, (found[:count], count == len(found) and work <= LIST_WORK))
 
     def _lock(self, request: ClientRequest, now: int) -> None:
         fields = request.fields

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from collections import Counter
 from typing import Any
 
 import msgpack
@@ -11,6 +12,7 @@ from danube_raft.config import NEVER, Config
 from danube_raft.errors import DanubeRaftError
 from danube_raft.node.handler import CLIENTS, Envelope
 from danube_raft.node.logs import LineLimit
+from danube_raft.node.usage import Usage
 from danube_raft.wire import codec
 from danube_raft.wire.client import OP, R_RESULT, STATUS_OK, TIMEOUT_MS, VERSION, Request, is_request
 from danube_raft.wire.limits import REQUEST_MS
@@ -90,6 +92,12 @@ class Replies:
         self._cluster_id = cluster_id
         self._node_id = node_id
         self.term = 0
+        self.count = self.frames = self.sent_bytes = 0
+        """All answers since the process started, errors and frames of watches too; those frames; the bytes of all."""
+        self.errors: Counter[str] = Counter()
+        """By name of the error."""
+        self.usage: Usage | None = None
+        """Counts the answers while somebody looks."""
         self._waiting: dict[Envelope, list[bytes]] = {}
         self._pack = codec.packer()
 
@@ -99,6 +107,8 @@ class Replies:
         answer = self._pack(
             (VERSION, request_id, status, self._cluster_id, self._node_id, self.term, revision, *result)
         )
+        if self.usage is not None:
+            self.usage.answered(envelope, request_id, status, len(answer))
         waiting = self._waiting.get(envelope)
         if waiting is None:
             self._waiting[envelope] = [answer]
@@ -108,15 +118,20 @@ class Replies:
     def add_frame(self, envelope: Envelope, request_id: int, revision: int, frame: bytes) -> None:
         """Add a frame of a watch: its four result fields, packed back to back."""
         head = (VERSION, request_id, STATUS_OK, self._cluster_id, self._node_id, self.term, revision)
+        self.frames += 1
         reply = _FRAME_REPLY + self._pack(head)[1:] + frame
+        if self.usage is not None:
+            self.usage.answered(envelope, request_id, STATUS_OK, len(reply))
         self._waiting.setdefault(envelope, []).append(reply)
 
     def error(self, envelope: Envelope, request_id: int, revision: int, error: DanubeRaftError) -> None:
+        self.errors[type(error).__name__] += 1
         self.add(envelope, request_id, error.code, revision, (error.message, error.details))
 
     def take(self, outbox: list[tuple[str, Any]]) -> None:
         """Move all answers to `outbox`, as messages to clients."""
         for envelope, answers in self._waiting.items():
+            self.count += len(answers)
             parts: list[bytes] = []
             size = 0
             for answer in answers:
@@ -124,8 +139,10 @@ class Replies:
                 size += len(answer)
                 if size >= BODY_BYTES:
                     outbox.append((CLIENTS, (envelope, b"".join(parts))))
+                    self.sent_bytes += size
                     parts, size = [], 0
             if parts:
+                self.sent_bytes += size
                 outbox.append((CLIENTS, (envelope, b"".join(parts))))
         self._waiting.clear()
 

@@ -27,9 +27,6 @@ from danube_raft.wire.client import REQUEST_ID, STATUS_OK, Request
 from danube_raft.wire.entry import Entry
 from danube_raft.wire.limits import REQUEST_MS
 
-NOT_CAUGHT_UP = "this node has not caught up with a leader since it started: try another node, and check that a majority of the nodes runs"
-"""Why a node refuses a request that needs its newest state or the keys of its users."""
-
 
 class ClientRequest(NamedTuple):
     """A checked request of a client."""
@@ -42,6 +39,8 @@ class ClientRequest(NamedTuple):
     """In monotonic ms."""
     key: str = ""
     """The public key of the sender, as in `FromClient`."""
+    descriptor: int = -1
+    """That of its connection."""
     then: Callable[[ClientRequest, int, tuple[Any, ...]], None] | None = None
     """Of a write: gets the revision and the result once the write is applied. None: the client gets them."""
 
@@ -143,6 +142,8 @@ class Replica:
         self.applied_bytes = 0
         """Bytes of the log that were applied since the process started."""
         self.turns = 0
+        self.requests = self.received_bytes = 0
+        """Of all clients, since the process started."""
         self.timers: dict[Service, int] = {}
         """When to call `turn` of each service next, in monotonic ms. In the order of the calls."""
         self.listeners: dict[Service, None] = {}

@@ -30,7 +30,7 @@ from danube_raft.kv.watches import Watches
 from danube_raft.node.handler import Envelope
 from danube_raft.node.kv_server.reads import ReadQueue
 from danube_raft.node.kv_server.service import ClientRequest, Quota, Replica, Service, Waiting
-from danube_raft.wire.client import ARGS, FRAME_PROGRESS, REQUEST_ID, STATUS_OK
+from danube_raft.wire.client import ARGS, FRAME_PROGRESS, REQUEST_ID, STATUS_OK, Request
 from danube_raft.wire.limits import REQUEST_MS
 
 REPORT_EVERY_MS = 100
@@ -78,6 +78,7 @@ class WatchService(Service):
         self._report_at = NEVER
         self._polls: Waiting[int] = Waiting(Quota(replica.config, "{} polls wait already; try again shortly"))
         """Each waits for an event after the revision that is its key."""
+        self._opened = 0
         self._fed_revision = 0
         self._users_changes = 0
         """How many changes of users there were when the rights of all watches were last checked."""
@@ -107,6 +108,15 @@ class WatchService(Service):
         """Open watches and waiting polls."""
         return len(self._open) + len(self._polls)
 
+    def request_of(self, envelope: Envelope, request_id: int) -> Request | None:
+        """The request that has opened this watch, if it is one."""
+        watch = self._open.get((envelope, request_id))
+        return None if watch is None else watch.request.fields
+
+    def requests(self) -> list[ClientRequest]:
+        """The requests of all open watches and waiting polls."""
+        return [watch.request for watch in self._open.values()] + self._polls.waiters()
+
     # ---------------------------------------------------------------- requests
 
     def _watch(self, request: ClientRequest, now: int) -> None:
@@ -120,6 +130,7 @@ class WatchService(Service):
         first = self._watches.add(key, prefixes, from_revision, credit, EventOptions(*options))
         watch = self._open[key] = _OpenWatch(request, now, min(first - 1, self._revision))
         self._by_connection.setdefault(connection, mine).add(key)
+        self._opened += 1
         self._unsent = True
         self.listen()
         self._check_at = min(self._check_at, now + self._config.watch_progress_ms)
@@ -306,4 +317,8 @@ class WatchService(Service):
             self._replies.add(*key, STATUS_OK, self._revision, (FRAME_PROGRESS, watch.marked))
 
     def report(self) -> dict[str, Any]:
-        return {"watchers": self.count}
+        return {
+            "watchers": self.count,
+            "watches_opened": self._opened,
+            "watches_ended": self._opened - len(self._open),
+        }

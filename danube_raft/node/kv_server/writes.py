@@ -31,6 +31,7 @@ from danube_raft.errors import (
 )
 from danube_raft.kv.machine import Machine
 from danube_raft.kv.results import Result, explain, nested_bytes
+from danube_raft.node.histogram import Histogram
 from danube_raft.node.kv_server.access import Access
 from danube_raft.node.kv_server.reads import ReadQueue
 from danube_raft.node.kv_server.requests import APPLY, COMMIT, LEADER, SlowRequests
@@ -106,6 +107,9 @@ class BatchQueue:
         self.waiting_commands = 0
         self.waiting_bytes = 0
         self._quota = Quota(config, "{} commands wait for an answer already; try again shortly", self)
+        self._durations = Histogram()
+        self._took_ms: dict[int, int] = {}
+        """By the time from their arrival to their answers: the number of commands that `_durations` does not have yet."""
         self.failed_commands = 0
         """Commands of clients whose deadline passed before they were applied."""
 
@@ -113,6 +117,14 @@ class BatchQueue:
     def last_seq(self) -> int:
         """The seq of the newest closed batch; 0: none yet."""
         return self._next_seq - 1
+
+    @property
+    def durations(self) -> Histogram:
+        """How long the commands took, from their arrival to their answers."""
+        while self._took_ms:
+            took_ms, count = self._took_ms.popitem()
+            self._durations.observe(took_ms * 1_000_000, count)
+        return self._durations
 
     def waiters(self) -> Iterator[ClientRequest]:
         """The requests whose commands wait."""
@@ -219,9 +231,11 @@ class BatchQueue:
         return over, list(self._again(now))
 
     def answered(self, batches: list[Batch], committed_at: int, now: int) -> None:
-        """Log the slow requests of these batches, which are applied and answered now."""
+        """Time these batches, which are applied and answered now, and log their slow requests."""
         for batch in batches:
-            if now - batch.since < self._slow.limit_ms:
+            took_ms = now - batch.since
+            self._took_ms[took_ms] = self._took_ms.get(took_ms, 0) + len(batch.commands)
+            if took_ms < self._slow.limit_ms:
                 continue
             stages = ((LEADER, batch.first_proposed_at), (COMMIT, committed_at), (APPLY, now))
             for command, waiter in zip(batch.commands, batch.waiters, strict=True):
@@ -463,4 +477,5 @@ class WriteService(Service):
         return {
             "proposals_pending": self.batches.waiting_commands,
             "proposals_failed": self.batches.failed_commands,
+            "write_seconds": self.batches.durations.report(),
         }

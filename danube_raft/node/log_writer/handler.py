@@ -132,7 +132,7 @@ class LogWriter(Handler):
         if self._free_bytes is not None and now >= self._look_at:
             self._look_at = now + self._space_check_ms
             self._stage.tick(now)
-            self._send(local.FreeSpace(self._free_bytes()))
+            self._send(local.FreeSpace(self._free_bytes(), self._syncs.take()))
 
     def next_timer(self) -> int:
         """Now, if jobs are left; else when the durable mark or the measurement of free space is due."""

@@ -14,11 +14,11 @@ from __future__ import annotations
 
 from typing import Any
 
-from danube_raft.config import MIB
 from danube_raft.errors import Overloaded, Rejected
 from danube_raft.node.handler import CONSENSUS, KV
 from danube_raft.node.supervisor.view import DOWN, FORMING, STOPPING, NodeView
 from danube_raft.node.transport.client_port import OwnPort
+from danube_raft.node.troubles import missing, unsound
 from danube_raft.wire import client
 from danube_raft.wire.keys import NodeKeys
 
@@ -54,7 +54,8 @@ def unready(view: NodeView, now: int, port: OwnPort) -> list[str]:
         return [view.waits_for() or "the node is starting"]
     reasons = unhealthy(view, now) or _starting(view) or _refused_read(port, view.keys)
     # What consensus reported may be a second old: a read that was served proves that there is a leader.
-    return (reasons + _missing(view) if reasons else []) + _unsound(view)
+    status = view.report(CONSENSUS) | view.report(KV)
+    return (reasons + missing(status) if reasons else []) + unsound(status)
 
 
 def _starting(view: NodeView) -> list[str]:
@@ -77,37 +78,6 @@ def _refused_read(port: OwnPort, keys: NodeKeys | None) -> list[str]:
         return [error.message]
     served = reply[client.R_STATUS] in (client.STATUS_OK, Overloaded.code)
     return [] if served else [reply[client.R_RESULT]]
-
-
-def _missing(view: NodeView) -> list[str]:
-    report = view.report(CONSENSUS)
-    if report.get("leader_id") or not report.get("missing"):
-        return []
-    reason = f"no leader: waiting for {report['missing']} to answer; a majority of the members must run and reach each other"
-    return [reason, report["lost"]] if report.get("lost") else [reason]
-
-
-def _unsound(view: NodeView) -> list[str]:
-    reasons = []
-    consensus = view.report(CONSENSUS)
-    if consensus.get("other_cluster"):
-        reasons.append(consensus["other_cluster"])
-    if consensus.get("read_only"):
-        reasons.append(
-            "no space: the disk is full, and the node serves stale and session reads only; make room on the disk, then "
-            "the node takes writes again by itself"
-        )
-    elif consensus.get("low_space"):
-        free_mib = (consensus.get("disk_free_bytes") or 0) // MIB
-        reasons.append(
-            f"no space: the disk of the data directory has {free_mib} MiB free, too little for writes that need space; "
-            "make room on it"
-        )
-    if view.report(KV).get("full"):
-        reasons.append(
-            "the store is full and refuses writes that make it larger; delete keys or compact the history"
-        )
-    return reasons
 
 
 def health(view: NodeView, now: int) -> dict[str, Any]:

@@ -7,6 +7,7 @@ operating system at the moment of the request.
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterable, Iterator
 from typing import Any
 
@@ -23,6 +24,7 @@ from prometheus_client.registry import Collector
 
 from danube_raft.node.handler import CONSENSUS, ETCD, KV, LOG, SUPERVISOR
 from danube_raft.node.histogram import BOUNDS_S
+from danube_raft.node.supervisor.etcd_metrics import aliases
 from danube_raft.node.supervisor.view import NodeView
 from danube_raft.node.transport.client_port import Connections
 from danube_raft.version import __version__
@@ -57,6 +59,11 @@ _GAUGES = {
         "digest_index": "Index of the last digest that this node has compared.",
     },
     ETCD: {"etcd_connections": "Open connections of etcd's clients."},
+    SUPERVISOR: {
+        "backup_age_seconds": "Age of the newest backup in backup_dir; without one, the time since the node started.",
+        "backup_interval_seconds": "Time between two backups, as backup_ms says.",
+        "backup_bytes": "Size of the newest backup in backup_dir.",
+    },
 }
 """By process: name of the metric, which is also the field of the report, and its help text."""
 
@@ -67,8 +74,17 @@ _COUNTERS = {
     CONSENSUS: {
         "leader_changes": "Changes of leader that this node has seen.",
         "proposals_committed": "Entries that this node has seen committed since its start, replayed ones included.",
+        "peer_sent_bytes": "Bytes that this node has sent to other nodes.",
+        "peer_received_bytes": "Bytes that this node has received from other nodes.",
     },
+    SUPERVISOR: {"backups_failed": "Backups that this node failed to make. It tries again by itself."},
     KV: {
+        "requests": "Requests of this node's clients.",
+        "answers": "Answers to this node's clients, without errors and events.",
+        "watches_opened": "Watches that clients have opened at this node.",
+        "watches_ended": "Watches that have ended at this node.",
+        "client_received_bytes": "Bytes that this node has received from clients.",
+        "client_sent_bytes": "Bytes that this node has sent to clients.",
         "proposals_applied": "Entries that this node has applied since its start, replayed ones included.",
         "proposals_failed": "Commands of this node's clients that were not applied before their deadline.",
         "snapshots_taken": "Snapshots that this node has written.",
@@ -81,7 +97,11 @@ _COUNTERS = {
 
 _HISTOGRAMS = {
     LOG: {"log_fsync_seconds": "Time of one synced write to the log. Many entries may share a write."},
+    CONSENSUS: {
+        "peer_round_trip_seconds": "Time from a heartbeat to its reply, in whole ms. Only the leader measures it."
+    },
     KV: {
+        "write_seconds": "Time from the arrival of a write to its answer, in whole ms.",
         "apply_seconds": "Time to apply the entries that arrived together.",
         "snapshot_seconds": "Time from the start of a snapshot until its file is durable.",
     },
@@ -96,8 +116,23 @@ class NodeCollector(Collector):
         self._supervisor_pid = supervisor_pid
 
     def collect(self) -> Iterable[Metric]:
+        own = {metric.name.removeprefix(PREFIX): metric for metric in self._own()}
+        return [*own.values(), *aliases(own)]
+
+    def _backups(self) -> dict[str, Any]:
+        found = self._view.backup
+        if not found:
+            return {}
+        since_s = found["backup_at_ms"] / 1_000 or psutil.Process(self._supervisor_pid).create_time()
+        return found | {
+            "backup_age_seconds": max(0, round(time.time() - since_s)),
+            "backup_interval_seconds": found["backup_ms"] / 1_000,
+        }
+
+    def _own(self) -> Iterator[Metric]:
         # Read the processes once, so that a restart meanwhile does not mix two boot epochs.
         reports = {process.name: process.report for process in (*self._view.processes, *self._view.etcd)}
+        reports[SUPERVISOR] = self._backups()
         yield from self._leadership(reports.get(CONSENSUS, {}))
         differs = "Whether the nodes had different states at the last digest."
         difference = reports.get(KV, {}).get("digest_difference")
@@ -109,6 +144,12 @@ class NodeCollector(Collector):
                     if report.get(name) is not None:
                         yield make(name, what, report[name])
         yield from _counted(reports)
+        errors = CounterMetricFamily(
+            PREFIX + "request_errors", "Requests that this node refused or gave up.", labels=["error"]
+        )
+        for name, count in reports.get(KV, {}).get("request_errors", {}).items():
+            errors.add_metric([name], count)
+        yield errors
         yield from self._processes()
 
     def _leadership(self, report: dict[str, Any]) -> Iterator[Metric]:

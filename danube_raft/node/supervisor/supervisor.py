@@ -17,7 +17,9 @@ import logging
 import signal
 import subprocess
 import sys
+import time
 from pathlib import Path
+from typing import Any
 
 import zmq
 
@@ -29,13 +31,15 @@ from danube_raft.node.renewal import renew
 from danube_raft.node.supervisor.child import Child, cause, crashed, is_cause
 from danube_raft.node.supervisor.etcd_process import EtcdProcess
 from danube_raft.node.supervisor.restarts import ROOM_AGAIN, Ending, FullDisk, Restarts
+from danube_raft.node.supervisor.systemd import Systemd
 from danube_raft.node.supervisor.view import NodeView, ProcessView
 from danube_raft.node.transport.local_edge import RUN_DIR, LocalEdge, ipc_address, open_context
 from danube_raft.node.transport.loop import drained, monotonic_ms
 from danube_raft.node.transport.socket_dir import clear_run_dir, socket_dir
+from danube_raft.node.troubles import missing, unsound
 from danube_raft.storage.data_dir import DataDir
 from danube_raft.wire.keys import ClusterKey
-from danube_raft.wire.local import FailureReport, ProgressReport, Ready, StatusReport
+from danube_raft.wire.local import FailureReport, ProgressReport, Ready, StatusReport, SupervisorReport
 
 OWN_PAUSE_MS = 1_000
 """If a turn of the supervisor's loop comes this much too late, the supervisor itself did not run."""
@@ -69,10 +73,14 @@ class Supervisor:
         view: NodeView,
         cluster: tuple[ClusterKey, ...] = (),
         embedded: bool = False,
+        systemd: Systemd | None = None,
     ) -> None:
         """`embedded`: standard output leads to the program that has started the node (`embed/launcher.py`)."""
         self._config = config
         self._embedded = embedded
+        self._systemd = systemd or Systemd()
+        self._told: dict[str, Any] = {}
+        """What the kv-server knows of `view.diagnostics`."""
         self._cluster = cluster
         self._view = view
         self._data_dir = data_dir
@@ -98,7 +106,8 @@ class Supervisor:
         """Run one boot epoch after the other until the node is told to stop. Returns the exit code; raises Fatal."""
         try:
             while (ending := self._boot()) is not None:
-                self._view.ended(ending.reason)
+                self._view.ended(ending.reason, time.time_ns() // 1_000_000)
+                self._systemd.status(f"restarting: {ending.reason}")
                 self._kill()
                 if isinstance(ending.error, errors.PromisesLost):
                     self._lost = ending.error.message
@@ -111,6 +120,7 @@ class Supervisor:
                 if self._await_event(pause, self._stop_descriptors):
                     return 0
             self._view.stopping()
+            self._systemd.stopping()
             self._etcd.stop(self._config.stop_timeout_ms)
             self._stop_in_order()
             return 0
@@ -127,6 +137,7 @@ class Supervisor:
         began, started = monotonic_ms(), False
         self._failed = None
         self._ready_at = 0
+        self._told = {}
         try:
             self._full_disk.prepare()
             if self._lost:
@@ -188,6 +199,7 @@ class Supervisor:
             for child in self._children:
                 self._receive(child, now)
             self._log_long_work(now)
+            self._tell()
             if stopped:
                 return None
             self._etcd.watch(now, self._start_child)
@@ -221,6 +233,7 @@ class Supervisor:
 
     def _await_event(self, wait_ms: int, stop_descriptors: tuple[int, ...] = ()) -> bool:
         """Wait until a message arrives, one more process ends, or one of `stop_descriptors` is readable (True)."""
+        self._systemd.alive(monotonic_ms())
         poller = zmq.Poller()
         for child in self._children:
             poller.register(child.edge.socket, zmq.POLLIN)
@@ -252,6 +265,21 @@ class Supervisor:
                 child.error = errors.from_wire(message.code, message.message)
                 self._failed = self._failed if is_cause(self._failed) else child.error
 
+    def _tell(self) -> None:
+        """Tell systemd and the kv-server what has changed."""
+        view = self._view
+        status = view.report(CONSENSUS) | view.report(KV)
+        work = [f"{name} is {doing}" for name, doing in view.long_work().items()]
+        self._systemd.status(
+            "; ".join(work + missing(status) + unsound(status)) or status.get("role", "starting")
+        )
+        # This end of the edge can send once it has received.
+        if view.report(KV) and self._told != (news := view.diagnostics()):
+            self._told = news
+            # If the process has ended, `_watch` finds out why.
+            with contextlib.suppress(errors.Fatal):
+                self._children[PROCESSES.index(KV)].edge.send([SupervisorReport(news)])
+
     def _log_long_work(self, now: int) -> None:
         """Log what takes long, such as loading a large state."""
         work = self._view.long_work()
@@ -271,6 +299,7 @@ class Supervisor:
         log.info("ready %s", text, extra={"fields": {"pids": pids}})
         if not self._announced:
             self._announced = True
+            self._systemd.ready()
             config = self._config
             _print_line(
                 f"ready endpoint={config.client_address} raft={config.raft_address} node_id={self._view.identity.node_id} "

@@ -66,6 +66,9 @@ class NodeView:
         self.restarts = 0
         self.trouble = ""
         """Why the processes ended the last time."""
+        self.trouble_at = 0
+        self.backup: dict[str, Any] = {}
+        """The figures of the backups; empty: the node makes none."""
         self.waits_for: Callable[[], str] = str
         """What a node that belongs to no cluster yet waits for, as text for people."""
 
@@ -77,9 +80,9 @@ class NodeView:
         self.processes = processes
         self.phase = RUNNING
 
-    def ended(self, why: str) -> None:
+    def ended(self, why: str, wall_ms: int = 0) -> None:
         """The processes have ended, and the supervisor will start them again."""
-        self.trouble = why
+        self.trouble, self.trouble_at = why, wall_ms
         self.restarts += 1
         self.phase = DOWN
         self.processes = ()
@@ -99,6 +102,15 @@ class NodeView:
         if process.name != KV or process.ready or applied >= committed:
             return ""
         return f"applying the log: entry {applied} of {committed}"
+
+    def diagnostics(self) -> dict[str, Any]:
+        """The part of `diagnostics` that only the supervisor knows."""
+        return {
+            "restarts": self.restarts,
+            "restart_reason": self.trouble,
+            "restart_at_ms": self.trouble_at,
+            **self.backup,
+        }
 
     def report(self, process: str) -> dict[str, Any]:
         """The newest status of a process; empty if it sent none in this boot epoch."""

@@ -14,7 +14,15 @@ import zmq
 
 from danube_raft.config import WILDCARDS, Config, split_address
 from danube_raft.errors import NoConnection, PortInUse, Timeout
-from danube_raft.node.handler import ClientGone, ClientSlow, Envelope, FromClient, OpenPort
+from danube_raft.node.handler import (
+    EVERYBODY,
+    ClientGone,
+    ClientSlow,
+    Envelope,
+    FromClient,
+    OpenPort,
+    on_behalf,
+)
 from danube_raft.node.transport.authenticator import connect, guard
 from danube_raft.node.transport.local_edge import FIRST_THREAD, open_context
 from danube_raft.node.transport.loop import monotonic_ms
@@ -22,6 +30,7 @@ from danube_raft.wire.keys import CLIENT_PORT, NodeKeys
 from danube_raft.wire.tcp import find, is_literal, keep_alive, lookup, unresolved
 
 _MORE_FOLLOWS = int(zmq.NOBLOCK | zmq.SNDMORE)
+_SOURCE = int(zmq.SRCFD)
 CLIENT_FRAMES_MAX = 4
 """Identity, REQ's correlation id, empty frame, body. No client needs more."""
 RECEIVED_MAX = 16
@@ -43,8 +52,9 @@ log = logging.getLogger("danube_raft.port")
 
 def read_frames(
     socket: zmq.Socket[bytes], limit: int, *, has_keys: bool = False
-) -> tuple[list[bytes], str] | None:
-    """Receive the frames of the next message, and the public key of its connection if the port has keys; None if none waits.
+) -> tuple[list[bytes], str, zmq.Frame] | None:
+    """Receive the frames of the next message, the public key of its connection if the port has keys, and the last frame, which knows more
+    about that connection; None if none waits.
 
     Returns no frames if there are more than `limit`.
     """
@@ -59,7 +69,7 @@ def read_frames(
         frame = socket.recv(zmq.NOBLOCK, copy=False)
         if len(frames) <= limit:
             frames.append(frame.bytes)
-    return (frames if len(frames) <= limit else []), key
+    return (frames if len(frames) <= limit else []), key, frame
 
 
 def local_address(address: str) -> str:
@@ -151,12 +161,12 @@ class ClientPort:
         if received is None:
             self._emptied_at = monotonic_ms()
             return None
-        frames, key = received
+        frames, key, last = received
         if len(frames) < 2 or (len(frames) > 2 and frames[-2]):
             self._counters["client_frames_refused"] += 1
             return ()
         body = frames.pop()
-        return (FromClient(tuple(frames), body, key),)
+        return (FromClient(tuple(frames), body, key, last.get(_SOURCE)),)
 
     def send(self, messages: list[tuple[Envelope, bytes] | OpenPort]) -> list[ClientGone | ClientSlow]:
         """Send replies. If a client's queue is full, drop the reply and all later ones to that client in this turn.
@@ -249,16 +259,18 @@ class OwnPort:
         self._context = open_context(io_threads=1)
         self._context.socket(zmq.REQ).close()
 
-    def ask(self, body: bytes, timeout_ms: int, keys: NodeKeys | None = None) -> bytes:
+    def ask(
+        self, body: bytes, timeout_ms: int, keys: NodeKeys | None = None, *, as_admin: bool = False
+    ) -> bytes:
         """Send one body of requests and return the first reply. Raises Timeout or NoConnection."""
         literal = self._literal or find(self._address) or self._address
         try:
-            with self._context.socket(zmq.REQ) as socket:
+            with self._context.socket(zmq.DEALER) as socket:
                 socket.linger = 0
                 connect(socket, literal, keys, CLIENT_PORT, keys and keys.own)
-                socket.send(body)
+                socket.send_multipart([on_behalf(EVERYBODY), b"", body] if as_admin else [body])
                 if socket.poll(timeout_ms):
-                    answer: bytes = socket.recv()
+                    answer: bytes = socket.recv_multipart()[-1]
                     self._literal = literal
                     return answer
         except zmq.ZMQError as error:

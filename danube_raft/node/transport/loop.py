@@ -161,6 +161,7 @@ class Loop:
 
     def _resume(self, pause_ms: int) -> None:
         if pause_ms > PAUSE_MS:
+            self._handler.resume(pause_ms, self._clock())
             for endpoint in self._endpoints.values():
                 if isinstance(endpoint, Port):
                     endpoint.resume(pause_ms)

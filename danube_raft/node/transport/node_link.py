@@ -4,7 +4,7 @@ It sends requests as any client does, but only to this node, and never twice: et
 loop leaves in one frame. Each request gets one answer: that of the node, or Uncertain if the node was lost or does not answer. A watch gets all of
 its frames, and after a lost connection `LOST`, so that it can begin again.
 
-With keys, the node proves by its own key who it is, and names in a frame of its own for whom it asks (`node/kv_server/access.py`).
+`user` is a frame that names for whom it asks (`on_behalf` in `node/handler.py`). With keys, the node's own key proves that it may say so.
 """
 
 from __future__ import annotations
@@ -32,6 +32,7 @@ Reply = tuple[Any, ...]
 """As it comes from the node, see `wire/client.py`."""
 Done = Callable[[Reply], None]
 
+_MORE = int(zmq.SNDMORE)
 SWEEP_S = 1.0
 """How often to look for requests that the node has not answered."""
 KEEP_ALIVE_S = WATCH_SILENCE_MS / 3_000
@@ -172,8 +173,8 @@ class NodeLink:
 
     def _send_frame(self, user: bytes, requests: list[bytes]) -> None:
         if user:
-            self._socket.send(user, zmq.SNDMORE)
-            self._socket.send(b"", zmq.SNDMORE)
+            self._socket.send(user, _MORE)
+            self._socket.send(b"", _MORE)
         self._socket.send(b"".join(requests))
 
     def _take(self, body: bytes) -> None:

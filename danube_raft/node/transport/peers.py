@@ -20,6 +20,8 @@ from danube_raft.config import Config
 from danube_raft.errors import ConfigInvalid
 from danube_raft.node.handler import (
     AUTHENTICATOR,
+    PEER_RECEIVED_BYTES,
+    PEER_SENT_BYTES,
     PEERS,
     SEED,
     Envelope,
@@ -91,13 +93,14 @@ class _Dealer:
             self.socket.disconnect(end)
         self._ends = connect(self.socket, literal, *self._proof)
 
-    def sent(self, message: ToPeer) -> bool:
-        """Send a message. Returns False if there is no connection, or if its queue is full."""
+    def sent(self, message: ToPeer) -> int:
+        """Send a message. Returns its size; 0 if there is no connection, or if its queue is full."""
+        packed = peer.pack(*message)
         try:
-            self.socket.send(peer.pack(*message), zmq.NOBLOCK)
+            self.socket.send(packed, zmq.NOBLOCK)
         except zmq.Again:
-            return False
-        return True
+            return 0
+        return len(packed)
 
 
 def reconnect(socket: zmq.Socket[bytes]) -> None:
@@ -210,7 +213,9 @@ class PeerLinks:
         for message in messages:
             if isinstance(message, Peers):
                 self._update(message)
-            elif not self._sent(message):
+            elif size := self._sent(message):
+                self._counters[PEER_SENT_BYTES] += size
+            else:
                 self._counters["peer_messages_unsent"] += 1
                 unsent.append(Unsent(*message))
         return unsent
@@ -220,11 +225,11 @@ class PeerLinks:
         self._update(Peers(()))
         self.socket.close()
 
-    def _sent(self, message: ToPeer) -> bool:
+    def _sent(self, message: ToPeer) -> int:
         link = self._links.get(message.header.receiver)
-        return link is not None and (link.bulk if type(message.message) in _BULK else link.control).sent(
-            message
-        )
+        if link is None:
+            return 0
+        return (link.bulk if type(message.message) in _BULK else link.control).sent(message)
 
     def _update(self, peers: Peers) -> None:
         """Connect to new peers, and disconnect from those that left or have a new address."""
@@ -347,12 +352,13 @@ class PeerPort:
 
 
 def unpacked(
-    received: tuple[list[bytes], str] | None, envelope_min: int, counters: Counter[str]
+    received: tuple[list[bytes], str, zmq.Frame] | None, envelope_min: int, counters: Counter[str]
 ) -> Sequence[FromPeer] | None:
     """The message in the last frame, after an envelope of at least `envelope_min` frames. Counts what is malformed."""
     if received is None:
         return None
-    frames, key = received
+    frames, key, last = received
+    counters[PEER_RECEIVED_BYTES] += len(last)
     try:
         if len(frames) > envelope_min:
             return (FromPeer(tuple(frames[:-1]), *peer.unpack(frames[-1]), key),)

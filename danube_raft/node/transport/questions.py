@@ -65,7 +65,7 @@ class Questions:
         received = read_frames(self.socket, PEER_FRAMES_MAX)
         if received is None or not received[0]:
             return None if received is None else ()
-        frames, key = received
+        frames, key, last = received
         if frames[0].startswith(b"\0"):
             # All connections to nodes have names. So this one is from inside.
             address, literal = frames[1].decode(), frames[2].decode()
@@ -73,7 +73,9 @@ class Questions:
                 self._ask(address, literal, frame)
             return ()
         frames[0] = frames[0].partition(_SEPARATOR)[0]
-        return unpacked((frames, key), 1, self._counters) or (NoNode(frames[0].decode(errors="replace")),)
+        return unpacked((frames, key, last), 1, self._counters) or (
+            NoNode(frames[0].decode(errors="replace")),
+        )
 
     def send(self, messages: list[Question]) -> list[Any]:
         """Send questions. Those that cannot be sent are dropped: a reply may be lost as well."""

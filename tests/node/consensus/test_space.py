@@ -42,7 +42,7 @@ def test_the_log_writer_looks_now_and_then_and_sleeps_in_between():
 
 
 def space(low_space_bytes=800):
-    return DiskSpace(replace(Config(), low_space_bytes=low_space_bytes))
+    return DiskSpace(replace(Config(), low_space_bytes=low_space_bytes), lambda why, now: None)
 
 
 def test_low_begins_at_the_limit_and_ends_an_eighth_above():

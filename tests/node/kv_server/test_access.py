@@ -46,14 +46,14 @@ LEAST = {
          "lease_grant", "lease_keep_alive", "lease_revoke", "lease_time_to_live", "lease_list"),
         WRITER,
     ),
-    **dict.fromkeys(("get", "range", "get_children", "get_bulk", "watch", "watch_poll"), READ),
+    **dict.fromkeys(("get", "range", "get_children", "get_bulk", "watch", "watch_poll", "lock_list"), READ),
     **dict.fromkeys(
         ("watch_credit", "watch_cancel", "watch_progress", "leadership_poll", "members", "member_history", "status", "whoami"),
         ANY,
     ),
     **dict.fromkeys(
         ("compact", "digest", "digest_reports", "snapshot_take", "snapshot_chunk", "change_members",
-         "user_set", "user_remove", "user_key_add", "user_key_remove"),
+         "diagnostics", "usage", "user_set", "user_remove", "user_key_add", "user_key_remove"),
         ADMINS,
     ),
 }  # fmt: skip

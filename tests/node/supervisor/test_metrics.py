@@ -51,7 +51,9 @@ class Watched:
             assert family.documentation
             assert family.type in ("gauge", "counter", "histogram")
             for sample in family.samples:
-                assert sample.name.startswith("danube_raft_")
+                assert sample.name.startswith(("danube_raft_", "etcd_", "grpc_server_", "process_resident_"))
+                if not sample.name.startswith("danube_raft_"):
+                    continue
                 found.append((sample.name.removeprefix("danube_raft_"), sample.labels, sample.value))
         return found
 

@@ -580,7 +580,7 @@ def test_the_peer_port_takes_peer_messages_and_drops_and_counts_the_rest(context
         sender.send_multipart(frames)
     (item,) = received(port, 1)
     assert (item.header, item.message) == (header, peer.TimeoutNow())
-    assert counters == {"peer_frames_refused": 3}
+    assert counters == {"peer_frames_refused": 3, "peer_received_bytes": 10}
     sender.close()
     port.close()
 

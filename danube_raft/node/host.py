@@ -1,0 +1,90 @@
+"""What the operating system knows of a node: its memory, its file descriptors, its clock, and the addresses of its clients.
+
+A handler reads none of this by itself. It gets a `Host`; in tests and in the simulator one that knows nothing.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import resource
+import socket
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, NamedTuple
+
+CGROUPS = Path("/sys/fs/cgroup")
+
+
+class Host(NamedTuple):
+    """How a kv-server finds out about its surroundings."""
+
+    facts: Callable[[], dict[str, Any]] = dict
+    address_of: Callable[[int], tuple[str, int]] = lambda _: ("", 0)
+
+
+def _numbers(path: Path) -> dict[str, int]:
+    """The numbers in a file of the kernel that has a name and a number in each line; none if it cannot be read."""
+    with suppress(OSError):
+        return {
+            name: int(number)
+            for name, number in re.findall(r"^(\w+):?\s+(\d+)", path.read_text(), re.MULTILINE)
+        }
+    return {}
+
+
+def memory_left(group: Path) -> int | None:
+    """The bytes that this process may still take: what the host has available, or less if a control group has a limit.
+
+    `group` is the directory of its own one.
+    """
+    available = _numbers(Path("/proc/meminfo")).get("MemAvailable")
+    left = [] if available is None else [1_024 * available]
+    for each in (group, *group.parents):
+        # Without a limit, the file is missing or says "max".
+        with suppress(OSError, ValueError):
+            limit, used = (int((each / name).read_text()) for name in ("memory.max", "memory.current"))
+            # The kernel gives up cached files when it needs room.
+            stat = _numbers(each / "memory.stat")
+            left.append(limit - used + stat.get("inactive_file", 0) + stat.get("active_file", 0))
+    return min(left, default=None)
+
+
+def _own_group() -> Path:
+    with suppress(OSError):
+        for line in Path("/proc/self/cgroup").read_text().splitlines():
+            if line.startswith("0::/"):
+                return CGROUPS / line.removeprefix("0::/")
+    return CGROUPS
+
+
+def facts() -> dict[str, Any]:
+    """Those of this process, for `diagnostics`."""
+    limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
+    try:
+        descriptors = len(os.listdir("/proc/self/fd"))  # noqa: PTH208 -- no object for each of many thousands
+    except OSError:
+        # Not even one is left for this.
+        descriptors = limit
+    return {
+        "wall_ms": time.time_ns() // 1_000_000,
+        "memory_bytes": 1_024 * _numbers(Path("/proc/self/status")).get("VmRSS", 0),
+        "memory_left_bytes": memory_left(_own_group()),
+        "descriptors": descriptors,
+        "descriptors_max": limit,
+    }
+
+
+def address_of(descriptor: int) -> tuple[str, int]:
+    """Host and port at the other end of a connection that ZeroMQ holds; empty if it is closed."""
+    with suppress(OSError), socket.fromfd(descriptor, socket.AF_INET6, socket.SOCK_STREAM) as copy:
+        found = copy.getpeername()
+        if isinstance(found, tuple):
+            return str(found[0]).removeprefix("::ffff:"), int(found[1])
+    return "", 0
+
+
+NO_HOST = Host()
+THIS_HOST = Host(facts, address_of)

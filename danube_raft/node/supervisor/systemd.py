@@ -1,0 +1,48 @@
+"""Tells systemd how the node is, if systemd has started it with `Type=notify`: the protocol of sd_notify(3).
+
+The node is ready when it serves for the first time. The watchdog covers the supervisor, which covers the other processes.
+"""
+
+from __future__ import annotations
+
+import os
+import socket
+from contextlib import suppress
+
+
+class Systemd:
+    """Takes systemd's variables out of the environment, so that no child speaks for the node. Without them it does nothing."""
+
+    def __init__(self) -> None:
+        address = os.environ.pop("NOTIFY_SOCKET", "")
+        self._address = "\0" + address[1:] if address.startswith("@") else address
+        self._is_watched = os.environ.pop("WATCHDOG_USEC", "").isdigit()
+        os.environ.pop("WATCHDOG_PID", None)
+        self._status = ""
+        self._alive_at = 0
+
+    def ready(self) -> None:
+        """The node serves."""
+        self._send("READY=1")
+
+    def stopping(self) -> None:
+        """The node was told to stop."""
+        self._send("STOPPING=1")
+
+    def alive(self, now: int) -> None:
+        """The supervisor runs. Call this once a second or more often."""
+        if self._is_watched and now >= self._alive_at:
+            self._alive_at = now + 200
+            self._send("WATCHDOG=1")
+
+    def status(self, text: str) -> None:
+        """One line for `systemctl status`."""
+        if text != self._status:
+            self._status = text
+            self._send(f"STATUS={' '.join(text.split())}")
+
+    def _send(self, message: str) -> None:
+        if self._address:
+            # The node must not wait for systemd, nor end with it.
+            with suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sender:
+                sender.sendto(message.encode(errors="replace"), socket.MSG_DONTWAIT, self._address)
