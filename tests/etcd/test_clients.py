@@ -14,6 +14,7 @@ CLIENTS = {
     "Patroni": ("python/bin/python", HERE / "patroni_leader.py"),
     "python-etcd3": ("python/bin/python", HERE / "python_etcd3.py"),
     "etcd3gw": ("python/bin/python", HERE / "json_gateway.py"),
+    "jetcd": ("bin/jetcd",),
 }
 CLIENT_S = 60
 OLD_MESSAGES = {"PROTOCOL_BUFFERS_PYTHON_IMPLEMENTATION": "python"}

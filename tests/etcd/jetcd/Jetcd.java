@@ -1,0 +1,83 @@
+// jetcd, with one node that is not the leader: keys, a transaction, a watch, a lease, a lock and an election go on when the leader is lost.
+// Prints "kill" when the leader may die, and "done" at the end. Any error ends it.
+
+import static java.nio.charset.StandardCharsets.UTF_8;
+import static java.util.concurrent.TimeUnit.SECONDS;
+
+import io.etcd.jetcd.ByteSequence;
+import io.etcd.jetcd.Client;
+import io.etcd.jetcd.KV;
+import io.etcd.jetcd.op.Cmp;
+import io.etcd.jetcd.op.CmpTarget;
+import io.etcd.jetcd.op.Op;
+import io.etcd.jetcd.options.GetOption;
+import io.etcd.jetcd.options.PutOption;
+import io.etcd.jetcd.options.WatchOption;
+import java.util.List;
+import java.util.concurrent.Future;
+import java.util.concurrent.LinkedBlockingQueue;
+
+public class Jetcd {
+  static final int ANSWER_S = 20;
+
+  public static void main(String[] arguments) {
+    // The threads of the client would keep the program alive after an error.
+    try {
+      run(Client.builder().endpoints("http://" + arguments[0].split(",")[0]).build());
+      System.out.println("done");
+      System.exit(0);
+    } catch (Exception error) {
+      error.printStackTrace();
+      System.exit(1);
+    }
+  }
+
+  static void run(Client client) throws Exception {
+    KV kv = client.getKVClient();
+    ByteSequence first = bytes("/java/a"), second = bytes("/java/b"), office = bytes("/java-office");
+    long revision = await(kv.put(first, bytes("1"))).getHeader().getRevision();
+    var events = new LinkedBlockingQueue<String>();
+    client.getWatchClient().watch(
+        bytes("/java/"),
+        WatchOption.builder().isPrefix(true).withRevision(revision).build(),
+        answer -> answer.getEvents().forEach(event -> events.add(event.getEventType() + " " + event.getKeyValue().getKey())));
+    long lease = await(client.getLeaseClient().grant(30)).getID();
+    long rival = await(client.getLeaseClient().grant(30)).getID();
+    await(kv.put(second, bytes("1"), PutOption.builder().withLeaseId(lease).build()));
+    var held = await(client.getLockClient().lock(bytes("/java-lock"), lease)).getKey();
+    var waiting = client.getLockClient().lock(bytes("/java-lock"), rival);
+    await(client.getElectionClient().campaign(office, lease, bytes("me")));
+
+    System.out.println("kill");
+    System.in.read();
+
+    var replaced = kv.txn()
+        .If(new Cmp(first, Cmp.Op.EQUAL, CmpTarget.value(bytes("1"))))
+        .Then(Op.put(first, bytes("2"), PutOption.DEFAULT), Op.get(first, GetOption.DEFAULT));
+    expect(bytes("2"), await(replaced.commit()).getGetResponses().get(0).getKvs().get(0).getValue());
+    expect(30L, await(client.getLeaseClient().keepAliveOnce(lease)).getTTL());
+    expect(bytes("me"), await(client.getElectionClient().leader(office)).getKv().getValue());
+    expect(false, waiting.isDone());
+    await(client.getLockClient().unlock(held));
+    await(waiting);
+    await(client.getLeaseClient().revoke(lease));
+    for (String event : List.of("PUT /java/a", "PUT /java/b", "PUT /java/a", "DELETE /java/b")) {
+      expect(event, events.poll(ANSWER_S, SECONDS));
+    }
+    expect(3, await(client.getClusterClient().listMember()).getMembers().size());
+  }
+
+  static ByteSequence bytes(String text) {
+    return ByteSequence.from(text, UTF_8);
+  }
+
+  static <T> T await(Future<T> answer) throws Exception {
+    return answer.get(ANSWER_S, SECONDS);
+  }
+
+  static void expect(Object expected, Object found) {
+    if (!expected.equals(found)) {
+      throw new IllegalStateException("expected " + expected + ", found " + found);
+    }
+  }
+}

@@ -1,0 +1,22 @@
+<!-- Only names the libraries: ../install fetches them, and compiles the program. -->
+<project>
+  <modelVersion>4.0.0</modelVersion>
+  <groupId>danube-raft</groupId>
+  <artifactId>jetcd-client</artifactId>
+  <version>0</version>
+  <dependencies>
+    <dependency>
+      <groupId>io.etcd</groupId>
+      <artifactId>jetcd-core</artifactId>
+      <version>0.8.5</version>
+    </dependency>
+  </dependencies>
+  <build>
+    <plugins>
+      <plugin>
+        <artifactId>maven-dependency-plugin</artifactId>
+        <version>3.8.1</version>
+      </plugin>
+    </plugins>
+  </build>
+</project>
