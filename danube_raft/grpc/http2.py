@@ -242,6 +242,8 @@ class Http2(Streams):
         for name, value in frames.SETTING.iter_unpack(payload):
             self._set(name, value)
         self.write(frame(Kind.SETTINGS, ACK, 0))
+        # A client may count on its old windows until it has the acknowledgement.
+        self.resume()
 
     def _set(self, name: int, value: int) -> None:
         if name == Setting.ENABLE_PUSH and value > 1:
@@ -256,7 +258,6 @@ class Http2(Streams):
             change, self.first_window = value - self.first_window, value
             for stream in self.streams.values():
                 stream.window += change
-            self.resume()
 
     def _push_frame(self, flags: int, number: int, payload: bytes) -> None:  # noqa: ARG002
         raise ConnectionFault(Code.PROTOCOL_ERROR, "clients do not push")

@@ -148,6 +148,16 @@ def test_a_watch_that_needs_a_leader_ends_without_one_but_not_in_an_election(mon
     assert asyncio.run(run()) == (([], None, {}) if returns else ended)
 
 
+@pytest.mark.parametrize(("path", "status"), [("/version", "200"), ("/v3/unknown", "404")])
+def test_a_plain_request_is_answered_when_it_is_complete(path, status):
+    client = Client(front.Front(FakeLink(), has_keys=False).serve)
+    number = client.request(b"{", tuple((dict(REQUEST) | {":path": path}).items()), end=False)
+    assert client.resets() == {}
+    client.h2.send_data(number, b"}", end_stream=True)
+    client.step()
+    assert (client.answer(number)[0][":status"], client.resets()) == (status, {})
+
+
 def reply(*result):
     return (1, 1, 0, 1, 1, 1, 1, *result)
 

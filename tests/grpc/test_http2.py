@@ -5,6 +5,7 @@ import struct
 
 import hpack
 import pytest
+from h2.settings import SettingCodes
 from http2_client import REQUEST, Client
 
 from danube_raft.grpc import limits
@@ -50,6 +51,17 @@ def test_a_large_answer_leaves_as_the_client_takes_it():
         client.step()
     assert client.answer(number)[1] == body
     assert client.server.unsent == 0
+
+
+def test_a_larger_window_is_acknowledged_before_it_is_used():
+    client = Client(lambda exchange: answered(exchange, bytes(100)))
+    client.h2.update_settings({SettingCodes.INITIAL_WINDOW_SIZE: 10})
+    client.step()
+    number = client.request()
+    assert len(client.answer(number)[1]) == 10
+    client.h2.update_settings({SettingCodes.INITIAL_WINDOW_SIZE: 100})
+    client.step()
+    assert len(client.answer(number)[1]) == 100
 
 
 def test_a_paused_transport_gets_nothing_more():

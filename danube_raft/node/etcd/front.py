@@ -91,10 +91,15 @@ class Front:
             "application/grpc"
         ):
             self._serve_grpc(exchange, path)
-        elif path in PATHS and exchange.headers.fields[":method"] != "POST":
-            refuse(exchange, 501, Status.UNIMPLEMENTED, "Method Not Allowed")
-        elif path in PATHS:
+        elif path in PATHS and exchange.headers.fields[":method"] == "POST":
             serve(JsonCall(exchange, PATHS[path]), self._client(exchange))
+        else:
+            # An earlier answer would reset the stream, and a client that is still sending may report that instead of the answer.
+            exchange.on_end = lambda: self._serve_plain(exchange, path)
+
+    def _serve_plain(self, exchange: Exchange, path: str) -> None:
+        if path in PATHS:
+            refuse(exchange, 501, Status.UNIMPLEMENTED, "Method Not Allowed")
         elif not answer_plain(exchange, path, self.has_leader):
             refuse(exchange, 404, Status.NOT_FOUND, "Not Found")
 
