@@ -38,8 +38,8 @@ from danube_raft.kv.events import (
     scan,
 )
 from danube_raft.kv.history import PROGRESS_KEYS, History
-from danube_raft.kv.record import KEY, MOD_REVISION, Record
-from danube_raft.wire.byte_key import AnyKey
+from danube_raft.kv.record import KEY, MOD_REVISION
+from danube_raft.wire.byte_key import AnyKey, bytes_of
 from danube_raft.wire.limits import MAX_INTEGER
 
 AT_ONCE = 10_000
@@ -83,6 +83,11 @@ class _Group:
         self.pending: list[WireEvent] = []
 
 
+def _spelled(key: AnyKey) -> str:
+    """A string with one character for each byte of the key, so that both kinds of keys are looked up alike. ASCII stays as it is."""
+    return bytes_of(key).decode("latin-1")
+
+
 class Watches:
     """All watches of a node. The caller chooses the key of each watch."""
 
@@ -93,11 +98,10 @@ class Watches:
         """How many events of the revision after `_frontier` are distributed, too."""
         self._watches: dict[Hashable, _Watch] = {}
         self._groups: dict[tuple[tuple[AnyKey, ...], EventOptions], _Group] = {}
-        self._by_prefix: dict[AnyKey, list[_Group]] = {}
+        self._by_prefix: dict[str, list[_Group]] = {}
+        """By the prefix as `_spelled` gives it."""
         self._lengths: list[int] = []
         """Of the prefixes."""
-        self._is_text = True
-        """Whether all prefixes are strings."""
         self._touched: dict[_Group, None] = {}
         self._lagging: dict[_Group, None] = {}
         self._room = 0
@@ -140,7 +144,7 @@ class Watches:
         group = self._groups.get((selection.prefixes, options))
         if group is None:
             group = self._groups[selection.prefixes, options] = _Group(selection)
-            for prefix in selection.prefixes:
+            for prefix in map(_spelled, selection.prefixes):
                 self._by_prefix.setdefault(prefix, []).append(group)
             self._measure()
         watch = self._watches[key] = _Watch(group, credit)
@@ -159,7 +163,7 @@ class Watches:
             del self._groups[prefixes, options]
             self._touched.pop(group, None)
             self._lagging.pop(group, None)
-            for prefix in prefixes:
+            for prefix in map(_spelled, prefixes):
                 self._by_prefix[prefix].remove(group)
                 if not self._by_prefix[prefix]:
                     del self._by_prefix[prefix]
@@ -184,7 +188,6 @@ class Watches:
 
     def _measure(self) -> None:
         self._lengths = sorted({len(prefix) for prefix in self._by_prefix})
-        self._is_text = all(isinstance(prefix, str) for prefix in self._by_prefix)
 
     def _detach(self, key: Hashable, watch: _Watch) -> None:
         """Remove a watch from its place in its group."""
@@ -266,14 +269,13 @@ class Watches:
         if end < len(history.events):
             revision = history.events[end][MOD_REVISION]
             self._frontier, self._passed = revision - 1, end - history.position(revision)
-        by_prefix, lengths, touched, is_text = self._by_prefix, self._lengths, self._touched, self._is_text
+        by_prefix, lengths, touched = self._by_prefix, self._lengths, self._touched
         for done, event in enumerate(history.events[start:end], 1):
             if not done % PROGRESS_KEYS:
                 history.progress()
             key = event[KEY]
-            if not is_text or not isinstance(key, str):
-                self._distribute_to_all(event)
-                continue
+            if not isinstance(key, str) or not key.isascii():
+                key = _spelled(key)
             size = len(key)
             for length in lengths:
                 if length > size:
@@ -282,13 +284,6 @@ class Watches:
                     if group.front and group.selection.includes(history, event):
                         group.pending.append(group.selection.wire_event(history, event))
                         touched[group] = None
-
-    def _distribute_to_all(self, event: Record) -> None:
-        """Compare the key of an event with each prefix: bytes and strings cannot be looked up by each other."""
-        for group in self._groups.values():
-            if group.front and group.selection.matches(self._history, event):
-                group.pending.append(group.selection.wire_event(self._history, event))
-                self._touched[group] = None
 
     def _send_front(self, group: _Group, max_bytes: int, collected: Collected) -> None:
         events = group.pending

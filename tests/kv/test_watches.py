@@ -465,3 +465,19 @@ def test_a_huge_revision_is_distributed_in_several_calls_and_arrives_whole(store
         "other": [(0, "/o", 14)],
         "late": [(0, "/k", 15)],
     }
+
+
+def test_keys_that_are_no_utf_8_are_looked_up_like_the_others(store, monkeypatch):
+    """If each event were compared with each watch, one such watch would slow down all writes."""
+    for prefix in (b"/\xc3", "/é", "/Ã", b"/\xff", "/"):
+        store.watch(prefix, prefix)
+    store.events()
+    monkeypatch.setattr(Selection, "matches", None)
+    for key in ("/é", b"/\xc3\xa9\xff", "/ÿ", b"/\xff"):
+        store.do("put", key, b"")
+    assert {prefix: [event[1][3] for event in events] for prefix, events in store.events().items()} == {
+        b"/\xc3": [2, 3, 4],
+        "/é": [2, 3],
+        b"/\xff": [5],
+        "/": [2, 3, 4, 5],
+    }
