@@ -41,9 +41,9 @@ TOO_MANY_KEYS = "too many keys"
 
 
 def key_of_user(name: str) -> str:
-    """What stands in place of a public key where a node names the user itself, whose certificate it has checked. It looks like one, but no
-    client can prove to have it."""
-    return hashlib.blake2b(name.encode(), digest_size=20).hexdigest()
+    """What stands in place of a public key where a node names the user itself, whose certificate it has checked. It is as long as one, but
+    Z85 has no tilde: so no client can prove to have it, and no admin can give it to another user."""
+    return "~" + hashlib.blake2b(name.encode(), digest_size=20).hexdigest()[1:]
 
 
 class User(NamedTuple):

@@ -14,7 +14,7 @@ from collections.abc import Callable
 from typing import Any, NamedTuple, TypeAlias
 
 from danube_raft.wire.arguments import COUNTERS
-from danube_raft.wire.byte_key import AnyKey, bytes_of, key_of
+from danube_raft.wire.byte_key import AnyKey, bytes_of, key_of, next_key
 
 READ = "read"
 WRITE = "write"
@@ -77,6 +77,9 @@ def span(right: str, start: AnyKey, end: AnyKey | None, prefix: AnyKey = "") -> 
     if end is not None:
         if end <= start:
             return ()
+        if end == next_key(start):
+            # This is how etcd's transactions read one key.
+            return (Need(right, start),)
         prefix = max(prefix, shared_prefix(start, end), key=len)
     return (Need(right, prefix, below=True),)
 

@@ -17,7 +17,7 @@ from danube_raft.errors import (
 from danube_raft.kv import limits
 from danube_raft.kv.relocation import relocate
 from danube_raft.kv.restorer import restore
-from danube_raft.kv.users import Paths, Rights, User, Users
+from danube_raft.kv.users import Paths, Rights, User, Users, key_of_user
 from danube_raft.wire import needs
 from danube_raft.wire.arguments import USERS
 from danube_raft.wire.entry import Configuration, pack_configuration
@@ -292,3 +292,21 @@ def test_a_lease_is_there_for_the_one_who_granted_it(store):
     assert store.result_for(OTHER_KEY, "lease_list")[2] == ((),)
     assert store.result_for(KEY, "put", "/w/a", b"", False, 1)[0] == 0
     assert store.do("lease_revoke", 1) == (1,)
+
+
+def test_no_public_key_is_what_stands_for_a_user():
+    """Otherwise two users would share an entry of `by_key`, and the second one to be removed would stop every replica."""
+    driver = Driver()
+    driver.do("user_set", "alice", (), (), False)
+    with pytest.raises(InvalidArgument):
+        driver.do("user_key_add", "alice", "host", key_of_user("bob"))
+    driver.do("user_set", "bob", (), ("/b",), False)
+    assert driver.result_for(key_of_user("bob"), "put", "/b", b"")[0] == 0
+
+
+def test_the_right_to_one_key_covers_the_span_that_has_only_this_key():
+    driver = Driver()
+    driver.do("user_set", "bob", (), ("/b",), False)
+    for end, status in (("/b\0", 0), ("/b\0\0", code(PermissionDenied)), ("/b\1", code(PermissionDenied))):
+        step = "range", "", None, False, "/b", end
+        assert driver.result_for(key_of_user("bob"), "txn", (), (step,))[0] == status
