@@ -20,7 +20,7 @@ only.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from itertools import islice
+from itertools import accumulate, islice
 from typing import Any, ClassVar
 
 from danube_raft.errors import (
@@ -66,7 +66,7 @@ from danube_raft.wire.commands import (
     unpack_batch,
 )
 from danube_raft.wire.entry import KIND_BATCH, KIND_CONFIGURATION, NO_ORIGIN, Entry, unpack_configuration
-from danube_raft.wire.limits import MAX_READ_BYTES
+from danube_raft.wire.limits import MAX_KEY_BYTES, MAX_READ_BYTES
 from danube_raft.wire.transactions import Step
 
 
@@ -286,6 +286,9 @@ class Machine:
         name, lease, _, value, seen = command[ARGUMENTS:]
         self._joinable(command, lease)
         key = place_of(name, lease)
+        if size_of(key) > MAX_KEY_BYTES:
+            # The limit of the name leaves room only for the ids that the store chooses.
+            raise RequestTooLarge
         self._check_free(key)
         old = self.history.records.get(key)
         if old is None or old[LEASE] != lease or old[VALUE] != value:
@@ -374,7 +377,7 @@ class Machine:
         fields = self._lease_fields(lease)
         if not any(with_keys):
             return fields
-        if sum(map(size_of, lease.keys)) > MAX_READ_BYTES:
+        if any(size > MAX_READ_BYTES for size in accumulate(map(size_of, lease.keys))):
             raise RequestTooLarge
         return *fields, tuple(sorted(lease.keys))
 

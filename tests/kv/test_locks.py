@@ -1,13 +1,14 @@
 """Granted leases, and locks as queues of their keys."""
 
 import pytest
-from kv_driver import Driver
+from kv_driver import Driver, request
 
 from danube_raft import errors
-from danube_raft.kv import limits
+from danube_raft.kv import limits, machine
 from danube_raft.kv.leases import Leases
 from danube_raft.kv.locks import queue
 from danube_raft.kv.record import KEY
+from danube_raft.wire.limits import MAX_INTEGER, MAX_KEY_BYTES, MAX_LEASE
 
 
 @pytest.fixture
@@ -169,3 +170,22 @@ def test_a_user_looks_through_its_own_leases_only():
         each.drop(own)
         assert [lease.id for lease in each.since(0, "b")] == []
         assert [lease.id for lease in each.since(0, "")] == [1, 3]
+
+
+def test_the_place_of_a_long_lease_id_is_no_longer_than_other_keys(store):
+    """No command could name such a key, and the replicas would refuse a piece of a large delete that its proposer applies."""
+    name = "n" * (MAX_KEY_BYTES - len(f"/{MAX_INTEGER}"))
+    store.do("lease_grant", 10_000, MAX_LEASE)
+    with pytest.raises(errors.RequestTooLarge):
+        store.do("lock", name, MAX_LEASE)
+    store.do("lock", name[3:], MAX_LEASE)
+
+
+def test_a_lease_with_too_many_keys_to_list_is_not_walked_to_its_end(store, monkeypatch):
+    store.batch([request("put", f"/{number:03}", b"", False, 1) for number in range(100)])
+    measured = []
+    monkeypatch.setattr(machine, "MAX_READ_BYTES", 10)
+    monkeypatch.setattr(machine, "size_of", lambda key: measured.append(key) or len(key))
+    with pytest.raises(errors.RequestTooLarge):
+        store.do("lease_time_to_live", 1, True)
+    assert len(set(measured)) == 3
