@@ -68,8 +68,12 @@ class Reserved:
     def other_keys(self, history: History, start: AnyKey, end: AnyKey | None) -> list[AnyKey]:
         """The keys in this span that are not reserved."""
         keys = history.keys(start, end)
-        if not self.count(history, start, end):
+        reserved = self.count(history, start, end)
+        if not reserved:
             return list(keys)
+        if reserved == history.count(start, end):
+            # Each step of a transaction could otherwise walk over all counters, and delete nothing.
+            return []
         return [key for key in keys if not self.covers(history, key)]
 
     def other_count(self, history: History, start: AnyKey, end: AnyKey | None) -> int:

@@ -157,13 +157,16 @@ class Draft:
 
     def _delete_range(self, start: AnyKey, end: AnyKey | None, prev: bool) -> tuple[Any, ...]:
         span = start, end
-        old = None
-        if prev:
-            free = (
-                each for each in self._records_in(span) if not self._reserved.covers(self._history, each[KEY])
-            )
-            old = tuple(map(self._returned, free))
+        old = tuple(self._free_records(span)) if prev else None
         return self._delete_span(span), old
+
+    def _free_records(self, span: Span) -> Iterator[Record]:
+        """The records that a delete of this span removes, for a result. The reserved ones that it passes count as read."""
+        for record in self._records_in(span):
+            if self._is_reserved(record[KEY]):
+                self._spend(0)
+            else:
+                yield self._returned(record)
 
     def _delete_span(self, span: Span) -> int:
         """Note that these keys are deleted. Returns their number."""
@@ -195,13 +198,16 @@ class Draft:
         return (first,)
 
     def _check_free(self, key: AnyKey) -> None:
-        """Raise InvalidArgument if the key is reserved, or has become a counter in an earlier step."""
-        if self._reserved.covers(self._history, key) or (
+        if self._is_reserved(key):
+            raise InvalidArgument(details=RESERVED_KEY)
+
+    def _is_reserved(self, key: AnyKey) -> bool:
+        """Whether the key is reserved, or has become a counter in an earlier step."""
+        return self._reserved.covers(self._history, key) or (
             isinstance(key, str)
             and key.startswith(COUNTERS)
             and self._reserved.mark_of(key.removeprefix(COUNTERS)) in self.changes
-        ):
-            raise InvalidArgument(details=RESERVED_KEY)
+        )
 
     def _write(self, key: AnyKey, value: bytes, lease: int) -> tuple[Record | None, Record]:
         old = self._records.get(key)

@@ -165,7 +165,7 @@ def _condition(name: str, condition: Any) -> Any:
     if check is None:
         raise InvalidArgument(f"{name} has a field that is none of {', '.join(FIELDS)}")
     is_simple = relation == EQUAL and end is None
-    if not is_simple and (relation not in RELATIONS or field in (EXISTS, EMPTY)):
+    if not is_simple and (type(relation) is not str or relation not in RELATIONS or field in (EXISTS, EMPTY)):
         raise InvalidArgument(
             f"{name} has a relation other than {', '.join(RELATIONS)}, or one that {field} does not have"
         )

@@ -6,6 +6,7 @@ from kv_driver import Driver, request
 from danube_raft import errors
 from danube_raft.kv import limits, transaction
 from danube_raft.kv.reserved import Reserved
+from danube_raft.wire.client import check_call
 from danube_raft.wire.limits import MAX_INTEGER, MAX_READ_RECORDS, MAX_STEPS
 
 
@@ -267,3 +268,23 @@ def test_keys_are_in_the_order_of_their_bytes(store):
     _, results = store.do("txn", (), (*(("put", key, b"") for key in reversed(keys)), ("range", "/n/")))
     found = [record[0] for record in results[-1][0]]
     assert [key.encode() if isinstance(key, str) else key for key in found] == keys
+
+
+@pytest.mark.parametrize("relation", [{}, ({},)])
+def test_a_relation_that_is_no_string_is_refused(relation):
+    with pytest.raises(errors.InvalidArgument, match="relation"):
+        check_call("txn", ((("version", relation, "/a", None, 1),), ()))
+
+
+def test_a_deleted_range_does_not_return_a_counter_that_an_earlier_step_begins(store):
+    _, (_, (removed, records)) = store.do("txn", (), (("allocate_id", "n"), ("delete_range", "", None, True)))
+    assert (removed, [record[0] for record in records]) == (2, ["/a", "/b"])
+    assert store.value("/counters/n") == b"1"
+
+
+def test_deletes_do_not_walk_over_all_counters_again_and_again(store, monkeypatch):
+    store.batch([request("allocate_id", f"n{number}") for number in range(MAX_READ_RECORDS + 1)])
+    with pytest.raises(errors.RequestTooLarge):
+        store.do("txn", (), (("delete_range", "/c", None, True),))
+    monkeypatch.setattr(Reserved, "covers", None)
+    assert store.do("txn", (), (("delete_range", "/c"),) * MAX_STEPS) == (True, ((0, None),) * MAX_STEPS)
