@@ -10,25 +10,37 @@ names of the wire (`danube_raft/wire/transactions.py`), and are checked one by o
 
 from __future__ import annotations
 
+import base64
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
 from .exit_codes import FAILED
 from .kv import encoded, read_stdin, typed
 from .options import Settings, with_settings
-from .output import plain_record, printable, show, shown_key, text_value
+from .output import plain_key, plain_record, printable, show, shown_key, text_value
 
 if TYPE_CHECKING:
     from danube_raft.client.transaction import Condition, Outcome, Step, Txn
     from danube_raft.client.value import Codec
 
 Item = dict[str, Any]
+_KEYS = ("key", "prefix", "start", "end", "put", "get", "range", "delete", "delete_prefix", "delete_range")
+"""The names in an item that have a key or a prefix."""
 
 
 @with_settings()
-def txn(settings: Settings) -> None:
+def txn(
+    settings: Settings,
+    compare_bytes: Annotated[
+        bool,
+        typer.Option(
+            "--compare-bytes",
+            help="Compare values as the stored bytes: needed for a relation, for many keys, and in an inner txn.",
+        ),
+    ] = False,
+) -> None:
     """Read a transaction from stdin and do all of it, or nothing.
 
     If all conditions of `compare` hold, it does the steps of `then`. If not, it does those of `else`, and the exit code is 1.
@@ -45,6 +57,7 @@ def txn(settings: Settings) -> None:
       {"key": K, "exists": true}       or false
       {"key": K, "value": V}           also version, mod_revision, create_revision, lease
       {"key": K, "version": {"<": 3}}  also >, != and =, for numbers
+      {"key": K, "value": V, "relation": "!="}
       {"prefix": P, "empty": true}     no key begins with P; or false
       {"prefix": P, "version": 1}      every key that begins with P; "start" and "end" name any span
 
@@ -56,9 +69,11 @@ def txn(settings: Settings) -> None:
       {"get": K}                       {"range": P}  [limit, keys_only, start, end, order, descending, revision, total, …]
       {"allocate_id": COUNTER}         [count]
       {"txn": {"then": [...]}}         a transaction, with its own compare, then and else
+
+    A key that is no UTF-8 is {"base64": "…"}.
     """
     what = parsed(read_stdin())
-    with settings.store() as store:
+    with settings.store(raw=compare_bytes) as store:
         outcome = store.txn(what)
     _show(what, outcome, settings)
     if not outcome:
@@ -97,26 +112,40 @@ def _items(given: Item, name: str, read: Callable[[Item], Any]) -> list[Any]:
         if not isinstance(item, dict):
             raise typer.BadParameter(f"{name}[{number}] must be an object")
         try:
-            found.append(read(item))
+            found.append(read({**item, **{each: _key(item[each]) for each in _KEYS if each in item}}))
         except (typer.BadParameter, Rejected) as error:
             raise typer.BadParameter(f"{name}[{number}]: {error.message}") from None
     return found
+
+
+def _key(given: Any) -> Any:
+    """The key that `plain_key` shows so. Anything else stays as it is, for the checks of the wire."""
+    from danube_raft.wire.byte_key import key_of
+
+    if not isinstance(given, dict) or given.keys() != {"base64"}:
+        return given
+    try:
+        return key_of(base64.b64decode(given["base64"], validate=True))
+    except (TypeError, ValueError):
+        raise typer.BadParameter("a key is not valid base64") from None
 
 
 def _conditions(item: Item) -> list[Condition]:
     """The conditions of one item, one for each field."""
     from danube_raft.client.transaction import Condition
     from danube_raft.client.value import RAW
-    from danube_raft.wire import transactions
+    from danube_raft.wire import arguments, transactions
     from danube_raft.wire.byte_key import prefix_end
 
     target = next((name for name in ("prefix", "start") if name in item), "key")
     expected = {
         name: value
         for name, value in item.items()
-        if name not in (target, "end" if target == "start" else target)
+        if name not in (target, "relation", "end" if target == "start" else target)
     }
     known = transactions.FIELDS.keys() - {transactions.EXISTS if target != "key" else transactions.EMPTY}
+    if target == "start":
+        known.remove(transactions.EMPTY)
     if target not in item or not expected or not expected.keys() <= known:
         raise typer.BadParameter(
             'expected {"prefix": P, "empty": true}, or {"key": K} with any of '
@@ -124,17 +153,18 @@ def _conditions(item: Item) -> list[Condition]:
         )
     key, end = item[target], None
     if target == "start":
-        end = item.get("end", "")
+        end = "" if item.get("end") is None else item["end"]
+    elif target == "prefix":
+        arguments.prefix("the prefix", key)
+        end = prefix_end(key) or ""
     found = []
     for field, value in expected.items():
-        relation = transactions.EQUAL
-        if target == "prefix" and field != transactions.EMPTY and isinstance(key, str):
-            end = prefix_end(key) or ""
+        relation = item.get("relation", transactions.EQUAL)
         if field == "value":
             value = encoded(value)
         elif isinstance(value, dict) and len(value) == 1:
             ((relation, value),) = value.items()
-        found.append(Condition(field, key, value, relation, end))
+        found.append(Condition(field, key, value, relation, None if field == transactions.EMPTY else end))
     transactions.conditions("this condition", tuple([condition.encoded(RAW) for condition in found]))
     return found
 
@@ -196,8 +226,9 @@ def _outcome(what: Txn, outcome: Outcome) -> tuple[Item, list[tuple[str, str, st
     rows: list[tuple[str, str, str]] = []
     for step, result in zip(what.steps if outcome else what.others, outcome.results, strict=True):
         if isinstance(result, tuple):
-            plain, found = _result(step.name, step.arguments[0], result)
-            results.append({step.name: step.arguments[0], **plain})
+            key = step.arguments[0]
+            plain, found = _result(step.name, key if isinstance(key, str) else shown_key(key), result)
+            results.append({step.name: plain_key(key), **plain})
             rows += [(step.name, *line) for line in found]
         else:
             inner, found_rows = _outcome(step.txn, result)  # type: ignore[attr-defined]  # only a Nested returns an Outcome

@@ -91,7 +91,7 @@ def _check_comparable(what: Txn, *, is_nested: bool = False) -> None:
         if condition.field == "value" and (is_nested or not condition.is_simple):
             raise InvalidArgument(
                 "equal JSON can have different bytes, so only has(value=…) compares it, and not in a transaction in another: for the rest, "
-                "open the store with raw=True"
+                "open the store with raw=True, or use `txn --compare-bytes`"
             )
     for step in (*what.steps, *what.others):
         if isinstance(step, Nested):

@@ -5,13 +5,16 @@ import json
 import sys
 
 import pytest
+from real_node import at_newest_level
 
 from danube_raft import MetadataStore
 
 
 @pytest.fixture
-def txn(tell, monkeypatch):
+def txn(tell, live, monkeypatch):
     """Runs a transaction."""
+    with MetadataStore(live.endpoint) as store:
+        at_newest_level(store)
 
     def call(what, *options):
         text = what if isinstance(what, str) else json.dumps(what)
@@ -111,3 +114,29 @@ def test_a_lease_takes_its_keys_with_it(tell):
     done = ask("lease", "keep-alive", lease)
     assert (done.code, done.err[:22]) == (1, "error: LeaseNotFound: ")
     assert ask("put", "/leased", "1", "--lease", lease, "--ttl", "3s").code == 2
+
+
+def test_keys_that_are_no_utf_8_are_written_as_json_output_shows_them(txn):
+    key, prefix = {"base64": "/ng="}, {"base64": "/g=="}
+    what = {
+        "compare": [{"key": key, "exists": False}, {"prefix": prefix, "version": 0, "empty": True}],
+        "then": [{"put": key, "value": 1}, {"range": "", "start": prefix}],
+        "else": [{"delete": key}],
+    }
+    put, found = json.loads(txn(what, "--output", "json").out)["results"]
+    assert put["put"] == found["records"][0]["key"] == key
+    assert txn(what).out.splitlines()[1:] == ["delete\t\\xfex\t1 removed"]
+    assert txn({"then": [{"get": {"base64": "?"}}]}).code == 2
+
+
+def test_a_span_whose_end_is_null_has_no_bound(txn):
+    assert txn({"then": [{"put": "/unbounded/b", "value": 1}]}).code == 0
+    assert txn({"compare": [{"start": "/unbounded/a", "end": None, "version": 0}]}).code == 1
+
+
+def test_values_are_compared_in_every_way_as_bytes(txn):
+    assert txn({"then": [{"put": "/compared/a", "value": "b"}]}).code == 0
+    inner = {"compare": [{"prefix": "/compared/", "value": "b"}]}
+    what = {"compare": [{"key": "/compared/a", "value": "a", "relation": ">"}], "then": [{"txn": inner}]}
+    assert "--compare-bytes" in txn(what).err
+    assert txn(what, "--compare-bytes").out.splitlines() == ["the conditions held", "txn\theld"]
