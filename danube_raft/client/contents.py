@@ -29,7 +29,7 @@ from sortedcontainers import SortedList
 from danube_raft.client.link import AT_ONCE, BEFORE_A_FORK, turn
 from danube_raft.client.record import DELETE, PUT, Event, Record
 from danube_raft.errors import DanubeRaftError, Rejected, RequestTooLarge
-from danube_raft.wire.byte_key import AnyKey, begins
+from danube_raft.wire.byte_key import begins, key_of
 from danube_raft.wire.needs import children_prefix
 
 
@@ -191,7 +191,7 @@ class Mirrored(Mapping[str, Record]):
         self._contents = contents
 
     def __getitem__(self, key: str | bytes) -> Record:
-        record = self._contents.records.get(key)
+        record = self._contents.records.get(key_of(key) if isinstance(key, bytes) else key)
         if record is None:
             self._contents.check()
             raise KeyError(key)
@@ -213,8 +213,9 @@ class Mirrored(Mapping[str, Record]):
         """All records, at one revision."""
         return self.copy().values()
 
-    def copy(self, prefix: AnyKey = "") -> dict[str, Record]:
+    def copy(self, prefix: str | bytes = "") -> dict[str, Record]:
         """The records whose keys begin with a prefix, at one revision and in the order of the keys."""
+        prefix = key_of(prefix) if isinstance(prefix, bytes) else prefix
         contents = self._contents
         with contents.lock:
             contents.check()

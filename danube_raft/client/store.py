@@ -40,6 +40,7 @@ from danube_raft.errors import (
     Timeout,
 )
 from danube_raft.wire.client import SESSION
+from danube_raft.wire.limits import MAX_LEASE
 
 T = TypeVar("T")
 MIRROR_BYTES = 256 << 20
@@ -291,8 +292,10 @@ class MetadataStore(Administration):
     def lease_list(self) -> list[LeaseInfo]:
         """All leases of this user; those of every user, and of keys with a TTL, if the user is an admin."""
         found: list[LeaseInfo] = []
-        while more := self._send(operation.leases(found[-1].lease + 1 if found else 0)):
+        first = 0
+        while first <= MAX_LEASE and (more := self._send(operation.leases(first))):
             found += more
+            first = more[-1].lease + 1
         return found
 
     def try_lock(self, name: str, lease: SupportsIndex, *, wait_ms: int = 0, value: Any = None) -> Place:

@@ -11,7 +11,7 @@ import time
 from types import SimpleNamespace
 
 import pytest
-from real_node import ran, until
+from real_node import at_newest_level, ran, until
 
 from danube_raft import AsyncMetadataStore, Key, MetadataStore, State, errors, when
 from danube_raft.client import async_channel, async_lease
@@ -430,3 +430,15 @@ async def test_what_is_closed_while_it_opens_stays_closed(danube_node):
             assert kept.state is State.LOST
         assert await store.lease_list() == []
         assert asyncio.all_tasks() == before
+
+
+def test_the_list_of_leases_ends_at_the_highest_id(danube_node, danube_store):
+    at_newest_level(danube_store)
+    highest = danube_store.lease_grant(60_000, lease=2**63 - 1)
+
+    async def listed():
+        async with AsyncMetadataStore(danube_node.endpoint) as store:
+            return await store.lease_list()
+
+    assert danube_store.lease_list()[-1].lease == asyncio.run(listed())[-1].lease == highest
+    danube_store.lease_revoke(highest)
