@@ -68,6 +68,20 @@ def test_a_key_that_is_no_base64_is_refused(address):
 
 
 @pytest.mark.process
+def test_a_compaction_ends_the_reads_below_its_revision_but_not_at_it(address):
+    _, before, kept = (int(ask(address, "kv/put", key="Yw==")["header"]["revision"]) for _ in range(3))
+    ask(address, "kv/compaction", revision=kept)
+    ask(address, "kv/deleterange", key="Yw==")
+    for revision, error in ((before, "etcdserver: mvcc: required revision has been compacted"), (kept, None)):
+        read = {"key": "Yw==", "revision": revision}
+        steps = [{"request_txn": {"success": [{"request_range": read}]}}]
+        assert ask(address, "kv/range", **read).get("message") == error
+        assert ask(address, "kv/range", **read, range_end="ZA==").get("message") == error
+        assert ask(address, "kv/txn", success=steps).get("message") == error
+        assert ask(address, "kv/txn", failure=steps)["succeeded"]
+
+
+@pytest.mark.process
 def test_a_health_check_may_ask_for_the_headers_only(address):
     connection = http.client.HTTPConnection(address)
     for method, path, status in (

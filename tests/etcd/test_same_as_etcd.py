@@ -164,7 +164,6 @@ downgrade validate 3.6
 """One a line. Behind `<` is what the command reads, with `|` for the end of a line."""
 DIFFERENT = {
     "endpoint status": "version, size and index are those of another program",
-    "get /a --rev 4": "after a compaction, the node keeps one revision more",
     "member update": "a member keeps its address for good",
     "user": "this port has no passwords and no roles",
     "role": "the same",

@@ -9,7 +9,7 @@ from typing import Any, Final
 from danube_raft.errors import Compacted
 from danube_raft.grpc.call import Status
 from danube_raft.node.etcd import messages
-from danube_raft.node.etcd.records import answered, check_key, end_of, fill, refused
+from danube_raft.node.etcd.records import EtcdError, answered, check_key, end_of, fill, refused
 from danube_raft.node.etcd.service import Ask, Plan
 from danube_raft.node.transport.node_link import Reply
 from danube_raft.wire.byte_key import bytes_of, key_of, prefix_end
@@ -38,6 +38,8 @@ def find(request: Any) -> Plan:
     if not 0 <= request.sort_order <= DESCEND or not 0 <= request.sort_target < len(TARGETS):
         raise refused(Status.INVALID_ARGUMENT, "invalid sort option")
     level = STALE if request.serializable else LINEARIZABLE
+    if request.revision > 1:
+        yield from _hide_spare_revision(request, level)
     answer = messages.RangeResponse()
     if request.range_end:
         yield from _find_all(request, level, answer)
@@ -49,6 +51,19 @@ def find(request: Any) -> Plan:
         if not request.count_only and _is_chosen(request, record):
             _add(answer, record, request.keys_only)
     return answered(answer, reply)
+
+
+def _hide_spare_revision(request: Any, level: str) -> Generator[Ask, Reply, None]:
+    """If the request reads the revision that `compact` keeps only for watches, let it read the one before, which the node refuses."""
+    try:
+        yield Ask("get", (request.key, request.revision - 1), level)
+    except EtcdError as refusal:
+        # Without a leader, a second wait would double the time. The read itself reports any other error.
+        if refusal.status == Status.UNAVAILABLE:
+            raise
+        # The newest revision stays readable, also after `danube-raft compact`.
+        if refusal.code == Compacted.code and request.revision < (yield Ask("status"))[R_REVISION]:
+            request.revision -= 1
 
 
 def _positive(number: int) -> int | None:
@@ -225,11 +240,27 @@ def oldest_watchable(error: Any) -> int:
 
 def txn(request: Any) -> Plan:
     """Serve Txn."""
-    reply = yield Ask("txn", _txn_arguments(request))
+    arguments = _txn_arguments(request)
+    if past := _past_reads(request):
+        for read in past:
+            yield from _hide_spare_revision(read, LINEARIZABLE)
+        arguments = _txn_arguments(request)
+    reply = yield Ask("txn", arguments)
     held, results = reply[RESULT:]
     answer = messages.TxnResponse()
     _fill_txn(answer, request, held, results, reply[R_REVISION])
     return answered(answer, reply)
+
+
+def _past_reads(request: Any) -> list[Any]:
+    """The first reads of a transaction that name a revision, in both branches."""
+    found = []
+    for operation in (*request.success, *request.failure):
+        if operation.HasField("request_txn"):
+            found += _past_reads(operation.request_txn)
+        elif operation.request_range.revision > 1:
+            found.append(operation.request_range)
+    return found[:MAX_STEPS]
 
 
 def _txn_arguments(request: Any) -> tuple[Any, ...]:
