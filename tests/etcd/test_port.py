@@ -35,6 +35,15 @@ def count(address):
 
 
 @pytest.mark.process
+def test_maintenance_answers_have_the_fields_that_scripts_expect(address):
+    assert "hash" in ask(address, "maintenance/hashkv", revision=1)
+    connection = http.client.HTTPConnection(address)
+    connection.request("POST", "/v3/maintenance/defragment")
+    assert connection.getresponse().read() == b"{}"
+    connection.close()
+
+
+@pytest.mark.process
 def test_who_gives_up_waiting_for_a_lock_leaves_the_queue(address):
     """Others would wait for it until its lease ends."""
     first = ask(address, "lock/lock", name="Tg==")
@@ -82,6 +91,12 @@ def test_a_compaction_ends_the_reads_below_its_revision_but_not_at_it(address):
 
 
 @pytest.mark.process
+@pytest.mark.parametrize("path", ["election/proclaim", "election/resign"])
+def test_a_request_of_a_leader_must_name_it(address, path):
+    assert ask(address, path)["message"] == '"leader" field must be provided'
+
+
+@pytest.mark.process
 def test_a_health_check_may_ask_for_the_headers_only(address):
     connection = http.client.HTTPConnection(address)
     for method, path, status in (
@@ -100,9 +115,8 @@ def test_a_watch_with_the_records_before_gets_any_number_of_changes(address):
     """The node charges for them, so its credit has to come back."""
     text64 = base64.b64encode(bytes(5_000)).decode()
     watching = http.client.HTTPConnection(address, timeout=20)
-    create = {"key": "L3c=", "prev_kv": True, "start_revision": "1"}
-    for _ in range(CHANGES):
-        ask(address, "kv/put", key="L3c=", value=text64)
+    first, *_ = [ask(address, "kv/put", key="L3c=", value=text64) for _ in range(CHANGES)]
+    create = {"key": "L3c=", "prev_kv": True, "start_revision": first["header"]["revision"]}
     watching.request("POST", "/v3/watch", json.dumps({"create_request": create}))
     answer, seen = watching.getresponse(), 0
     while seen < CHANGES:
@@ -265,6 +279,19 @@ async def test_a_lock_is_not_granted_while_an_older_place_is_on_a_later_page():
     for result in ((True, ()), ((record("l/1", 9),), b"token", 9, 1), ((record("l/2", 3),), None, 9, 1)):
         call.link.asked[-1][2](reply(*result))
     assert call.link.asked[-1][:2] == ("watch_poll", (b"l/2", 9, 10_000))
+
+
+async def test_a_node_that_lags_catches_up_before_it_calls_a_compaction_too_early():
+    call = Call("/etcdserverpb.KV/Compact")
+    call.send(revision=9, end=True)
+    # Any answer before the read has the old revision.
+    revision = 8
+    while not call.client.answer(call.number)[3]:
+        op, _, done = call.link.asked[-1]
+        revision = 9 if op == "range" else revision
+        done((*reply()[:-1], revision, {}))
+        call.client.step()
+    assert call.link.asked[-1][:2] == ("compact", (8,))
 
 
 async def test_a_request_leaves_no_garbage():

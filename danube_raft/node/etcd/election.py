@@ -45,6 +45,8 @@ def resign(request: Any) -> Plan:
 
 def _as_leader(leader: Any, step: str, answer: Any, *arguments: Any) -> Plan:
     """Do something with the key of a leader, as long as it is that of this leader."""
+    if not leader.key:
+        raise EtcdError(Status.INVALID_ARGUMENT, '"leader" field must be provided')
     reply = yield Ask(
         "txn", ((("create_revision", leader.key, leader.rev),), ((step, leader.key, *arguments),))
     )

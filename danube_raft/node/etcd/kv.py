@@ -218,6 +218,8 @@ def _end_of_prefix(prefix: bytes) -> bytes | None:
 
 def compact(request: Any) -> Plan:
     """Serve Compact. etcd still reads and watches the revision itself. Here a watch begins after it, so the node keeps one more."""
+    # The status is that of this node, which may lag. After a linearizable read, it has every revision that the client knows.
+    yield Ask("range", (b"", 1, None, None, True, True), LINEARIZABLE)
     status = yield Ask("status")
     # Only an admin sees that, and only an admin may compact.
     oldest = status[RESULT].get("compaction_revision", 0) + 1

@@ -18,6 +18,8 @@ VERSION: Final = "3.6.0"
 """The version of etcd whose API this is. Clients choose by it what they use."""
 NO_SPACE: Final = 1
 SMALLEST: Final = 4_096
+EMPTY_HASH: Final = 1
+"""Of a store without keys. JSON would leave out a 0."""
 SERVING, NOT_SERVING = 1, 2
 
 
@@ -50,13 +52,14 @@ def alarm(request: Any) -> Plan:
 
 
 def defragment(request: Any) -> Plan:  # noqa: ARG001
-    """Serve Defragment: there is nothing to do."""
-    return answered(messages.DefragmentResponse(), (yield Ask("status")))
+    """Serve Defragment: there is nothing to do. As with etcd, the answer has no header."""
+    yield Ask("status")
+    return messages.DefragmentResponse()
 
 
 def hash_kv(request: Any) -> Plan:
     """Serve HashKV: a hash of all keys at a revision, the same on each member."""
-    found, token, revision = 0, None, request.revision or None
+    found, token, revision = EMPTY_HASH, None, request.revision or None
     while True:
         reply = yield Ask("range", (b"", None, token, revision), None if token is None else STALE)
         records, token, revision, *_ = reply[R_RESULT:]
