@@ -9,6 +9,7 @@ import typer
 
 from .options import Settings, with_settings
 from .output import show_result
+from .progress import ProgressBar
 
 AT_ONCE = 5_000
 """Revisions in one request. No node serves others while it compacts, so the nodes do as much at once by themselves."""
@@ -38,8 +39,11 @@ def compact(
         revision = revision or present
         if revision > present:
             raise typer.BadParameter(f"REVISION {revision}: the store is at revision {present}")
-        for step in range(store.status()["compaction_revision"] + AT_ONCE, revision, AT_ONCE):
-            with suppress(Compacted):  # the nodes may do it at the same time
-                store.compact(step)
-        compacted = store.compact(revision)
+        oldest = store.status()["compaction_revision"]
+        with ProgressBar("compacting", max(0, revision - oldest), "revisions") as progress:
+            for step in range(oldest + AT_ONCE, revision, AT_ONCE):
+                with suppress(Compacted):  # the nodes may do it at the same time
+                    store.compact(step)
+                progress.done = step - oldest
+            compacted = store.compact(revision)
     show_result(settings.format(), {"compaction_revision": compacted}, f"compacted to revision {compacted}")

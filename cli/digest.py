@@ -15,6 +15,7 @@ import typer
 from .exit_codes import FAILED
 from .options import Settings, duration_ms, time_option, with_settings
 from .output import show
+from .progress import ProgressBar
 
 if TYPE_CHECKING:
     from danube_raft.client.store import MetadataStore
@@ -56,12 +57,14 @@ def _reports(store: MetadataStore, index: int, node_ids: set[int], deadline: flo
     from danube_raft.kv.digests import Report
 
     found: dict[int, Report] = {}
-    while True:
-        rows = store.digest_reports(index)[1]
-        found.update({row.node_id: Report(row.format, row.sha256) for row in rows})
-        if found.keys() >= node_ids or time.monotonic() >= deadline:
-            return found
-        time.sleep(ASK_AGAIN_S)
+    with ProgressBar("hashing the states", len(node_ids), "nodes") as progress:
+        while True:
+            rows = store.digest_reports(index)[1]
+            found.update({row.node_id: Report(row.format, row.sha256) for row in rows})
+            progress.done = len(found)
+            if found.keys() >= node_ids or time.monotonic() >= deadline:
+                return found
+            time.sleep(ASK_AGAIN_S)
 
 
 def _judged(

@@ -11,6 +11,7 @@ from __future__ import annotations
 import base64
 import sys
 from collections.abc import Iterator
+from contextlib import nullcontext
 from itertools import chain
 from operator import attrgetter
 from pathlib import Path
@@ -22,6 +23,7 @@ from .exit_codes import FAILED
 from .kv import read_stdin
 from .options import Settings, duration_ms, plain_option, time_option, with_settings
 from .output import Format, fail, heading, json_text, line, printable, show, shown_key
+from .progress import ProgressBar
 
 if TYPE_CHECKING:
     from danube_raft.client.record import Record
@@ -31,6 +33,9 @@ if TYPE_CHECKING:
 
 BATCH_BYTES = 1 << 19
 """Keys and values in one transaction; a single larger value has one to itself."""
+
+COUNTED_FROM = 10_000
+"""An export of fewer keys is too quick for a progress bar."""
 
 REQUESTS_AT_ONCE = 500
 """Requests under way to bring a counter to its number."""
@@ -87,12 +92,15 @@ def import_(
         )
     ttl_ms = None if lease_ttl is None else duration_ms("--lease-ttl", lease_ttl)
     data = read_stdin() if file == "-" else Path(file).read_bytes()
-    found = listing.read(data, file, empty_values)
-    entries = [entry for entry in found.entries.values() if ttl_ms or not entry.lease]
-    with settings.store() as store:
-        _write(store, entries, ttl_ms or 0)
-    if found.counters:
-        asyncio.run(_count_on(settings, found.counters))
+    with ProgressBar("reading the file") as progress:
+        found = listing.read(data, file, empty_values)
+        entries = [entry for entry in found.entries.values() if ttl_ms or not entry.lease]
+        progress.begin("importing", len(entries), "keys")
+        with settings.store() as store:
+            _write(store, entries, ttl_ms or 0, progress)
+        if found.counters:
+            progress.begin("bringing the counters up to date")
+            asyncio.run(_count_on(settings, found.counters))
     _report(found, len(entries), settings.format())
     if found.refused or found.missing:
         raise typer.Exit(FAILED)
@@ -154,7 +162,7 @@ async def _count_on(settings: Settings, counters: dict[str, int]) -> None:
                 reached = together
 
 
-def _write(store: MetadataStore, entries: list[ExportedKey], ttl_ms: int) -> None:
+def _write(store: MetadataStore, entries: list[ExportedKey], ttl_ms: int, progress: ProgressBar) -> None:
     """Put all keys, sorted by lease: a lease could otherwise end before its last key was put."""
     from danube_raft.client.transaction import Key, when
 
@@ -164,6 +172,7 @@ def _write(store: MetadataStore, entries: list[ExportedKey], ttl_ms: int) -> Non
             leases[lease] = store.lease_grant(ttl_ms)
         puts = [Key(entry.key).put(entry.value, lease=leases[entry.lease]) for entry in batch]
         store.txn(when().then(*puts))
+        progress.done += len(batch)
 
 
 def _batches(entries: list[ExportedKey]) -> Iterator[list[ExportedKey]]:
@@ -199,10 +208,14 @@ def export(
     """
     count = 0
     sys.stdout.write('{"kvs":[')
-    with settings.store() as store:
+    progress = ProgressBar("exporting", unit="keys")
+    # On a terminal, the keys themselves show the progress.
+    with settings.store() as store, nullcontext() if sys.stdout.isatty() else progress:
         for record in chain.from_iterable(store.pages(prefix, consistency="linearizable")):
             sys.stdout.write("," * (count > 0) + json_text(_exported(record)))
-            count += 1
+            progress.done = count = count + 1
+            if count == COUNTED_FROM:
+                progress.total = store.count(prefix)
     line(f'],"count":{count}}}')
 
 

@@ -38,6 +38,7 @@ from .etcd_source import COMPACTED, FIRST, EtcdEvent, EtcdEvents, EtcdFailed, Et
 from .exit_codes import FAILED
 from .listing import refusal
 from .output import Format, line, show_json, shown_key, warn
+from .progress import ProgressBar
 
 if TYPE_CHECKING:
     from danube_raft.client.store import MetadataStore
@@ -256,8 +257,9 @@ def import_from(settings: Settings, addresses: str, follow: bool) -> int:
             raise EtcdFailed("it is this cluster itself, or a copy of it")
         copy = Copy(source, store)
         follower = Follower(source, copy)
-        while not follower.catch_up(0):
-            pass
+        with ProgressBar("copying", unit="keys", count=lambda: len(copy.keys)):
+            while not follower.catch_up(0):
+                pass
         if follow:
             _tell(copy, how, "in step with etcd", "Ctrl-C ends this as soon as the last change is here")
             _follow(follower, copy, how)

@@ -50,6 +50,7 @@ from .output import (
     shown_key,
     text_value,
 )
+from .progress import ProgressBar
 
 if TYPE_CHECKING:
     from danube_raft.client.record import Swapped
@@ -259,8 +260,19 @@ def put(
 def delete(settings: Settings, key: KeyOrPrefix, prefix: PrefixOption = False) -> None:
     """Delete a key, or all keys with a prefix. Prints how many keys there were; none is not an error."""
     with settings.store() as store:
-        removed = store.delete_prefix(key) if prefix else store.delete(key)
+        removed = _delete_prefix(store, key) if prefix else store.delete(key)
     show_result(settings.format(), {"removed": removed}, str(removed))
+
+
+def _delete_prefix(store: MetadataStore, prefix: str) -> int:
+    def count() -> int:
+        # The total is what is left when it first takes long: a quick delete needs no more requests than itself.
+        left = store.count(prefix, consistency="stale")
+        progress.total = max(progress.total, left)
+        return progress.total - left
+
+    with ProgressBar("deleting", unit="keys", count=count) as progress:
+        return store.delete_prefix(prefix)
 
 
 @with_settings()

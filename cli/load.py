@@ -33,6 +33,8 @@ from danube_raft.wire.codec import pack
 from danube_raft.wire.limits import MAX_INTEGER
 from danube_raft.wire.tcp import find, is_literal, unresolved
 
+from .progress import ProgressBar
+
 CHECK_S = 0.25
 """Time between two checks for requests without an answer."""
 CREDIT_BYTES = 8 << 20
@@ -253,6 +255,12 @@ class Load:
         answer, and DanubeRaftError if an answer belongs to no request."""
         first = self._first_number(len(draws), max(map(len, draws)))
         run = Run(work, draws, first)
+        with ProgressBar(
+            "running", sum(map(len, draws)), "requests", lambda: len(run.latencies) + run.refused
+        ):
+            return self._run(run, draws)
+
+    def _run(self, run: Run, draws: list[list[int]]) -> Measured:
         try:
             begin = time.perf_counter()
             for number, socket in enumerate(self.sockets):

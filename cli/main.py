@@ -24,6 +24,7 @@ from . import (
     cluster,
     compact,
     digest,
+    doctor,
     etcd,
     key,
     kv,
@@ -32,7 +33,9 @@ from . import (
     members,
     node,
     snapshot,
+    top,
     txn,
+    ui,
     user,
     watch,
 )
@@ -64,7 +67,8 @@ app = typer.Typer(
     name=NAME,
     cls=Commands,
     epilog="Variables: DANUBE_RAFT_ENDPOINTS, DANUBE_RAFT_KEY_FILE, DANUBE_RAFT_OUTPUT and DANUBE_RAFT_TIMEOUT set the options above. "
-    "For one command, add its name: DANUBE_RAFT_GET_LIMIT. A node has one for each setting: DANUBE_RAFT_DATA_DIR.\n\n"
+    "For one command, add its name: DANUBE_RAFT_GET_LIMIT. A node has one for each setting: DANUBE_RAFT_DATA_DIR. "
+    "DANUBE_RAFT_PROGRESS=off keeps long commands from showing their progress.\n\n"
     "Exit codes: 0 fine, 1 failed, 2 wrong usage, 3 not found, 4 no connection, no leader or a wrong key, 5 uncertain: the write "
     "may have been applied.",
     context_settings=CONTEXT,
@@ -73,7 +77,7 @@ app = typer.Typer(
 )
 for _command in (
     kv.get, kv.ls, kv.put, kv.delete, kv.cas, kv.next_id, txn.txn, watch.watch, lock.lock, lock.elect, etcd.import_, etcd.export,
-    digest.digest, bench.bench, compact.compact,
+    ui.ui, doctor.doctor, top.top, digest.digest, bench.bench, compact.compact,
 ):  # fmt: skip
     app.command(_command.__name__.strip("_").replace("_", "-"))(_command)
 for _group in (lease.app, members.app, node.app, cluster.app, snapshot.app, key.app, user.app):
@@ -117,6 +121,7 @@ def root(
       danube-raft cluster start
       danube-raft put /topics/orders '{"partitions": 3}'
       danube-raft get /topics/ --prefix
+      danube-raft ui
       danube-raft COMMAND --help
     """
     del version  # its callback has printed it

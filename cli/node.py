@@ -21,6 +21,7 @@ from .options import (
     with_settings,
 )
 from .output import Format, heading, line, printable, show, show_json, table_lines, warn
+from .progress import ProgressBar
 
 if TYPE_CHECKING:
     from danube_raft.client.store import MetadataStore
@@ -136,18 +137,21 @@ def _recover(node: Config, snapshot: Path | None, yes: str | None) -> None:
     from danube_raft.offline.recover import begin_cluster, read_data_dir, read_snapshot
     from danube_raft.storage.recovered_dir import RecoveredDir
 
-    left = None if snapshot is None else read_snapshot(snapshot)
+    with ProgressBar("reading the snapshot"):
+        left = None if snapshot is None else read_snapshot(snapshot)
     directory = RecoveredDir(node.data_dir)
     finished = directory.hold(empty=left is not None)
     try:
         if not finished:
             old = directory.last_identity()
-            left = left or read_data_dir(directory.path, old)
+            with ProgressBar("reading the data directory"):
+                left = left or read_data_dir(directory.path, old)
             for text in left.describe():
                 line(printable(text))
             if old is not None:
                 _confirm(old.node_id, yes)
-            begin_cluster(directory, left, node.raft_address, node.client_address, secrets.randbelow)
+            with ProgressBar("writing the new cluster"):
+                begin_cluster(directory, left, node.raft_address, node.client_address, secrets.randbelow)
         new = directory.identity()
     finally:
         directory.release()
@@ -245,7 +249,8 @@ def verify(
 
     node = _settings_of_node({"config": config, "data_dir": data_dir})
     _warn_of_unread_variables()
-    findings = check(Path(node.data_dir))
+    with ProgressBar("checking the data directory"):
+        findings = check(Path(node.data_dir))
     code = exit_code(findings)
     rows = [(each.part, type(each.error).__name__ if each.error else "ok", each.said) for each in findings]
     verdicts = {

@@ -78,6 +78,28 @@ def plain_key(key: str | bytes) -> Any:
     return key if isinstance(key, str) else {"base64": base64.b64encode(key).decode()}
 
 
+def shown_bytes(size: float) -> str:
+    """A size with two or three digits."""
+    for unit in ("B", "KiB", "MiB", "GiB"):
+        if size < 1_000 or unit == "GiB":
+            break
+        size /= 1_024
+    return f"{size:,.{0 if size >= 10 or unit == 'B' else 1}f} {unit}"
+
+
+def shown_time(ms: float) -> str:
+    """A duration with two or three digits."""
+    for unit, step, limit in (
+        ("ms", 1, 1_000),
+        ("s", 1_000, 120),
+        ("min", 60_000, 120),
+        ("h", 3_600_000, 48),
+    ):
+        if ms / step < limit:
+            return f"{f'{ms / step:.{0 if ms / step >= 10 else 1}f}'.removesuffix('.0')} {unit}"
+    return f"{ms / 86_400_000:,.0f} days"
+
+
 def line(text: str) -> None:
     """Print a line and flush it: a reader at the other end of a pipe may be waiting for it."""
     sys.stdout.write(text + "\n")

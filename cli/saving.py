@@ -23,6 +23,8 @@ if TYPE_CHECKING:
     from danube_raft.client.operation import SavedMeta
     from danube_raft.client.store import MetadataStore
 
+    from .progress import ProgressBar
+
 ASK_AGAIN_S = 0.2
 REPLACED_MAX = 3
 """Attempts to fetch a snapshot: the node may replace it with a newer one meanwhile."""
@@ -36,7 +38,7 @@ def check_place(file: Path) -> None:
         unfinished.unlink()
 
 
-def save(store: MetadataStore, file: Path, wait_ms: int) -> SnapshotMeta:
+def save(store: MetadataStore, file: Path, wait_ms: int, progress: ProgressBar) -> SnapshotMeta:
     """Save a snapshot of the node at the only endpoint of `store`; returns its metadata.
 
     Raises Timeout if the node has made no snapshot after `wait_ms`, Corrupt if the file is not the announced snapshot,
@@ -54,7 +56,8 @@ def save(store: MetadataStore, file: Path, wait_ms: int) -> SnapshotMeta:
                 raise Timeout(f"the node made no snapshot within {wait_ms} ms: see its log")
             time.sleep(ASK_AGAIN_S)
             found = store.snapshot_take(index)[1]
-        meta = _fetch(store, found, file)
+        progress.begin("fetching the snapshot", found.size_bytes, "MiB")
+        meta = _fetch(store, found, file, progress)
         if meta is not None:
             return meta
         found = store.snapshot_take(index)[1]
@@ -63,18 +66,19 @@ def save(store: MetadataStore, file: Path, wait_ms: int) -> SnapshotMeta:
     )
 
 
-def _fetch(store: MetadataStore, found: SavedMeta, file: Path) -> SnapshotMeta | None:
+def _fetch(store: MetadataStore, found: SavedMeta, file: Path, progress: ProgressBar) -> SnapshotMeta | None:
     """Fetch the snapshot into the file; None if the node has replaced it with a newer one."""
     unfinished = file.with_name(file.name + UNFINISHED_SUFFIX)
     try:
         with guarded(file, "write"):
             descriptor = os.open(unfinished, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
             with os.fdopen(descriptor, "wb") as output:
-                whole = _chunks(store, found, output)
+                whole = _chunks(store, found, output, progress)
                 output.flush()
                 os.fsync(descriptor)
         if not whole:
             return None
+        progress.begin("checking the snapshot")
         meta = verify(unfinished)
         if (meta.index, meta.term, meta.size, meta.sha256) != found:
             raise Corrupt(
@@ -89,7 +93,7 @@ def _fetch(store: MetadataStore, found: SavedMeta, file: Path) -> SnapshotMeta |
             unfinished.unlink()
 
 
-def _chunks(store: MetadataStore, found: SavedMeta, output: IO[bytes]) -> bool:
+def _chunks(store: MetadataStore, found: SavedMeta, output: IO[bytes], progress: ProgressBar) -> bool:
     """Whether the node still had all chunks."""
     offset = 0
     while offset < found.size_bytes:
@@ -97,5 +101,5 @@ def _chunks(store: MetadataStore, found: SavedMeta, output: IO[bytes]) -> bool:
         if not chunk:
             return False
         output.write(chunk)
-        offset += len(chunk)
+        progress.done = offset = offset + len(chunk)
     return True

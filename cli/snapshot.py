@@ -17,6 +17,7 @@ import typer
 
 from .options import Settings, command_group, duration_ms, time_option, with_settings
 from .output import show_fields, warn
+from .progress import ProgressBar
 
 if TYPE_CHECKING:
     from danube_raft.storage.snapshot_file import SnapshotMeta
@@ -78,8 +79,11 @@ def _save(settings: Settings, file: Path, wait_ms: int) -> tuple[str, SnapshotMe
     check_place(file)
     for name, following in zip_longest(names, names[1:]):
         try:
-            with replace(settings, endpoints=name).store() as store:
-                return name, save(store, file, wait_ms)
+            with (
+                replace(settings, endpoints=name).store() as store,
+                ProgressBar(f"waiting for a snapshot of {name}") as progress,
+            ):
+                return name, save(store, file, wait_ms, progress)
         except (NoConnection, NoLeader, NoSpace, Timeout):
             if following is None:
                 raise
@@ -99,6 +103,6 @@ def status(settings: Settings, file: SavedFile) -> None:
 
     from .stream import read
 
-    with read(file) as whole:
-        found = load(whole)
+    with read(file) as whole, ProgressBar("checking the snapshot", 100) as progress:
+        found = load(whole, report=progress.reach)
     show_fields(summary(*found), settings.format())

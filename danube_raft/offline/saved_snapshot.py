@@ -8,7 +8,7 @@ only if every checksum matches, the state machine can be built from it, and file
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
@@ -23,15 +23,17 @@ from danube_raft.wire.codec import Malformed
 from danube_raft.wire.entry import Configuration, unpack_configuration
 
 
-def load(path: Path, cluster_id: int | None = None) -> tuple[SnapshotMeta, Machine]:
-    """Read and prove a snapshot file, and build its state.
+def load(
+    path: Path, cluster_id: int | None = None, report: Callable[[int], None] = lambda _: None
+) -> tuple[SnapshotMeta, Machine]:
+    """Read and prove a snapshot file, and build its state. `report` gets how many percent of that are built.
 
     Raises Corrupt, NewerFormat or DiskFailed, with the file's path.
     """
     meta = snapshot_file.glance(path, cluster_id)
     with _named(path), collector_paused():
         # Only the end of the iteration proves the file; `restore` reads up to there.
-        machine = restore(snapshot_file.read(path, cluster_id))
+        machine = restore(snapshot_file.read(path, cluster_id), report)
         if (machine.applied_index, machine.applied_term) != (meta.index, meta.term):
             raise Corrupt(
                 f"its header names entry {meta.index} of term {meta.term} as the last one, but its state ends with entry "

@@ -1,0 +1,540 @@
+"""What `danube-raft doctor` and the page say about a survey of the nodes: for each check what is wrong and what to do, or that all is well.
+
+A *problem* costs clients something now. A *warning* may do so soon, or did a moment ago. A *note* is advice.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterator, Sequence
+from typing import NamedTuple
+
+from danube_raft.config import MIB
+from danube_raft.kv.limits import FEATURE_LEVEL, MAX_STATE_BYTES
+from danube_raft.node.troubles import NOT_CAUGHT_UP, missing, unsound
+
+from .output import shown_bytes, shown_time
+from .survey import HANGS, REFUSES, UNREACHABLE, UNRESOLVED, SeenNode, Survey
+
+PROBLEM, WARNING, NOTE, OK = LEVELS = ("problem", "warning", "note", "ok")
+
+NOW_MS = 30_000
+"""Latencies are judged by this last time, if anything was measured in it."""
+RECENT_MS = 900_000
+"""Elections and restarts are worth a warning for this long."""
+SYNC_MS = (25, 100)
+"""A mean sync above these is a warning, a problem."""
+WRITE_MS = (100, 500)
+ROUND_TRIP_MS = (50, 250)
+HANGS_MS = 1_000
+CLOCK_MS = 1_000
+LAG_ENTRIES = 1_000
+FORGOTTEN_MS = 3_600_000
+MEMORY_BYTES = 100 * MIB
+"""Less memory than this is a problem. For a snapshot, a node should have this and as much again as its state."""
+
+
+class Verdict(NamedTuple):
+    """One line of a check."""
+
+    level: str
+    text: str
+    step: str = ""
+
+
+class Result(NamedTuple):
+    """The same with the name of its check."""
+
+    check: str
+    level: str
+    text: str
+    step: str
+
+
+_SILENCES = {
+    REFUSES: (
+        "its port refuses connections, so the node does not run",
+        "start it; its log says why it has ended",
+    ),
+    HANGS: (
+        "its port takes connections, so the node is paused, hangs, or has another key",
+        "look at its processes (state T or D in `ps`), its log, and its cluster.key",
+    ),
+    UNREACHABLE: ("its host is down or out of reach", "check the host, the network and the firewall"),
+    UNRESOLVED: ("its name cannot be resolved", "check the spelling, and the DNS settings of this host"),
+}
+
+
+def _level(figure: float, limits: tuple[int, int]) -> str:
+    return PROBLEM if figure > limits[1] else WARNING if figure > limits[0] else OK
+
+
+def _or_else(found: list[Verdict], fine: str) -> list[Verdict]:
+    return found or [Verdict(OK, fine)]
+
+
+def _diagnosed(survey: Survey) -> list[SeenNode]:
+    return [node for node in survey.nodes if node.diagnostics]
+
+
+# ---------------------------------------------------------------- who answers
+
+
+def _silent(node: SeenNode) -> Verdict:
+    if not node.silence:
+        return Verdict(PROBLEM, f"{node.name} does not serve: {node.error}")
+    why, step = _SILENCES[node.silence]
+    if node.member.get("reachable") and node.silence != HANGS:
+        why, step = (
+            "but the leader reaches it",
+            "if it is not just starting, check client_advertise and the way from here to it",
+        )
+    return Verdict(PROBLEM, f"{node.name} does not answer: {why}", step)
+
+
+def _unready(node: SeenNode, survey: Survey) -> Iterator[Verdict]:
+    status = node.status
+    if not status.get("leader_id"):
+        first, *others = missing(status) or ["no leader"]
+        if survey.leader is None:
+            yield Verdict(
+                PROBLEM,
+                f"{node.name}: {first}",
+                "start the nodes that are missing, or repair the network between the hosts",
+            )
+        else:
+            yield Verdict(
+                PROBLEM,
+                f"{node.name} runs, but is cut off from the leader {survey.leader.name}",
+                f"check the network between the two ({node.member.get('raft_addr', 'the Raft ports')}), and that both have the same cluster.key",
+            )
+        yield from (Verdict(PROBLEM, f"{node.name}: {reason}") for reason in others)
+    elif status.get("serves") is False:
+        yield Verdict(
+            PROBLEM,
+            f"{node.name}: {NOT_CAUGHT_UP.partition(':')[0]}",
+            "let it finish; its log shows how far it is",
+        )
+    elif node.member.get("reachable") is False:
+        yield Verdict(
+            PROBLEM,
+            f"the leader hears nothing from {node.name}",
+            "check the network from that node to the leader",
+        )
+    for reason in unsound(status):
+        text, separator, step = reason.rpartition("; ")
+        yield Verdict(PROBLEM, f"{node.name}: {text if separator else step}", step if separator else "")
+
+
+def nodes(survey: Survey) -> list[Verdict]:
+    """Whether all answer and are ready, in the words of /ready."""
+    found = [
+        each for node in survey.nodes for each in (_unready(node, survey) if node.status else [_silent(node)])
+    ]
+    count, leader = len(survey.nodes), survey.leader
+    led = "" if leader is None else f"; {leader.name} leads term {leader.status['term']}"
+    return _or_else(found, f"{'the only node is' if count == 1 else f'all {count} are'} ready{led}")
+
+
+def majority(survey: Survey) -> list[Verdict]:
+    """How many nodes may fail."""
+    voters = [node for node in survey.nodes if node.member.get("kind") == "voter"]
+    if not voters:
+        return []
+    working = [node for node in voters if _counts(node, survey)]
+    needed = len(voters) // 2 + 1
+    spare, counted = len(working) - needed, f"{len(working)} of {len(voters)} voters work, {needed} must"
+    if spare < 0:
+        return [
+            Verdict(
+                PROBLEM,
+                f"{counted}: nothing can be written",
+                "bring nodes back; if they are lost for good, `danube-raft node recover`",
+            )
+        ]
+    may_fail = f"{counted}: {spare or 'none'} may fail"
+    if len(working) < len(voters):
+        return [Verdict(WARNING, may_fail, "bring the others back before you stop any node")]
+    if not spare or len(voters) % 2 == 0:
+        return [
+            Verdict(
+                NOTE,
+                may_fail,
+                f"with {len(voters) + 1 + len(voters) % 2} voters, one more could: `danube-raft members add`",
+            )
+        ]
+    return [Verdict(OK, may_fail)]
+
+
+def _counts(node: SeenNode, survey: Survey) -> bool:
+    """Whether a voter is part of the majority, or could be."""
+    if node.status.get("read_only"):
+        return False
+    reachable = node.member.get("reachable")
+    return (
+        bool(node.status)
+        if survey.leader is None or reachable is None
+        else bool(reachable and node.silence != REFUSES)
+    )
+
+
+def learners(survey: Survey) -> list[Verdict]:
+    """A node that was added as a learner, and never promoted or removed."""
+    found = []
+    for node in survey.nodes:
+        if node.member.get("kind") == "learner":
+            changed_ms = [
+                change.wall_ms for change in survey.history if change.node_id == node.member["node_id"]
+            ]
+            age_ms = time.time() * 1_000 - changed_ms[-1] if changed_ms else None
+            since = "" if age_ms is None else f" for {shown_time(age_ms)}"
+            address = node.member["raft_addr"]
+            found.append(Verdict(
+                NOTE if age_ms is not None and age_ms < FORGOTTEN_MS else WARNING,
+                f"{node.name} has been a learner{since}, and has no vote",
+                f"unless it is meant to stay one: `danube-raft members promote {address}`, or `members remove`",
+            ))  # fmt: skip
+    return _or_else(found, "none") if any(node.member for node in survey.nodes) else []
+
+
+def lag(survey: Survey) -> list[Verdict]:
+    """Nodes that run, and are behind."""
+    found, known = [], [node for node in survey.answering if node.member.get("lag_entries") is not None]
+    for node in known:
+        unapplied = node.status.get("commit_index", 0) - node.status.get("applied_index", 0)
+        if node.member["lag_entries"] > LAG_ENTRIES:
+            text = f"{node.name} lacks {node.member['lag_entries']:,} entries of the log"
+            found.append(Verdict(WARNING, text, "if that does not shrink, check its disk and its network"))
+        elif unapplied > LAG_ENTRIES:
+            found.append(
+                Verdict(
+                    WARNING,
+                    f"{node.name} has not applied {unapplied:,} entries",
+                    "check what else uses its processor",
+                )
+            )
+    return _or_else(found, "no node is behind") if known else []
+
+
+# ---------------------------------------------------------------- how fast
+
+
+def _mean(rows: Sequence[Sequence[float]]) -> tuple[float, float] | None:
+    """Mean and longest of the durations in samples that end with their number, sum and longest; None: there are none."""
+    measured = [row for row in rows if row[-3]]
+    now = [row for row in measured if row[0] <= NOW_MS] or measured[-1:]
+    return (
+        (sum(row[-2] for row in now) / sum(row[-3] for row in now), max(row[-1] for row in now))
+        if now
+        else None
+    )
+
+
+def disk(survey: Survey) -> list[Verdict]:
+    """Every write waits for the syncs of a majority."""
+    found, means = [], []
+    step = "check that disk and what else uses it; the log needs one that syncs in a few ms"
+    for node in _diagnosed(survey):
+        waits_ms, took = node.diagnostics["sync_waits_ms"], _mean(node.diagnostics["syncs"])
+        if waits_ms > HANGS_MS:
+            found.append(
+                Verdict(
+                    PROBLEM, f"a sync of {node.name} has taken {shown_time(waits_ms)} and is not done", step
+                )
+            )
+        elif took is not None:
+            means.append(took[0])
+            level = _level(took[0], SYNC_MS)
+            if level != OK or took[1] > HANGS_MS:
+                text = f"a sync of {node.name} takes {shown_time(took[0])}, the longest {shown_time(took[1])}"
+                found.append(Verdict(WARNING if level == OK else level, text, step))
+    fine = (
+        f"a sync takes {shown_time(max(means))} on the slowest node" if means else "no sync was measured yet"
+    )
+    return _or_else(found, fine) if _diagnosed(survey) else []
+
+
+def round_trips(survey: Survey) -> list[Verdict]:
+    """From the leader to each other node."""
+    leader = survey.leader
+    if leader is None or not leader.diagnostics.get("round_trips"):
+        return []
+    trips = leader.diagnostics["round_trips"]
+    found = [
+        Verdict(
+            level,
+            f"{shown_time(ms)} from the leader to {survey.name_of(node_id)} and back",
+            "check that link, and the load of both hosts",
+        )
+        for node_id, ms in trips
+        if (level := _level(ms, ROUND_TRIP_MS)) != OK
+    ]
+    return _or_else(
+        found, f"at most {max(1, *(ms for _, ms in trips))} ms from the leader to a node and back"
+    )
+
+
+def writes(survey: Survey) -> list[Verdict]:
+    """What clients notice of all that."""
+    found, rate = [], 0.0
+    for node in _diagnosed(survey):
+        rows = node.diagnostics["requests"]
+        if len(rows) > 1:
+            rate += 1_000 * rows[-1][1] / max(1, rows[-2][0] - rows[-1][0])
+        took = _mean([row for row in rows if row[0] <= NOW_MS])
+        if took is not None and (level := _level(took[0], WRITE_MS)) != OK:
+            text = f"a write at {node.name} takes {shown_time(took[0])}, the longest {shown_time(took[1])}"
+            found.append(
+                Verdict(
+                    level,
+                    text,
+                    "if disks and round trips are fine, `danube-raft top` shows who causes the load",
+                )
+            )
+    return (
+        _or_else(found, f"{rate:,.0f} requests per second; `danube-raft top` shows whose")
+        if _diagnosed(survey)
+        else []
+    )
+
+
+# ---------------------------------------------------------------- hosts
+
+
+def space(survey: Survey) -> list[Verdict]:
+    """Before the store is full. `nodes` tells when it or a disk is."""
+    known = [node.status for node in survey.answering if node.status.get("disk_free_bytes") is not None]
+    if not known or any(status["low_space"] or status["read_only"] or status["full"] for status in known):
+        return []
+    size = max(status["state_bytes"] for status in known)
+    text = f"the store has {shown_bytes(size)} of {shown_bytes(MAX_STATE_BYTES)}"
+    if size > 0.8 * MAX_STATE_BYTES:
+        return [Verdict(WARNING, text, "delete keys, or drop the history with `danube-raft compact`")]
+    return [
+        Verdict(
+            OK,
+            f"{text}; the fullest disk has {shown_bytes(min(status['disk_free_bytes'] for status in known))} free",
+        )
+    ]
+
+
+def memory(survey: Survey) -> list[Verdict]:
+    """A snapshot may copy the whole state."""
+    found, known = (
+        [],
+        [node for node in _diagnosed(survey) if node.diagnostics["memory_left_bytes"] is not None],
+    )
+    for node in known:
+        left, used = node.diagnostics["memory_left_bytes"], node.diagnostics["memory_bytes"]
+        if left < MEMORY_BYTES + used:
+            text = f"{node.name} has {shown_bytes(max(0, left))} left, and may need {shown_bytes(used)} for a snapshot"
+            found.append(
+                Verdict(
+                    PROBLEM if left < MEMORY_BYTES else WARNING,
+                    text,
+                    "give its host or container more memory",
+                )
+            )
+    if not known:
+        return []
+    return _or_else(
+        found,
+        f"each node has {shown_bytes(min(node.diagnostics['memory_left_bytes'] for node in known))} or more left",
+    )
+
+
+def descriptors(survey: Survey) -> list[Verdict]:
+    """A node takes connections up to half of its limit."""
+    found = []
+    for node in _diagnosed(survey):
+        used, limit = node.diagnostics["descriptors"], node.diagnostics["descriptors_max"]
+        if used > 0.4 * limit:
+            found.append(Verdict(
+                PROBLEM if used >= limit // 2 else WARNING,
+                f"{node.name} has {used:,} open, and takes no more clients at {limit // 2:,}",
+                "find the program that does not close its stores (`ss -tnp`), or raise the limit (LimitNOFILE=)",
+            ))  # fmt: skip
+    fullest = max(_diagnosed(survey), key=lambda node: node.diagnostics["descriptors"], default=None)
+    if fullest is None:
+        return []
+    return _or_else(
+        found, "at most {descriptors:,} of {descriptors_max:,} are open".format_map(fullest.diagnostics)
+    )
+
+
+def clocks(survey: Survey) -> list[Verdict]:
+    """Only people depend on them."""
+    known = sorted(
+        [(node.clock_ms, node.answer_ms, node.name) for node in survey.nodes if node.clock_ms is not None]
+    )
+    if len(known) < 2:
+        return []
+    (behind, first_ms, first), (ahead, last_ms, last) = known[0], known[-1]
+    doubt_ms = (first_ms + last_ms) / 2
+    if ahead - behind - doubt_ms > CLOCK_MS:
+        text = f"that of {last} is {shown_time(ahead - behind)} ahead of that of {first}"
+        return [
+            Verdict(
+                WARNING,
+                text,
+                "synchronise them (NTP): TTLs do not suffer, but logs and the schedule of backups do",
+            )
+        ]
+    return [Verdict(OK, f"they differ by less than {shown_time(ahead - behind + doubt_ms + 1)}")]
+
+
+def versions(survey: Survey) -> list[Verdict]:
+    """An update that was not finished."""
+    found: dict[str, list[str]] = {}
+    for node in survey.answering:
+        found.setdefault(node.status.get("version", "0.1.0"), []).append(node.name)
+    if len(found) > 1:
+        text = "; ".join(f"{version} on {', '.join(names)}" for version, names in found.items())
+        return [Verdict(WARNING, text, "finish the update, one node after the other")]
+    level = max((node.status.get("feature_level", 1) for node in survey.answering), default=0)
+    if 0 < level < FEATURE_LEVEL:
+        text = f"{next(iter(found))}, with feature level {level} of {FEATURE_LEVEL}"
+        return [
+            Verdict(
+                NOTE,
+                text,
+                "the level rises when all members run the new version: by itself, or with `danube-raft digest`",
+            )
+        ]
+    return [Verdict(OK, f"{version} on all nodes that answer") for version in found]
+
+
+# ---------------------------------------------------------------- what has happened
+
+
+class ElectionLine(NamedTuple):
+    """What a node has logged about leadership."""
+
+    age_ms: int
+    node: str
+    event: str
+    text: str
+
+
+def election_lines(survey: Survey) -> list[ElectionLine]:
+    """Those of all nodes, the newest first. Of several about one election: that of the first node that noticed it."""
+    found: dict[tuple[int, str, str], ElectionLine] = {}
+    for node in _diagnosed(survey):
+        for age_ms, term, event, text in node.diagnostics["elections"]:
+            if event != "found":
+                line = ElectionLine(age_ms, node.name, event, text.replace("this node", node.name))
+                key = term, event, f"{node.name} {age_ms}" if event == "kept" else ""
+                found[key] = max(line, found.get(key, line))
+    return sorted(found.values())
+
+
+def elections(survey: Survey) -> list[Verdict]:
+    """The newest one, and the cause as the old leader knows it."""
+    recent = [line for line in election_lines(survey) if line.age_ms < RECENT_MS]
+    if not recent:
+        return [Verdict(OK, f"none in the last {shown_time(RECENT_MS)}")] if _diagnosed(survey) else []
+    newest = recent[0]
+    cause = next(
+        (line for line in recent if line.event == "lost" and line.age_ms - newest.age_ms < NOW_MS), newest
+    )
+    count = sum(line.event == "elected" for line in recent)
+    more = f" ({count} elections in the last {shown_time(RECENT_MS)})" if count > 1 else ""
+    text = f"{shown_time(cause.age_ms)} ago, {cause.text}{more}"
+    if "handed over" in cause.text:
+        return [Verdict(NOTE, text)]
+    return [
+        Verdict(
+            WARNING,
+            text,
+            "if that happens again, mend this cause; the log of each node has a line for every election",
+        )
+    ]
+
+
+def restarts(survey: Survey) -> list[Verdict]:
+    """Of processes that their supervisor has started again."""
+    found = []
+    for node in _diagnosed(survey):
+        told = node.diagnostics
+        age_ms = told["wall_ms"] - told.get("restart_at_ms", 0)
+        if age_ms < RECENT_MS:
+            times = "once" if told["restarts"] == 1 else f"{told['restarts']} times"
+            text = f"{node.name} has restarted its processes {times}, last {shown_time(age_ms)} ago: {told['restart_reason']}"
+            is_killed = "SIGKILL" in told["restart_reason"]
+            found.append(
+                Verdict(
+                    WARNING,
+                    text,
+                    "if nobody has done that, look for a lack of memory (`dmesg`)"
+                    if is_killed
+                    else "read its log",
+                )
+            )
+    return _or_else(found, f"none in the last {shown_time(RECENT_MS)}") if _diagnosed(survey) else []
+
+
+def digests(survey: Survey) -> list[Verdict]:
+    """Whether the nodes had the same state when they last compared it."""
+    known = [node.status for node in survey.answering if node.status.get("digest_index")]
+    differences = {status["digest_difference"] for status in known} - {""}
+    found = [
+        Verdict(PROBLEM, text, "start all nodes that are down, then run `danube-raft digest`")
+        for text in sorted(differences)
+    ]
+    return _or_else(found, "the last comparison found no difference") if known else []
+
+
+def backups(survey: Survey) -> list[Verdict]:
+    """Those by schedule."""
+    making = [node for node in _diagnosed(survey) if "backup_ms" in node.diagnostics]
+    if not making:
+        return (
+            [Verdict(NOTE, "no node that answers makes any", "set backup_dir")] if _diagnosed(survey) else []
+        )
+    found, made = [], []
+    for node in making:
+        told = node.diagnostics
+        if told["backup_at_ms"]:
+            made.append((age_ms := max(0, told["wall_ms"] - told["backup_at_ms"]), told["backup_bytes"]))
+        if told["backup_error"]:
+            found.append(Verdict(WARNING, f"{node.name} cannot make one: {told['backup_error']}"))
+        elif told["backup_at_ms"] and age_ms > 2 * told["backup_ms"] + 60_000:
+            found.append(
+                Verdict(
+                    WARNING,
+                    f"the newest one of {node.name} is {shown_time(age_ms)} old",
+                    "check that its backup_dir does not hang",
+                )
+            )
+    if not made:
+        return found or [Verdict(NOTE, "the first one is not written yet")]
+    return _or_else(
+        found, f"the newest one is {shown_time(min(made)[0])} old, and has {shown_bytes(min(made)[1])}"
+    )
+
+
+def rights(survey: Survey) -> list[Verdict]:
+    """Why most checks are missing."""
+    if not survey.answering or _diagnosed(survey):
+        return []
+    return [
+        Verdict(
+            NOTE,
+            "disks, hosts and elections are not checked",
+            "that needs the key of an admin, and nodes newer than 0.1.0",
+        )
+    ]
+
+
+CHECKS: tuple[Callable[[Survey], list[Verdict]], ...] = (
+    nodes, majority, elections, restarts, lag, disk, round_trips, writes, space, memory, descriptors, clocks, versions, learners, digests, backups,
+    rights,
+)  # fmt: skip
+
+
+def run_all(survey: Survey) -> list[Result]:
+    """The results of all checks for which the nodes have told enough, the worst first."""
+    found = [
+        Result(check.__name__.replace("_", " "), *verdict) for check in CHECKS for verdict in check(survey)
+    ]
+    return sorted(found, key=lambda result: LEVELS.index(result.level))

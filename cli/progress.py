@@ -1,0 +1,108 @@
+"""How far a command is that takes more than a second: a bar on a terminal, a line every few seconds elsewhere. Both go to stderr.
+
+A thread draws it, so the work itself only has to say what it does, and may block.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import sys
+import threading
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Self
+
+from .output import printable
+
+QUIET_S = 1.0
+"""Work that takes less shows nothing."""
+BAR_S = 0.2
+LINE_S = 5.0
+BAR_CELLS = 24
+CLEAR = "\r\x1b[K"
+
+
+def is_wanted() -> bool:
+    """Whether progress is shown at all. A job of cron may not want a mail for it."""
+    return sys.stderr is not None and os.environ.get("DANUBE_RAFT_PROGRESS", "").strip(
+        " '\""
+    ).lower() not in ("off", "0", "no", "false")
+
+
+class ProgressBar:
+    """Shows `doing`, and `done` of `total`, while its block runs. The block may change all three. A total of 0 is not known.
+
+    `count` returns `done` instead, for work that cannot tell it by itself. The thread calls it, and it may raise the errors of a store.
+    """
+
+    def __init__(
+        self, doing: str, total: int = 0, unit: str = "", count: Callable[[], int] | None = None
+    ) -> None:
+        self.doing, self.total, self.unit = doing, total, unit
+        self.done = 0
+        self._count = count
+        self._ended = threading.Event()
+        self._writing = threading.Lock()
+        self._has_bar = False
+
+    def begin(self, doing: str, total: int = 0, unit: str = "") -> None:
+        """Go on with the next part of the work."""
+        self.doing, self.total, self.unit, self.done = doing, total, unit, 0
+
+    def reach(self, done: int) -> None:
+        """The same as to set `done`, for work that takes a function."""
+        self.done = done
+
+    def __enter__(self) -> Self:
+        if is_wanted():
+            threading.Thread(target=self._show, args=(time.monotonic(),), daemon=True).start()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        # The thread may wait for a node. It writes nothing after this.
+        with self._writing:
+            self._ended.set()
+            if self._has_bar:
+                _write(CLEAR)
+
+    def _show(self, began: float) -> None:
+        from danube_raft.errors import DanubeRaftError
+
+        is_terminal = sys.stderr.isatty() and os.environ.get("TERM") != "dumb"
+        pause_s = QUIET_S
+        while not self._ended.wait(pause_s):
+            pause_s = BAR_S if is_terminal else LINE_S
+            if self._count is not None:
+                with suppress(DanubeRaftError):
+                    self.done = self._count()
+            text = self.text(time.monotonic() - began, is_terminal)
+            with self._writing:
+                if not self._ended.is_set():
+                    self._has_bar = is_terminal
+                    _write(
+                        CLEAR + text[: shutil.get_terminal_size().columns - 1] if is_terminal else f"{text}\n"
+                    )
+
+    def text(self, seconds: float, with_bar: bool) -> str:
+        """One line about it."""
+        parts = [f"{printable(self.doing)}:"]
+        done, total = self.done, self.total
+        if total:
+            share = min(max(done / total, 0), 1)
+            if with_bar:
+                parts.append(f"[{'#' * int(share * BAR_CELLS):-<{BAR_CELLS}}]")
+            parts.append(f"{int(100 * share)} %,")
+        if self.unit and (done or total):
+            amounts = [
+                f"{amount / (1 << 20):,.1f}" if self.unit == "MiB" else f"{amount:,}"
+                for amount in (done, total)
+            ]
+            parts.append(f"{' of '.join(amounts) if total else amounts[0]} {self.unit},")
+        return " ".join([*parts, f"{seconds:.0f} s"])
+
+
+def _write(text: str) -> None:
+    with suppress(OSError, ValueError):
+        print(text, end="", file=sys.stderr, flush=True)

@@ -1,0 +1,63 @@
+"""`danube-raft ui`: a page about the cluster, served by this command to a browser on the same host.
+
+    page.html    the whole page: markup, style and script, without a build step
+    server.py    HTTP on loopback, and who may use it
+    answers.py   what the page asks for, from the store
+
+The nodes serve no page. This command is a client like any other, so the page can do exactly what its user's key allows.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import sys
+import threading
+from contextlib import suppress
+from typing import Annotated
+
+import typer
+
+from ..doctor import LOOK_TIMEOUT
+from ..options import Settings, plain_option, with_settings
+from ..output import line
+
+
+@with_settings("endpoints", "timeout", "key_file", timeout=LOOK_TIMEOUT)
+def ui(
+    settings: Settings,
+    port: Annotated[int, plain_option("PORT", "Port on 127.0.0.1; 0: any free one.", min=0, max=65_535)] = 0,
+    no_browser: Annotated[bool, typer.Option("--no-browser", help="Only print the address.")] = False,
+) -> None:
+    """Open a page about the cluster: what is wrong, nodes, load, keys, changes and locks. Runs until Ctrl-C.
+
+    Prints the address of the page. Everybody on this host who has that address can do what your key allows, until this command ends.
+
+    \b
+    On another host, give it a port and forward that:
+      ssh -L 7950:127.0.0.1:7950 host1 danube-raft ui --port 7950 --no-browser
+    """
+    from .answers import Answers
+    from .server import PageServer
+
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    with (
+        settings.store(raw=True) as store,
+        PageServer(port, Answers(store, settings.endpoints)) as server,
+        suppress(KeyboardInterrupt),
+    ):
+        line(server.address)
+        if not no_browser and _has_screen():
+            threading.Thread(target=_open, args=(server.ticket_address,), daemon=True).start()
+        server.serve_forever()
+
+
+def _has_screen() -> bool:
+    """Without one, Python would start a browser for terminals, which cannot show the page."""
+    return sys.platform != "linux" or any(map(os.environ.get, ("DISPLAY", "WAYLAND_DISPLAY", "BROWSER")))
+
+
+def _open(address: str) -> None:
+    import webbrowser
+
+    webbrowser.open(address)

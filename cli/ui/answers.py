@@ -1,0 +1,345 @@
+"""What the page asks for, as JSON.
+
+- Keys and values are any bytes. The page gets each as `text` to show, and a key also as `id`, its hexadecimal digits, to name it by.
+- Ids of nodes and leases are strings: JavaScript would round them.
+- No answer costs more because the store is large: a folder is listed page by page, and counted without a walk over its keys.
+"""
+
+from __future__ import annotations
+
+import base64
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
+from typing import Any
+
+from danube_raft.client.record import Record
+from danube_raft.client.store import MetadataStore
+from danube_raft.client.transaction import Key, when
+from danube_raft.errors import (
+    Compacted,
+    DanubeRaftError,
+    InvalidArgument,
+)
+from danube_raft.kv.users import Rights, User
+from danube_raft.wire import needs
+from danube_raft.wire.byte_key import bytes_of, key_of, prefix_end
+
+from ..checks import election_lines, run_all
+from ..json_text import value_of
+from ..output import shown_key
+from ..survey import SeenNode, Survey, Surveyor
+from ..top import Order, gather
+
+Query = Mapping[str, str]
+
+FRESH_S = 1.0
+"""Several tabs share a survey that is younger than this."""
+ENTRIES = 100
+"""Of one page of a folder."""
+VERSIONS = 20
+"""Of the history of a key."""
+PREVIEW_BYTES = 2_000
+"""Of a value in a list."""
+BATCH_S = 0.25
+BATCH_EVENTS = 50
+"""Of more changes within BATCH_S, the page gets the last ones and their number."""
+SILENT_S = 5.0
+"""A stream sends something at least this often, so that it ends with its page."""
+
+
+def _key(query: Query, name: str) -> bytes:
+    """A key that the page names by its id, or as it was typed."""
+    try:
+        return bytes.fromhex(query[f"{name}_id"]) if f"{name}_id" in query else query.get(name, "").encode()
+    except ValueError:
+        raise InvalidArgument(f"{name} is no valid text or id") from None
+
+
+def _number(text: str) -> int:
+    return int(text) if text.isascii() and text.isdigit() and len(text) < 19 else 0
+
+
+def _named(key: str | bytes) -> dict[str, str]:
+    return {"id": bytes_of(key).hex(), "text": shown_key(key_of(bytes_of(key)))}
+
+
+def _value(raw: bytes | None, limit: int | None = None) -> dict[str, Any]:
+    """A value as text. One that a text field would change is in base64: such a field knows neither carriage returns nor other bytes."""
+    raw = raw or b""
+    try:
+        text, encoding = raw.decode(), "text"
+    except UnicodeDecodeError:
+        text = "\0"
+    if "\0" in text or (limit is None and "\r" in text):
+        text, encoding = base64.b64encode(raw[:limit]).decode(), "base64"
+    return {
+        "text": text[:limit],
+        "encoding": encoding,
+        "bytes": len(raw),
+        "is_cut": limit is not None and len(text) > limit,
+    }
+
+
+def _is_json(raw: bytes) -> bool:
+    try:
+        value_of(raw)
+    except (ValueError, RecursionError):
+        return False
+    return True
+
+
+def _record(record: Record, limit: int | None) -> dict[str, Any]:
+    numbers = {
+        name: getattr(record, name)
+        for name in ("create_revision", "mod_revision", "version", "created_at_ms")
+    }
+    return {
+        "key": _named(record.key),
+        "value": _value(record.raw, limit),
+        "lease": str(record.lease or ""),
+        **numbers,
+    }
+
+
+def _node(node: SeenNode) -> dict[str, Any]:
+    status, member, told = node.status, node.member, node.diagnostics
+    return {
+        "name": node.name,
+        "node_id": str(member.get("node_id") or status.get("node_id", "")),
+        "answers": bool(status),
+        **{name: member.get(name) for name in ("raft_addr", "kind", "reachable", "lag_entries")},
+        **{
+            name: status.get(name)
+            for name in ("role", "term", "disk_free_bytes", "keys", "revision", "state_bytes", "watchers")
+        },
+        "low_space": bool(status.get("low_space") or status.get("read_only")),
+        "version": status.get("version", "0.1.0") if status else None,
+        "connections": status.get("counters", {}).get("client_connections"),
+        **{name: told.get(name, ()) for name in ("requests", "syncs")},
+    }
+
+
+class Answers:
+    """Serves the page from a store that has raw values. All methods may raise the errors of the store, and any thread may call them."""
+
+    def __init__(self, store: MetadataStore, endpoints: str) -> None:
+        self.reads: dict[str, Callable[[Query], Any]] = {
+            "cluster": self.cluster, "load": self.load, "folder": self.folder, "key": self.key, "locks": self.locks,
+        }  # fmt: skip
+        self.writes: dict[str, Callable[[Query], Any]] = {"put": self.put, "delete": self.delete}
+        self._store = store
+        self._surveyor = Surveyor(store, endpoints)
+        self._surveying = threading.Lock()
+        self._last: tuple[float, Survey] | None = None
+
+    def _survey(self, fresh_s: float = FRESH_S) -> Survey:
+        with self._surveying:
+            if self._last is None or time.monotonic() - self._last[0] > fresh_s:
+                survey = self._surveyor.take()
+                self._last = time.monotonic(), survey
+            return self._last[1]
+
+    def _rights(self) -> tuple[dict[str, Any], Rights]:
+        me = self._store.whoami()
+        return me, Rights(User(admin=me["admin"], read=tuple(me["read"]), write=tuple(me["write"])))
+
+    def _readable(self, prefix: bytes) -> list[bytes] | None:
+        """What the user may read below a prefix, where that is not all of it: beginnings of keys."""
+        me, rights = self._rights()
+        if rights.lacks(needs.read_prefix((key_of(prefix),))) is None:
+            return None
+        paths = {path.removesuffix("*").encode() for path in (*me["read"], *me["write"])}
+        paths |= {
+            path.encode() + b"/" for path in (*me["read"], *me["write"]) if not path.endswith(("*", "/"))
+        }
+        return sorted(path for path in paths if path.startswith(prefix))
+
+    def _readable_prefixes(self, prefix: bytes) -> list[Any]:
+        paths = self._readable(prefix)
+        if paths is None:
+            return [key_of(prefix)]
+        rights = self._rights()[1]
+        whole = [path for path in paths if rights.lacks(needs.read_prefix((key_of(path),))) is None]
+        return [
+            key_of(path)
+            for path in whole
+            if not any(path.startswith(other) for other in whole if other != path)
+        ]
+
+    # ---------------------------------------------------------------- the cluster
+
+    def cluster(self, _: Query) -> dict[str, Any]:
+        """What is wrong, the nodes with their last minutes, and the last elections."""
+        survey = self._survey()
+        return {
+            "checks": [result._asdict() for result in run_all(survey)],
+            "nodes": [_node(node) for node in survey.nodes],
+            "elections": [each._asdict() for each in election_lines(survey)[:10]],
+        }
+
+    def load(self, query: Query) -> dict[str, Any]:
+        """What `danube-raft top` shows."""
+        order = next((each for each in Order if each == query.get("sort")), Order.REQUESTS)
+        return gather(self._store, self._survey(10 * FRESH_S), order)
+
+    def locks(self, _: Query) -> dict[str, Any]:
+        """All locks that the user may see."""
+        found = [self._store.lock_list(prefix) for prefix in self._readable_prefixes(b"")]
+        locks = [
+            {
+                "name": shown_key(lock.name),
+                "left_ms": lock.left_ms,
+                "waiting": lock.waiting,
+                **_record(lock.holder, PREVIEW_BYTES),
+            }
+            for some, _ in found
+            for lock in some
+        ]
+        return {"locks": locks, "is_all": all(is_all for _, is_all in found)}
+
+    # ---------------------------------------------------------------- keys
+
+    def folder(self, query: Query) -> dict[str, Any]:
+        """The next keys and folders that begin with `prefix`, from `start` on. A folder ends with its slash."""
+        prefix = _key(query, "prefix")
+        paths = self._readable(prefix)
+        if paths is not None:
+            whole = set(map(bytes_of, self._readable_prefixes(prefix)))
+            entries = [
+                {**_named(path), "keys": self._store.count(key_of(path)) if path in whole else None}
+                for path in paths
+            ]
+            return {"prefix": _named(prefix), "entries": entries, "next": None, "keys": None}
+        start: bytes | None = max(prefix, _key(query, "start"))
+        entries = []
+        while start is not None and len(entries) < ENTRIES:
+            more, start = self._entries(prefix, start, ENTRIES - len(entries))
+            entries += more
+        return {
+            "prefix": _named(prefix),
+            "entries": entries,
+            "next": start and start.hex(),
+            "keys": self._store.count(key_of(prefix)),
+        }
+
+    def _entries(self, prefix: bytes, start: bytes, limit: int) -> tuple[list[dict[str, Any]], bytes | None]:
+        """The entries among the next keys, and where to go on; None: that is all."""
+        records = self._store.range(
+            key_of(start), prefix_end(key_of(prefix)), limit=limit + 1, keys_only=True
+        )
+        entries: dict[bytes, int | None] = {}
+        """The number of keys in each folder; None: this is a key."""
+        for record in records:
+            key = bytes_of(record.key)
+            # The slash that a key begins with separates nothing.
+            slash = key.find(b"/", max(1, len(prefix)))
+            name = key if slash < 0 else key[: slash + 1]
+            if name not in entries and len(entries) == limit:
+                start = key
+                break
+            entries[name] = None if slash < 0 else (entries.get(name) or 0) + 1
+        else:
+            if len(records) <= limit:
+                return _listed(entries), None
+            start = key + b"\0"
+            if slash >= 0:
+                # The last folder may go on. "0" follows "/".
+                entries[name], start = self._store.count(key_of(name)), name[:-1] + b"0"
+        return _listed(entries), start
+
+    def key(self, query: Query) -> dict[str, Any]:
+        """A record with its lease, and the earlier ones as far as the store has them."""
+        key = key_of(_key(query, "key"))
+        record = self._store.get(key)
+        found: dict[str, Any] = {
+            "key": _named(key),
+            "may_write": self._rights()[1].lacks(needs.write_key((key,))) is None,
+            "record": None if record is None else _record(record, None),
+            "history": [],
+            "history_ends": "",
+        }
+        if record is not None and record.lease:
+            # The lease may be another user's, and only a leader knows its time.
+            with suppress(DanubeRaftError):
+                lease = self._store.lease_time_to_live(record.lease)
+                found["lease"] = {"ttl_ms": lease.ttl_ms, "left_ms": lease.left_ms, "keys": lease.keys}
+        size = 0
+        while record is not None and record.version > 1:
+            if len(found["history"]) == VERSIONS or size > 4 << 20:
+                found["history_ends"] = "limit"
+                break
+            try:
+                record = self._store.get(key, revision=record.mod_revision - 1)
+            except Compacted:
+                found["history_ends"] = "compacted"
+                break
+            if record is not None:
+                size += len(record.raw or b"")
+                found["history"].append(_record(record, PREVIEW_BYTES))
+        return found
+
+    def put(self, change: Query) -> dict[str, Any]:
+        """Write a key if it is as the page has shown it: `revision` is its last change, or 0 if it did not exist. It keeps its lease.
+
+        Programs that read JSON would fail on a typing error. So a value that was JSON stays JSON, unless `force` is given.
+        """
+        key, revision = key_of(_key(change, "key")), _number(change.get("revision", ""))
+        try:
+            text = change.get("value", "")
+            raw = (
+                base64.b64decode("".join(text.split()), validate=True)
+                if change.get("encoding") == "base64"
+                else text.encode()
+            )
+        except ValueError:
+            raise InvalidArgument(f"the value is no valid {change.get('encoding', 'text')}") from None
+        old = self._store.get(key)
+        if not change.get("force") and (old is None or _is_json(old.raw or b"")) and not _is_json(raw):
+            return {"is_no_json": True}
+        step = Key(key).put(raw, keep_lease=old is not None and old.lease != 0)
+        self._change(key, revision, step)
+        return {}
+
+    def delete(self, change: Query) -> dict[str, Any]:
+        """Delete a key if it is as the page has shown it."""
+        key = key_of(_key(change, "key"))
+        self._change(key, _number(change.get("revision", "")), Key(key).delete())
+        return {}
+
+    def _change(self, key: str | bytes, revision: int, step: Any) -> None:
+        condition = Key(key).has(mod_revision=revision) if revision else Key(key).is_absent()
+        if not self._store.txn(when(condition).then(step)):
+            raise DanubeRaftError(
+                "somebody has changed this key meanwhile, so nothing was written: reload it"
+                if revision
+                else "this key exists already"
+            )
+
+    def changes(self, query: Query, last: str) -> Iterator[tuple[int, dict[str, Any]]]:
+        """All changes below `prefix` after the revision `last`, or from now on: each batch with the revision that it reaches."""
+        prefix = _key(query, "prefix")
+        first = _number(last) + 1 if _number(last) else None
+        with self._store.watch(
+            self._readable_prefixes(prefix) or [key_of(prefix)], from_revision=first
+        ) as watch:
+            sent_at = 0.0
+            while not watch.closed:
+                newest: deque[Any] = deque(maxlen=BATCH_EVENTS)
+                count, until = 0, time.monotonic() + BATCH_S
+                while (left_s := until - time.monotonic()) > 0 and not watch.closed:
+                    events = watch.changes(max(1, round(1_000 * left_s)))
+                    newest += events
+                    count += len(events)
+                if count or time.monotonic() - sent_at > SILENT_S:
+                    sent_at = time.monotonic()
+                    shown = [
+                        {"kind": event.kind, **_record(event.record, PREVIEW_BYTES // 10)} for event in newest
+                    ]
+                    yield watch.revision, {"events": shown, "count": count, "is_connected": watch.connected}
+
+
+def _listed(entries: Mapping[bytes, int | None]) -> list[dict[str, Any]]:
+    return [{**_named(name), "keys": keys} for name, keys in entries.items()]

@@ -1,0 +1,179 @@
+"""The HTTP server of the page. It has the key of its user, so nobody else may get in:
+
+- It listens on loopback only, and every path begins with a random token. Other users of the host do not know that.
+- The browser is started with a ticket that is good for one request: everybody can see the arguments of a process.
+- A request must name a loopback host. Otherwise a foreign site could point its own name here, and read the answers.
+- A change is a POST of JSON, which a browser does not send to another site without asking it first.
+- The page may run its own script and talk to this server, and nothing else. So a value with markup in it could do no harm even if the page
+  took it for markup.
+"""
+
+from __future__ import annotations
+
+import base64
+import hashlib
+import json
+import re
+import secrets
+import sys
+from http import HTTPStatus
+from http.server import BaseHTTPRequestHandler
+from importlib import resources
+from socketserver import TCPServer, ThreadingMixIn
+from typing import Any
+from urllib.parse import parse_qsl, urlsplit
+
+from danube_raft.errors import DanubeRaftError, InvalidArgument, PortInUse
+from danube_raft.wire.limits import FRAME_BYTES
+
+from .answers import Answers
+
+BODY_MAX_BYTES = 8 * FRAME_BYTES
+"""JSON needs up to six bytes for one of a value."""
+SILENT_S = 30
+_HOST = re.compile(r"(127\.0\.0\.1|localhost|\[::1\])(:\d+)?")
+
+
+def _policy(page: str) -> str:
+    """The Content-Security-Policy: only the script and the style that the page has now."""
+
+    def hashed(tag: str) -> str:
+        (text,) = re.findall(f"<{tag}>(.*?)</{tag}>", page, re.DOTALL)
+        return f"'sha256-{base64.b64encode(hashlib.sha256(text.encode()).digest()).decode()}'"
+
+    return (
+        f"default-src 'none'; script-src {hashed('script')}; style-src {hashed('style')}; connect-src 'self'; img-src data:; "
+        "base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
+    )
+
+
+class PageServer(ThreadingMixIn, TCPServer):
+    """Listens as soon as it is made. Raises PortInUse."""
+
+    daemon_threads = True
+    allow_reuse_address = True
+    request_queue_size = 64
+
+    def __init__(self, port: int, answers: Answers) -> None:
+        try:
+            super().__init__(("127.0.0.1", port), _PageRequest)
+        except OSError as error:
+            raise PortInUse(
+                f"cannot listen on 127.0.0.1:{port}: {error.strerror}; choose another --port"
+            ) from None
+        self.answers = answers
+        self.page = resources.files(__package__).joinpath("page.html").read_text(encoding="utf-8")
+        self.policy = _policy(self.page)
+        self.token = secrets.token_urlsafe(24)
+        self.tickets = [secrets.token_urlsafe(24)]
+        root = f"http://127.0.0.1:{self.server_address[1]}"
+        self.address, self.ticket_address = f"{root}/{self.token}/", f"{root}/{self.tickets[0]}/"
+
+    def handle_error(self, request: Any, client_address: Any) -> None:
+        """Ignore browsers that have left. Anything else is a bug."""
+        if not isinstance(sys.exception(), OSError):
+            super().handle_error(request, client_address)
+
+
+class _PageRequest(BaseHTTPRequestHandler):
+    server: PageServer
+    server_version = "danube-raft"
+    sys_version = ""
+    timeout = SILENT_S
+
+    def _route(self) -> tuple[str, dict[str, str]] | None:
+        """What follows the token, and the query. None: the request is answered already."""
+        url = urlsplit(self.path)
+        token, slash, name = url.path.removeprefix("/").partition("/")
+        if _HOST.fullmatch(self.headers.get("Host", "")):
+            is_right = secrets.compare_digest(token.encode(), self.server.token.encode())
+            if is_right and slash:
+                return name, dict(parse_qsl(url.query, keep_blank_values=True))
+            if is_right or any(
+                secrets.compare_digest(token.encode(), ticket.encode()) for ticket in self.server.tickets
+            ):
+                self.server.tickets = []
+                self._send(HTTPStatus.SEE_OTHER, "text/plain", b"", Location=f"/{self.server.token}/")
+                return None
+        self._send(
+            HTTPStatus.NOT_FOUND, "text/plain", b"Open the address that `danube-raft ui` has printed.\n"
+        )
+        return None
+
+    def do_GET(self) -> None:
+        match self._route():
+            case ("", _):
+                self._send(HTTPStatus.OK, "text/html", self.server.page.encode())
+            case ("changes", query):
+                self._stream(query)
+            case (name, query):
+                self._answer(self.server.answers.reads.get(name), query)
+
+    def do_POST(self) -> None:
+        route = self._route()
+        if route is None:
+            return
+        size = self.headers.get("Content-Length", "")
+        if self.headers.get_content_type() != "application/json" or not (size.isascii() and size.isdigit()):
+            self._send_json(HTTPStatus.BAD_REQUEST, {"error": "a change is JSON with a length"})
+        elif len(size) > 10 or int(size) > BODY_MAX_BYTES:
+            self._send_json(
+                HTTPStatus.REQUEST_ENTITY_TOO_LARGE,
+                {"error": "the value is too large: a request may have 1.5 MiB"},
+            )
+        else:
+            self._answer(self.server.answers.writes.get(route[0]), self.rfile.read(int(size)))
+
+    def _answer(self, serve: Any, given: dict[str, str] | bytes) -> None:
+        if serve is None:
+            self._send_json(HTTPStatus.NOT_FOUND, {"error": "there is no such request"})
+            return
+        try:
+            found = serve(_fields(given) if isinstance(given, bytes) else given)
+        except DanubeRaftError as error:
+            self._send_json(HTTPStatus.CONFLICT, {"error": error.message, "kind": type(error).__name__})
+        else:
+            self._send_json(HTTPStatus.OK, found)
+
+    def _stream(self, query: dict[str, str]) -> None:
+        """Server-sent events. After a lost connection the browser names the last one that it has got."""
+        self._begin(HTTPStatus.OK, "text/event-stream")
+        try:
+            for revision, batch in self.server.answers.changes(query, self.headers.get("Last-Event-ID", "")):
+                self.wfile.write(f"id: {revision}\ndata: {json.dumps(batch)}\n\n".encode())
+        except DanubeRaftError as error:
+            self.wfile.write(f"data: {json.dumps({'error': error.message})}\n\n".encode())
+
+    def _send_json(self, status: HTTPStatus, value: Any) -> None:
+        self._send(status, "application/json", json.dumps(value, separators=(",", ":")).encode())
+
+    def _send(self, status: HTTPStatus, kind: str, body: bytes, **headers: str) -> None:
+        self._begin(status, kind, **headers, **{"Content-Length": str(len(body))})
+        self.wfile.write(body)
+
+    def _begin(self, status: HTTPStatus, kind: str, **headers: str) -> None:
+        self.send_response(status)
+        headers |= {
+            "Content-Type": f"{kind}; charset=utf-8",
+            "Content-Security-Policy": self.server.policy,
+            "Cache-Control": "no-store",
+            "Referrer-Policy": "no-referrer",
+            "X-Content-Type-Options": "nosniff",
+        }
+        for name, value in headers.items():
+            self.send_header(name, value)
+        self.end_headers()
+
+    def log_message(self, format: str, *args: Any) -> None:
+        """Log no requests: they have the token."""
+
+
+def _fields(body: bytes) -> dict[str, str]:
+    """The fields of a change. Raises InvalidArgument."""
+    try:
+        fields = json.loads(body)
+    except (ValueError, RecursionError):
+        fields = None
+    if not isinstance(fields, dict) or not all(isinstance(value, str) for value in fields.values()):
+        raise InvalidArgument("a change is a JSON object of strings")
+    return fields
