@@ -41,8 +41,10 @@ class Http2(Streams):
 
     def __init__(self, write: Callable[[bytes], None], serve: Serve, caller: Caller = UNKNOWN) -> None:
         super().__init__(write, caller)
-        self.control_frames = 0
-        """Since this was set to 0 last."""
+        self._control_frames = 0
+        """Since the last check."""
+        self._is_stalled = False
+        """Whether answers waited at the last check, and the client had taken nothing since the one before."""
         self._serve = serve
         self._headers = HeaderDecoder()
         self._data = b""
@@ -55,6 +57,12 @@ class Http2(Streams):
         self._block: tuple[int, int, list[bytes]] | None = None
         """Stream, flags and parts of headers that go on in the next frame."""
         self._leaving = False
+
+    def check(self) -> None:
+        """Begin the next second, for the limits that depend on time."""
+        self._control_frames = 0
+        self._is_stalled = self.unsent > 0 and not self.has_moved
+        self.has_moved = False
 
     # ---------------------------------------------------------------- sending
 
@@ -115,8 +123,8 @@ class Http2(Streams):
             self._reset(fault.number, fault.code)
 
     def _count_control(self) -> None:
-        self.control_frames += 1
-        if self.control_frames > limits.CONTROL_FRAMES:
+        self._control_frames += 1
+        if self._control_frames > limits.CONTROL_FRAMES:
             raise ConnectionFault(Code.ENHANCE_YOUR_CALM, "too many frames without a request")
 
     def _find(self, number: int) -> Stream | None:
@@ -193,7 +201,7 @@ class Http2(Streams):
         if (
             self._leaving
             or len(self.streams) + self._abandoned >= limits.CALLS
-            or self.unsent > limits.UNSENT_BYTES
+            or self.unsent > (limits.STALLED_BYTES if self._is_stalled else limits.UNSENT_BYTES)
         ):
             # The client knows that nothing was done, and may try again.
             raise StreamFault(number, Code.REFUSED_STREAM)

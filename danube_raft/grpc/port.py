@@ -113,7 +113,7 @@ class HttpConnection(asyncio.Protocol):
     def check(self, now: float) -> None:
         """Close the connection if its client is too slow."""
         if isinstance(self._speaks, Http2):
-            self._speaks.control_frames = 0
+            self._speaks.check()
         has_spoken = self._speaks is not None and self._speaks.has_spoken
         is_silent = not has_spoken and now - self._began_at > limits.PREFACE_S
         if is_silent or (self._is_paused and now - self._moved_at > limits.SLOW_S):

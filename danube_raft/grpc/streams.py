@@ -58,7 +58,7 @@ class Stream(Exchange):
         """Whether the client has sent everything."""
         self.is_closed = False
         self._connection = connection
-        self._queue: deque[bytes] = deque()
+        self._queue: deque[bytes | memoryview] = deque()
         self._waiting = 0
         self._ending: bytes | None = None
         """The last frames, once the answer is complete."""
@@ -68,6 +68,10 @@ class Stream(Exchange):
     @property
     def is_over(self) -> bool:
         return self.is_closed or self._ending is not None
+
+    def is_long(self) -> bool:
+        """Whether more than a frame waits."""
+        return self._waiting > limits.FRAME_BYTES
 
     def hold(self, size: int) -> bool:
         connection = self._connection
@@ -143,6 +147,8 @@ class Stream(Exchange):
                 return
             data = queue.popleft()
             if len(data) > room:
+                # A copy of the rest for each frame would take seconds for a large answer.
+                data = memoryview(data)
                 queue.appendleft(data[room:])
                 data = data[:room]
             size = len(data)
@@ -150,7 +156,7 @@ class Stream(Exchange):
             self.window -= size
             self._waiting -= size
             connection.unsent -= size
-            connection.has_sent = True
+            connection.has_sent = connection.has_moved = True
             connection.write(frame(Kind.DATA, 0, self.number, data))
         if self._ending is not None:
             connection.write(self._ending)
@@ -185,6 +191,8 @@ class Streams:
         """Whether the transport has enough to do."""
         self.has_sent = False
         """Whether a part of an answer has left since the last ping."""
+        self.has_moved = False
+        """Whether the client has taken something that waited, since the last check."""
         self.streams: dict[int, Stream] = {}
         self._blocked: dict[int, Stream] = {}
         self._abandoned = 0
@@ -212,7 +220,8 @@ class Streams:
     def resume(self) -> None:
         """Send what waits: the transport or the client takes more."""
         blocked, self._blocked = self._blocked, {}
-        for stream in blocked.values():
+        # Short messages, such as events and renewals of leases, overtake long answers.
+        for stream in sorted(blocked.values(), key=Stream.is_long):
             stream.send()
 
     def lost(self) -> None:

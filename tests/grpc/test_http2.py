@@ -2,6 +2,7 @@
 
 import random
 import struct
+import tracemalloc
 
 import hpack
 import pytest
@@ -106,6 +107,39 @@ def test_who_takes_no_answers_gets_no_new_ones(monkeypatch):
     client.request()
     refused = client.request()
     assert client.resets() == {refused: Code.REFUSED_STREAM}
+
+
+def test_large_answers_cost_no_request_while_the_client_takes_them(monkeypatch):
+    monkeypatch.setattr(limits, "STALLED_BYTES", 100_000)
+    client = Client(lambda exchange: answered(exchange, b"x" * 200_000))
+    client.request()
+    client.server.check()
+    client.request()
+    assert client.resets() == {}
+    client.server.check()
+    refused = client.request()
+    assert client.resets() == {refused: Code.REFUSED_STREAM}
+
+
+def test_a_short_answer_overtakes_a_long_one():
+    bodies = iter((bytes(200_000), b"short"))
+    client = Client(lambda exchange: answered(exchange, next(bodies)))
+    long, short = client.request(), client.request()
+    client.h2.increment_flow_control_window(200_000, long)
+    client.h2.increment_flow_control_window(100)
+    client.step()
+    assert client.answer(short)[1] == b"short"
+
+
+def test_a_long_answer_is_not_copied_for_each_frame():
+    body = bytes(10_000_000)
+    client = Client(lambda exchange: answered(exchange, body))
+    tracemalloc.start()
+    try:
+        client.request()
+        assert tracemalloc.get_traced_memory()[1] < len(body) / 2
+    finally:
+        tracemalloc.stop()
 
 
 def test_a_ping_after_each_answer_is_no_flood(monkeypatch):
