@@ -124,8 +124,9 @@ def test_large_answers_cost_no_request_while_the_client_takes_them(monkeypatch):
 def test_a_short_answer_overtakes_a_long_one():
     bodies = iter((bytes(200_000), b"short"))
     client = Client(lambda exchange: answered(exchange, next(bodies)))
-    long, short = client.request(), client.request()
-    client.h2.increment_flow_control_window(200_000, long)
+    client.h2.increment_flow_control_window(200_000, client.request())
+    client.step()
+    short = client.request()
     client.h2.increment_flow_control_window(100)
     client.step()
     assert client.answer(short)[1] == b"short"
