@@ -44,7 +44,6 @@ from danube_raft.errors import (
     Timeout,
 )
 from danube_raft.wire.client import SESSION
-from danube_raft.wire.limits import MAX_LEASE
 
 T = TypeVar("T")
 MIRROR_BYTES = 256 << 20
@@ -296,10 +295,11 @@ class AsyncMetadataStore(AsyncAdministration):
     async def lease_list(self) -> list[LeaseInfo]:
         """All leases of this user; those of every user, and of keys with a TTL, if the user is an admin."""
         found: list[LeaseInfo] = []
-        first = 0
-        while first <= MAX_LEASE and (more := await self._send(operation.leases(first))):
+        first: int | None = 0
+        while first is not None:
+            more = await self._send(operation.leases(first))
             found += more
-            first = more[-1].lease + 1
+            first = operation.next_lease(first, more)
         return found
 
     async def try_lock(

@@ -28,6 +28,7 @@ from danube_raft.client.value import JSON, Codec
 from danube_raft.errors import InvalidArgument, LeaseNotFound, Uncertain
 from danube_raft.wire import arguments
 from danube_raft.wire.client import READ_NOTHING
+from danube_raft.wire.limits import MAX_INTEGER, MAX_LEASE
 
 T = TypeVar("T")
 Result = tuple[Any, ...]
@@ -153,6 +154,13 @@ def lease_time_to_live(lease: int) -> Request[LeaseInfo]:
 def leases(first: int) -> Request[list[LeaseInfo]]:
     """The next leases from this id on."""
     return Request("lease_list", (first,), lambda result: [LeaseInfo(*row[:4]) for row in result[0]])
+
+
+def next_lease(first: int, page: list[LeaseInfo]) -> int | None:
+    """Where the list of leases goes on after the page from `first` on; None: that was all. Ids from 2^53 on have pages of their own."""
+    if page:
+        return page[-1].lease + 1 if page[-1].lease < MAX_LEASE else None
+    return MAX_INTEGER if first < MAX_INTEGER else None
 
 
 def lock(codec: Codec, name: str, lease: int, wait_ms: int, value: Any) -> Request[Place]:

@@ -40,7 +40,6 @@ from danube_raft.errors import (
     Timeout,
 )
 from danube_raft.wire.client import SESSION
-from danube_raft.wire.limits import MAX_LEASE
 
 T = TypeVar("T")
 MIRROR_BYTES = 256 << 20
@@ -292,10 +291,11 @@ class MetadataStore(Administration):
     def lease_list(self) -> list[LeaseInfo]:
         """All leases of this user; those of every user, and of keys with a TTL, if the user is an admin."""
         found: list[LeaseInfo] = []
-        first = 0
-        while first <= MAX_LEASE and (more := self._send(operation.leases(first))):
+        first: int | None = 0
+        while first is not None:
+            more = self._send(operation.leases(first))
             found += more
-            first = more[-1].lease + 1
+            first = operation.next_lease(first, more)
         return found
 
     def try_lock(self, name: str, lease: SupportsIndex, *, wait_ms: int = 0, value: Any = None) -> Place:

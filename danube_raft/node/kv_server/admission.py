@@ -77,7 +77,8 @@ class Admission(Service):
             raise ClusterIdMismatch(
                 f"this node belongs to cluster {mine}, and the request is for cluster {seen[0]}: use endpoints of one cluster only"
             )
-        kind = OPERATIONS[request.fields[OP]].kind
+        # A list of locks has records in it, so it needs the state and the rights that a read needs.
+        kind = READ if request.fields[OP] == "lock_list" else OPERATIONS[request.fields[OP]].kind
         if not self._replica.role.is_member and kind in (READ, WATCH, WRITE):
             raise NoLeader("this node is not a member of the cluster yet; try another node")
         if kind == WRITE:

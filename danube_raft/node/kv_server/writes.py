@@ -31,6 +31,7 @@ from danube_raft.errors import (
 )
 from danube_raft.kv.machine import Machine
 from danube_raft.kv.results import Result, explain, nested_bytes
+from danube_raft.node.handler import behalf_of
 from danube_raft.node.histogram import Histogram
 from danube_raft.node.kv_server.access import Access
 from danube_raft.node.kv_server.reads import ReadQueue
@@ -40,7 +41,7 @@ from danube_raft.wire import codec
 from danube_raft.wire.client import ARGS, OP, REQUEST_ID, STATUS_OK
 from danube_raft.wire.commands import NAME, NO_SESSION, Command, command_of, pack_batch
 from danube_raft.wire.entry import Entry
-from danube_raft.wire.limits import REQUEST_MS
+from danube_raft.wire.limits import MAX_INTEGER, REQUEST_MS
 from danube_raft.wire.local import Propose, ProposeRejected
 
 Done = Callable[[], None]
@@ -325,6 +326,16 @@ class BatchQueue:
         self._forget(len(places), gone)
 
 
+def _page_of_leases(request: ClientRequest, rows: tuple[Any, ...]) -> tuple[Any, ...]:
+    """A list of leases that begins below 2^53 ends there, unless it is for the etcd process.
+
+    A client of 0.1.0 requests the next page from the last id plus one, and fails if that is above 2^53. It could not use such a lease anyway.
+    """
+    if request.fields[ARGS] >= MAX_INTEGER or any(behalf_of(request.envelope)):
+        return rows
+    return tuple([row for row in rows if row[0] < MAX_INTEGER])
+
+
 class WriteService(Service):
     """Proposes the writes of clients and this node's own commands, applies them, and answers."""
 
@@ -362,6 +373,8 @@ class WriteService(Service):
 
     def _answer_in_turn(self, request: ClientRequest, revision: int, result: tuple[Any, ...]) -> None:
         """Answer, but let a large answer wait like that of a read: a thousand of them, packed in one turn, could take all memory."""
+        if request.fields[OP] == "lease_list":
+            result = (_page_of_leases(request, result[0]),)
         size = nested_bytes(result)
 
         def answer(request: ClientRequest, now: int) -> None:  # noqa: ARG001

@@ -1,0 +1,101 @@
+"""`lock_list` names the true holder of each lock that a user may read; `lease_list` gives no client an id that it cannot go on from."""
+
+from dataclasses import replace
+
+from keyed_kv import KeyedKv
+from stepped import SteppedNode
+from stepped_kv import SteppedKv
+
+from danube_raft.config import Config
+from danube_raft.errors import NoLeader, PermissionDenied
+from danube_raft.kv import locks
+from danube_raft.node.handler import on_behalf
+from danube_raft.node.kv_server import locks as service
+from danube_raft.wire.limits import MAX_INTEGER, MAX_LEASE
+
+
+def with_leases(count, config=None):
+    node = SteppedNode(config)
+    for _ in range(count):
+        node.ask("lease_grant", 60_000)
+    return node
+
+
+def listed(node, prefix=""):
+    """Name, key of the holder and number of those that wait, of each lock; and whether that is all."""
+    _, _, found, is_all = node.ask("lock_list", prefix)
+    return [(name, holder[0], waiting) for name, holder, _, waiting in found], is_all
+
+
+def test_locks_are_listed_with_their_holders_and_those_that_wait():
+    node = with_leases(11)
+    for lease in (3, 1, 2):
+        node.ask("lock", "/locks/a", lease)
+    node.ask("put", "/etcd/b", b"", False, 11)
+    node.ask("put", "/brokers/x", b"", False, 1)
+    node.ask("put_with_ttl", "/private/12", b"", 60_000)
+    a = ("/locks/a", "/locks/a/3", 2)
+    assert listed(node) == ([("/etcd", "/etcd/b", 0), a], True)
+    for number in range(20):
+        node.ask("put", f"/more/keys/than/leases{number}", b"")
+    assert listed(node) == ([("/etcd", "/etcd/b", 0), a], True)
+    assert listed(node, "/locks/") == listed(node, "/locks/a") == ([a], True)
+    assert 59_000 < node.ask("lock_list", "/locks/")[2][0][2] <= 60_000
+    # The key holds the lock, with or without its lease.
+    node.ask("put", "/locks/a/3", b"")
+    assert listed(node, "/locks/") == ([a], True)
+
+
+def test_a_long_list_ends_with_its_page():
+    node = with_leases(1, replace(Config(), page_max_bytes=4_096))
+    for name in "abc":
+        node.ask("lock", f"/{name}", 1, 0, bytes(3_000))
+    assert listed(node) == ([("/a", "/a/1", 0), ("/b", "/b/1", 0)], False)
+    assert listed(node, "/c") == ([("/c", "/c/1", 0)], True)
+
+
+def test_among_too_many_leases_no_waiter_is_taken_for_the_holder(monkeypatch):
+    for module in (locks, service):
+        monkeypatch.setattr(module, "LIST_WORK", 5)
+    node = with_leases(10)
+    for lease in (10, 1):
+        node.ask("lock", "/a", lease)
+    node.ask("lock", "/b", 9)
+    for number in range(20):
+        node.ask("put", f"/k{number}", b"")
+    assert listed(node) == ([("/a", "/a/10", 1)], False)
+    assert listed(node, "/b") == ([("/b", "/b/9", 0)], True)
+
+
+def test_a_user_sees_only_the_locks_that_it_may_read(tmp_path):
+    node = KeyedKv(tmp_path)
+    key = node.add("viewer", read=("/mine", "/theirs/2*"))
+    for lease in (1, 2):
+        node.write("lease_grant", 60_000)
+        for name in ("/mine", "/theirs"):
+            node.write("lock", name, lease, 0, b"secret", 0)
+    for number, prefix in enumerate(("", "/mine/", "/theirs/2"), 1):
+        node.ask("lock_list", number, prefix, key=key)
+    assert node.replies(1)[0][0] == PermissionDenied.code
+    assert [row[0] for row in node.replies(2)[0][2]] == ["/mine"]
+    assert node.replies(3)[0][2:] == ((), True)
+
+
+def test_a_node_that_has_not_caught_up_lists_no_locks(tmp_path):
+    node = SteppedKv(tmp_path)
+    node.ask("lock_list", 1)
+    assert node.replies(1)[0][0] == NoLeader.code
+
+
+def test_a_list_of_leases_that_begins_below_2_to_the_53_ends_there():
+    """A client of 0.1.0 refuses to request a page above that. Backups have the lease 2^53, and etcd's clients choose higher ones."""
+    node = with_leases(1)
+    node.machine.feature_level = 2
+    for lease in (MAX_INTEGER, MAX_LEASE):
+        assert node.ask("lease_grant", 60_000, lease)[0] == 0
+    pages = [[row[0] for row in node.ask("lease_list", first)[2]] for first in (0, 2, MAX_INTEGER)]
+    assert pages == [[1], [], [MAX_INTEGER, MAX_LEASE]]
+    etcd = b"etcd", on_behalf(b"", b"host"), b""
+    number = node.send("lease_list", envelope=etcd)
+    node.settle()
+    assert len(node.take(number, etcd)[0][7]) == 3
