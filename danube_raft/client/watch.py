@@ -33,6 +33,7 @@ class Watch:
     One thread iterates at a time; others wait. If a signal handler interrupts that thread, it cannot read the same watch, and
     gets Rejected. It can close it.
 
+    It connects to a node when it is first read, and gets the events since it was opened from the history. Until then no node counts it.
     A watch that the program has dropped ends by itself.
     """
 

@@ -30,7 +30,9 @@ def _numbers(path: Path) -> dict[str, int]:
     with suppress(OSError):
         return {
             name: int(number)
-            for name, number in re.findall(r"^(\w+):?\s+(\d+)", path.read_text(), re.MULTILINE)
+            for name, number in re.findall(
+                r"^(\w+):?\s+(\d+)", path.read_text(errors="replace"), re.MULTILINE
+            )
         }
     return {}
 
@@ -54,7 +56,7 @@ def memory_left(group: Path) -> int | None:
 
 def _own_group() -> Path:
     with suppress(OSError):
-        for line in Path("/proc/self/cgroup").read_text().splitlines():
+        for line in Path("/proc/self/cgroup").read_text(errors="replace").splitlines():
             if line.startswith("0::/"):
                 return CGROUPS / line.removeprefix("0::/")
     return CGROUPS
@@ -79,8 +81,13 @@ def facts() -> dict[str, Any]:
 
 def address_of(descriptor: int) -> tuple[str, int]:
     """Host and port at the other end of a connection that ZeroMQ holds; empty if it is closed."""
-    with suppress(OSError), socket.fromfd(descriptor, socket.AF_INET6, socket.SOCK_STREAM) as copy:
-        found = copy.getpeername()
+    # No copy of the descriptor: `socket.fromfd` leaks it if the number belongs to a file by now.
+    with suppress(OSError, ValueError):
+        borrowed = socket.socket(fileno=descriptor)
+        try:
+            found = borrowed.getpeername()
+        finally:
+            borrowed.detach()
         if isinstance(found, tuple):
             return str(found[0]).removeprefix("::ffff:"), int(found[1])
     return "", 0

@@ -30,6 +30,7 @@ KEY_CHARS = 200
 """Keys and prefixes are cut off here."""
 OTHERS: Final = "(others)"
 NO_KEY: Final = "(no key)"
+ALL_KEYS: Final = "(all keys)"
 
 FIGURES: Final = ("requests", "writes", "errors", "received_bytes", "sent_bytes", "watches")
 REQUESTS, WRITES, ERRORS, RECEIVED, SENT, WATCHES = range(len(FIGURES))
@@ -63,9 +64,10 @@ def key_of(request: Request) -> str:
     op = request[OP]
     key: str | bytes = ""
     if op in _KEYED:
-        key = request[ARGS] or (request[ARGS + 7] if op == "range" else "") or ""
+        key = request[ARGS] or (request[ARGS + 7] if op == "range" else "") or ALL_KEYS
     elif op in ("watch", "watch_poll"):
         key = next(iter(request[ARGS]), "") if type(request[ARGS]) is tuple else request[ARGS]
+        key = key or ALL_KEYS
     elif op == "allocate_id":
         key = COUNTERS + request[ARGS]
     elif op == "txn":
@@ -120,61 +122,70 @@ class _Window:
 class Usage:
     """Counts from `now` on.
 
-    `address_of` returns host and port at the other end of a file descriptor, `user_of` the user of a public key, and `watch_of` the request
-    that has opened a watch.
+    `address_of` returns host and port at the other end of a file descriptor, `user_of` the user of a public key, `is_trusted` whether its
+    holder may name another host as the client's, and `watch_of` the request that has opened a watch.
+
+    The tables have the hash of an envelope: a client can make the envelope itself as large as a frame.
     """
 
     def __init__(
         self,
         address_of: Callable[[int], tuple[str, int]],
         user_of: Callable[[str], str],
+        is_trusted: Callable[[str], bool],
         watch_of: Callable[[Envelope, int], Request | None],
         now: int,
     ) -> None:
         self._address_of = address_of
         self._user_of = user_of
+        self._is_trusted = is_trusted
         self._watch_of = watch_of
         self._window, self._before = _Window(now), _Window(now)
-        self._senders: dict[Envelope, Sender] = {}
-        self._under_way: dict[tuple[Envelope, int], tuple[int, str, str, Row]] = {}
-        """By envelope and id: when the request arrived, its operation, its key, and the row of its prefix."""
+        self._senders: dict[int, Sender] = {}
+        self._under_way: dict[tuple[int, int], tuple[int, str, str]] = {}
+        """By envelope and id: when the request arrived, its operation and its key."""
         self._answered: list[tuple[int, str, str, Sender]] = []
         """The same of this turn's answers, with the sender."""
 
     def arrived(self, message: FromClient, key: str, request: Request, size: int, now: int) -> None:
         """A request has arrived in this message. `key`: the public key whose rights count."""
         op = request[OP]
+        about = key_of(request)
+        if op not in _UNANSWERED and len(self._under_way) < UNDER_WAY_MAX:
+            self._under_way[hash(message.envelope), request[REQUEST_ID]] = now, op, about
         if op in _LOOKING:
             return
-        sender = self._senders.get(message.envelope) or self._meet(message.envelope, key, message.descriptor)
-        about = key_of(request)
-        of_key = self._window.of_key(about)
-        for row in (self._window.of_client(sender), of_key):
+        sender = self._sender(message.envelope, key, message.descriptor)
+        for row in (self._window.of_client(sender), self._window.of_key(about)):
             row[REQUESTS] += 1
             row[WRITES] += op in _WRITES
             row[RECEIVED] += size
-        if op not in _UNANSWERED and len(self._under_way) < UNDER_WAY_MAX:
-            self._under_way[message.envelope, request[REQUEST_ID]] = now, op, about, of_key
 
-    def _meet(self, envelope: Envelope, key: str, descriptor: int) -> Sender:
+    def _sender(self, envelope: Envelope, key: str, descriptor: int) -> Sender:
+        known = self._senders.get(hash(envelope))
+        if known is not None:
+            return known
         if len(self._senders) >= CONNECTIONS_MAX:
             self._senders.clear()
         host, port = self._address_of(descriptor)
         named = behalf_of(envelope)[1]
+        if named and not self._is_trusted(key):
+            named = b""
         if named:
             host, port = named[:KEY_CHARS].decode(errors="replace"), 0
-        sender = self._senders[envelope] = Sender(host, port, self._user_of(key), bool(named))
+        sender = self._senders[hash(envelope)] = Sender(host, port, self._user_of(key), bool(named))
         return sender
 
     def answered(self, envelope: Envelope, request_id: int, status: int, size: int) -> None:
         """An answer or a frame of a watch leaves in this turn."""
-        sender, waiting = self._senders.get(envelope), self._under_way.pop((envelope, request_id), None)
-        if sender is None:
+        connection = hash(envelope)
+        sender, waiting = self._senders.get(connection), self._under_way.pop((connection, request_id), None)
+        if sender is None or (waiting is not None and waiting[1] in _LOOKING):
             return
         rows = [self._window.of_client(sender)]
         if waiting is not None:
-            since, op, key, of_key = waiting
-            rows.append(of_key)
+            since, op, key = waiting
+            rows.append(self._window.of_key(key))
             if op not in _WAITING:
                 self._answered.append((since, op, key, sender))
         elif (watch := self._watch_of(envelope, request_id)) is not None:
@@ -208,9 +219,7 @@ class Usage:
             for prefix, row in window.prefixes.items():
                 _add(total.prefixes.setdefault(prefix, [0] * len(FIGURES)), row)
         for envelope, key, descriptor, request in watches:
-            total.of_client(self._senders.get(envelope) or self._meet(envelope, key, descriptor))[
-                WATCHES
-            ] += 1
+            total.of_client(self._sender(envelope, key, descriptor))[WATCHES] += 1
             total.of_key(key_of(request))[WATCHES] += 1
         slowest = heapq.nlargest(SLOWEST, self._before.slowest + self._window.slowest)
         clients = _largest(total.clients, Sender(OTHERS, 0, "", False))

@@ -114,3 +114,15 @@ def test_transactions_leases_and_locks(tmp_path):
             store.lease_keep_alive(lease, other)
         with pytest.raises(LeaseNotFound, match=f"user: {lease}$"):
             store.lease_keep_alive(lease)
+
+
+def test_a_node_counts_a_watch_from_its_first_read_on_and_no_event_is_lost(danube_store):
+    def watches():
+        return sum(row["watches"] for row in danube_store.usage()["prefixes"] if row["prefix"] == "/counted/")
+
+    with danube_store.watch("/counted/") as watch:
+        danube_store.put("/counted/a", 1)
+        assert watches() == 0
+        assert next(watch).record.key == "/counted/a"
+        assert watches() == 1
+    assert all(row["host"] == "127.0.0.1" and row["port"] for row in danube_store.usage()["clients"])

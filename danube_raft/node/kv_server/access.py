@@ -79,6 +79,11 @@ class Access(Service):
             return holder.user if holder.name in ("", holder.user) else f"{holder.user} ({holder.name})"
         return "admin" if holder is ADMIN else "node"
 
+    def may_name_host(self, key: str) -> bool:
+        """Whether to believe the host that an envelope names. `key` is what `sender` has returned: no user may pass its load off as another's."""
+        holder = self.find(key) if self.has_keys else ADMIN
+        return holder is not None and (not holder.user or key == key_of_user(holder.user))
+
     def find(self, key: str) -> Holder | None:
         """Who has this public key; None: nobody that this node knows."""
         if key in self._admins:

@@ -141,7 +141,7 @@ class UsageService(Service):
         self._replica = replica
         self._queue = queue
         self._watches = watches
-        self._begin = partial(Usage, host.address_of, access.name, watches.request_of)
+        self._begin = partial(Usage, host.address_of, access.name, access.may_name_host, watches.request_of)
         self._until = 0
 
     def _answer(self, request: ClientRequest, now: int) -> None:

@@ -1,0 +1,136 @@
+"""`usage`: who puts load on a node. It is counted in bounded tables, and only while somebody looks."""
+
+import sys
+
+import pytest
+from keyed_kv import ADMIN, KeyedKv
+from stepped import SteppedNode
+
+from danube_raft.errors import PermissionDenied
+from danube_raft.node import usage
+from danube_raft.node.handler import CLIENTS, FromClient, on_behalf
+from danube_raft.node.kv_server.admin import LOOKING_MS
+from danube_raft.wire.client import pack_request
+
+
+def host(name):
+    """The envelope of a client of the etcd port."""
+    return b"etcd", on_behalf(b"", name.encode()), b""
+
+
+def look(node):
+    status, _, found = node.ask("usage")
+    assert status == 0
+    return found
+
+
+def rows(found, table, *figures):
+    name = "host" if table == "clients" else "prefix"
+    return {row[name]: tuple(row[figure] for figure in figures) for row in found[table]}
+
+
+@pytest.fixture
+def node():
+    """A node that counts."""
+    node = SteppedNode()
+    assert look(node)["clients"] == ()
+    return node
+
+
+def test_load_is_counted_by_client_and_by_prefix(node):
+    for number in range(3):
+        node.send("put", f"/topics/a/{number}", bytes(1_000), envelope=host("writer"))
+    node.settle()
+    node.send("get", "/topics/a/0", envelope=host("reader"))
+    node.send("get", "/brokers/1", 1_000_000, envelope=host("reader"))
+    node.send("range", "", envelope=host("scanner"))
+    node.send("watch", "/topics/", envelope=host("watcher"))
+    node.settle()
+    found, figures = look(node), ("requests", "writes", "errors", "watches")
+    assert rows(found, "clients", *figures) == {
+        "writer": (3, 3, 0, 0),
+        "reader": (2, 0, 1, 0),
+        "scanner": (1, 0, 0, 0),
+        "watcher": (1, 0, 0, 1),
+    }
+    assert rows(found, "prefixes", *figures) == {
+        "/topics/a/": (4, 3, 0, 0),
+        "/brokers/": (1, 0, 1, 0),
+        usage.ALL_KEYS: (1, 0, 0, 0),
+        "/topics/": (1, 0, 0, 1),
+    }
+    sizes = rows(found, "clients", "received_bytes", "sent_bytes")
+    assert 3_000 < sizes["writer"][0] < 3_300
+    assert 3_000 < sizes["scanner"][1] < 3_300
+
+
+def test_looking_is_no_load(node):
+    node.ask("get", "/a")
+    assert look(node)["clients"] == look(node)["clients"]
+
+
+def test_a_late_answer_counts_when_it_leaves_and_waiting_is_not_slow(node):
+    node.send(
+        "watch_poll", "/topics/", node.machine.revision, 60_000, envelope=host("poller"), timeout_ms=60_000
+    )
+    node.advance(3 * usage.WINDOW_MS)
+    node.ask("put", "/topics/a/1", bytes(1_000))
+    found = look(node)
+    requests, sent_bytes = rows(found, "prefixes", "requests", "sent_bytes")["/topics/"]
+    assert (requests, sent_bytes > 1_000) == (0, True)
+    assert [(each["op"], each["key"]) for each in found["slowest"]] == [("put", "/topics/a/1")]
+
+
+def test_the_tables_are_bounded_and_their_sums_are_right(node, monkeypatch):
+    for limit, value in (("ROWS_MAX", 10), ("ROWS_TOLD", 2), ("CONNECTIONS_MAX", 50)):
+        monkeypatch.setattr(usage, limit, value)
+    for number in range(200):
+        node.send("get", f"/{number}/a/b", envelope=host(f"host{number}"))
+    node.settle()
+    counting = node.kv.replica.replies.usage
+    assert len(counting._window.clients) == len(counting._window.prefixes) == 2 * 10 + 1
+    assert len(counting._senders) <= 50
+    found = look(node)
+    for table in ("clients", "prefixes"):
+        assert len(found[table]) <= 3 * 2 + 1
+        assert sum(row["requests"] for row in found[table]) == 200
+    assert len(found["slowest"]) == usage.SLOWEST
+
+
+def test_no_envelope_is_kept(node):
+    """A client chooses its middle frame, which may have megabytes."""
+    frame = bytes(1_000)
+    before = sys.getrefcount(frame)
+    node.send("get", "/a", envelope=(b"client", frame, b""))
+    node.settle()
+    node.replies.clear()
+    assert sys.getrefcount(frame) == before
+
+
+def test_the_node_stops_counting_when_nobody_looks(node):
+    node.advance(LOOKING_MS - 1)
+    assert node.kv.replica.replies.usage is not None
+    node.advance(1)
+    node.ask("get", "/a")
+    assert node.kv.replica.replies.usage is None
+    assert look(node)["clients"] == ()
+
+
+def test_only_admins_look_and_no_user_passes_for_another_host(tmp_path):
+    node = KeyedKv(tmp_path)
+    key = node.add("billing", write=("*",))
+    for number, op in enumerate(("usage", "diagnostics"), 1):
+        node.ask(op, number, key=key)
+        assert node.replies(number)[0][0] == PermissionDenied.code
+    assert node.kv.replica.replies.usage is None
+    node.ask("usage", 3, key=ADMIN)
+    node.receive(CLIENTS, FromClient(host("innocent"), pack_request("get", 4, "/a"), key))
+    own = node.kv.replica.identity.key
+    certified = b"etcd", on_behalf(b"billing", b"host7"), b""
+    node.receive(CLIENTS, FromClient(certified, pack_request("get", 5, "/a"), own))
+    node.ask("usage", 6, key=ADMIN)
+    found = node.replies(6)[0][2]
+    assert rows(found, "clients", "user", "is_etcd") == {
+        "": ("billing (host)", False),
+        "host7": ("billing", True),
+    }
