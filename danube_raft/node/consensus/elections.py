@@ -20,7 +20,7 @@ from danube_raft.wire import local, peer
 KEPT = 20
 """Lines that `diagnostics` returns."""
 RECENT_MS = 3_000
-"""A pause or a transfer explains a change that follows within this time."""
+"""A pause or a transfer may explain a change that follows within this time."""
 TRIPS_KEPT = 20
 """Round trips to each peer: those of the last three seconds."""
 
@@ -65,13 +65,23 @@ class Elections:
         """This node leads, and has begun a transfer."""
         self._transfer = now, f"it handed over, {why}"
 
-    def heard(self, message: peer.Message, now: int) -> None:
-        """A message about an election has arrived."""
-        is_transfer = isinstance(message, peer.TimeoutNow) or (
-            isinstance(message, peer.RequestVote) and message.transfer
+    def heard(self, term: int, message: peer.Message, now: int) -> None:
+        """A message about an election has arrived. One of an election that is decided explains nothing."""
+        is_transfer = (isinstance(message, peer.TimeoutNow) and term == self._term) or (
+            isinstance(message, peer.RequestVote) and message.transfer and term > self._term
         )
         if is_transfer and self._leader != self._me:
             self._transfer = now, f"{self._nodes.name(self._leader)} handed over"
+        elif is_transfer:
+            self._transfer = now, self._transfer[1] or "it handed over"
+
+    def followed(self, now: int) -> None:
+        """A peer has replied to a heartbeat of this leader. If that is no reply that has waited during a pause, the pause did no harm."""
+        if self._is_after_pause(now):
+            self._pause = (-RECENT_MS, "")
+
+    def _is_after_pause(self, at: int) -> bool:
+        return at > self._pause[0] + 2 * self._config.heartbeat_ms
 
     # ---------------------------------------------------------------- changes
 
@@ -107,12 +117,17 @@ class Elections:
     def _cause(self, core: Core, now: int) -> str:
         if not self._leader:
             return "it is the first leader that this node knows since its start"
-        if now - self._transfer[0] < RECENT_MS:
-            return self._transfer[1]
         is_own = self._leader == self._me
-        if now - self._pause[0] < RECENT_MS:
-            return self._pause[1] if is_own else f"this node missed it, since {self._pause[1]}"
-        return self._own_cause(core, now) if is_own else self._leaders_cause(now)
+        # A transfer ends with a newer term. A voter that steps down within its term has another reason.
+        has_failed = is_own and core.term == self._term and self._me in core.configuration.voters
+        if now - self._transfer[0] < RECENT_MS and not has_failed:
+            return self._transfer[1]
+        was_paused = now - self._pause[0] < RECENT_MS
+        if is_own:
+            return self._pause[1] if was_paused else self._own_cause(core, now)
+        if was_paused and not self._is_after_pause(now - (self._nodes.silent_ms(self._leader, now) or 0)):
+            return f"this node missed it, since {self._pause[1]}"
+        return self._leaders_cause(now)
 
     def _own_cause(self, core: Core, now: int) -> str:
         """Why this node leads no more."""
@@ -122,9 +137,17 @@ class Elections:
         voters = core.configuration.voters
         if self._me not in voters:
             return "it is no voter any more"
-        silent = [each for each in voters if self._nodes.is_silent(each, now)]
-        if silent:
-            return " and ".join(self._silence(each, now) for each in silent)
+        lost = [each for each in voters if not self._nodes.is_reachable(each, now)]
+        # A minority may have been down for days.
+        if 2 * len(lost) >= len(voters):
+            return " and ".join(
+                self._silence(each, now)
+                if self._nodes.is_silent(each, now)
+                else f"{self._nodes.name(each)} gets no messages from it"
+                for each in lost
+            )
+        if core.term == self._term:
+            return "no majority has replied to its heartbeats in time"
         return "the others have begun a newer term"
 
     def _leaders_cause(self, now: int) -> str:

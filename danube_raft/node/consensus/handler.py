@@ -438,9 +438,11 @@ class Consensus(Handler):
 
     def _look_on(self, core: Core, header: peer.Header, message: peer.Message, now: int) -> None:
         if not isinstance(message, peer.HeartbeatReply):
-            self._elections.heard(message, now)
-        elif message.time_ms and header.term == core.term and core.role == "leader":
-            self._round_trips.observe(header.sender, max(0, core.cluster_time(now) - message.time_ms))
+            self._elections.heard(header.term, message, now)
+        elif header.term == core.term and core.role == "leader":
+            self._elections.followed(now)
+            if message.time_ms:
+                self._round_trips.observe(header.sender, max(0, core.cluster_time(now) - message.time_ms))
 
     def _from_non_member(self, item: FromPeer, now: int) -> None:
         """Process a message that a node may send before it is a member."""

@@ -1,0 +1,163 @@
+"""The line about a lost leadership or an election names its cause, and nothing that only happened shortly before."""
+
+import re
+
+import pytest
+from stepped_consensus import SteppedConsensus
+
+from danube_raft.node.handler import KV, LINKS, LinkDown
+from danube_raft.wire import local, peer
+
+HEARTBEAT = peer.Heartbeat(0, 0, 0)
+
+
+def lines(node):
+    """By event, the last line of `diagnostics`, with the addresses and ids of nodes as N1, N2 and N3."""
+    node.receive(KV, local.StatusRequest(1, True))
+    (reply,) = node.take(local.StatusReply)
+    return {
+        event: re.sub(r"127\.0\.0\.1:(\d)( \(node \d\))?", r"N\1", text)
+        for _, _, event, text in reply.status["elections"]
+    }
+
+
+def cause(node, event):
+    return lines(node)[event].partition(": ")[2]
+
+
+def go_on(node, ms, *heard):
+    """Time passes, and these messages arrive every 100 ms, each with its sender."""
+    for _ in range(ms // 100):
+        node.advance(100)
+        for sender, message in heard:
+            node.hear(sender, message)
+
+
+def replies(node, *senders):
+    """What followers reply to the heartbeats of this leader, all the time."""
+    for _, message in node.to_peers(peer.Heartbeat)[-1:]:
+        for sender in senders:
+            node.hear(sender, peer.HeartbeatReply(message.round, 0, 0, True))
+
+
+def lead_on(node, ms, *senders):
+    for _ in range(ms // 100):
+        node.advance(100)
+        replies(node, *senders)
+
+
+def pause(node, ms):
+    node.now += ms
+    node.handler.resume(ms, node.now)
+
+
+@pytest.fixture
+def follower():
+    node = SteppedConsensus()
+    node.follow(1)
+    return node
+
+
+@pytest.fixture
+def leader():
+    node = SteppedConsensus()
+    node.lead()
+    lead_on(node, 500, 1, 3)
+    return node
+
+
+def test_a_silent_leader(follower, caplog):
+    caplog.set_level("INFO")
+    follower.advance(2_500)
+    follower.follow(3, term=3)
+    line = lines(follower)["elected"]
+    assert re.fullmatch(
+        r"N3 was elected for term 3, after \S+ s without a leader: N1 was silent for [12]\.\d s", line
+    )
+    assert sum("was elected" in message for message in caplog.messages) == 1
+
+
+def test_a_leader_that_comes_back_in_time(follower):
+    follower.advance(2_500)
+    follower.follow(1)
+    assert lines(follower)["kept"].startswith("N1 still leads")
+    assert follower.handler.report(follower.now)["leader_changes"] == 1
+
+
+def test_a_closed_connection(follower):
+    follower.advance(50)
+    follower.receive(LINKS, LinkDown(1))
+    follower.advance(600)
+    follower.follow(3, term=3)
+    assert cause(follower, "elected") == "the connection to N1 was closed, as when its process ends"
+
+
+def test_a_paused_follower_has_missed_the_election(follower):
+    pause(follower, 5_000)
+    follower.handler.receive(LINKS, LinkDown(3), follower.now)
+    follower.follow(3, term=3)
+    assert "its process was paused or got no processor for 5.0 s" in cause(follower, "elected")
+
+
+def test_a_pause_that_a_follower_has_got_over_is_no_cause(follower):
+    pause(follower, 1_100)
+    follower.follow(1)
+    go_on(follower, 500, (1, HEARTBEAT))
+    follower.advance(2_100)
+    follower.follow(3, term=3)
+    assert cause(follower, "elected").startswith("N1 was silent")
+
+
+def test_a_transfer_and_a_late_message_of_it(follower):
+    vote = peer.RequestVote(1, 1, transfer=True)
+    follower.hear(3, vote, term=3)
+    follower.follow(3, term=3)
+    assert cause(follower, "elected") == "N1 handed over"
+    follower.hear(3, vote)
+    follower.advance(2_100)
+    follower.follow(1, term=4)
+    assert cause(follower, "elected").startswith("N3 was silent")
+
+
+def test_a_hanging_sync_also_after_a_harmless_pause(leader):
+    leader.hangs = True
+    leader.receive(KV, local.Propose(1, b"batch"))
+    pause(leader, 1_100)
+    lead_on(leader, 1_500, 1, 3)
+    assert re.fullmatch(r"a sync of its disk has taken 2\.\d s and is not done", cause(leader, "lost"))
+
+
+def test_a_paused_leader(leader):
+    pause(leader, 4_000)
+    leader.follow(3, term=3)
+    assert cause(leader, "lost") == "its process was paused or got no processor for 4.0 s or more"
+
+
+def test_silent_followers(leader):
+    leader.advance(2_500)
+    assert re.fullmatch(r"N1 was silent for 2\.\d s and N3 was silent for 2\.\d s", cause(leader, "lost"))
+
+
+def test_followers_that_get_no_messages(leader):
+    asking = peer.RequestPreVote(3, 1, 1)
+    go_on(leader, 2_500, (1, asking), (3, asking))
+    assert cause(leader, "lost") == "N1 gets no messages from it and N3 gets no messages from it"
+
+
+def test_one_node_that_has_been_down_for_long_is_no_cause(leader):
+    lead_on(leader, 5_000, 3)
+    leader.follow(3, term=3)
+    assert cause(leader, "lost") == "the others have begun a newer term"
+
+
+@pytest.mark.parametrize("succeeds", [True, False])
+def test_a_transfer_is_the_cause_only_if_it_succeeds(leader, succeeds):
+    leader.hear(3, peer.AppendReply(True, 2, 0, 0, True))
+    leader.receive(KV, local.HandOver())
+    assert leader.take(local.HandingOver) == [local.HandingOver(True)]
+    if succeeds:
+        leader.hear(3, peer.RequestVote(2, 2, transfer=True), term=3)
+    else:
+        leader.advance(2_500)
+    expected = "it handed over, since it was told to stop" if succeeds else "N1 was silent"
+    assert cause(leader, "lost").startswith(expected)
