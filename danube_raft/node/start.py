@@ -133,7 +133,7 @@ def serve(config: Config, program_pipe: int | None = None) -> int:
     logs.set_up(config, "supervisor")
     stop = StopRequest(program_pipe)
     descriptors = (stop.descriptor,)
-    systemd = Systemd()
+    systemd = Systemd(embedded=program_pipe is not None)
     # The node works in its data directory.
     paths: dict[str, Any] = {
         name: str(Path(path).absolute()) for name in PATHS if (path := getattr(config, name))

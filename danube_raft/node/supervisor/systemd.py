@@ -11,10 +11,14 @@ from contextlib import suppress
 
 
 class Systemd:
-    """Takes systemd's variables out of the environment, so that no child speaks for the node. Without them it does nothing."""
+    """Takes systemd's variables out of the environment, so that no child speaks for the node. Without them it does nothing.
 
-    def __init__(self) -> None:
-        address = os.environ.pop("NOTIFY_SOCKET", "")
+    `embedded`: a program has started the node. That program is the service, and the node must not report it as ready or stopping.
+    """
+
+    def __init__(self, *, embedded: bool = False) -> None:
+        inherited = os.environ.pop("NOTIFY_SOCKET", "")
+        address = "" if embedded else inherited
         self._address = "\0" + address[1:] if address.startswith("@") else address
         self._is_watched = os.environ.pop("WATCHDOG_USEC", "").isdigit()
         os.environ.pop("WATCHDOG_PID", None)

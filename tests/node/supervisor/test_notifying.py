@@ -1,0 +1,52 @@
+"""What a real node tells systemd, whose socket the test plays."""
+
+import socket
+import tempfile
+from contextlib import suppress
+
+import pytest
+from real_node import WAIT_S, RealNode, own_node
+
+pytestmark = pytest.mark.process
+
+
+@pytest.fixture
+def systemd(monkeypatch):
+    # The path of a socket must be short.
+    with tempfile.TemporaryDirectory() as folder, socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as port:
+        port.bind(f"{folder}/notify")
+        port.settimeout(WAIT_S)
+        monkeypatch.setenv("NOTIFY_SOCKET", f"{folder}/notify")
+        monkeypatch.setenv("WATCHDOG_USEC", "30000000")
+        yield port
+
+
+def told(systemd, *wanted):
+    """Receive messages until one has begun with each of these."""
+    found = []
+    while not all(any(message.startswith(each) for message in found) for each in wanted):
+        found.append(systemd.recv(4_096).decode())
+        assert len(found) < 100, found
+    return found
+
+
+def test_a_node_reports_its_life(tmp_path, systemd):
+    with RealNode(tmp_path / "data", progress_ms=100) as node:
+        found = told(systemd, "READY=1", "STATUS=leader")
+        assert "NOTIFY_SOCKET" not in node.child("kv-server").environ()
+        found += told(systemd, "WATCHDOG=1")
+        node.kill_child("kv-server")
+        found += told(systemd, "STATUS=restarting: ")
+        found += told(systemd, "STATUS=leader")
+        node.process.terminate()
+        found += told(systemd, "STOPPING=1")
+        assert node.process.wait(WAIT_S) == 0
+    assert found.count("READY=1") == 1
+
+
+def test_an_embedded_node_does_not_speak_for_its_program(tmp_path, systemd):
+    with own_node(tmp_path / "data", threads=False):
+        pass
+    systemd.setblocking(False)
+    with suppress(BlockingIOError):
+        pytest.fail(f"it has sent {systemd.recv(4_096)}")
