@@ -6,6 +6,7 @@
   level 1, a node makes its backup without one.
 - A backup has every write that was acknowledged before it began.
 - A file gets its name only when it is durable, and was read back and proven. Only then are old ones deleted, and only those of this cluster.
+- Only the node's user can read a backup: it has all values.
 - The thread is a client of its own node. If the directory hangs, as a network drive may, the node does not notice.
 """
 
@@ -17,8 +18,9 @@ import re
 import threading
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -29,11 +31,12 @@ from danube_raft.node.supervisor.view import NodeView
 from danube_raft.node.transport.client_port import OwnPort
 from danube_raft.storage.data_dir import SNAPSHOTS_DIR
 from danube_raft.storage.files import DISK, guarded
-from danube_raft.storage.snapshot_file import SYNC_BYTES, UNFINISHED_SUFFIX, SnapshotMeta, verify
+from danube_raft.storage.snapshot_file import SYNC_BYTES, UNFINISHED_SUFFIX, Chunks, SnapshotMeta, verify
 from danube_raft.wire import client
 from danube_raft.wire.limits import MAX_INTEGER
 
 LEASE = MAX_INTEGER
+"""Clients of 0.1.0 do not see a lease with this id, and the store never gives it to another one."""
 LEASE_MS = 60_000
 """If a node dies in the middle of a backup, the others wait for this long."""
 REQUEST_MS = 5_000
@@ -43,6 +46,8 @@ AGAIN_S = 60.0
 """Pause after a backup has failed, unless they are due more often."""
 POLL_S = 0.2
 """Time between two questions whether the snapshot is made."""
+ABANDONED_S = 86_400
+"""An unfinished file that nobody has written for this long is from a node that has crashed and is gone."""
 _TIME = "%Y%m%dT%H%M%SZ"
 
 log = logging.getLogger("danube_raft.backups")
@@ -189,7 +194,9 @@ class Backups:
         meta = self._snapshot()
         path = self._directory / name_of(identity.cluster_id, began)
         # What a crash of this node leaves behind is overwritten the next time.
-        unfinished = self._directory / f"danube-raft-node-{identity.node_id}{UNFINISHED_SUFFIX}"
+        unfinished = (
+            self._directory / f"danube-raft-{identity.cluster_id}-node-{identity.node_id}{UNFINISHED_SUFFIX}"
+        )
         try:
             with guarded(path, "write"):
                 self._copy(Path(self._config.data_dir) / SNAPSHOTS_DIR / meta.name, unfinished)
@@ -206,16 +213,30 @@ class Backups:
             extra={"fields": {"file": str(path), "index": meta.index, "size_bytes": meta.size}},
         )  # fmt: skip
         self._tell(backup_at_ms=int(began) * 1_000, backup_bytes=meta.size, backup_error="")
-        with guarded(self._directory, "delete old backups in"):
-            older = [
-                each for _, each in backups_in(self._directory, identity.cluster_id) if each.name < path.name
-            ]
-            for each in older[: max(0, len(older) + 1 - self._config.backup_keep)]:
-                each.unlink(missing_ok=True)
+        try:
+            with guarded(self._directory, "delete old backups in"):
+                self._delete_before(path, identity.cluster_id)
+        except errors.DiskFailed as error:
+            log.warning("%s", error.message)
+
+    def _delete_before(self, newest: Path, cluster_id: int) -> None:
+        older = [each for _, each in backups_in(self._directory, cluster_id) if each.name < newest.name]
+        for each in older[: max(0, len(older) + 1 - self._config.backup_keep)]:
+            each.unlink(missing_ok=True)
+        unfinished = re.compile(rf"danube-raft-{cluster_id}-node-\d+{re.escape(UNFINISHED_SUFFIX)}")
+        for each in self._directory.iterdir():
+            with suppress(FileNotFoundError):
+                if unfinished.fullmatch(each.name) and each.stat().st_mtime < time.time() - ABANDONED_S:
+                    each.unlink()
 
     def _copy(self, source: Path, target: Path) -> None:
-        with source.open("rb") as original, target.open("wb") as copy:
-            while part := original.read(SYNC_BYTES):
+        # A new file: one that is there may have another mode, or be a link.
+        target.unlink(missing_ok=True)
+        with (
+            closing(Chunks(source)) as original,
+            open(target, "xb", opener=partial(os.open, mode=0o600)) as copy,
+        ):
+            while part := original.read(copy.tell(), SYNC_BYTES):
                 self._go_on()
                 copy.write(part)
                 copy.flush()
