@@ -4,7 +4,7 @@ import os
 from pathlib import Path
 
 import pytest
-from real_node import START_S, until
+from real_node import START_S, RealNode, free_ports, until
 
 from danube_raft.node.embed.local_cluster import ClusterPlan, running
 from danube_raft.pytest_plugin import SMALL, Cluster, held_ports
@@ -56,6 +56,15 @@ def cluster(tmp_path_factory):
         found = EtcdCluster(nodes)
         found.await_ports()
         yield found
+
+
+@pytest.fixture(scope="module")
+def address(tmp_path_factory):
+    """One node that serves etcd's clients."""
+    (port,) = free_ports(1)
+    with RealNode(tmp_path_factory.mktemp("node") / "data", etcd_listen=f"127.0.0.1:{port}"):
+        until(lambda: leader_of(f"127.0.0.1:{port}"), "the port")
+        yield f"127.0.0.1:{port}"
 
 
 @pytest.fixture(scope="session")

@@ -8,26 +8,17 @@ import sys
 
 import pytest
 from http2_client import REQUEST, Client
-from real_node import RealNode, free_ports, until
+from real_node import free_ports, until
 
 from danube_raft.config import Config
 from danube_raft.grpc.frames import Code
 from danube_raft.kv.collector import collector_paused
 from danube_raft.node.etcd import front, messages, watch
 from danube_raft.node.transport.node_link import NodeLink
-from tests.etcd.gateway import ask, leader_of
+from tests.etcd.gateway import ask
 
 CHANGES = 400
 """With the values of this test, four times as much as a watch may have without credit."""
-
-
-@pytest.fixture(scope="module")
-def address(tmp_path_factory):
-    """One node that serves etcd's clients."""
-    (port,) = free_ports(1)
-    with RealNode(tmp_path_factory.mktemp("node") / "data", etcd_listen=f"127.0.0.1:{port}"):
-        until(lambda: leader_of(f"127.0.0.1:{port}"), "the port")
-        yield f"127.0.0.1:{port}"
 
 
 def count(address):
@@ -238,7 +229,7 @@ async def test_watches_end_with_their_call_also_if_the_port_ends_it():
 async def test_progress_is_not_ahead_of_events_that_wait_for_the_rest_of_their_revision():
     call = watching()
     (frame,) = call.link.frames
-    frame(reply(0, ((0, record("a1", 6), None), (0, record("a2", 7), None)), 7, True))
+    frame(reply(0, ((0, record("a1", 6), None), (0, record("a2", 6), None)), 6, True))
     call.send(progress_request={})
     frame(reply(1, 6))
     assert [(answer.watch_id, answer.header.revision) for answer in call.answers()] == [(-1, 5)]
@@ -276,7 +267,11 @@ async def test_the_last_fragment_says_so_although_its_revision_ends_beside_the_r
 async def test_a_lock_is_not_granted_while_an_older_place_is_on_a_later_page():
     call = Call("/v3lockpb.Lock/Lock")
     call.send(name=b"l", lease=1, end=True)
-    for result in ((True, ()), ((record("l/1", 9),), b"token", 9, 1), ((record("l/2", 3),), None, 9, 1)):
+    for result in (
+        (True, ((9, 1, None),)),
+        ((record("l/1", 9),), b"token", 9, 1),
+        ((record("l/2", 3),), None, 9, 1),
+    ):
         call.link.asked[-1][2](reply(*result))
     assert call.link.asked[-1][:2] == ("watch_poll", (b"l/2", 9, 10_000))
 

@@ -9,24 +9,19 @@ from danube_raft.errors import Compacted
 from danube_raft.grpc.call import Rpc, Status
 from danube_raft.grpc.exchange import ignore
 from danube_raft.node.etcd import messages
-from danube_raft.node.etcd.locks import LOOK_MS, await_turn, place_of, places, take_place
+from danube_raft.node.etcd.locks import LOOK_MS, await_turn, places
 from danube_raft.node.etcd.records import EtcdError, answered, fill
 from danube_raft.node.etcd.service import WAIT, Ask, Client, Plan
-from danube_raft.wire.client import R_RESULT
+from danube_raft.wire.client import R_RESULT, R_REVISION
 
 AGAIN_S = 0.2
 
 
 def campaign(request: Any) -> Plan:
     """Serve Campaign: wait until this candidate leads."""
-    lease, present = yield from take_place(request.name, request.lease, request.value)
-    key = place_of(request.name, lease)
-    if present is not None and present[1] != request.value:
-        yield Ask("put", (key, request.value, False, lease))
-    record = yield from await_turn(request.name, lease)
-    reply = yield Ask("get", (key,))
-    leader = messages.LeaderKey(name=request.name, key=key, rev=record[2], lease=lease)
-    return answered(messages.CampaignResponse(leader=leader), reply)
+    turn = yield from await_turn(request.name, request.lease, request.value)
+    leader = messages.LeaderKey(name=request.name, key=turn.key, rev=turn.create_revision, lease=turn.lease)
+    return answered(messages.CampaignResponse(leader=leader), turn.reply)
 
 
 def proclaim(request: Any) -> Plan:
@@ -57,12 +52,12 @@ def _as_leader(leader: Any, step: str, answer: Any, *arguments: Any) -> Plan:
 
 def leader(request: Any) -> Plan:
     """Serve Leader."""
-    queue, _ = yield from places(request.name)
+    queue, reply = yield from places(request.name)
     if not queue:
         raise EtcdError(Status.NOT_FOUND, "election: no leader")
     answer = messages.LeaderResponse()
     fill(answer.kv, queue[0])
-    return answered(answer, (yield Ask("get", (request.name,))))
+    return answered(answer, reply)
 
 
 def observe(call: Rpc, client: Client) -> None:
@@ -93,13 +88,13 @@ class Observer:
             self._call.exchange.on_close = run.give_up
 
     def _next(self) -> Plan:
-        queue, revision = yield from places(self._name)
+        queue, reply = yield from places(self._name)
         if queue and queue[0][3] > self._told:
             self._told = queue[0][3]
             answer = messages.LeaderResponse()
             fill(answer.kv, queue[0])
-            return answered(answer, (yield Ask("get", (self._name,))))
-        yield Ask(WAIT, (self._name + b"/", revision, LOOK_MS), None, 2 * LOOK_MS)
+            return answered(answer, reply)
+        yield Ask(WAIT, (self._name + b"/", reply[R_REVISION], LOOK_MS), None, 2 * LOOK_MS)
         return None
 
     def _tell(self, answer: Any) -> None:

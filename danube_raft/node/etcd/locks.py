@@ -2,13 +2,16 @@
 
 So the clients of the Lock and Election services share a lock with those that use the recipes of the Go client. The locks of `danube-raft lock` have
 other keys: never use one name with both.
+
+Calls with the same lease share a place, also if they arrive at different nodes. Each of them writes its key. A call that fails deletes the key only if
+it has created it and nobody has written it since: otherwise another call may hold the lock with it.
 """
 
 from __future__ import annotations
 
 from collections.abc import Generator
 from operator import itemgetter
-from typing import Any
+from typing import Any, NamedTuple
 
 from danube_raft.errors import Compacted
 from danube_raft.grpc.call import Status
@@ -17,7 +20,7 @@ from danube_raft.node.etcd.records import EtcdError, answered, refused
 from danube_raft.node.etcd.service import WAIT, Ask, Plan
 from danube_raft.node.transport.node_link import Reply
 from danube_raft.wire.byte_key import bytes_of
-from danube_raft.wire.client import LINEARIZABLE, R_RESULT, STALE
+from danube_raft.wire.client import LINEARIZABLE, R_RESULT, R_REVISION, STALE
 
 TTL_MS = 60_000
 """Of a lease for a client that brings none."""
@@ -28,28 +31,23 @@ Steps = Generator[Ask, Reply, Any]
 Record = tuple[Any, ...]
 
 
+class Turn(NamedTuple):
+    """A place that has become the first one."""
+
+    key: bytes
+    lease: int
+    create_revision: int
+    reply: Reply
+    """For the header of the answer."""
+
+
 def place_of(name: bytes, lease: int) -> bytes:
     """The key of a lease in the queue."""
     return b"%b/%x" % (name, lease)
 
 
-def take_place(name: bytes, lease: int, value: bytes) -> Generator[Ask, Reply, tuple[int, Record | None]]:
-    """Put the key of this lease into the queue, unless it is there already. Returns the lease, and the record that was there."""
-    if lease < 0:
-        raise refused(Status.NOT_FOUND, "requested lease not found")
-    if not lease:
-        reply = yield Ask("lease_grant", (TTL_MS,))
-        lease = reply[R_RESULT]
-    key = place_of(name, lease)
-    reply = yield Ask(
-        "txn", ((("create_revision", key, 0),), (("put", key, value, False, lease),), (("get", key),))
-    )
-    held, results = reply[R_RESULT:]
-    return lease, None if held else results[0][0]
-
-
-def places(name: bytes) -> Generator[Ask, Reply, tuple[list[Record], int]]:
-    """The places in the queue, the first one first, and their revision."""
+def places(name: bytes) -> Generator[Ask, Reply, tuple[list[Record], Reply]]:
+    """The places in the queue, the first one first, and an answer of the node whose header has their revision."""
     found: list[Record] = []
     token = None
     while True:
@@ -57,32 +55,41 @@ def places(name: bytes) -> Generator[Ask, Reply, tuple[list[Record], int]]:
         page, token, revision, _ = reply[R_RESULT:]
         found += page
         if token is None:
-            return sorted(found, key=itemgetter(2)), revision
+            return sorted(found, key=itemgetter(2)), (*reply[:R_REVISION], revision)
 
 
-def await_turn(name: bytes, lease: int) -> Generator[Ask, Reply, Record]:
-    """Wait until the place of this lease is the first one. Returns its record. If the client gives up, the place becomes free."""
+def await_turn(name: bytes, lease: int, value: bytes | None) -> Generator[Ask, Reply, Turn]:
+    """Take the place of this lease, and wait until it is the first one. With the `value` None, a place keeps the value that it has."""
+    if lease < 0:
+        raise refused(Status.NOT_FOUND, "requested lease not found")
+    if not lease:
+        lease = (yield Ask("lease_grant", (TTL_MS,)))[R_RESULT]
     key = place_of(name, lease)
+    put = "put", key, value or b"", False, lease
+    reply = yield Ask("txn", ((("create_revision", key, 0),), (put,), ((*put, value is None),)))
+    is_new, ((written, *_),) = reply[R_RESULT:]
     try:
-        return (yield from _first_of(name, key))
+        record, reply = yield from _first_of(name, key)
     except EtcdError:
-        yield Ask("delete", (key,))
+        if is_new:
+            yield Ask("txn", ((("mod_revision", key, written),), (("delete", key),)))
         raise
+    return Turn(key, lease, record[2], reply)
 
 
-def _first_of(name: bytes, key: bytes) -> Generator[Ask, Reply, Record]:
+def _first_of(name: bytes, key: bytes) -> Generator[Ask, Reply, tuple[Record, Reply]]:
     while True:
-        queue, revision = yield from places(name)
+        queue, reply = yield from places(name)
         keys = [bytes_of(record[0]) for record in queue]
         if key not in keys:
             raise refused(Status.NOT_FOUND, "requested lease not found")
         ahead = keys.index(key)
         if not ahead:
-            return queue[0]
+            return queue[0], reply
         # Many may wait, and each would keep the whole queue meanwhile.
         before, queue, keys = keys[ahead - 1], [], []
         try:
-            yield Ask(WAIT, (before, revision, LOOK_MS), None, 2 * LOOK_MS)
+            yield Ask(WAIT, (before, reply[R_REVISION], LOOK_MS), None, 2 * LOOK_MS)
         except EtcdError as refusal:
             if refusal.code != Compacted.code:
                 raise
@@ -93,10 +100,8 @@ def _first_of(name: bytes, key: bytes) -> Generator[Ask, Reply, Record]:
 
 def lock(request: Any) -> Plan:
     """Serve Lock."""
-    lease, _ = yield from take_place(request.name, request.lease, b"")
-    yield from await_turn(request.name, lease)
-    reply = yield Ask("get", (place_of(request.name, lease),))
-    return answered(messages.LockResponse(key=place_of(request.name, lease)), reply)
+    turn = yield from await_turn(request.name, request.lease, None)
+    return answered(messages.LockResponse(key=turn.key), turn.reply)
 
 
 def unlock(request: Any) -> Plan:
