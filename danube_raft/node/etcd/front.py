@@ -87,7 +87,12 @@ class Front:
         """Serve a request."""
         path = exchange.headers.fields[":path"].partition("?")[0]
         method = METHODS.get(path)
-        if method is not None or exchange.headers.fields.get("content-type", "").startswith(
+        if "origin" in exchange.headers.fields:
+            # Any web page can make a browser send a POST, from loopback or with the certificate of its user. Browsers add this header to each.
+            exchange.on_end = lambda: refuse(
+                exchange, 403, Status.PERMISSION_DENIED, "requests from web pages are refused"
+            )
+        elif method is not None or exchange.headers.fields.get("content-type", "").startswith(
             "application/grpc"
         ):
             self._serve_grpc(exchange, path)
