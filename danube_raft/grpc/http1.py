@@ -7,11 +7,11 @@ from typing import Final
 
 import h11
 
+from danube_raft.grpc import limits
 from danube_raft.grpc.exchange import Caller, Exchange, Fields, Serve
 from danube_raft.grpc.headers import Headers
-from danube_raft.grpc.limits import HEADER_BYTES, MESSAGE_BYTES
 
-REASONS: Final = {200: "OK", 400: "Bad Request", 404: "Not Found", 413: "Content Too Large"}
+REASONS: Final = {200: "OK", 400: "Bad Request", 403: "Forbidden", 404: "Not Found", 413: "Content Too Large"}
 
 
 class Exchange1(Exchange):
@@ -36,10 +36,18 @@ class Exchange1(Exchange):
             )
 
     def write(self, data: bytes) -> None:
-        if not self._is_over:
-            self._connection.send(h11.Data(data=data))
-            if not self._connection.is_paused:
-                self.on_sent()
+        connection = self._connection
+        if self._is_over:
+            return
+        if connection.unsent > limits.UNSENT_BYTES:
+            self.lose()
+            connection.close()
+            return
+        connection.send(h11.Data(data=data))
+        if connection.is_paused:
+            connection.unsent += len(data)
+        else:
+            self.on_sent()
 
     def finish(self, trailers: Fields | None = None) -> None:  # noqa: ARG002 -- clients of HTTP/1.1 read none
         if not self._is_over:
@@ -62,13 +70,15 @@ class Http1:
         self, write: Callable[[bytes], None], serve: Serve, caller: Caller, close: Callable[[], None]
     ) -> None:
         self.is_paused = False
+        self.unsent = 0
+        """Bytes that were written since the transport has paused."""
         self.has_spoken = False
         """Whether the head of a request has arrived."""
         self._write = write
         self._serve = serve
         self._caller = caller
-        self._close = close
-        self._parser = h11.Connection(h11.SERVER, max_incomplete_event_size=HEADER_BYTES)
+        self.close = close
+        self._parser = h11.Connection(h11.SERVER, max_incomplete_event_size=limits.HEADER_BYTES)
         self._exchange: Exchange1 | None = None
         self._received = 0
         self._unread = 0
@@ -83,8 +93,8 @@ class Http1:
     def receive(self, data: bytes) -> None:
         """Process bytes of the client."""
         self._unread += len(data)
-        if self._unread > HEADER_BYTES + MESSAGE_BYTES:
-            self._close()
+        if self._unread > limits.HEADER_BYTES + limits.MESSAGE_BYTES:
+            self.close()
             return
         self._parser.receive_data(data)
         self._read()
@@ -105,7 +115,7 @@ class Http1:
         except h11.RemoteProtocolError as error:
             if self._parser.our_state in (h11.IDLE, h11.SEND_RESPONSE):
                 self._refuse(error.error_status_hint, str(error))
-            self._close()
+            self.close()
         finally:
             self._is_reading = False
 
@@ -117,7 +127,7 @@ class Http1:
                 self._begin(event)
             elif isinstance(event, h11.Data):
                 self._received += len(event.data)
-                if self._received > MESSAGE_BYTES:
+                if self._received > limits.MESSAGE_BYTES:
                     raise h11.RemoteProtocolError("the body is too large", error_status_hint=413)
                 if self._exchange is not None:
                     self._exchange.on_data(bytes(event.data))
@@ -127,7 +137,7 @@ class Http1:
                 else:
                     self.next_request()
             elif isinstance(event, h11.ConnectionClosed):
-                self._close()
+                self.close()
                 return
             else:
                 # More data is needed, or the answer to this request comes first.
@@ -153,7 +163,7 @@ class Http1:
             self._parser.start_next_cycle()
             self._read()
         elif self._parser.our_state is h11.MUST_CLOSE:
-            self._close()
+            self.close()
 
     def send(self, event: h11.Event) -> None:
         """Send a part of an answer."""
@@ -161,6 +171,7 @@ class Http1:
 
     def resume(self) -> None:
         """The transport takes more."""
+        self.unsent = 0
         if self._exchange is not None:
             self._exchange.on_sent()
         else:

@@ -64,6 +64,10 @@ class Http2(Streams):
         self._is_stalled = self.unsent > 0 and not self.has_moved
         self.has_moved = False
 
+    def _is_full(self) -> bool:
+        """Whether too many answers wait for the client."""
+        return self.unsent > (limits.STALLED_BYTES if self._is_stalled else limits.UNSENT_BYTES)
+
     # ---------------------------------------------------------------- sending
 
     def leave(self) -> None:
@@ -148,6 +152,9 @@ class Http2(Streams):
         stream = self._find(number)
         if stream is None or stream.has_ended:
             raise StreamFault(number, Code.STREAM_CLOSED)
+        if self.unsent and number in self._blocked and self._is_full():
+            self.shed(stream)
+            return
         data = unpadded(flags, payload) if flags & PADDED else payload
         stream.received += len(data)
         if flags & END_STREAM:
@@ -201,7 +208,7 @@ class Http2(Streams):
         if (
             self._leaving
             or len(self.streams) + self._abandoned >= limits.CALLS
-            or self.unsent > (limits.STALLED_BYTES if self._is_stalled else limits.UNSENT_BYTES)
+            or (self.unsent and self._is_full())
         ):
             # The client knows that nothing was done, and may try again.
             raise StreamFault(number, Code.REFUSED_STREAM)

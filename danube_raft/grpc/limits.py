@@ -18,9 +18,11 @@ UNFINISHED_BYTES = 64 << 20
 WINDOW_BYTES = 16 << 20
 """How much a client may send before it hears from us, on the connection and in each request."""
 UNSENT_BYTES = 256 << 20
-"""Answers that the client has not taken yet. While there are more, new requests are refused. A single answer may be larger."""
+"""Answers that the client has not taken yet. While there are more, new requests are refused, and a request whose answer would make
+more than a frame wait is reset. A single answer may be larger."""
 STALLED_BYTES = 32 << 20
-"""The same limit for a client that has taken nothing for a second."""
+"""The same limit for a client that has taken nothing for a second. Beyond it, a request is reset if the client sends more while its answer
+waits."""
 CONTROL_FRAMES = 2_000
 """Frames per second that carry no request: settings, resets, priorities, empty data, and pings but the first after an answer."""
 PREFACE_S = 10.0

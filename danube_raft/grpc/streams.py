@@ -87,6 +87,12 @@ class Stream(Exchange):
 
     def write(self, data: bytes) -> None:
         if data and not self.is_over:
+            if (
+                self._connection.unsent > limits.UNSENT_BYTES
+                and self._waiting + len(data) > limits.FRAME_BYTES
+            ):
+                self._connection.shed(self)
+                return
             self._queue.append(data)
             self._waiting += len(data)
             self._connection.unsent += len(data)
@@ -223,6 +229,11 @@ class Streams:
         # Short messages, such as events and renewals of leases, overtake long answers.
         for stream in sorted(blocked.values(), key=Stream.is_long):
             stream.send()
+
+    def shed(self, stream: Stream) -> None:
+        """Reset a request because too much waits for its client. After this code, unlike others, etcd's Go client resumes its watches."""
+        self.write(frame(Kind.RST_STREAM, 0, stream.number, NUMBER.pack(Code.INTERNAL_ERROR)))
+        self._give_up(stream)
 
     def lost(self) -> None:
         """The connection is closed."""

@@ -2,6 +2,7 @@
 
 import pytest
 
+from danube_raft.grpc import limits
 from danube_raft.grpc.call import GrpcCall
 from danube_raft.grpc.exchange import UNKNOWN
 from danube_raft.grpc.http1 import Http1
@@ -56,3 +57,18 @@ def test_a_client_that_takes_no_answers_gets_no_new_ones():
     server.is_paused = False
     server.resume()
     assert len(served) == 2
+
+
+def test_an_open_answer_that_the_client_does_not_take_has_a_limit(monkeypatch):
+    monkeypatch.setattr(limits, "UNSENT_BYTES", 100)
+    exchanges, closed = [], []
+    server = Http1(lambda _: None, exchanges.append, UNKNOWN, lambda: closed.append(True))
+    server.receive(b"GET /watch HTTP/1.1\r\nhost: a\r\n\r\n")
+    (exchange,) = exchanges
+    exchange.begin(200, {})
+    server.is_paused = True
+    exchange.write(bytes(200))
+    assert not closed
+    exchange.write(bytes(200))
+    assert closed
+    assert exchange.is_over

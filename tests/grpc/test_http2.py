@@ -230,3 +230,30 @@ def test_any_bytes_end_in_a_fault_or_in_silence(seed):
     server.lost()
     assert server.streams == {}
     assert server.unsent == server.held == 0
+
+
+def test_a_stalled_client_cannot_go_on_asking_on_an_open_stream(monkeypatch):
+    monkeypatch.setattr(limits, "STALLED_BYTES", 100)
+    client = Client()
+    client.h2.update_settings({SettingCodes.INITIAL_WINDOW_SIZE: 0})
+    number = client.request(end=False)
+    (exchange,) = client.exchanges
+    exchange.begin(200, {})
+    exchange.on_data = exchange.write
+    for _ in range(2):
+        client.server.check()
+        client.h2.send_data(number, bytes(200))
+        client.step()
+    assert (client.resets(), client.server.unsent) == ({number: Code.INTERNAL_ERROR}, 0)
+
+
+def test_answers_to_requests_that_were_accepted_together_have_a_limit(monkeypatch):
+    monkeypatch.setattr(limits, "UNSENT_BYTES", 100_000)
+    client = Client()
+    _, second, _ = (client.request() for _ in range(3))
+    for exchange, size in zip(client.exchanges, (200_000, 200_000, 10), strict=True):
+        exchange.begin(200, {})
+        exchange.write(bytes(size))
+        exchange.finish()
+    client.step()
+    assert (client.resets(), client.server.unsent) == ({second: Code.INTERNAL_ERROR}, 200_010 - 65_535)
