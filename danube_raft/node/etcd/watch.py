@@ -8,6 +8,7 @@ events, so a slow client fills no memory here.
 from __future__ import annotations
 
 import asyncio
+from bisect import bisect_right
 from collections.abc import Sequence
 from typing import Any, Final
 
@@ -61,6 +62,8 @@ class WatchStream:
         self._next_id = 0
         self.owing: set[EtcdWatch] = set()
         """Those whose events the client has not taken yet."""
+        self.is_behind = False
+        """Whether answers wait for the client."""
         self._asked: set[int] = set()
         """The watches that have yet to report how far they are, after the client has asked that for all."""
         self._lowest: int | None = None
@@ -136,6 +139,7 @@ class WatchStream:
         answer = messages.WatchResponse(events=events, **fields)
         answer.header.cluster_id, answer.header.member_id = link.cluster_id, link.node_id
         answer.header.raft_term, answer.header.revision = link.term, revision or link.revision
+        self.is_behind = True
         self.call.send(answer.SerializeToString())
 
     def remove(self, watch: EtcdWatch) -> None:
@@ -146,6 +150,7 @@ class WatchStream:
 
     def return_credit(self) -> None:
         """Everything was sent."""
+        self.is_behind = False
         while self.owing:
             self.owing.pop().return_credit()
 
@@ -236,18 +241,15 @@ class EtcdWatch:
             return
         events, revision, more = rest
         # The node has charged no more than this. With less in return, it would stop one day.
-        cost = FRAME_COST + sum(map(event_bytes, events))
+        self._owed += FRAME_COST + sum(map(event_bytes, events))
         self._parts += filter(self._includes, events)
-        if not more:
-            self._next = revision + 1
-        if self._parts and not more:
-            self._owed += cost
+        # The client gets each revision as a whole.
+        self._next = revision if more else revision + 1
+        self._send(self._next - 1)
+        if self._all.is_behind:
             self._all.owing.add(self)
-            self._send(revision)
         else:
-            # The node sends the rest of a revision only for credit, and the client gets it as a whole. What was sent before may still wait for
-            # the client, so its credit does.
-            self._tell("watch_credit", cost)
+            self.return_credit()
 
     def _includes(self, event: Any) -> bool:
         key = bytes_of(event[1][0])
@@ -256,7 +258,11 @@ class EtcdWatch:
         return bool(self._start <= key and (self._end == b"\0" or key < self._end))
 
     def _send(self, revision: int) -> None:
-        events, self._parts = self._parts, []
+        """Send the events up to this revision."""
+        count = bisect_right(self._parts, revision, key=lambda event: event[1][MOD_REVISION])
+        if not count:
+            return
+        events, self._parts = self._parts[:count], self._parts[count:]
         self._silent_since = self._now()
         start = size = 0
         if self._request.fragment:
