@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Generator, Iterable
 from operator import itemgetter
-from typing import Any, Final
+from typing import Any, ClassVar, Final
 
 from danube_raft.errors import Compacted
 from danube_raft.grpc.call import Status
@@ -26,7 +26,32 @@ FIELDS: Final = ("version", "create_revision", "mod_revision", "value", "lease")
 RELATIONS: Final = ("=", ">", "<", "!=")
 DESCEND: Final = 2
 ANSWER_BYTES: Final = 256 << 20
-"""The largest answer to a range. Most clients take far less."""
+"""The records of all ranges that wait for their next page, and so about the largest answer. Most clients take far less."""
+RECORD_COST: Final = 100
+"""What a record counts beside its key and value."""
+
+
+class Pages:
+    """The share of one range in `ANSWER_BYTES`."""
+
+    __slots__ = ("_own",)
+    _all: ClassVar[int] = 0
+
+    def __init__(self) -> None:
+        self._own = 0
+
+    def keep(self, page: Iterable[tuple[Any, ...]]) -> None:
+        """Count a page that waits for the next one. Raises EtcdError if there is no room."""
+        size = sum([RECORD_COST + len(record[0]) + len(record[1] or b"") for record in page])
+        self._own += size
+        Pages._all += size
+        if size and Pages._all > ANSWER_BYTES:
+            why = "request is too large" if self._own > ANSWER_BYTES else "too many requests"
+            raise refused(Status.RESOURCE_EXHAUSTED, why)
+
+    def free(self) -> None:
+        """The range has ended."""
+        Pages._all -= self._own
 
 
 # ---------------------------------------------------------------- reading
@@ -42,7 +67,11 @@ def find(request: Any) -> Plan:
         yield from _hide_spare_revision(request, level)
     answer = messages.RangeResponse()
     if request.range_end:
-        yield from _find_all(request, level, answer)
+        pages = Pages()
+        try:
+            yield from _find_all(request, level, answer, pages)
+        finally:
+            pages.free()
         return answer
     reply = yield Ask("get", (request.key, _positive(request.revision)), level)
     record = reply[RESULT]
@@ -89,7 +118,7 @@ def _add(answer: Any, record: tuple[Any, ...], keys_only: bool) -> None:
         kv.value = b""
 
 
-def _find_all(request: Any, level: str, answer: Any) -> Generator[Ask, Reply, None]:
+def _find_all(request: Any, level: str, answer: Any, pages: Pages) -> Generator[Ask, Reply, None]:
     """Read a range, page by page. Sorted by anything but the key, all of it has to be read."""
     sorts = bool(
         request.sort_target or request.min_mod_revision or request.max_mod_revision
@@ -100,7 +129,6 @@ def _find_all(request: Any, level: str, answer: Any) -> Generator[Ask, Reply, No
     leaves_values = request.keys_only and TARGETS[request.sort_target] != "value"
     records: list[tuple[Any, ...]] = []
     first = total = token = None
-    size = 0
     while True:
         left = None if limit is None else limit - len(records)
         reply = yield Ask(
@@ -115,13 +143,11 @@ def _find_all(request: Any, level: str, answer: Any) -> Generator[Ask, Reply, No
         if first is None:
             first, total = reply, rest[0]
         records += page
-        size += sum([len(record[1] or b"") for record in page])
-        if size > ANSWER_BYTES:
-            raise refused(Status.RESOURCE_EXHAUSTED, "request is too large")
         if request.count_only:
             answer.count += count
         if token is None or len(records) == limit:
             break
+        pages.keep(page)
         # The next pages show the same revision, which this node has.
         level = STALE
     answered(answer, first)
