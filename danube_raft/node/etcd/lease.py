@@ -13,6 +13,7 @@ from danube_raft.node.etcd.records import EtcdError, answered, refused
 from danube_raft.node.etcd.service import Ask, Client, Plan
 from danube_raft.wire.byte_key import bytes_of
 from danube_raft.wire.client import R_RESULT
+from danube_raft.wire.limits import MAX_LEASE
 
 TTL_MIN_S: Final = 2
 """As with etcd: a shorter lease could end during an election."""
@@ -21,6 +22,10 @@ AGAIN_S: Final = 0.1
 """Pause before a keep-alive is repeated."""
 NONE: Final = -1
 """The time to live of a lease that does not exist."""
+RENEWALS_MAX: Final = 100_000
+"""Messages of one call that wait for their renewal."""
+_HEADER: Final = Ask("status")
+"""A request for nothing but the header of its answer. It needs no right."""
 
 
 def grant(request: Any) -> Plan:
@@ -50,13 +55,13 @@ def time_to_live(request: Any) -> Plan:
     """Serve LeaseTimeToLive."""
     answer = messages.LeaseTimeToLiveResponse(ID=request.ID, TTL=NONE)
     if request.ID <= 0:
-        return answered(answer, (yield Ask("range", (b"", 1, None, None, True, True))))
+        return answered(answer, (yield _HEADER))
     try:
         reply = yield Ask("lease_time_to_live", (request.ID, request.keys))
     except EtcdError as refusal:
         if refusal.code != LeaseNotFound.code:
             raise
-        return answered(answer, (yield Ask("range", (b"", 1, None, None, True, True))))
+        return answered(answer, (yield _HEADER))
     ttl_ms, left_ms, _, *keys = reply[R_RESULT:]
     answer.grantedTTL, answer.TTL = ttl_ms // 1_000, left_ms // 1_000
     if keys:
@@ -69,9 +74,9 @@ def leases(request: Any) -> Plan:  # noqa: ARG001 -- it is empty
     found: list[tuple[int, ...]] = []
     while True:
         reply = yield Ask("lease_list", (found[-1][0] + 1 if found else 0,))
-        if not reply[R_RESULT]:
-            break
         found += reply[R_RESULT]
+        if not reply[R_RESULT] or found[-1][0] == MAX_LEASE:
+            break
     answer = messages.LeaseLeasesResponse()
     for lease, *_ in sorted(found, key=itemgetter(2)):
         answer.leases.add(ID=lease)
@@ -93,10 +98,16 @@ class KeepAlive:
         self._client = client
         self._waiting: dict[int, int] = {}
         """By lease: how many messages wait for its renewal."""
+        self._unanswered = 0
+        """Their sum."""
         self._has_ended = False
 
     def take(self, request: Any) -> None:
         """Renew a lease. A client that asks again meanwhile gets the same answer once more."""
+        if self._unanswered >= RENEWALS_MAX:
+            self._call.finish(status=Status.RESOURCE_EXHAUSTED, text="etcdserver: too many requests")
+            return
+        self._unanswered += 1
         lease = request.ID
         self._waiting[lease] = self._waiting.get(lease, 0) + 1
         if self._waiting[lease] == 1:
@@ -114,6 +125,7 @@ class KeepAlive:
     def _answer(self, answer: Any) -> None:
         packed = answer.SerializeToString()
         for _ in range(self._waiting.pop(answer.ID)):
+            self._unanswered -= 1
             self._call.send(packed)
         self._finish_if_done()
 
@@ -131,7 +143,7 @@ class KeepAlive:
 def _renewed(lease: int) -> Plan:
     answer = messages.LeaseKeepAliveResponse(ID=lease)
     if lease <= 0:
-        return answered(answer, (yield Ask("range", (b"", 1, None, None, True, True))))
+        return answered(answer, (yield _HEADER))
     reply = yield Ask("lease_keep_alive", ((lease,),))
     answer.TTL = reply[R_RESULT][0] // 1_000
     return answered(answer, reply)
