@@ -1,0 +1,164 @@
+"""What one client of the port must not do to another: take its lock, act in its name, or fill the memory."""
+
+import http.client
+import json
+
+import pytest
+from h2.settings import SettingCodes
+from real_node import until
+
+from danube_raft.errors import LeaseNotFound, NoLeader
+from danube_raft.grpc.call import Status
+from danube_raft.node.etcd import election, kv, lease, messages, watch
+from danube_raft.node.etcd.records import EtcdError
+from danube_raft.wire.operations import OPERATIONS
+from tests.etcd.gateway import ask
+from tests.etcd.test_port import Call, record, reply, watching
+
+
+def failure(error):
+    return (1, 1, error.code, 1, 1, 1, 1, "failed", None)
+
+
+def play(call, *replies):
+    """Answer the requests of a call in turn."""
+    for each in replies:
+        call.link.asked[-1][2](each)
+
+
+def set_window(call, size):
+    call.client.h2.update_settings({SettingCodes.INITIAL_WINDOW_SIZE: size})
+    call.client.step()
+
+
+@pytest.mark.process
+@pytest.mark.parametrize("path", ["lock/lock", "election/campaign"])
+@pytest.mark.parametrize("leaving", [0, 1])
+def test_a_call_that_gives_up_leaves_the_place_to_another_call_with_its_lease(address, path, leaving):
+    holder, shared = (ask(address, "lease/grant", TTL=60)["ID"] for _ in range(2))
+    ask(address, path, name="Tg==", lease=holder)
+    calls = [http.client.HTTPConnection(address, timeout=5) for _ in range(2)]
+
+    def versions():
+        return sum(
+            int(each["version"]) for each in ask(address, "kv/range", key="Tg==", range_end="Tw==")["kvs"]
+        )
+
+    try:
+        for number, call in enumerate(calls):
+            call.request("POST", f"/v3/{path}", json.dumps({"name": "Tg==", "lease": shared}))
+            until(lambda number=number: versions() == 2 + number, "the call to wait", 5)
+        calls[leaving].close()
+        # The port sees the closed connection before it answers this.
+        ask(address, "kv/range", key="Tg==")
+        ask(address, "lease/revoke", ID=holder)
+        assert calls[1 - leaving].getresponse().status == 200
+        assert versions() == 2
+    finally:
+        for call, each in zip(calls, (holder, shared), strict=True):
+            call.close()
+            ask(address, "lease/revoke", ID=each)
+
+
+@pytest.mark.parametrize("path", ["/v3lockpb.Lock/Lock", "/v3electionpb.Election/Campaign"])
+async def test_a_second_call_that_fails_does_not_free_the_lock(path):
+    call = Call(path)
+    call.send(name=b"l", lease=1, end=True)
+    play(call, reply(False, ((9, 2, None),)), failure(NoLeader))
+    assert [op for op, *_ in call.link.asked] == ["txn", "range"]
+
+
+@pytest.mark.process
+@pytest.mark.parametrize(
+    ("path", "body"), [("/v3/kv/put", '{"key": "bw=="}'), ("/etcdserverpb.KV/Put", b"\0\0\0\0\3\n\1o")]
+)
+def test_a_web_page_is_refused(address, path, body):
+    connection = http.client.HTTPConnection(address, timeout=5)
+    connection.request("POST", path, body, {"Origin": "null", "Content-Type": "text/plain"})
+    status = connection.getresponse().status
+    connection.close()
+    assert (status, ask(address, "kv/range", key="bw==").get("kvs")) == (403, None)
+
+
+async def test_renewals_that_wait_have_a_limit(monkeypatch):
+    monkeypatch.setattr(lease, "RENEWALS_MAX", 2, raising=False)
+    call = Call("/etcdserverpb.Lease/LeaseKeepAlive")
+    for _ in range(3):
+        call.send(ID=1)
+        play(call, reply((5_000,)))
+    assert len(call.answers()) == 3
+    for number in (1, 1, 2):
+        call.send(ID=number)
+    assert call.client.answer(call.number)[2].get("grpc-status") == "8"
+
+
+async def test_a_stalled_watcher_gets_no_credit_for_the_parts_of_a_revision(monkeypatch):
+    monkeypatch.setattr(watch, "CREDIT_BYTES", 1)
+    call = watching()
+    set_window(call, 0)
+    for revision, more in ((6, False), (7, True)):
+        call.link.frames[0](reply(0, ((0, record("a", revision), None),), revision, more))
+    assert call.link.told == []
+    set_window(call, 10_000)
+    assert [op for op, *_ in call.link.told] == ["watch_credit"]
+
+
+async def test_whole_revisions_do_not_wait_for_the_rest_of_a_later_one():
+    """Every frame may end within a revision."""
+    call = watching()
+    for revision in (6, 7):
+        events = (0, record("a2", revision), None), (0, record("a1", revision + 1), None)
+        call.link.frames[0](reply(0, events, revision + 1, True))
+    assert [[event.kv.mod_revision for event in answer.events] for answer in call.answers()] == [[6], [7, 7]]
+
+
+def test_ranges_share_one_budget_in_which_keys_count(monkeypatch):
+    monkeypatch.setattr(kv, "ANSWER_BYTES", 3_000)
+    page = reply((record("a" * 2_000, 2),), b"token", 2, 1, 1)
+
+    def begun():
+        plan = kv.find(messages.METHODS["/etcdserverpb.KV/Range"].request(key=b"a", range_end=b"b"))
+        next(plan)
+        return plan
+
+    first = begun()
+    first.send(page)
+    with pytest.raises(EtcdError, match="too many requests"):
+        begun().send(page)
+    with pytest.raises(StopIteration):
+        begun().send(reply((record("a" * 2_000, 2),), None, 2, 1, 1))
+    with pytest.raises(EtcdError, match="too large") as refusal:
+        first.send(page)
+    assert refusal.value.status == Status.RESOURCE_EXHAUSTED
+    begun().send(page)
+
+
+async def test_an_observer_learns_the_leader_from_one_read():
+    """A second read could fail, and would need another right."""
+    call = Call("/v3electionpb.Election/Observe")
+    call.send(name=b"e")
+    play(call, reply((record("e/1", 9),), None, 9, 1))
+    assert [answer.kv.key for answer in call.answers()] == [b"e/1"]
+
+
+def test_leader_reads_only_below_the_name():
+    plan = election.leader(messages.METHODS["/v3electionpb.Election/Leader"].request(name=b"e"))
+    next(plan)
+    with pytest.raises(StopIteration):
+        plan.send(reply((record("e/1", 9),), None, 9, 1))
+
+
+@pytest.mark.parametrize(("method", "number"), [("TimeToLive", 0), ("TimeToLive", 7), ("KeepAlive", 0)])
+async def test_no_right_is_needed_to_learn_that_a_lease_is_gone(method, number):
+    call = Call(f"/etcdserverpb.Lease/Lease{method}")
+    call.send(ID=number)
+    if number:
+        play(call, failure(LeaseNotFound))
+    op, arguments, _ = call.link.asked[-1]
+    assert OPERATIONS[op].needs(arguments + (None,) * 9) == ()
+
+
+@pytest.mark.process
+def test_the_lease_with_the_highest_id_is_listed(address):
+    highest = ask(address, "lease/grant", TTL=60, ID=str(2**63 - 1))["ID"]
+    assert {"ID": highest} in ask(address, "lease/leases").get("leases", ())
