@@ -9,8 +9,9 @@ import base64
 import json
 import os
 import re
+import socket
 import ssl
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing, contextmanager
 from http.client import HTTPConnection, HTTPException, HTTPResponse, HTTPSConnection
 from typing import Any, NamedTuple
@@ -92,11 +93,14 @@ class EtcdSource:
         """The ids of all leases."""
         return {int(each["ID"]) for each in self._call("lease/leases").get("leases", ())}
 
-    def watch(self, revision: int) -> Iterator[EtcdEvents]:
-        """All changes from this revision on, as they happen. Raises EtcdFailed when the connection ends."""
+    def watch(self, revision: int, opened: Callable[[socket.socket], None]) -> Iterator[EtcdEvents]:
+        """All changes from this revision on, as they happen. Raises EtcdFailed when the connection ends.
+
+        `opened` gets the socket, with which another thread can end the watch.
+        """
         request = {**EVERYTHING, "start_revision": str(revision)}
         try:
-            with self._ask("watch", {"create_request": request}, waits=True) as answer:
+            with self._ask("watch", {"create_request": request}, opened) as answer:
                 for line in answer:
                     message = _checked(line)
                     if message.get("canceled"):
@@ -132,12 +136,17 @@ class EtcdSource:
         if not self._user["name"]:
             raise EtcdFailed(f"{refused}; the variable ETCDCTL_USER has the user, as NAME:PASSWORD")
         self._headers.pop("Authorization", None)
-        with self._ask("auth/authenticate", self._user) as answer:
-            self._headers["Authorization"] = _checked(answer.read())["token"]
+        try:
+            with self._ask("auth/authenticate", self._user) as answer:
+                self._headers["Authorization"] = _checked(answer.read())["token"]
+        except (OSError, HTTPException) as error:
+            raise self._failed(error) from None
 
     @contextmanager
-    def _ask(self, path: str, fields: dict[str, Any], waits: bool = False) -> Iterator[HTTPResponse]:
-        """Send a request to the first server. If it `waits`, the answer may take as long as it likes."""
+    def _ask(
+        self, path: str, fields: dict[str, Any], opened: Callable[[socket.socket], None] | None = None
+    ) -> Iterator[HTTPResponse]:
+        """Send a request to the first server. With `opened`, which gets the socket, the answer has no time limit."""
         server = self._servers[0]
         host, port = str(server.hostname), server.port or PORT
         connection = (
@@ -147,8 +156,9 @@ class EtcdSource:
         )
         with closing(connection):
             connection.request("POST", f"/v3/{path}", json.dumps(fields), self._headers)
-            if waits:
+            if opened is not None:
                 connection.sock.settimeout(None)
+                opened(connection.sock)
             yield connection.getresponse()
 
     def _failed(self, error: Exception) -> EtcdFailed:

@@ -11,9 +11,10 @@ from __future__ import annotations
 
 import queue
 import signal
+import socket
 import time
 from collections.abc import Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from threading import Thread
 from typing import TYPE_CHECKING, Any
 
@@ -123,6 +124,7 @@ class Copy:
         self._write(list(batch.values()))
 
     def _write(self, batch: list[EtcdEvent]) -> None:
+        new = {change.key for change in batch} - self.keys
         try:
             if steps := [step for change in batch if (step := self._step(change))]:
                 self._store.txn(when().then(*steps))
@@ -131,16 +133,22 @@ class Copy:
             self.leases.clear()
             self.is_whole = False
         except (InvalidArgument, PermissionDenied, RequestTooLarge) as error:
+            self.keys -= new
             if len(batch) > 1:
                 for change in batch:
                     self._write([change])
             else:
-                self.keys.discard(batch[0].key)
-                self.refused[shown_key(batch[0].key)] = error.message or type(error).__name__
+                self._refuse(batch[0], error.message or type(error).__name__)
         else:
             for key, value, _ in batch:
                 if value is None:
                     self.keys.discard(key)
+
+    def _refuse(self, change: EtcdEvent, reason: str) -> None:
+        """Note a change that cannot be written. Delete the older value of its key, which programs would take for the present one."""
+        if change.value is not None and change.key in self.keys:
+            self._write([change._replace(value=None)])
+        self.refused[shown_key(change.key)] = reason
 
     def _step(self, change: EtcdEvent) -> Step[Any] | None:
         """What to do for this change; None: nothing, because the key cannot be written, or its lease has just ended."""
@@ -150,7 +158,7 @@ class Copy:
         if value is None:
             return Key(key).delete() if raw in self.keys else None
         if reason := refusal(key, len(raw) + len(value)):
-            self.refused[shown_key(raw)] = reason
+            self._refuse(change, reason)
             return None
         if lease and not self._has_lease(lease):
             return None
@@ -191,61 +199,85 @@ class Copy:
                 return
 
 
+class EtcdWatch:
+    """A thread that waits for the changes in etcd from a revision on."""
+
+    def __init__(self, source: EtcdSource, first: int) -> None:
+        self.changes: queue.Queue[EtcdEvents | EtcdFailed] = queue.Queue(WAITING)
+        self._socket: socket.socket | None = None
+        self._is_closed = False
+        Thread(target=self._receive, args=(source, first), daemon=True).start()
+
+    def _receive(self, source: EtcdSource, first: int) -> None:
+        try:
+            for each in source.watch(first, self._opened):
+                if self._is_closed:
+                    return
+                self.changes.put(each)
+        except EtcdFailed as error:
+            self.changes.put(error)
+
+    def _opened(self, opened: socket.socket) -> None:
+        self._socket = opened
+        if self._is_closed:
+            self.close()
+
+    def close(self) -> None:
+        """End the thread, whether it waits for etcd or for room in the queue. It closes its connection."""
+        self._is_closed = True
+        if self._socket is not None:
+            with suppress(OSError):
+                # The method of a TLS socket would also drop the state with which the thread is reading.
+                socket.socket.shutdown(self._socket, socket.SHUT_RDWR)
+        with suppress(queue.Empty):
+            while True:
+                self.changes.get_nowait()
+
+
 class Follower:
     """Takes what changes in etcd."""
 
     def __init__(self, source: EtcdSource, copy: Copy) -> None:
         self._source = source
         self._copy = copy
-        self._changes: queue.Queue[EtcdEvents | EtcdFailed] | None = None
-        """What the watch has brought; None: there is no watch."""
+        self._watch: EtcdWatch | None = None
 
     def catch_up(self, at_least_s: float) -> bool:
         """Write all that has changed in etcd until now, and what changes in the time to come. Returns whether everything is here."""
         copy = self._copy
         if not copy.is_whole:
+            self._end_watch()
             copy.read_all()
-            self._changes = None
         target, now = self._source.revision(), time.monotonic()
         end, stalled = now + at_least_s, now + STALLED_S
         while copy.is_whole and (copy.revision < target or time.monotonic() < end):
-            self._changes = self._changes or self._watch()
+            self._watch = self._watch or EtcdWatch(self._source, copy.revision + 1)
             copy.renew()
             try:
-                got = self._changes.get(timeout=LOOK_S)
+                got = self._watch.changes.get(timeout=LOOK_S)
             except queue.Empty:
                 if copy.revision < target and time.monotonic() > stalled:
-                    self._changes = None
+                    self._end_watch()
                     raise EtcdFailed("no changes come, though there are some") from None
                 continue
             if isinstance(got, EtcdFailed):
-                self._changes = None
+                self._end_watch()
                 copy.is_whole = got.code != COMPACTED
                 raise got
             try:
                 copy.write(got.changes)
             except EtcdFailed:
                 # They are lost here. The next watch brings them again.
-                self._changes = None
+                self._end_watch()
                 raise
             copy.revision = max(copy.revision, got.revision)
             stalled = time.monotonic() + STALLED_S
         return copy.is_whole
 
-    def _watch(self) -> queue.Queue[EtcdEvents | EtcdFailed]:
-        """Let a thread wait for the changes after those that are here."""
-        changes: queue.Queue[EtcdEvents | EtcdFailed] = queue.Queue(WAITING)
-        first = self._copy.revision + 1
-
-        def receive() -> None:
-            try:
-                for each in self._source.watch(first):
-                    changes.put(each)
-            except EtcdFailed as error:
-                changes.put(error)
-
-        Thread(target=receive, daemon=True).start()
-        return changes
+    def _end_watch(self) -> None:
+        if self._watch is not None:
+            self._watch.close()
+            self._watch = None
 
 
 def import_from(settings: Settings, addresses: str, follow: bool) -> int:

@@ -2,6 +2,7 @@
 
 import json
 import signal
+import threading
 
 import pytest
 from real_node import free_ports, own_node, until
@@ -90,7 +91,7 @@ class CompactedEtcd:
     def leases(self):
         return set()
 
-    def watch(self, revision):
+    def watch(self, revision, opened):
         raise EtcdFailed("compacted", COMPACTED)
 
 
@@ -131,3 +132,42 @@ def test_what_is_no_etcd_is_named(tell, live):
         1,
         f"error: etcd: 127.0.0.1:{port} does not answer: Connection refused\n",
     )
+
+
+@pytest.mark.parametrize("who", ["program", "cluster"])
+def test_a_refused_update_removes_the_old_value(live, monkeypatch, who):
+    if who == "cluster":
+        monkeypatch.setattr(from_etcd, "refusal", lambda *_: None)
+    with MetadataStore(live.endpoint, raw=True) as here:
+        copy = from_etcd.Copy(None, here)
+        copy.write([EtcdEvent(b"/ir/a", b"old", 0)])
+        copy.write([EtcdEvent(b"/ir/a", bytes(3 << 20), 0)])
+        assert (here.count("/ir/"), list(copy.refused), copy.keys) == (0, ["/ir/a"], set())
+        copy.write([EtcdEvent(b"/ir/a", None, 0)])
+        assert copy.refused == {}
+
+
+def test_a_watch_that_is_given_up_ends_its_thread(live, etcd, monkeypatch):
+    address, there, _ = etcd
+    source = EtcdSource(address, 5_000)
+    monkeypatch.setattr(from_etcd, "LOOK_S", 0.01)
+    monkeypatch.setattr(from_etcd, "STALLED_S", 0.05)
+    monkeypatch.setattr(source, "revision", lambda: there.revision() + 1)
+    with MetadataStore(live.endpoint, raw=True) as here:
+        copy = from_etcd.Copy(source, here)
+        copy.is_whole, copy.revision = True, there.revision()
+        before = set(threading.enumerate())
+        with pytest.raises(EtcdFailed, match="no changes come"):
+            from_etcd.Follower(source, copy).catch_up(0)
+        until(lambda: set(threading.enumerate()) <= before, "the thread to end", 5)
+
+
+def test_a_server_that_is_lost_during_the_login_is_a_failure_of_etcd(monkeypatch):
+    source = EtcdSource("127.0.0.1:1", 5_000, {"ETCDCTL_USER": "a:b"})
+
+    def ask(path, fields):
+        raise ConnectionResetError if path == "auth/authenticate" else EtcdFailed("user name is empty")
+
+    monkeypatch.setattr(source, "_ask", ask)
+    with pytest.raises(EtcdFailed, match="does not answer"):
+        source.revision()
