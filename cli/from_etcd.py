@@ -199,7 +199,7 @@ class Copy:
                 return
 
 
-class EtcdWatch:
+class WatchThread:
     """A thread that waits for the changes in etcd from a revision on."""
 
     def __init__(self, source: EtcdSource, first: int) -> None:
@@ -240,7 +240,7 @@ class Follower:
     def __init__(self, source: EtcdSource, copy: Copy) -> None:
         self._source = source
         self._copy = copy
-        self._watch: EtcdWatch | None = None
+        self._watch: WatchThread | None = None
 
     def catch_up(self, at_least_s: float) -> bool:
         """Write all that has changed in etcd until now, and what changes in the time to come. Returns whether everything is here."""
@@ -251,7 +251,7 @@ class Follower:
         target, now = self._source.revision(), time.monotonic()
         end, stalled = now + at_least_s, now + STALLED_S
         while copy.is_whole and (copy.revision < target or time.monotonic() < end):
-            self._watch = self._watch or EtcdWatch(self._source, copy.revision + 1)
+            self._watch = self._watch or WatchThread(self._source, copy.revision + 1)
             copy.renew()
             try:
                 got = self._watch.changes.get(timeout=LOOK_S)

@@ -31,7 +31,7 @@ Steps = Generator[Ask, Reply, Any]
 Record = tuple[Any, ...]
 
 
-class Turn(NamedTuple):
+class FirstPlace(NamedTuple):
     """A place that has become the first one."""
 
     key: bytes
@@ -58,7 +58,7 @@ def places(name: bytes) -> Generator[Ask, Reply, tuple[list[Record], Reply]]:
             return sorted(found, key=itemgetter(2)), (*reply[:R_REVISION], revision)
 
 
-def await_turn(name: bytes, lease: int, value: bytes | None) -> Generator[Ask, Reply, Turn]:
+def await_turn(name: bytes, lease: int, value: bytes | None) -> Generator[Ask, Reply, FirstPlace]:
     """Take the place of this lease, and wait until it is the first one. With the `value` None, a place keeps the value that it has."""
     if lease < 0:
         raise refused(Status.NOT_FOUND, "requested lease not found")
@@ -74,7 +74,7 @@ def await_turn(name: bytes, lease: int, value: bytes | None) -> Generator[Ask, R
         if is_new:
             yield Ask("txn", ((("mod_revision", key, written),), (("delete", key),)))
         raise
-    return Turn(key, lease, record[2], reply)
+    return FirstPlace(key, lease, record[2], reply)
 
 
 def _first_of(name: bytes, key: bytes) -> Generator[Ask, Reply, tuple[Record, Reply]]:
