@@ -34,7 +34,7 @@ MEMORY_BYTES = 100 * MIB
 """Less memory than this is a problem. For a snapshot, a node should have this and as much again as its state."""
 
 
-class Verdict(NamedTuple):
+class Remark(NamedTuple):
     """One line of a check."""
 
     level: str
@@ -69,8 +69,8 @@ def _level(figure: float, limits: tuple[int, int]) -> str:
     return PROBLEM if figure > limits[1] else WARNING if figure > limits[0] else OK
 
 
-def _or_else(found: list[Verdict], fine: str) -> list[Verdict]:
-    return found or [Verdict(OK, fine)]
+def _or_else(found: list[Remark], fine: str) -> list[Remark]:
+    return found or [Remark(OK, fine)]
 
 
 def _diagnosed(survey: Survey) -> list[SeenNode]:
@@ -80,53 +80,53 @@ def _diagnosed(survey: Survey) -> list[SeenNode]:
 # ---------------------------------------------------------------- who answers
 
 
-def _silent(node: SeenNode) -> Verdict:
+def _silent(node: SeenNode) -> Remark:
     if not node.silence:
-        return Verdict(PROBLEM, f"{node.name} does not serve: {node.error}")
+        return Remark(PROBLEM, f"{node.name} does not serve: {node.error}")
     why, step = _SILENCES[node.silence]
     if node.member.get("reachable") and node.silence != HANGS:
         why, step = (
             "but the leader reaches it",
             "if it is not just starting, check client_advertise and the way from here to it",
         )
-    return Verdict(PROBLEM, f"{node.name} does not answer: {why}", step)
+    return Remark(PROBLEM, f"{node.name} does not answer: {why}", step)
 
 
-def _unready(node: SeenNode, survey: Survey) -> Iterator[Verdict]:
+def _unready(node: SeenNode, survey: Survey) -> Iterator[Remark]:
     status = node.status
     if not status.get("leader_id"):
         first, *others = missing(status) or ["no leader"]
         if survey.leader is None:
-            yield Verdict(
+            yield Remark(
                 PROBLEM,
                 f"{node.name}: {first}",
                 "start the nodes that are missing, or repair the network between the hosts",
             )
         else:
-            yield Verdict(
+            yield Remark(
                 PROBLEM,
                 f"{node.name} runs, but is cut off from the leader {survey.leader.name}",
                 f"check the network between the two ({node.member.get('raft_addr', 'the Raft ports')}), and that both have the same cluster.key",
             )
-        yield from (Verdict(PROBLEM, f"{node.name}: {reason}") for reason in others)
+        yield from (Remark(PROBLEM, f"{node.name}: {reason}") for reason in others)
     elif status.get("serves") is False:
-        yield Verdict(
+        yield Remark(
             PROBLEM,
             f"{node.name}: {NOT_CAUGHT_UP.partition(':')[0]}",
             "let it finish; its log shows how far it is",
         )
     elif node.member.get("reachable") is False:
-        yield Verdict(
+        yield Remark(
             PROBLEM,
             f"the leader hears nothing from {node.name}",
             "check the network from that node to the leader",
         )
     for reason in unsound(status):
         text, separator, step = reason.rpartition("; ")
-        yield Verdict(PROBLEM, f"{node.name}: {text if separator else step}", step if separator else "")
+        yield Remark(PROBLEM, f"{node.name}: {text if separator else step}", step if separator else "")
 
 
-def nodes(survey: Survey) -> list[Verdict]:
+def nodes(survey: Survey) -> list[Remark]:
     """Whether all answer and are ready, in the words of /ready."""
     found = [
         each for node in survey.nodes for each in (_unready(node, survey) if node.status else [_silent(node)])
@@ -136,7 +136,7 @@ def nodes(survey: Survey) -> list[Verdict]:
     return _or_else(found, f"{'the only node is' if count == 1 else f'all {count} are'} ready{led}")
 
 
-def majority(survey: Survey) -> list[Verdict]:
+def majority(survey: Survey) -> list[Remark]:
     """How many nodes may fail."""
     voters = [node for node in survey.nodes if node.member.get("kind") == "voter"]
     if not voters:
@@ -146,7 +146,7 @@ def majority(survey: Survey) -> list[Verdict]:
     spare, counted = len(working) - needed, f"{len(working)} of {len(voters)} voters work, {needed} must"
     if spare < 0:
         return [
-            Verdict(
+            Remark(
                 PROBLEM,
                 f"{counted}: nothing can be written",
                 "bring nodes back; if they are lost for good, `danube-raft node recover`",
@@ -154,16 +154,16 @@ def majority(survey: Survey) -> list[Verdict]:
         ]
     may_fail = f"{counted}: {spare or 'none'} may fail"
     if len(working) < len(voters):
-        return [Verdict(WARNING, may_fail, "bring the others back before you stop any node")]
+        return [Remark(WARNING, may_fail, "bring the others back before you stop any node")]
     if not spare or len(voters) % 2 == 0:
         return [
-            Verdict(
+            Remark(
                 NOTE,
                 may_fail,
                 f"with {len(voters) + 1 + len(voters) % 2} voters, one more could: `danube-raft members add`",
             )
         ]
-    return [Verdict(OK, may_fail)]
+    return [Remark(OK, may_fail)]
 
 
 def _counts(node: SeenNode, survey: Survey) -> bool:
@@ -178,7 +178,7 @@ def _counts(node: SeenNode, survey: Survey) -> bool:
     )
 
 
-def learners(survey: Survey) -> list[Verdict]:
+def learners(survey: Survey) -> list[Remark]:
     """A node that was added as a learner, and never promoted or removed."""
     found = []
     for node in survey.nodes:
@@ -189,7 +189,7 @@ def learners(survey: Survey) -> list[Verdict]:
             age_ms = time.time() * 1_000 - changed_ms[-1] if changed_ms else None
             since = "" if age_ms is None else f" for {shown_time(age_ms)}"
             address = node.member["raft_addr"]
-            found.append(Verdict(
+            found.append(Remark(
                 NOTE if age_ms is not None and age_ms < FORGOTTEN_MS else WARNING,
                 f"{node.name} has been a learner{since}, and has no vote",
                 f"unless it is meant to stay one: `danube-raft members promote {address}`, or `members remove`",
@@ -197,17 +197,17 @@ def learners(survey: Survey) -> list[Verdict]:
     return _or_else(found, "none") if any(node.member for node in survey.nodes) else []
 
 
-def lag(survey: Survey) -> list[Verdict]:
+def lag(survey: Survey) -> list[Remark]:
     """Nodes that run, and are behind."""
     found, known = [], [node for node in survey.answering if node.member.get("lag_entries") is not None]
     for node in known:
         unapplied = node.status.get("commit_index", 0) - node.status.get("applied_index", 0)
         if node.member["lag_entries"] > LAG_ENTRIES:
             text = f"{node.name} lacks {node.member['lag_entries']:,} entries of the log"
-            found.append(Verdict(WARNING, text, "if that does not shrink, check its disk and its network"))
+            found.append(Remark(WARNING, text, "if that does not shrink, check its disk and its network"))
         elif unapplied > LAG_ENTRIES:
             found.append(
-                Verdict(
+                Remark(
                     WARNING,
                     f"{node.name} has not applied {unapplied:,} entries",
                     "check what else uses its processor",
@@ -230,7 +230,7 @@ def _mean(rows: Sequence[Sequence[float]]) -> tuple[float, float] | None:
     )
 
 
-def disk(survey: Survey) -> list[Verdict]:
+def disk(survey: Survey) -> list[Remark]:
     """Every write waits for the syncs of a majority."""
     found, means = [], []
     step = "check that disk and what else uses it; the log needs one that syncs in a few ms"
@@ -238,7 +238,7 @@ def disk(survey: Survey) -> list[Verdict]:
         waits_ms, took = node.diagnostics["sync_waits_ms"], _mean(node.diagnostics["syncs"])
         if waits_ms > HANGS_MS:
             found.append(
-                Verdict(
+                Remark(
                     PROBLEM, f"a sync of {node.name} has taken {shown_time(waits_ms)} and is not done", step
                 )
             )
@@ -247,21 +247,21 @@ def disk(survey: Survey) -> list[Verdict]:
             level = _level(took[0], SYNC_MS)
             if level != OK or took[1] > HANGS_MS:
                 text = f"a sync of {node.name} takes {shown_time(took[0])}, the longest {shown_time(took[1])}"
-                found.append(Verdict(WARNING if level == OK else level, text, step))
+                found.append(Remark(WARNING if level == OK else level, text, step))
     fine = (
         f"a sync takes {shown_time(max(means))} on the slowest node" if means else "no sync was measured yet"
     )
     return _or_else(found, fine) if _diagnosed(survey) else []
 
 
-def round_trips(survey: Survey) -> list[Verdict]:
+def round_trips(survey: Survey) -> list[Remark]:
     """From the leader to each other node."""
     leader = survey.leader
     if leader is None or not leader.diagnostics.get("round_trips"):
         return []
     trips = leader.diagnostics["round_trips"]
     found = [
-        Verdict(
+        Remark(
             level,
             f"{shown_time(ms)} from the leader to {survey.name_of(node_id)} and back",
             "check that link, and the load of both hosts",
@@ -274,7 +274,7 @@ def round_trips(survey: Survey) -> list[Verdict]:
     )
 
 
-def writes(survey: Survey) -> list[Verdict]:
+def writes(survey: Survey) -> list[Remark]:
     """What clients notice of all that."""
     found, rate = [], 0.0
     for node in _diagnosed(survey):
@@ -285,7 +285,7 @@ def writes(survey: Survey) -> list[Verdict]:
         if took is not None and (level := _level(took[0], WRITE_MS)) != OK:
             text = f"a write at {node.name} takes {shown_time(took[0])}, the longest {shown_time(took[1])}"
             found.append(
-                Verdict(
+                Remark(
                     level,
                     text,
                     "if disks and round trips are fine, `danube-raft top` shows who causes the load",
@@ -301,7 +301,7 @@ def writes(survey: Survey) -> list[Verdict]:
 # ---------------------------------------------------------------- hosts
 
 
-def space(survey: Survey) -> list[Verdict]:
+def space(survey: Survey) -> list[Remark]:
     """Before the store is full. `nodes` tells when it or a disk is."""
     known = [node.status for node in survey.answering if node.status.get("disk_free_bytes") is not None]
     if not known or any(status["low_space"] or status["read_only"] or status["full"] for status in known):
@@ -309,16 +309,16 @@ def space(survey: Survey) -> list[Verdict]:
     size = max(status["state_bytes"] for status in known)
     text = f"the store has {shown_bytes(size)} of {shown_bytes(MAX_STATE_BYTES)}"
     if size > 0.8 * MAX_STATE_BYTES:
-        return [Verdict(WARNING, text, "delete keys, or drop the history with `danube-raft compact`")]
+        return [Remark(WARNING, text, "delete keys, or drop the history with `danube-raft compact`")]
     return [
-        Verdict(
+        Remark(
             OK,
             f"{text}; the fullest disk has {shown_bytes(min(status['disk_free_bytes'] for status in known))} free",
         )
     ]
 
 
-def memory(survey: Survey) -> list[Verdict]:
+def memory(survey: Survey) -> list[Remark]:
     """A snapshot may copy the whole state."""
     found, known = (
         [],
@@ -329,7 +329,7 @@ def memory(survey: Survey) -> list[Verdict]:
         if left < MEMORY_BYTES + used:
             text = f"{node.name} has {shown_bytes(max(0, left))} left, and may need {shown_bytes(used)} for a snapshot"
             found.append(
-                Verdict(
+                Remark(
                     PROBLEM if left < MEMORY_BYTES else WARNING,
                     text,
                     "give its host or container more memory",
@@ -343,13 +343,13 @@ def memory(survey: Survey) -> list[Verdict]:
     )
 
 
-def descriptors(survey: Survey) -> list[Verdict]:
+def descriptors(survey: Survey) -> list[Remark]:
     """A node takes connections up to half of its limit."""
     found = []
     for node in _diagnosed(survey):
         used, limit = node.diagnostics["descriptors"], node.diagnostics["descriptors_max"]
         if used > 0.4 * limit:
-            found.append(Verdict(
+            found.append(Remark(
                 PROBLEM if used >= limit // 2 else WARNING,
                 f"{node.name} has {used:,} open, and takes no more clients at {limit // 2:,}",
                 "find the program that does not close its stores (`ss -tnp`), or raise the limit (LimitNOFILE=)",
@@ -362,7 +362,7 @@ def descriptors(survey: Survey) -> list[Verdict]:
     )
 
 
-def clocks(survey: Survey) -> list[Verdict]:
+def clocks(survey: Survey) -> list[Remark]:
     """Only people depend on them."""
     known = sorted(
         [(node.clock_ms, node.answer_ms, node.name) for node in survey.nodes if node.clock_ms is not None]
@@ -374,34 +374,34 @@ def clocks(survey: Survey) -> list[Verdict]:
     if ahead - behind - doubt_ms > CLOCK_MS:
         text = f"that of {last} is {shown_time(ahead - behind)} ahead of that of {first}"
         return [
-            Verdict(
+            Remark(
                 WARNING,
                 text,
                 "synchronise them (NTP): TTLs do not suffer, but logs and the schedule of backups do",
             )
         ]
-    return [Verdict(OK, f"they differ by less than {shown_time(ahead - behind + doubt_ms + 1)}")]
+    return [Remark(OK, f"they differ by less than {shown_time(ahead - behind + doubt_ms + 1)}")]
 
 
-def versions(survey: Survey) -> list[Verdict]:
+def versions(survey: Survey) -> list[Remark]:
     """An update that was not finished."""
     found: dict[str, list[str]] = {}
     for node in survey.answering:
         found.setdefault(node.status.get("version", "0.1.0"), []).append(node.name)
     if len(found) > 1:
         text = "; ".join(f"{version} on {', '.join(names)}" for version, names in found.items())
-        return [Verdict(WARNING, text, "finish the update, one node after the other")]
+        return [Remark(WARNING, text, "finish the update, one node after the other")]
     level = max((node.status.get("feature_level", 1) for node in survey.answering), default=0)
     if 0 < level < FEATURE_LEVEL:
         text = f"{next(iter(found))}, with feature level {level} of {FEATURE_LEVEL}"
         return [
-            Verdict(
+            Remark(
                 NOTE,
                 text,
                 "the level rises when all members run the new version: by itself, or with `danube-raft digest`",
             )
         ]
-    return [Verdict(OK, f"{version} on all nodes that answer") for version in found]
+    return [Remark(OK, f"{version} on all nodes that answer") for version in found]
 
 
 # ---------------------------------------------------------------- what has happened
@@ -416,23 +416,31 @@ class ElectionLine(NamedTuple):
     text: str
 
 
+def _renamed(text: str, node: SeenNode, survey: Survey) -> str:
+    """A line of a node's log with the names that nodes have everywhere else here."""
+    for each in survey.nodes:
+        if each.member:
+            text = text.replace(f"{each.member['raft_addr']} (node {each.member['node_id']})", each.name)
+    return text.replace("this node", node.name)
+
+
 def election_lines(survey: Survey) -> list[ElectionLine]:
     """Those of all nodes, the newest first. Of several about one election: that of the first node that noticed it."""
     found: dict[tuple[int, str, str], ElectionLine] = {}
     for node in _diagnosed(survey):
         for age_ms, term, event, text in node.diagnostics["elections"]:
             if event != "found":
-                line = ElectionLine(age_ms, node.name, event, text.replace("this node", node.name))
+                line = ElectionLine(age_ms, node.name, event, _renamed(text, node, survey))
                 key = term, event, f"{node.name} {age_ms}" if event == "kept" else ""
                 found[key] = max(line, found.get(key, line))
     return sorted(found.values())
 
 
-def elections(survey: Survey) -> list[Verdict]:
+def elections(survey: Survey) -> list[Remark]:
     """The newest one, and the cause as the old leader knows it."""
     recent = [line for line in election_lines(survey) if line.age_ms < RECENT_MS]
     if not recent:
-        return [Verdict(OK, f"none in the last {shown_time(RECENT_MS)}")] if _diagnosed(survey) else []
+        return [Remark(OK, f"none in the last {shown_time(RECENT_MS)}")] if _diagnosed(survey) else []
     newest = recent[0]
     cause = next(
         (line for line in recent if line.event == "lost" and line.age_ms - newest.age_ms < NOW_MS), newest
@@ -441,9 +449,9 @@ def elections(survey: Survey) -> list[Verdict]:
     more = f" ({count} elections in the last {shown_time(RECENT_MS)})" if count > 1 else ""
     text = f"{shown_time(cause.age_ms)} ago, {cause.text}{more}"
     if "handed over" in cause.text:
-        return [Verdict(NOTE, text)]
+        return [Remark(NOTE, text)]
     return [
-        Verdict(
+        Remark(
             WARNING,
             text,
             "if that happens again, mend this cause; the log of each node has a line for every election",
@@ -451,7 +459,7 @@ def elections(survey: Survey) -> list[Verdict]:
     ]
 
 
-def restarts(survey: Survey) -> list[Verdict]:
+def restarts(survey: Survey) -> list[Remark]:
     """Of processes that their supervisor has started again."""
     found = []
     for node in _diagnosed(survey):
@@ -462,7 +470,7 @@ def restarts(survey: Survey) -> list[Verdict]:
             text = f"{node.name} has restarted its processes {times}, last {shown_time(age_ms)} ago: {told['restart_reason']}"
             is_killed = "SIGKILL" in told["restart_reason"]
             found.append(
-                Verdict(
+                Remark(
                     WARNING,
                     text,
                     "if nobody has done that, look for a lack of memory (`dmesg`)"
@@ -473,23 +481,23 @@ def restarts(survey: Survey) -> list[Verdict]:
     return _or_else(found, f"none in the last {shown_time(RECENT_MS)}") if _diagnosed(survey) else []
 
 
-def digests(survey: Survey) -> list[Verdict]:
+def digests(survey: Survey) -> list[Remark]:
     """Whether the nodes had the same state when they last compared it."""
     known = [node.status for node in survey.answering if node.status.get("digest_index")]
     differences = {status["digest_difference"] for status in known} - {""}
     found = [
-        Verdict(PROBLEM, text, "start all nodes that are down, then run `danube-raft digest`")
+        Remark(PROBLEM, text, "start all nodes that are down, then run `danube-raft digest`")
         for text in sorted(differences)
     ]
     return _or_else(found, "the last comparison found no difference") if known else []
 
 
-def backups(survey: Survey) -> list[Verdict]:
+def backups(survey: Survey) -> list[Remark]:
     """Those by schedule."""
     making = [node for node in _diagnosed(survey) if "backup_ms" in node.diagnostics]
     if not making:
         return (
-            [Verdict(NOTE, "no node that answers makes any", "set backup_dir")] if _diagnosed(survey) else []
+            [Remark(NOTE, "no node that answers makes any", "set backup_dir")] if _diagnosed(survey) else []
         )
     found, made = [], []
     for node in making:
@@ -497,28 +505,28 @@ def backups(survey: Survey) -> list[Verdict]:
         if told["backup_at_ms"]:
             made.append((age_ms := max(0, told["wall_ms"] - told["backup_at_ms"]), told["backup_bytes"]))
         if told["backup_error"]:
-            found.append(Verdict(WARNING, f"{node.name} cannot make one: {told['backup_error']}"))
+            found.append(Remark(WARNING, f"{node.name} cannot make one: {told['backup_error']}"))
         elif told["backup_at_ms"] and age_ms > 2 * told["backup_ms"] + 60_000:
             found.append(
-                Verdict(
+                Remark(
                     WARNING,
                     f"the newest one of {node.name} is {shown_time(age_ms)} old",
                     "check that its backup_dir does not hang",
                 )
             )
     if not made:
-        return found or [Verdict(NOTE, "the first one is not written yet")]
+        return found or [Remark(NOTE, "the first one is not written yet")]
     return _or_else(
         found, f"the newest one is {shown_time(min(made)[0])} old, and has {shown_bytes(min(made)[1])}"
     )
 
 
-def rights(survey: Survey) -> list[Verdict]:
+def rights(survey: Survey) -> list[Remark]:
     """Why most checks are missing."""
     if not survey.answering or _diagnosed(survey):
         return []
     return [
-        Verdict(
+        Remark(
             NOTE,
             "disks, hosts and elections are not checked",
             "that needs the key of an admin, and nodes newer than 0.1.0",
@@ -526,7 +534,7 @@ def rights(survey: Survey) -> list[Verdict]:
     ]
 
 
-CHECKS: tuple[Callable[[Survey], list[Verdict]], ...] = (
+CHECKS: tuple[Callable[[Survey], list[Remark]], ...] = (
     nodes, majority, elections, restarts, lag, disk, round_trips, writes, space, memory, descriptors, clocks, versions, learners, digests, backups,
     rights,
 )  # fmt: skip

@@ -33,6 +33,7 @@ from .options import (
     Settings,
     count_option,
     duration_ms,
+    key_of,
     time_option,
     unicode_of,
     with_settings,
@@ -181,7 +182,7 @@ def get(
 def ls(
     settings: Settings,
     path: Annotated[
-        str, typer.Argument(metavar="[PATH]", help="Where to look. [default: the top]", parser=unicode_of)
+        str, typer.Argument(metavar="[PATH]", help="Where to look. [default: the top]", parser=key_of)
     ] = "",
 ) -> None:
     """List what is directly below a path, like a directory. If a key has keys below it, it ends with a slash."""

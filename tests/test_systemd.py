@@ -85,6 +85,10 @@ def test_systemd_never_gives_up():
     assert int(pause[1]) * STARTS_MAX > START_LIMIT_S
 
 
+def test_systemd_waits_for_a_node_that_waits_for_others():
+    assert (service()["Type"], service()["TimeoutStartSec"]) == ("notify", "infinity")
+
+
 def test_the_node_itself_replaces_a_process_that_the_kernel_killed_for_lack_of_memory():
     """By default systemd would stop the whole node then."""
     assert service()["OOMPolicy"] == "continue"

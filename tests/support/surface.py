@@ -327,8 +327,9 @@ def _metrics():
         SimpleNamespace(name=name, pid=os.getpid(), ready=True, report=_FullReport())
         for name in (LOG, CONSENSUS, KV, "etcd")
     ]
+    backup = {"backup_ms": 1, "backup_at_ms": 1, "backup_bytes": 1, "backups_failed": 0}
     view = SimpleNamespace(
-        identity=Identity(1, 2, 3), restarts=0, processes=processes[:3], etcd=processes[3:]
+        identity=Identity(1, 2, 3), restarts=0, processes=processes[:3], etcd=processes[3:], backup=backup
     )
     return {
         f"metric {sample.name}": {"type": family.type, "labels": sorted(sample.labels)}

@@ -1,0 +1,154 @@
+"""The dashboard and the alerts in contrib/, and those of etcd, name only metrics that real nodes have."""
+
+import json
+import re
+import shutil
+import urllib.request
+from pathlib import Path
+
+import pytest
+import yaml
+from prometheus_client.parser import text_string_to_metric_families
+from real_cluster import RealCluster, quiet_ports
+from real_node import ran, until
+
+from danube_raft.errors import LeaseNotFound
+
+CONTRIB = Path(__file__).parent.parent.parent / "contrib"
+ALERTS = CONTRIB / "prometheus-alerts.yaml"
+
+OF_ETCDS_MIXIN = """
+    etcd_disk_backend_commit_duration_seconds_bucket etcd_disk_wal_fsync_duration_seconds_bucket etcd_mvcc_db_total_size_in_bytes
+    etcd_mvcc_db_total_size_in_use_in_bytes etcd_network_client_grpc_received_bytes_total etcd_network_client_grpc_sent_bytes_total
+    etcd_network_peer_received_bytes_total etcd_network_peer_round_trip_time_seconds_bucket etcd_network_peer_sent_bytes_total
+    etcd_network_peer_sent_failures_total etcd_server_has_leader etcd_server_leader_changes_seen_total
+    etcd_server_proposals_applied_total etcd_server_proposals_committed_total etcd_server_proposals_failed_total
+    etcd_server_proposals_pending etcd_server_quota_backend_bytes grpc_server_handled_total grpc_server_handling_seconds_bucket
+    grpc_server_started_total process_resident_memory_bytes
+"""
+"""All that the dashboard and the alerts of etcd 3.7 name."""
+
+needs_promtool = pytest.mark.skipif(not shutil.which("promtool"), reason="there is no promtool")
+
+
+def alerts():
+    return [rule for group in yaml.safe_load(ALERTS.read_text())["groups"] for rule in group["rules"]]
+
+
+def panels():
+    """The queries of the dashboard, each with its legend."""
+    dashboard = json.loads((CONTRIB / "grafana-dashboard.json").read_text())
+    return [target for panel in dashboard["panels"] for target in panel["targets"]]
+
+
+@pytest.fixture(scope="module")
+def samples(tmp_path_factory):
+    """Those of a leader that has served a write, an error and a watch, and has backups."""
+    directory = tmp_path_factory.mktemp("contrib")
+    cluster = RealCluster(directory, nodes=2, backup_dir=directory / "backups")
+    for node, port in zip(cluster.nodes, quiet_ports(2), strict=True):
+        node.environment["DANUBE_RAFT_HEALTH_LISTEN"] = f"127.0.0.1:{port}"
+
+    def scraped():
+        leader = cluster.await_leader()
+        with leader.store() as store, store.watch("/a") as watch, pytest.raises(LeaseNotFound):
+            store.put("/a", 1)
+            watch.changes(5_000)
+            store.put("/b", 1, lease=7)
+        with urllib.request.urlopen(
+            f"http://{leader.environment['DANUBE_RAFT_HEALTH_LISTEN']}/metrics"
+        ) as page:
+            found = [
+                each
+                for family in text_string_to_metric_families(page.read().decode())
+                for each in family.samples
+            ]
+        return found if any(each.labels.get("error") == "LeaseNotFound" for each in found) else None
+
+    with cluster:
+        return until(scraped, "the error in the metrics")
+
+
+@pytest.mark.process
+def test_a_node_has_every_metric_and_label_that_the_dashboard_and_the_alerts_name(samples):
+    queries = [json.dumps(each) for each in (*alerts(), *panels())]
+    assert len(queries) > 30
+    for query in queries:
+        metrics = set(re.findall(r"danube_raft_\w+", query))
+        assert metrics <= {each.name for each in samples}, query
+        labels = {
+            *re.findall(r"\{\{ ?(?:\$labels\.)?(\w+) ?\}\}", query),
+            *re.findall(r"(\w+)(?:=~|!~|=)\\", query),
+        }
+        labels.update(label for group in re.findall(r"by \((.*?)\)", query) for label in group.split(", "))
+        known = {label for each in samples if each.name in metrics for label in each.labels}
+        assert labels <= known | {"job", "instance"}, query
+
+
+@pytest.mark.process
+def test_a_node_has_the_metrics_of_etcds_dashboard_and_alerts(samples):
+    assert set(OF_ETCDS_MIXIN.split()) <= {each.name for each in samples}
+    value = {(each.name, each.labels.get("grpc_code")): each.value for each in samples}
+    assert value["etcd_server_has_leader", None] == 1
+    assert value["etcd_mvcc_db_total_size_in_bytes", None] == value["danube_raft_state_bytes", None] > 0
+    assert value["grpc_server_handled_total", "OK"] > 0
+    assert value["grpc_server_handled_total", "InvalidArgument"] > 0
+
+
+@needs_promtool
+def test_prometheus_understands_all_queries(tmp_path):
+    rules = [
+        {"record": f"panel{at}", "expr": each["expr"].replace("$__rate_interval", "1m")}
+        for at, each in enumerate(panels())
+    ]
+    (tmp_path / "panels.yaml").write_text(yaml.safe_dump({"groups": [{"name": "panels", "rules": rules}]}))
+    done = ran("promtool", "check", "rules", ALERTS, tmp_path / "panels.yaml")
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
+@needs_promtool
+@pytest.mark.parametrize(
+    ("metrics", "firing"),
+    [
+        ({"up": (1, 1, 1), "danube_raft_has_leader": (1, 1, 1)}, []),
+        ({"up": (1, 1, 0), "danube_raft_has_leader": (1, 1)}, ["NodeDown"]),
+        ({"up": (1, 0, 0), "danube_raft_has_leader": (0,)}, ["NodeDown", "MajorityDown", "NoLeader"]),
+        ({"up": (1, 1, 1), "danube_raft_has_leader": (1, 1, 0)}, ["NodeCutOff"]),
+        (
+            {
+                "danube_raft_backup_age_seconds": (9000, 100),
+                "danube_raft_backup_interval_seconds": (3600, 3600),
+            },
+            [],
+        ),
+        (
+            {
+                "danube_raft_backup_age_seconds": (9000, 8000),
+                "danube_raft_backup_interval_seconds": (3600, 3600),
+            },
+            ["BackupIsOld"],
+        ),
+        (
+            {"danube_raft_low_space": (0, 1), "danube_raft_state_bytes": (1.8e9, 1.8e9)},
+            ["DiskFull", "StoreNearlyFull"],
+        ),
+    ],
+)
+def test_which_alerts_fire_after_a_quarter_of_an_hour(tmp_path, metrics, firing):
+    series = [
+        {"series": f'{name}{{job="danube-raft",instance="host{host}"}}', "values": f"{value}+0x15"}
+        for name, values in metrics.items()
+        for host, value in enumerate(values)
+    ]
+    query = {
+        "expr": 'group by (alertname) (ALERTS{alertstate="firing"})',
+        "eval_time": "15m",
+        "exp_samples": [{"labels": f'{{alertname="DanubeRaft{name}"}}', "value": 1} for name in firing],
+    }
+    case = {
+        "rule_files": [str(ALERTS)],
+        "tests": [{"interval": "1m", "input_series": series, "promql_expr_test": [query]}],
+    }
+    (tmp_path / "case.yaml").write_text(yaml.safe_dump(case))
+    done = ran("promtool", "test", "rules", tmp_path / "case.yaml")
+    assert done.returncode == 0, done.stdout + done.stderr

@@ -1,0 +1,145 @@
+"""The page of `danube-raft ui` in a real browser, about a real cluster with keys."""
+
+import os
+import shutil
+import subprocess
+import sys
+from contextlib import ExitStack, contextmanager
+
+import pytest
+from cluster_keys import ClusterKeys
+from playwright.sync_api import expect, sync_playwright
+from real_cluster import RealCluster
+from real_node import WAIT_S, at_newest_level, until
+
+CHROMIUM = shutil.which("chromium") or shutil.which("chromium-browser") or shutil.which("google-chrome")
+MARKUP = "<img src=x onerror=document.write(1)><script>alert(1)<script>"
+
+pytestmark = [
+    pytest.mark.process,
+    pytest.mark.timeout(180, method="signal"),
+    pytest.mark.skipif(not CHROMIUM, reason="there is no Chromium to show the page"),
+]
+
+
+@contextmanager
+def opened(browser, cluster, key_file, **options):
+    """The page as the holder of this key sees it. It must have no error, and load nothing from elsewhere."""
+    command = [sys.executable, "-m", "danube_raft_cli", "ui", "--no-browser", "--key-file", key_file]
+    with ExitStack() as ends:
+        ui = ends.enter_context(
+            subprocess.Popen(
+                [*command, "--endpoints", cluster.endpoints[0]], stdout=subprocess.PIPE, text=True
+            )
+        )
+        ends.callback(ui.kill)
+        address, wrong = ui.stdout.readline().strip(), []
+        page = ends.enter_context(browser.new_page(**options))
+        page.on("pageerror", lambda error: wrong.append(str(error)))
+        page.on("console", lambda message: "Content Security" in message.text and wrong.append(message.text))
+        page.on("request", lambda request: request.url.startswith(address) or wrong.append(request.url))
+        page.goto(address)
+        yield page
+        assert not wrong
+        ui.terminate()
+        assert ui.wait(WAIT_S) == 0
+        expect(page.locator("#troubles")).to_contain_text("danube-raft ui does not answer")
+
+
+def go(page, *links):
+    """With the keyboard."""
+    for name in links:
+        page.get_by_role("link", name=name, exact=True).press("Enter")
+
+
+def fits(page):
+    return page.evaluate("() => document.documentElement.scrollWidth <= document.documentElement.clientWidth")
+
+
+def as_admin(page, cluster, store):
+    expect(page.locator("#nodes tbody tr")).to_have_count(3)
+    expect(page.locator("#nodes")).to_contain_text("leader")
+
+    go(page, "Keys", "/topics/", MARKUP)
+    expect(page.get_by_label("Value")).to_have_value(f'"{MARKUP}"')
+    go(page, "orders")
+    expect(page.get_by_label("Value")).to_have_value("2")
+    page.get_by_label("Value").fill("3")
+    page.keyboard.press("Tab")
+    page.keyboard.press("Enter")
+    expect(page.locator("#record")).to_contain_text("Saved.")
+    assert store.get("/topics/orders").value == 3
+    expect(page.locator("#record tbody td:last-child")).to_have_text(["2", f'"{MARKUP}"'])
+
+    go(page, "Changes")
+    expect(page.locator("#following")).to_contain_text("0 changes so far")
+    store.put(f"/news/{MARKUP}", MARKUP)
+    expect(page.locator("#events")).to_contain_text(f"/news/{MARKUP}")
+
+    go(page, "Locks")
+    expect(page.locator("#held tbody tr")).to_contain_text([MARKUP])
+
+    with store.watch("/watched/") as watch:
+        until(lambda: watch.changes(10) or watch.connected, "the watch")
+        go(page, "Load")
+        expect(page.locator("#usage")).to_contain_text("/watched/")
+    assert page.locator("img, main script").count() == 0
+
+    go(page, "Cluster")
+    expect(page.locator("#plots svg")).to_have_count(4)
+    # It is the only node that the command was told of.
+    cluster.nodes[0].kill_all()
+    expect(page.locator("#troubles .problem").first).to_contain_text(
+        f"{cluster.endpoints[0]} does not answer"
+    )
+    expect(page.locator("#troubles")).to_contain_text("2 of 3 voters work")
+
+
+def as_viewer(page):
+    expect(page.locator("#nodes tbody tr")).to_have_count(3)
+    assert fits(page)
+    assert page.evaluate("() => getComputedStyle(document.body).backgroundColor") == "rgb(17, 22, 28)"
+    go(page, "Load")
+    expect(page.locator("#usage")).to_contain_text("Only admins")
+    go(page, "Keys", "/topics/", MARKUP)
+    expect(page.locator("#record")).to_contain_text("You may not change this key.")
+    expect(page.get_by_role("button", name="Save")).to_have_count(0)
+    assert fits(page)
+    page.goto(f"{page.url.partition('#')[0]}#keys//{b'/secret'.hex()}")
+    expect(page.locator("#record .problem")).to_contain_text("/secret")
+    expect(page.locator("#folder")).not_to_contain_text("/secret")
+    assert "hidden value" not in page.content()
+
+
+def test_a_viewer_on_a_telephone_and_an_admin_at_a_keyboard(tmp_path, monkeypatch):
+    keys = ClusterKeys(tmp_path / "cluster.key")
+    monkeypatch.setenv("DANUBE_RAFT_KEY_FILE", admin := str(keys.write_admin(tmp_path / "admin.key")))
+    expect.set_options(timeout=30_000)
+    with (
+        RealCluster(tmp_path, cluster_key_file=keys.path) as cluster,
+        cluster.store(1) as store,
+        sync_playwright() as playwright,
+        playwright.chromium.launch(executable_path=CHROMIUM) as browser,
+    ):
+        at_newest_level(store)
+        for key, value in (
+            (f"/topics/{MARKUP}", MARKUP),
+            ("/topics/orders", MARKUP),
+            ("/topics/orders", 2),
+            ("/secret", "hidden value"),
+        ):
+            store.put(key, value)
+        store.try_lock("/leaders/jobs", store.lease_grant(600_000), value=MARKUP)
+        arguments = ("user", "add", "viewer", "--read", "/topics", "--endpoints", cluster.endpoints[1])
+        cluster.nodes[1].run(*arguments, cwd=tmp_path, env=os.environ, check=True)
+
+        with opened(
+            browser,
+            cluster,
+            tmp_path / "viewer.key",
+            viewport={"width": 360, "height": 640},
+            color_scheme="dark",
+        ) as page:
+            as_viewer(page)
+        with opened(browser, cluster, admin) as page:
+            as_admin(page, cluster, store)
