@@ -84,7 +84,7 @@ def _silent(node: SeenNode) -> Remark:
     if not node.silence:
         return Remark(PROBLEM, f"{node.name} does not serve: {node.error}")
     why, step = _SILENCES[node.silence]
-    if node.member.get("reachable") and node.silence != HANGS:
+    if node.member.get("reachable") and node.silence not in (HANGS, REFUSES):
         why, step = (
             "but the leader reaches it",
             "if it is not just starting, check client_advertise and the way from here to it",
@@ -412,6 +412,7 @@ class ElectionLine(NamedTuple):
 
     age_ms: int
     node: str
+    term: int
     event: str
     text: str
 
@@ -425,15 +426,16 @@ def _renamed(text: str, node: SeenNode, survey: Survey) -> str:
 
 
 def election_lines(survey: Survey) -> list[ElectionLine]:
-    """Those of all nodes, the newest first. Of several about one election: that of the first node that noticed it."""
-    found: dict[tuple[int, str, str], ElectionLine] = {}
+    """Those of all nodes, the newest first. Of several about one election: that of the winner, or else of the first node that noticed it."""
+    found: dict[tuple[int, str, str], tuple[bool, ElectionLine]] = {}
     for node in _diagnosed(survey):
         for age_ms, term, event, text in node.diagnostics["elections"]:
             if event != "found":
-                line = ElectionLine(age_ms, node.name, event, _renamed(text, node, survey))
+                line = ElectionLine(age_ms, node.name, term, event, _renamed(text, node, survey))
                 key = term, event, f"{node.name} {age_ms}" if event == "kept" else ""
-                found[key] = max(line, found.get(key, line))
-    return sorted(found.values())
+                ranked = text.startswith("this node"), line
+                found[key] = max(ranked, found.get(key, ranked))
+    return sorted(line for _, line in found.values())
 
 
 def elections(survey: Survey) -> list[Remark]:
@@ -442,9 +444,15 @@ def elections(survey: Survey) -> list[Remark]:
     if not recent:
         return [Remark(OK, f"none in the last {shown_time(RECENT_MS)}")] if _diagnosed(survey) else []
     newest = recent[0]
-    cause = next(
-        (line for line in recent if line.event == "lost" and line.age_ms - newest.age_ms < NOW_MS), newest
+    before = max(
+        (line.term for line in recent if line.event == "elected" and line.term < newest.term), default=0
     )
+    losses = (
+        line
+        for line in recent
+        if line.event == "lost" and line.term >= before and line.age_ms - newest.age_ms < NOW_MS
+    )
+    cause = next(losses, newest)
     count = sum(line.event == "elected" for line in recent)
     more = f" ({count} elections in the last {shown_time(RECENT_MS)})" if count > 1 else ""
     text = f"{shown_time(cause.age_ms)} ago, {cause.text}{more}"
@@ -515,7 +523,13 @@ def backups(survey: Survey) -> list[Remark]:
                 )
             )
     if not made:
-        return found or [Remark(NOTE, "the first one is not written yet")]
+        return found or [
+            Remark(
+                NOTE,
+                "the first one is not written yet",
+                "if that stays so, check that backup_dir does not hang",
+            )
+        ]
     return _or_else(
         found, f"the newest one is {shown_time(min(made)[0])} old, and has {shown_bytes(min(made)[1])}"
     )

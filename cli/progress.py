@@ -6,7 +6,6 @@ A thread draws it, so the work itself only has to say what it does, and may bloc
 from __future__ import annotations
 
 import os
-import shutil
 import sys
 import threading
 import time
@@ -81,9 +80,7 @@ class ProgressBar:
             with self._writing:
                 if not self._ended.is_set():
                     self._has_bar = is_terminal
-                    _write(
-                        CLEAR + text[: shutil.get_terminal_size().columns - 1] if is_terminal else f"{text}\n"
-                    )
+                    _write(CLEAR + text[: _columns() - 1] if is_terminal else f"{text}\n")
 
     def text(self, seconds: float, with_bar: bool) -> str:
         """One line about it."""
@@ -101,6 +98,13 @@ class ProgressBar:
             ]
             parts.append(f"{' of '.join(amounts) if total else amounts[0]} {self.unit},")
         return " ".join([*parts, f"{seconds:.0f} s"])
+
+
+def _columns() -> int:
+    """Those of stderr: stdout may be a pipe."""
+    with suppress(OSError, ValueError):
+        return os.get_terminal_size(sys.stderr.fileno()).columns or 80
+    return 80
 
 
 def _write(text: str) -> None:

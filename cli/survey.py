@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import socket
 import time
+from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -41,6 +42,8 @@ class SeenNode:
     error: str = ""
     silence: str = ""
     """Of a node that does not answer: what its port does. REFUSES, HANGS, UNREACHABLE or UNRESOLVED."""
+    is_foreign: bool = False
+    """Whether it belongs to another cluster than most of the nodes."""
     answer_ms: float = 0.0
     clock_ms: float | None = None
     """How far its clock is ahead of that of this host, to within half of `answer_ms`."""
@@ -102,6 +105,15 @@ def _knock(endpoint: str) -> str:
     return HANGS
 
 
+def _refuse_other_clusters(nodes: list[SeenNode]) -> None:
+    """A node of another cluster than most counts as one that does not serve."""
+    clusters = Counter(node.status["cluster_id"] for node in nodes if node.status.get("cluster_id"))
+    for node in nodes:
+        if (own := node.status.get("cluster_id")) and own != (usual := clusters.most_common(1)[0][0]):
+            node.error = f"it belongs to cluster {own}, and the others to cluster {usual}"
+            node.status, node.diagnostics, node.clock_ms, node.is_foreign = {}, {}, None, True
+
+
 class Surveyor:
     """Looks at a cluster again and again. It remembers the members, and so goes on when the given endpoints are gone."""
 
@@ -114,6 +126,7 @@ class Surveyor:
     def take(self) -> Survey:
         """Ask all nodes."""
         asked = self._ask_all([*self._endpoints, *(row["client_addr"] for row in self._members)], {})
+        _refuse_other_clusters(list(asked.values()))
         self._members = self._find_members(Survey(list(asked.values())))
         if not self._members:
             return Survey(list(asked.values()))
@@ -132,7 +145,10 @@ class Surveyor:
                 )
             node.member = row
             nodes.append(node)
-        survey = Survey(nodes)
+        survey = Survey(
+            nodes
+            + [node for node in asked.values() if node.is_foreign and all(node is not each for each in nodes)]
+        )
         if survey.leader is not None and any(row["kind"] == "learner" for row in self._members):
             with suppress(DanubeRaftError):
                 survey.history = self._store.member_history()

@@ -56,6 +56,8 @@ def gather(store: MetadataStore, survey: Survey, order: Order = Order.REQUESTS) 
 
     def ask(node: SeenNode) -> dict[str, Any] | DanubeRaftError:
         try:
+            if node.status and "version" not in node.status:
+                return DanubeRaftError(f"{node.name} runs 0.1.0, which does not count its load: update it")
             return store.usage(node.endpoint) if node.status else NoConnection(node.error)
         except DanubeRaftError as error:
             return error

@@ -13,7 +13,9 @@ import os
 import signal
 import sys
 import threading
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
 from typing import Annotated
 
 import typer
@@ -40,21 +42,43 @@ def ui(
     from .answers import Answers
     from .server import PageServer
 
-    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    for number in (signal.SIGTERM, signal.SIGHUP):
+        if signal.getsignal(number) != signal.SIG_IGN:
+            signal.signal(number, signal.default_int_handler)
     with (
         settings.store(raw=True) as store,
         PageServer(port, Answers(store, settings.endpoints)) as server,
+        ExitStack() as ends,
         suppress(KeyboardInterrupt),
     ):
         line(server.address)
         if not no_browser and _has_screen():
-            threading.Thread(target=_open, args=(server.ticket_address,), daemon=True).start()
+            way_in = ends.enter_context(_way_in(server.address))
+            threading.Thread(target=_open, args=(way_in,), daemon=True).start()
         server.serve_forever()
 
 
 def _has_screen() -> bool:
     """Without one, Python would start a browser for terminals, which cannot show the page."""
     return sys.platform != "linux" or any(map(os.environ.get, ("DISPLAY", "WAYLAND_DISPLAY", "BROWSER")))
+
+
+@contextmanager
+def _way_in(address: str) -> Iterator[str]:
+    """The address of a private file that leads to the page.
+
+    It is in the home directory if possible, and not hidden: a browser in a sandbox, as that of Ubuntu, sees no other place.
+    """
+    from tempfile import NamedTemporaryFile
+
+    home = os.path.expanduser("~")  # noqa: PTH111 -- Path.home raises for a user without one
+    place = home if os.access(home, os.W_OK) else None
+    with NamedTemporaryFile("w", dir=place, prefix="danube-raft-ui-", suffix=".html") as file:
+        file.write(
+            f'<!doctype html><meta http-equiv="refresh" content="0; url={address}"><title>danube-raft</title>'
+        )
+        file.flush()
+        yield Path(file.name).as_uri()
 
 
 def _open(address: str) -> None:

@@ -1,7 +1,7 @@
 """The HTTP server of the page. It has the key of its user, so nobody else may get in:
 
 - It listens on loopback only, and every path begins with a random token. Other users of the host do not know that.
-- The browser is started with a ticket that is good for one request: everybody can see the arguments of a process.
+- The token is in no argument of a process, where everybody could see it: the browser gets a file that only its owner can read.
 - A request must name a loopback host. Otherwise a foreign site could point its own name here, and read the answers.
 - A change is a POST of JSON, which a browser does not send to another site without asking it first.
 - The page may run its own script and talk to this server, and nothing else. So a value with markup in it could do no harm even if the page
@@ -65,9 +65,7 @@ class PageServer(ThreadingMixIn, TCPServer):
         self.page = resources.files(__package__).joinpath("page.html").read_text(encoding="utf-8")
         self.policy = _policy(self.page)
         self.token = secrets.token_urlsafe(24)
-        self.tickets = [secrets.token_urlsafe(24)]
-        root = f"http://127.0.0.1:{self.server_address[1]}"
-        self.address, self.ticket_address = f"{root}/{self.token}/", f"{root}/{self.tickets[0]}/"
+        self.address = f"http://127.0.0.1:{self.server_address[1]}/{self.token}/"
 
     def handle_error(self, request: Any, client_address: Any) -> None:
         """Ignore browsers that have left. Anything else is a bug."""
@@ -85,16 +83,13 @@ class _PageRequest(BaseHTTPRequestHandler):
         """What follows the token, and the query. None: the request is answered already."""
         url = urlsplit(self.path)
         token, slash, name = url.path.removeprefix("/").partition("/")
-        if _HOST.fullmatch(self.headers.get("Host", "")):
-            is_right = secrets.compare_digest(token.encode(), self.server.token.encode())
-            if is_right and slash:
+        if _HOST.fullmatch(self.headers.get("Host", "")) and secrets.compare_digest(
+            token.encode(), self.server.token.encode()
+        ):
+            if slash:
                 return name, dict(parse_qsl(url.query, keep_blank_values=True))
-            if is_right or any(
-                secrets.compare_digest(token.encode(), ticket.encode()) for ticket in self.server.tickets
-            ):
-                self.server.tickets = []
-                self._send(HTTPStatus.SEE_OTHER, "text/plain", b"", Location=f"/{self.server.token}/")
-                return None
+            self._send(HTTPStatus.SEE_OTHER, "text/plain", b"", Location=f"/{self.server.token}/")
+            return None
         self._send(
             HTTPStatus.NOT_FOUND, "text/plain", b"Open the address that `danube-raft ui` has printed.\n"
         )

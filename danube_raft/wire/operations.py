@@ -108,7 +108,7 @@ OPERATIONS: dict[str, Operation] = {
     "lease_list": Operation(
         WRITE,
         (Argument("first", arguments.lease_or_none, 0),),
-        "[lease, ttl_ms, milliseconds left, number of its keys] of the next leases from this id on, none after the last",
+        "[lease, ttl_ms, milliseconds left, number of its keys] of the next leases from this id on, none after the last; ids from 2^53 on only if `first` is one of them",
         needs.write_anything,
         repeatable=True,
     ),

@@ -6,7 +6,7 @@ import time
 from types import SimpleNamespace
 
 import pytest
-from real_node import at_newest_level, free_ports, until
+from real_node import at_newest_level, free_ports, own_node, until
 
 from danube_raft import MetadataStore
 from danube_raft_cli import checks, top
@@ -153,3 +153,21 @@ def test_top_names_the_busiest_prefix_and_prints_keys_as_text(tell, live, monkey
     assert [each["prefix"] for each in found["prefixes"] if each["watches"]] == ["/top/watched/"]
     assert "/top/" in shown
     assert "\x1b" not in shown
+
+
+def test_a_crash_soon_after_a_transfer_is_not_taken_for_it(three):
+    three.nodes[0].diagnostics["elections"] = [
+        (9_000, 2, "lost", "this node lost the leadership: it handed over")
+    ]
+    three.nodes[2].diagnostics["elections"] = [
+        (8_900, 3, "elected", "host2:7650 (node 2) was elected"),
+        (1_000, 4, "elected", "this node was elected: the connection was closed"),
+    ]
+    assert "the connection was closed (2 elections" in troubles(three)[0].text
+
+
+def test_an_endpoint_of_another_cluster_is_named(run, live, tmp_path):
+    with own_node(tmp_path / "data") as other:
+        done = run("doctor", "--endpoints", f"{live.endpoint},{other.endpoint}")
+    assert done.code == 1
+    assert f"{other.endpoint} does not serve: it belongs to cluster" in done.out.splitlines()[0]

@@ -23,7 +23,6 @@ def screen(monkeypatch):
     """Call it in the test: pytest sets stderr anew when that begins."""
     monkeypatch.delenv("DANUBE_RAFT_PROGRESS")
     monkeypatch.setenv("TERM", "xterm")
-    monkeypatch.setenv("COLUMNS", "80")
     for name in ("QUIET_S", "BAR_S", "LINE_S"):
         monkeypatch.setattr(progress, name, 0.01)
 

@@ -5,6 +5,7 @@ import json
 import random
 import threading
 from contextlib import closing
+from pathlib import Path
 from urllib.parse import urlsplit
 
 import pytest
@@ -62,10 +63,19 @@ def test_only_the_right_address_gets_in(server):
     assert fetch(server.address, Host="attacker.example:80")[0] == 404
 
 
-def test_the_ticket_of_the_browser_is_good_once(server):
-    status, headers, _ = fetch(server.ticket_address)
-    assert (status, headers["Location"]) == (303, f"/{server.token}/")
-    assert fetch(server.ticket_address)[0] == 404
+def test_the_browser_gets_a_private_file_instead_of_the_token(tell, start, tmp_path):
+    browser = tmp_path / "browser"
+    browser.write_text('#!/bin/sh\necho "$1"\n')
+    browser.chmod(0o700)
+    ui = start("ui", BROWSER=str(browser), HOME=str(tmp_path))
+    address, given = (ui.stdout.readline().strip() for _ in range(2))
+    file = Path(urlsplit(given).path)
+    assert address in file.read_text()
+    assert (file.parent, file.stat().st_mode & 0o077) == (tmp_path, 0)
+    assert fetch(address)[0] == 200
+    ui.terminate()
+    assert ui.wait(20) == 0
+    assert not file.exists()
 
 
 def test_a_change_is_a_post_of_json(server, store):

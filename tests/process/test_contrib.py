@@ -63,10 +63,11 @@ def samples(tmp_path_factory):
                 for family in text_string_to_metric_families(page.read().decode())
                 for each in family.samples
             ]
-        return found if any(each.labels.get("error") == "LeaseNotFound" for each in found) else None
+        # Each process reports at its own time.
+        return found if {"error", "peer"} <= {label for each in found for label in each.labels} else None
 
     with cluster:
-        return until(scraped, "the error in the metrics")
+        return until(scraped, "the error and the follower in the metrics")
 
 
 @pytest.mark.process

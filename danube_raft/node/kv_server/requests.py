@@ -9,7 +9,7 @@ from typing import Any
 import msgpack
 
 from danube_raft.config import NEVER, Config
-from danube_raft.errors import DanubeRaftError
+from danube_raft.errors import BY_CODE, DanubeRaftError
 from danube_raft.node.handler import CLIENTS, Envelope
 from danube_raft.node.logs import LineLimit
 from danube_raft.node.usage import Usage
@@ -107,6 +107,8 @@ class Replies:
         answer = self._pack(
             (VERSION, request_id, status, self._cluster_id, self._node_id, self.term, revision, *result)
         )
+        if status:
+            self.errors[BY_CODE.get(status, DanubeRaftError).__name__] += 1
         if self.usage is not None:
             self.usage.answered(envelope, request_id, status, len(answer))
         waiting = self._waiting.get(envelope)
@@ -125,7 +127,6 @@ class Replies:
         self._waiting.setdefault(envelope, []).append(reply)
 
     def error(self, envelope: Envelope, request_id: int, revision: int, error: DanubeRaftError) -> None:
-        self.errors[type(error).__name__] += 1
         self.add(envelope, request_id, error.code, revision, (error.message, error.details))
 
     def take(self, outbox: list[tuple[str, Any]]) -> None:

@@ -145,7 +145,7 @@ class NodeCollector(Collector):
                         yield make(name, what, report[name])
         yield from _counted(reports)
         errors = CounterMetricFamily(
-            PREFIX + "request_errors", "Requests that this node refused or gave up.", labels=["error"]
+            PREFIX + "request_errors", "Requests that ended with an error.", labels=["error"]
         )
         for name, count in reports.get(KV, {}).get("request_errors", {}).items():
             errors.add_metric([name], count)
