@@ -23,6 +23,9 @@ more than a frame wait is reset. A single answer may be larger."""
 STALLED_BYTES = 32 << 20
 """The same limit for a client that has taken nothing for a second. Beyond it, a request is reset if the client sends more while its answer
 waits."""
+"""The same limit for a client that has taken nothing for a second."""
+PORT_BYTES = 288 << 20
+"""Answers and unfinished messages of all connections together. Once a second, the port closes connections until they are no more."""
 CONTROL_FRAMES = 2_000
 """Frames per second that carry no request: settings, resets, priorities, empty data, and pings but the first after an answer."""
 PREFACE_S = 10.0

@@ -110,6 +110,17 @@ class HttpConnection(asyncio.Protocol):
 
     # ---------------------------------------------------------------- what the port calls
 
+    def burden(self) -> tuple[bool, int]:
+        """Whether its client has stopped reading, and the bytes that are kept for it: answers, and unfinished messages."""
+        size = self._transport.get_write_buffer_size()
+        if isinstance(self._speaks, Http2):
+            return not self._speaks.has_moved, size + self._speaks.unsent + self._speaks.held
+        return self._is_paused, size
+
+    def abort(self) -> None:
+        """Close the connection, and drop what waits."""
+        self._transport.abort()
+
     def check(self, now: float) -> None:
         """Close the connection if its client is too slow."""
         if isinstance(self._speaks, Http2):
@@ -183,9 +194,26 @@ class GrpcPort:
         if self._refused:
             log.warning("refused %d connections: there are %d already", self._refused, self._connections_max)
             self._refused = 0
+        self._shed()
         for connection in tuple(self.connections):
             connection.check(loop.time())
         self._checks = loop.call_later(CHECK_S, self._check)
+
+    def _shed(self) -> None:
+        """Close connections while all together keep too much: first those whose clients do not read, and of them the largest."""
+        burdens = {connection: connection.burden() for connection in self.connections}
+        excess = sum(size for _, size in burdens.values()) - limits.PORT_BYTES
+        if excess <= 0:
+            return
+        closed = 0
+        for connection in sorted(burdens, key=burdens.__getitem__, reverse=True):
+            if excess > 0 and (size := burdens[connection][1]):
+                connection.abort()
+                excess -= size
+                closed += 1
+        log.warning(
+            "closed %d connections: more than %d MiB waited for clients", closed, limits.PORT_BYTES >> 20
+        )
 
     async def leave(self, wait_s: float) -> None:
         """Stop to listen, and close each connection as soon as its requests are answered, or after this time."""

@@ -3,6 +3,10 @@
 import asyncio
 import socket
 
+from h2.connection import H2Connection
+from http2_client import REQUEST
+
+from danube_raft.grpc import limits
 from danube_raft.grpc.port import GrpcPort
 
 
@@ -27,3 +31,36 @@ def test_each_answer_leaves_at_once():
             return is_quick
 
     assert asyncio.run(run())
+
+
+async def test_clients_that_read_nothing_share_one_limit(monkeypatch):
+    """Each stays below the limit of a connection. The fuzzer filled 1.5 GiB so, with some hundred connections that had watches."""
+    monkeypatch.setattr(limits, "PORT_BYTES", 5 << 20)
+    served, writers = asyncio.Queue(), []
+    with socket.socket() as bound:
+        bound.bind(("127.0.0.1", 0))
+        port = GrpcPort(served.put_nowait, 10)
+        await port.listen(bound)
+        port._checks.cancel()
+        exchanges = []
+        for size in (0, 1 << 20, 2 << 20, 3 << 20, 4 << 20):
+            client = H2Connection()
+            client.initiate_connection()
+            client.send_headers(1, REQUEST, end_stream=True)
+            writers.append((await asyncio.open_connection(*bound.getsockname()))[1])
+            writers[-1].write(client.data_to_send())
+            exchanges.append(await served.get())
+            exchanges[-1].begin(200, {})
+            exchanges[-1].write(bytes(size))
+        port._check()
+        await asyncio.gather(*map(closing, exchanges[3:]))
+        assert [each.is_over for each in exchanges] == [False, False, False, True, True]
+        for writer in writers:
+            writer.close()
+        await port.leave(0)
+
+
+def closing(exchange):
+    closed = asyncio.get_running_loop().create_future()
+    exchange.on_close = lambda: closed.set_result(None)
+    return closed
