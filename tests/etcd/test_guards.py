@@ -9,7 +9,7 @@ from real_node import until
 
 from danube_raft.errors import LeaseNotFound, NoLeader
 from danube_raft.grpc.call import Status
-from danube_raft.node.etcd import election, kv, lease, messages, watch
+from danube_raft.node.etcd import election, kv, lease, messages, pages, watch
 from danube_raft.node.etcd.records import EtcdError
 from danube_raft.wire.operations import OPERATIONS
 from tests.etcd.gateway import ask
@@ -113,7 +113,7 @@ async def test_whole_revisions_do_not_wait_for_the_rest_of_a_later_one():
 
 
 def test_ranges_share_one_budget_in_which_keys_count(monkeypatch):
-    monkeypatch.setattr(kv, "ANSWER_BYTES", 3_000)
+    monkeypatch.setattr(pages, "ANSWER_BYTES", 3_000)
     page = reply((record("a" * 2_000, 2),), b"token", 2, 1, 1)
 
     def begun():

@@ -6,6 +6,7 @@
     service.py    what a service is, and how it runs
     kv.py, watch.py, lease.py, cluster.py, maintenance.py, locks.py, election.py     the services
     records.py    what they share: headers, records, spans and errors
+    pages.py      the limit for what reads keep
     gateway.py    the same calls as JSON
     front.py      takes each request, and finds what serves it
     process.py    the life of the process, and TLS

@@ -94,6 +94,7 @@ class Observer:
             answer = messages.LeaderResponse()
             fill(answer.kv, queue[0])
             return answered(answer, reply)
+        del queue
         yield Ask(WAIT, (self._name + b"/", reply[R_REVISION], LOOK_MS), None, 2 * LOOK_MS)
         return None
 

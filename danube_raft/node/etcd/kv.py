@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Generator, Iterable
 from operator import itemgetter
-from typing import Any, ClassVar, Final
+from typing import Any, Final
 
 from danube_raft.errors import Compacted
 from danube_raft.grpc.call import Status
 from danube_raft.node.etcd import messages
+from danube_raft.node.etcd.pages import Pages
 from danube_raft.node.etcd.records import EtcdError, answered, check_key, end_of, fill, refused
 from danube_raft.node.etcd.service import Ask, Plan
 from danube_raft.node.transport.node_link import Reply
@@ -25,33 +26,6 @@ FIELDS: Final = ("version", "create_revision", "mod_revision", "value", "lease")
 """What a condition compares."""
 RELATIONS: Final = ("=", ">", "<", "!=")
 DESCEND: Final = 2
-ANSWER_BYTES: Final = 256 << 20
-"""The records of all ranges that wait for their next page, and so about the largest answer. Most clients take far less."""
-RECORD_COST: Final = 100
-"""What a record counts beside its key and value."""
-
-
-class Pages:
-    """The share of one range in `ANSWER_BYTES`."""
-
-    __slots__ = ("_own",)
-    _all: ClassVar[int] = 0
-
-    def __init__(self) -> None:
-        self._own = 0
-
-    def keep(self, page: Iterable[tuple[Any, ...]]) -> None:
-        """Count a page that waits for the next one. Raises EtcdError if there is no room."""
-        size = sum([RECORD_COST + len(record[0]) + len(record[1] or b"") for record in page])
-        self._own += size
-        Pages._all += size
-        if size and Pages._all > ANSWER_BYTES:
-            why = "request is too large" if self._own > ANSWER_BYTES else "too many requests"
-            raise refused(Status.RESOURCE_EXHAUSTED, why)
-
-    def free(self) -> None:
-        """The range has ended."""
-        Pages._all -= self._own
 
 
 # ---------------------------------------------------------------- reading
@@ -60,18 +34,14 @@ class Pages:
 def find(request: Any) -> Plan:
     """Serve Range."""
     check_key(request.key)
-    if not 0 <= request.sort_order <= DESCEND or not 0 <= request.sort_target < len(TARGETS):
-        raise refused(Status.INVALID_ARGUMENT, "invalid sort option")
+    _check_order(request)
     level = STALE if request.serializable else LINEARIZABLE
     if request.revision > 1:
         yield from _hide_spare_revision(request, level)
     answer = messages.RangeResponse()
     if request.range_end:
-        pages = Pages()
-        try:
+        with Pages() as pages:
             yield from _find_all(request, level, answer, pages)
-        finally:
-            pages.free()
         return answer
     reply = yield Ask("get", (request.key, _positive(request.revision)), level)
     record = reply[RESULT]
@@ -80,6 +50,11 @@ def find(request: Any) -> Plan:
         if not request.count_only and _is_chosen(request, record):
             _add(answer, record, request.keys_only)
     return answered(answer, reply)
+
+
+def _check_order(request: Any) -> None:
+    if not 0 <= request.sort_order <= DESCEND or not 0 <= request.sort_target < len(TARGETS):
+        raise refused(Status.INVALID_ARGUMENT, "invalid sort option")
 
 
 def _hide_spare_revision(request: Any, level: str) -> Generator[Ask, Reply, None]:
@@ -299,6 +274,8 @@ def _txn_arguments(request: Any) -> tuple[Any, ...]:
 
 def _condition(compare: Any) -> tuple[Any, ...]:
     check_key(compare.key)
+    if not 0 <= compare.target < len(FIELDS) or not 0 <= compare.result < len(RELATIONS):
+        raise refused(Status.INVALID_ARGUMENT, "invalid comparison")
     field = FIELDS[compare.target]
     end: bytes | None = compare.range_end or None
     return (
@@ -332,6 +309,7 @@ def _step(operation: Any) -> tuple[Any, ...]:
 
 
 def _range_step(request: Any) -> tuple[Any, ...]:
+    _check_order(request)
     end = end_of(request.range_end) if request.range_end else request.key + b"\0"
     return (
         "range", b"", 1 if request.count_only else _positive(request.limit), request.keys_only, request.key, end, _positive(request.revision),

@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 from danube_raft.errors import Compacted
 from danube_raft.grpc.call import Status
 from danube_raft.node.etcd import messages
+from danube_raft.node.etcd.pages import Pages
 from danube_raft.node.etcd.records import EtcdError, answered, refused
 from danube_raft.node.etcd.service import WAIT, Ask, Plan
 from danube_raft.node.transport.node_link import Reply
@@ -50,12 +51,14 @@ def places(name: bytes) -> Generator[Ask, Reply, tuple[list[Record], Reply]]:
     """The places in the queue, the first one first, and an answer of the node whose header has their revision."""
     found: list[Record] = []
     token = None
-    while True:
-        reply = yield Ask("range", (name + b"/", None, token), LINEARIZABLE if token is None else STALE)
-        page, token, revision, _ = reply[R_RESULT:]
-        found += page
-        if token is None:
-            return sorted(found, key=itemgetter(2)), (*reply[:R_REVISION], revision)
+    with Pages() as pages:
+        while True:
+            reply = yield Ask("range", (name + b"/", None, token), LINEARIZABLE if token is None else STALE)
+            page, token, revision, _ = reply[R_RESULT:]
+            found += page
+            if token is None:
+                return sorted(found, key=itemgetter(2)), (*reply[:R_REVISION], revision)
+            pages.keep(page)
 
 
 def await_turn(name: bytes, lease: int, value: bytes | None) -> Generator[Ask, Reply, FirstPlace]:

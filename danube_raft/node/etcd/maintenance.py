@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Any, Final
 from zlib import crc32
 
@@ -63,10 +64,8 @@ def hash_kv(request: Any) -> Plan:
     while True:
         reply = yield Ask("range", (b"", None, token, revision), None if token is None else STALE)
         records, token, revision, *_ = reply[R_RESULT:]
-        for key, value, *numbers in records:
-            found = crc32(
-                b"%d %b %d %b %d %d %d" % (len(key), bytes_of(key), len(value), value, *numbers[:3]), found
-            )
+        found = _hashed(records, found)
+        del reply, records
         if token is None:
             break
     now = yield Ask("status")
@@ -74,6 +73,14 @@ def hash_kv(request: Any) -> Plan:
     compacted = now[R_RESULT].get("compaction_revision")
     answer.compact_revision = compacted + 1 if compacted else -1
     return answered(answer, reply)
+
+
+def _hashed(records: Iterable[tuple[Any, ...]], found: int) -> int:
+    for key, value, *numbers in records:
+        found = crc32(
+            b"%d %b %d %b %d %d %d" % (len(key), bytes_of(key), len(value), value, *numbers[:3]), found
+        )
+    return found
 
 
 def auth_status(request: Any) -> Plan:  # noqa: ARG001

@@ -85,7 +85,7 @@ class Execution:
         """Number of the request with which it waits for others; 0: it does not wait."""
 
     def give_up(self) -> None:
-        """The client has gone. The plan finishes what it has begun, but waits for nobody: such a request fails at once."""
+        """The client has gone. The plan finishes what it has begun, but waits for nobody and reads no more pages: such a request fails at once."""
         self._is_alone = True
         if self._wait:
             self._client.link.abandon(self._wait)
@@ -115,7 +115,7 @@ class Execution:
                 self._client.user, op, arguments, self.step, consistency, timeout_ms or self._timeout_ms
             )
             self._wait = number if op == WAIT else 0
-            if self._wait and self._is_alone:
+            if self._is_alone and op in (WAIT, "range"):
                 link.abandon(number)
 
 
