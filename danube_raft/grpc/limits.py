@@ -23,7 +23,6 @@ more than a frame wait is reset. A single answer may be larger."""
 STALLED_BYTES = 32 << 20
 """The same limit for a client that has taken nothing for a second. Beyond it, a request is reset if the client sends more while its answer
 waits."""
-"""The same limit for a client that has taken nothing for a second."""
 PORT_BYTES = 288 << 20
 """Answers and unfinished messages of all connections together. Once a second, the port closes connections until they are no more."""
 CONTROL_FRAMES = 2_000

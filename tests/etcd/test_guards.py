@@ -133,6 +133,31 @@ def test_ranges_share_one_budget_in_which_keys_count(monkeypatch):
     begun().send(page)
 
 
+@pytest.mark.parametrize("path", ["/v3electionpb.Election/Leader", "/v3electionpb.Election/Observe"])
+async def test_the_queue_of_an_election_counts_in_that_budget(path):
+    """The fuzzer filled 3 GiB with calls whose name was a prefix of many keys."""
+    call = Call(path)
+    call.send(name=b"e")
+    play(call, reply((record("e/" + "a" * 2_000, 2),), b"token", 2, 1))
+    assert pages.Pages._all > 2_000
+    play(call, failure(NoLeader))
+    assert pages.Pages._all == 0
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [
+        {"compare": [{"key": b"a", "target": 99}]},
+        {"compare": [{"key": b"a", "result": -1}]},
+        {"success": [{"request_range": {"key": b"a", "sort_target": 99}}]},
+    ],
+)
+def test_a_transaction_with_an_unknown_choice_is_invalid(fields):
+    with pytest.raises(EtcdError) as refusal:
+        next(kv.txn(messages.METHODS["/etcdserverpb.KV/Txn"].request(**fields)))
+    assert refusal.value.status == Status.INVALID_ARGUMENT
+
+
 async def test_an_observer_learns_the_leader_from_one_read():
     """A second read could fail, and would need another right."""
     call = Call("/v3electionpb.Election/Observe")

@@ -2,7 +2,7 @@
 
 What counts as a failure:
 
-- A process of a node ends, or has had more than 600 MiB of memory.
+- A process of a node ends, logs a traceback, or has had more than 600 MiB of memory.
 - A patient client gets an error, a wrong result or a gap in its watch, or waits longer than `--worst-ms`.
 
 Without keys, everybody is an admin and may pose as a member: the documentation says so. So the fuzzer leaves out peer messages in

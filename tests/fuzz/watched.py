@@ -36,9 +36,10 @@ class Watched:
                 )
         self.peaks = dict.fromkeys(self._processes, 0)
         self._ended = set()
+        self._with_bug = set()
 
     def look(self):
-        """What has gone wrong since the last look: processes that ended, or had too much memory."""
+        """What has gone wrong since the last look: processes that ended, had too much memory, or logged a bug."""
         found = []
         for key, process in self._processes.items():
             who = f"{key[0]}: the {key[1]} (pid {process.pid})"
@@ -48,6 +49,11 @@ class Watched:
             if key not in self._ended and not runs(process):
                 self._ended.add(key)
                 found.append(f"{who} has ended")
+        for node in self._cluster.nodes:
+            # The port for etcd's clients survives a bug in a service, and only logs it.
+            if node not in self._with_bug and node.logged("Traceback"):
+                self._with_bug.add(node)
+                found.append(f"{node.name} has logged a traceback")
         return found
 
     def __str__(self):

@@ -309,7 +309,11 @@ class _FullReport(Mapping[str, Any]):
         if name.endswith("_seconds"):
             return Histogram().report()
         # A process id has to be a real one. Any number will do for the others.
-        return {"members": [{"node_id": 9, "lag_entries": 1}], "counters": {"any": 1}}.get(name, os.getpid())
+        return {
+            "members": [{"node_id": 9, "lag_entries": 1}],
+            "counters": {"any": 1},
+            "request_errors": {"Any": 1},
+        }.get(name, os.getpid())
 
     def __iter__(self):
         return iter(())
