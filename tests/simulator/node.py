@@ -76,6 +76,7 @@ class Node:
         self.node_id = node_id = member.node_id
         self.address, self.client_address = member.raft_addr, member.client_addr
         self.founding = founding
+        self._begun = []
         """What it knows of its cluster before its log says it."""
         self.gone = ""
         """Why it never starts again; empty: it does."""
@@ -152,7 +153,7 @@ class Node:
             around.tell(StartedReadOnly(self.node_id))
         start = Boot(config, identity, self.founding, 1, self.read_only, self.replaces)
         saved = SnapshotFiles(self._snapshots(), Counter(), read_only=self.read_only)
-        begin = beginner(self._random)
+        begin = beginner(self._random, self._begun)
         make = OldKvServer if self.is_old else SeenKvServer
         self._kv = make(start._replace(keys=around.keys), Counter(), saved, begin)
         self._kv.loaded = self._loaded

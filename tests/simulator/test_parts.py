@@ -388,7 +388,7 @@ def test_an_unhurried_is_the_product_s_in_more_steps():
     expected, _ = made(Sliced)
     steps = set()
     for seed in range(20):
-        outcome, polls = made(beginner(random.Random(seed)))
+        outcome, polls = made(beginner(random.Random(seed), []))
         assert outcome == expected
         steps.add(polls)
     assert max(steps) > 1

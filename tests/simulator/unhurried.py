@@ -14,8 +14,12 @@ def split(chunks, size):
             yield chunk[start : start + size]
 
 
-def beginner(source):
-    """Begins such work: some KB a second, or some hundred."""
+def beginner(source, begun):
+    """Begins such work: some KB a second, or some hundred.
+
+    It stays in the list `begun`. Otherwise the garbage collector would let the work of a crashed node delete its file, at a time that
+    no seed decides.
+    """
 
     def begin(name, work):
         size = source.choice((50, 500, 5_000) if name == b"dr-snapshot" else (500, 5_000))
@@ -23,6 +27,7 @@ def beginner(source):
         def slowly(machine):
             return split(encode(machine), size)
 
-        return Sliced(name, work, slowly, source.choice((1, 5, 40)))
+        begun.append(Sliced(name, work, slowly, source.choice((1, 5, 40))))
+        return begun[-1]
 
     return begin

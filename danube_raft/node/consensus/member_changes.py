@@ -129,7 +129,8 @@ class MemberChanges:
             log.info("%s (node %d) is joining: bringing it up to date", join.raft_addr, sender)
             node = self.joining[sender] = JoiningNode(member, replaces, core.last_index, now)
             self._connect()
-            core.bring_up(sender, now)
+        # Each time: the core forgets the node with its term, and may have won the next one before `turn` has noticed.
+        core.bring_up(sender, now)
         node.seen_at, node.feature_level = now, join.feature_level
         self._check_at = min(self._check_at, now + CHECK_MS)
 

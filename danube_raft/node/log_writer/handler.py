@@ -4,7 +4,7 @@
   that order.
 - Consecutive Writes share one sync, up to 1/`GROUP_SHARE` of the credit that consensus has for unacknowledged
   writes. Writes that arrive during a sync share the next one. So the ack of the first group returns credit
-  while the second is written.
+  while the second is written. A CommitIndex between them takes effect after their sync: never before a write that it follows.
 - Writes are numbered 1, 2, 3 … within a boot. `Durable(seq)` is sent only after the sync that covers seq, and
   after term and vote are in the durable mark too (`storage/mark_keeper.py`).
 - A failed write is never acknowledged and never repeated. The error leaves `turn` and ends the process.
@@ -151,12 +151,18 @@ class LogWriter(Handler):
     def _do_next(self, max_bytes: int) -> int:
         """Do the first job, and if it is a write, those after it that can share its sync. Returns its bytes."""
         group: list[local.Write] = []
-        size = 0
-        while self._waiting and size < max_bytes and isinstance(job := self._waiting[0], local.Write):
+        size = committed = 0
+        while self._waiting and size < max_bytes:
+            job = self._waiting[0]
+            if isinstance(job, local.Write):
+                self._count(job.seq)
+                group.append(job)
+                size += sum(map(entry_bytes, job.entries))
+            elif group and isinstance(job, local.CommitIndex):
+                committed = job.index
+            else:
+                break
             self._waiting.popleft()
-            self._count(job.seq)
-            group.append(job)
-            size += sum(map(entry_bytes, job.entries))
         if not group:
             return self._do(self._waiting.popleft())
         self._mark.before_write(group)
@@ -164,6 +170,8 @@ class LogWriter(Handler):
         self._store.write(group)
         self._syncs.observe(self._stopwatch() - began)
         self._mark.wrote(group)
+        if committed:
+            self._mark.committed(committed)
         self._send(local.Durable(group[-1].seq))
         return size
 

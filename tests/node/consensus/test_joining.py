@@ -3,6 +3,7 @@
 import pytest
 from stepped_consensus import CLUSTER, FIRST, MEMBERS, SteppedConsensus
 
+from danube_raft.config import Config
 from danube_raft.errors import RemovedFromCluster
 from danube_raft.node.consensus.discovery import ASK_MS, JOIN_MS
 from danube_raft.node.handler import QUESTIONS, FromPeer, Peers, Question
@@ -152,3 +153,20 @@ def test_a_node_joins_again_if_the_configuration_that_had_it_is_lost():
     node.sent.clear()
     node.wait(2 * JOIN_MS)
     assert not node.to_peers(peer.Join)
+
+
+def test_a_leader_that_is_elected_again_at_once_goes_on_with_a_joining_node():
+    """Seed 1798225393: it still listed the node as joining, and never sent it anything."""
+    node = SteppedConsensus()
+    node.lead()
+    join = peer.Join(VOTER, "127.0.0.1:98", "127.0.0.1:99", ())
+    node.hear(9, join)
+    node.wait(1)
+    node.follow(1, node.term + 1)
+    node.hear(1, peer.TimeoutNow())
+    node.term += 1
+    node.hear(3, peer.VoteReply(True))
+    node.sent.clear()
+    node.hear(9, join)
+    node.wait(Config().heartbeat_ms)
+    assert 9 in [to for to, _ in node.to_peers(peer.AppendEntries | peer.Heartbeat)]

@@ -19,6 +19,7 @@ from danube_raft.wire.local import (
     Applied,
     Chain,
     Chunk,
+    CommitIndex,
     Durable,
     GetChain,
     InstallPoint,
@@ -160,6 +161,16 @@ def test_all_waiting_writes_share_one_sync_and_one_answer(log):
     assert log.groups == [[1, 2, 3]]
     assert log.database.unsynced == 0
     assert turn(writer) == []
+
+
+def test_a_commit_index_between_writes_costs_no_sync(log):
+    """One comes with every heartbeat. A disk that takes longer than that for a sync would fall behind for ever."""
+    writer = started(log)
+    jobs = FIRST, CommitIndex(1), write(2, entry(2)), CommitIndex(2), write(3, entry(3))
+    assert turn(writer, *jobs) == [Durable(3)]
+    assert log.groups == [[1, 2, 3]]
+    turn(writer, now=writer.next_timer())
+    assert writer._mark.commit_index == 2
 
 
 def test_nothing_is_written_before_the_turn(log):
