@@ -72,7 +72,7 @@ def hash_kv(request: Any) -> Plan:
     answer = messages.HashKVResponse(hash=found, hash_revision=revision)
     compacted = now[R_RESULT].get("compaction_revision")
     answer.compact_revision = compacted + 1 if compacted else -1
-    return answered(answer, reply)
+    return answered(answer, now)
 
 
 def _hashed(records: Iterable[tuple[Any, ...]], found: int) -> int:
