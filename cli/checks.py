@@ -27,6 +27,8 @@ SYNC_MS = (25, 100)
 WRITE_MS = (100, 500)
 ROUND_TRIP_MS = (50, 250)
 HANGS_MS = 1_000
+STUCK_MS = 5_000
+"""A voter whose sync has taken this long is of no use for a majority."""
 CLOCK_MS = 1_000
 LAG_ENTRIES = 1_000
 FORGOTTEN_MS = 3_600_000
@@ -57,8 +59,8 @@ _SILENCES = {
         "start it; its log says why it has ended",
     ),
     HANGS: (
-        "its port takes connections, so the node is paused, hangs, or has another key",
-        "look at its processes (state T or D in `ps`), its log, and its cluster.key",
+        "its port takes connections, so the node is paused or hangs",
+        "look at its processes (state T or D in `ps`) and its log; if it has a cluster.key, compare that",
     ),
     UNREACHABLE: ("its host is down or out of reach", "check the host, the network and the firewall"),
     UNRESOLVED: ("its name cannot be resolved", "check the spelling, and the DNS settings of this host"),
@@ -106,7 +108,7 @@ def _unready(node: SeenNode, survey: Survey) -> Iterator[Remark]:
             yield Remark(
                 PROBLEM,
                 f"{node.name} runs, but is cut off from the leader {survey.leader.name}",
-                f"check the network between the two ({node.member.get('raft_addr', 'the Raft ports')}), and that both have the same cluster.key",
+                f"check the network to and from its Raft port {node.member.get('raft_addr', '')}, and that it has the cluster.key of the others",
             )
         yield from (Remark(PROBLEM, f"{node.name}: {reason}") for reason in others)
     elif status.get("serves") is False:
@@ -168,7 +170,7 @@ def majority(survey: Survey) -> list[Remark]:
 
 def _counts(node: SeenNode, survey: Survey) -> bool:
     """Whether a voter is part of the majority, or could be."""
-    if node.status.get("read_only"):
+    if node.status.get("read_only") or node.diagnostics.get("sync_waits_ms", 0) > STUCK_MS:
         return False
     reachable = node.member.get("reachable")
     return (
@@ -213,7 +215,7 @@ def lag(survey: Survey) -> list[Remark]:
                     "check what else uses its processor",
                 )
             )
-    return _or_else(found, "no node is behind") if known else []
+    return _or_else(found, "no node that is in contact lacks much of the log") if known else []
 
 
 # ---------------------------------------------------------------- how fast

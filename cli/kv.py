@@ -272,7 +272,7 @@ def _delete_prefix(store: MetadataStore, prefix: str) -> int:
         progress.total = max(progress.total, left)
         return progress.total - left
 
-    with ProgressBar("deleting", unit="keys", count=count) as progress:
+    with ProgressBar("deleting the rest", unit="keys", count=count) as progress:
         return store.delete_prefix(prefix)
 
 

@@ -162,6 +162,11 @@ def show_fields(fields: dict[str, Any], how: Format) -> None:
     show(how, fields, ("FIELD", "VALUE"), rows, (f"{name}: {printable(value)}" for name, value in rows))
 
 
+def cut_to(width: int, text: str) -> str:
+    """A line that fits on a terminal. Three dots show that something is missing."""
+    return text if len(text) <= width else f"{text[: max(0, width - 3)]}..."
+
+
 def table_lines(header: Sequence[str], rows: Sequence[Sequence[Any]]) -> list[str]:
     """The lines of a table: the header, then the rows. If a row is shorter than the header, its last cell may be as long
     as it likes: no column gets wider for it."""

@@ -13,13 +13,13 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Self
 
-from .output import printable
+from .output import cut_to, printable
 
 QUIET_S = 1.0
 """Work that takes less shows nothing."""
 BAR_S = 0.2
 LINE_S = 5.0
-BAR_CELLS = 24
+BAR_CELLS = 16
 CLEAR = "\r\x1b[K"
 
 
@@ -80,7 +80,7 @@ class ProgressBar:
             with self._writing:
                 if not self._ended.is_set():
                     self._has_bar = is_terminal
-                    _write(CLEAR + text[: _columns() - 1] if is_terminal else f"{text}\n")
+                    _write(CLEAR + cut_to(_columns() - 1, text) if is_terminal else f"{text}\n")
 
     def text(self, seconds: float, with_bar: bool) -> str:
         """One line about it."""

@@ -18,7 +18,7 @@ import typer
 
 from .doctor import LOOK_TIMEOUT
 from .options import Settings, count_option, with_settings
-from .output import Format, line, printable, show_json, shown_bytes, shown_time, table_lines
+from .output import Format, cut_to, line, printable, show_json, shown_bytes, shown_time, table_lines
 
 if TYPE_CHECKING:
     from danube_raft.client.store import MetadataStore
@@ -103,7 +103,7 @@ def _summed(
 def _client(row: dict[str, Any]) -> str:
     host = f"[{row['host']}]" if ":" in row["host"] else row["host"] or "(closed)"
     address = f"{host}:{row['port']}" if row["port"] else host
-    more = f" and {row['connections'] - 1} more" if row.get("connections", 0) > 1 else ""
+    more = f" +{row['connections'] - 1}" if row.get("connections", 0) > 1 else ""
     return f"{address}{more}{' (etcd)' if row['is_etcd'] else ''}"
 
 
@@ -117,11 +117,18 @@ def _figures(row: dict[str, Any]) -> list[str]:
 
 def lines_of(load: dict[str, Any], limit: int) -> list[str]:
     """The three tables."""
-    figures = ("REQUESTS/S", "WRITES/S", "ERRORS/S", "IN/S", "OUT/S", "WATCHES")
+    figures = ("REQ/S", "WRITES/S", "ERR/S", "IN/S", "OUT/S", "WATCHES")
     missing = f"; without {', '.join(load['missing'])}, which did not tell" if load["missing"] else ""
     clients = [[_client(row), row["user"] or "-", *_figures(row)] for row in load["clients"][:limit]]
     slowest = [
-        [shown_time(row["took_ms"]), row["op"], _client(row), row["user"] or "-", row["node"], row["key"]]
+        [
+            shown_time(row["took_ms"]),
+            row["op"],
+            row["key"][:40],
+            _client(row),
+            row["user"] or "-",
+            row["node"],
+        ]
         for row in load["slowest"][:limit]
     ]
     return [
@@ -133,7 +140,7 @@ def lines_of(load: dict[str, Any], limit: int) -> list[str]:
             ("PREFIX", *figures), [[row["prefix"], *_figures(row)] for row in load["prefixes"][:limit]]
         ),
         "",
-        *table_lines(("SLOWEST", "OPERATION", "CLIENT", "USER", "NODE", "KEY"), slowest),
+        *table_lines(("SLOWEST", "OP", "KEY", "CLIENT", "USER", "NODE"), slowest),
     ]
 
 
@@ -150,7 +157,7 @@ def top(
 
     On a terminal it goes on until Ctrl-C. Otherwise it measures for two seconds, and prints the result once.
 
-    A client is a host and a user, with the port of its busiest connection: `ss -tnp` on that host names the program.
+    A client is a host and a user, with the port of its busiest connection and the number of its others: `ss -tnp` on that host names the program.
     """
     from .survey import Surveyor
 
@@ -168,7 +175,10 @@ def top(
                 break
             width, height = shutil.get_terminal_size()
             line(
-                HOME + "\n".join(text[:width] for text in lines_of(load, limit or max(1, (height - 8) // 3)))
+                HOME
+                + "\n".join(
+                    cut_to(width, text) for text in lines_of(load, limit or max(1, (height - 8) // 3))
+                )
             )
             survey = surveyor.take()
         if how is Format.JSON:

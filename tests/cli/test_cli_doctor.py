@@ -171,3 +171,8 @@ def test_an_endpoint_of_another_cluster_is_named(run, live, tmp_path):
         done = run("doctor", "--endpoints", f"{live.endpoint},{other.endpoint}")
     assert done.code == 1
     assert f"{other.endpoint} does not serve: it belongs to cluster" in done.out.splitlines()[0]
+
+
+def test_a_voter_whose_disk_hangs_does_not_count(three):
+    three.nodes[1].diagnostics["sync_waits_ms"] = 10_000
+    assert "2 of 3 voters work, 2 must: none may fail" in [each.text for each in troubles(three)]

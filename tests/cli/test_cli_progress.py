@@ -39,7 +39,7 @@ def test_a_terminal_gets_a_bar_that_is_gone_at_the_end(screen):
     with ProgressBar("deleting", 2_000, "keys") as bar:
         bar.reach(500)
         until(
-            lambda: "deleting: [######------------------] 25 %, 500 of 2,000 keys" in shown.getvalue(),
+            lambda: "deleting: [####------------] 25 %, 500 of 2,000 keys" in shown.getvalue(),
             "the bar",
         )
     assert shown.getvalue().endswith(CLEAR)

@@ -28,6 +28,7 @@ def metrics(port):
 
 def test_nodes_share_a_directory_and_a_backup_begins_a_new_cluster(tmp_path):
     shared = tmp_path / "backups"
+    shared.mkdir()
     with RealCluster(tmp_path, backup_dir=shared, backup_ms=1_000, backup_keep=2) as cluster:
         with cluster.store() as store:
             at_newest_level(store)
@@ -72,6 +73,7 @@ def test_a_node_with_keys_reports_a_directory_that_it_cannot_use_until_it_can(tm
         assert node.logged(f"no backup: cannot use backup_dir {directory}")
         assert metrics(port)["backup_bytes"] == 0
         directory.unlink()
+        directory.mkdir()
         found = until(lambda: (now := metrics(port))["backup_bytes"] and now, "a backup")
         assert found["backup_bytes"] in [path.stat().st_size for path in directory.glob("*.snap")]
         assert found["backup_age_seconds"] < WAIT_S

@@ -45,7 +45,7 @@ def panels():
 def samples(tmp_path_factory):
     """Those of a leader that has served a write, an error and a watch, and has backups."""
     directory = tmp_path_factory.mktemp("contrib")
-    cluster = RealCluster(directory, nodes=2, backup_dir=directory / "backups")
+    cluster = RealCluster(directory, nodes=2, backup_dir=directory)
     for node, port in zip(cluster.nodes, quiet_ports(2), strict=True):
         node.environment["DANUBE_RAFT_HEALTH_LISTEN"] = f"127.0.0.1:{port}"
 

@@ -108,7 +108,7 @@ class Elections:
             )
         else:
             whose = "this node lost the leadership: " if self._leader == self._me else ""
-            text = f"{name} was elected for term {role.term}, after {_seconds(now - since)} without a leader: {whose}{cause}"
+            text = f"{name} was elected for term {role.term} within {_seconds(now - since)}: {whose}{cause}"
             self._tell("elected", role.term, text, now)
         self.changes += role.leader_id != self._leader
         self._leader, self._term = role.leader_id, role.term

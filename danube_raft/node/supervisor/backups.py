@@ -124,7 +124,11 @@ class Backups:
     def _is_due(self) -> bool:
         now, interval_s = time.time(), self._config.backup_ms / 1_000
         with guarded(self._directory, "use backup_dir"):
-            self._directory.mkdir(mode=0o700, exist_ok=True)
+            # It is not created: its drive may not be mounted.
+            if not self._directory.is_dir():
+                raise errors.DanubeRaftError(
+                    f"cannot use backup_dir {self._directory}: there is no such directory; create it, or mount its drive"
+                )
             # A clock that once was far ahead must not keep backups from being made.
             found = [
                 each

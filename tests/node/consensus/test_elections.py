@@ -71,9 +71,7 @@ def test_a_silent_leader(follower, caplog):
     follower.advance(2_500)
     follower.follow(3, term=3)
     line = lines(follower)["elected"]
-    assert re.fullmatch(
-        r"N3 was elected for term 3, after \S+ s without a leader: N1 was silent for [12]\.\d s", line
-    )
+    assert re.fullmatch(r"N3 was elected for term 3 within \S+ s: N1 was silent for [12]\.\d s", line)
     assert sum("was elected" in message for message in caplog.messages) == 1
 
 
