@@ -27,7 +27,7 @@ from danube_raft.kv.users import Rights, User
 from danube_raft.wire import needs
 from danube_raft.wire.byte_key import bytes_of, key_of, prefix_end
 
-from ..checks import election_lines, run_all
+from ..checks import HANGS_MS, election_lines, run_all
 from ..json_text import value_of
 from ..output import shown_key
 from ..survey import SeenNode, Survey, Surveyor
@@ -43,8 +43,8 @@ VERSIONS = 20
 """Of the history of a key."""
 PREVIEW_BYTES = 2_000
 """Of a value in a list."""
-BATCH_S = 0.25
-BATCH_EVENTS = 50
+BATCH_S = 0.5
+BATCH_EVENTS = 25
 """Of more changes within BATCH_S, the page gets the last ones and their number."""
 SILENT_S = 5.0
 """A stream sends something at least this often, so that it ends with its page."""
@@ -115,6 +115,7 @@ def _node(node: SeenNode) -> dict[str, Any]:
             name: status.get(name)
             for name in ("role", "term", "disk_free_bytes", "keys", "revision", "state_bytes", "watchers")
         },
+        "is_stuck": told.get("sync_waits_ms", 0) > HANGS_MS,
         "low_space": bool(status.get("low_space") or status.get("read_only")),
         "version": status.get("version", "0.1.0") if status else None,
         "connections": status.get("counters", {}).get("client_connections"),
@@ -313,7 +314,7 @@ class Answers:
         condition = Key(key).has(mod_revision=revision) if revision else Key(key).is_absent()
         if not self._store.txn(when(condition).then(step)):
             raise DanubeRaftError(
-                "somebody has changed this key meanwhile, so nothing was written: reload it"
+                "somebody has changed this key meanwhile, so nothing was written: copy your text, and reload the key"
                 if revision
                 else "this key exists already"
             )

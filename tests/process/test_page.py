@@ -75,6 +75,8 @@ def as_admin(page, cluster, store):
     expect(page.locator("#following")).to_contain_text("0 changes so far")
     store.put(f"/news/{MARKUP}", MARKUP)
     expect(page.locator("#events")).to_contain_text(f"/news/{MARKUP}")
+    store.delete(f"/news/{MARKUP}")
+    expect(page.locator("#events td:nth-child(3)")).to_have_text(["delete", "put"])
 
     go(page, "Locks")
     expect(page.locator("#held tbody tr")).to_contain_text([MARKUP])
