@@ -124,7 +124,7 @@ def lines_of(load: dict[str, Any], limit: int) -> list[str]:
         [
             shown_time(row["took_ms"]),
             row["op"],
-            row["key"][:40],
+            cut_to(40, row["key"]),
             _client(row),
             row["user"] or "-",
             row["node"],
@@ -137,7 +137,8 @@ def lines_of(load: dict[str, Any], limit: int) -> list[str]:
         *table_lines(("CLIENT", "USER", *figures), clients),
         "",
         *table_lines(
-            ("PREFIX", *figures), [[row["prefix"], *_figures(row)] for row in load["prefixes"][:limit]]
+            ("PREFIX", *figures),
+            [[cut_to(40, row["prefix"]), *_figures(row)] for row in load["prefixes"][:limit]],
         ),
         "",
         *table_lines(("SLOWEST", "OP", "KEY", "CLIENT", "USER", "NODE"), slowest),

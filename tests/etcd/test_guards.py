@@ -166,6 +166,18 @@ async def test_an_observer_learns_the_leader_from_one_read():
     assert [answer.kv.key for answer in call.answers()] == [b"e/1"]
 
 
+async def test_an_observer_reads_the_queue_again_only_when_the_leader_has_gone():
+    """With an empty name, it read the whole store after every write."""
+    call = Call("/v3electionpb.Election/Observe")
+    call.send(name=b"e")
+    first = record("e/1", 9)
+    play(call, reply((first, record("e/2", 10)), None, 10, 2), reply(first), reply((), 11), reply(None))
+    play(call, reply((record("e/2", 10),), None, 12, 1))
+    assert [op for op, *_ in call.link.asked] == ["range", "get", "watch_poll", "get", "range", "get"]
+    assert call.link.asked[2][1][0] == b"e/1"
+    assert [answer.kv.key for answer in call.answers()] == [b"e/1", b"e/2"]
+
+
 def test_leader_reads_only_below_the_name():
     plan = election.leader(messages.METHODS["/v3electionpb.Election/Leader"].request(name=b"e"))
     next(plan)

@@ -5,13 +5,13 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
-from danube_raft.errors import Compacted
 from danube_raft.grpc.call import Rpc, Status
 from danube_raft.grpc.exchange import ignore
 from danube_raft.node.etcd import messages
-from danube_raft.node.etcd.locks import LOOK_MS, await_turn, places
+from danube_raft.node.etcd.locks import LOOK_MS, Record, await_change, await_turn, is_same_place, places
 from danube_raft.node.etcd.records import EtcdError, answered, fill
-from danube_raft.node.etcd.service import WAIT, Ask, Client, Plan
+from danube_raft.node.etcd.service import Ask, Client, Plan
+from danube_raft.wire.byte_key import bytes_of
 from danube_raft.wire.client import R_RESULT, R_REVISION
 
 AGAIN_S = 0.2
@@ -80,6 +80,7 @@ class Observer:
         self._name = name
         self._told = 0
         """Revision of the last change that the client knows."""
+        self._leader: Record | None = None
 
     def look(self) -> None:
         """Look who leads, and tell the client what is new."""
@@ -88,14 +89,20 @@ class Observer:
             self._call.exchange.on_close = run.give_up
 
     def _next(self) -> Plan:
-        queue, reply = yield from places(self._name)
-        if queue and queue[0][3] > self._told:
-            self._told = queue[0][3]
+        if self._leader is not None:
+            reply = yield Ask("get", (self._leader[0],))
+            self._leader = reply[R_RESULT] if is_same_place(reply[R_RESULT], self._leader) else None
+        if self._leader is None:
+            queue, reply = yield from places(self._name)
+            self._leader = queue[0] if queue else None
+            del queue
+        if self._leader is not None and self._leader[3] != self._told:
+            self._told = self._leader[3]
             answer = messages.LeaderResponse()
-            fill(answer.kv, queue[0])
+            fill(answer.kv, self._leader)
             return answered(answer, reply)
-        del queue
-        yield Ask(WAIT, (self._name + b"/", reply[R_REVISION], LOOK_MS), None, 2 * LOOK_MS)
+        prefix = self._name + b"/" if self._leader is None else bytes_of(self._leader[0])
+        yield from await_change(prefix, reply[R_REVISION])
         return None
 
     def _tell(self, answer: Any) -> None:
@@ -107,5 +114,6 @@ class Observer:
         if refusal.status in (Status.PERMISSION_DENIED, Status.INVALID_ARGUMENT):
             self._call.finish(status=refusal.status, text=refusal.text)
             return
-        pause = 0.0 if refusal.code == Compacted.code else AGAIN_S
+        # A queue that is too large for the memory stays so.
+        pause = LOOK_MS / 1_000 if refusal.status == Status.RESOURCE_EXHAUSTED else AGAIN_S
         asyncio.get_running_loop().call_later(pause, self.look)

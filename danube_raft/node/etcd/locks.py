@@ -90,12 +90,26 @@ def _first_of(name: bytes, key: bytes) -> Generator[Ask, Reply, tuple[Record, Re
         if not ahead:
             return queue[0], reply
         # Many may wait, and each would keep the whole queue meanwhile.
-        before, queue, keys = keys[ahead - 1], [], []
-        try:
-            yield Ask(WAIT, (before, reply[R_REVISION], LOOK_MS), None, 2 * LOOK_MS)
-        except EtcdError as refusal:
-            if refusal.code != Compacted.code:
-                raise
+        before, queue, keys = queue[ahead - 1], [], []
+        while True:
+            yield from await_change(bytes_of(before[0]), reply[R_REVISION])
+            reply = yield Ask("get", (before[0],))
+            if not is_same_place(reply[R_RESULT], before) or (yield Ask("get", (key,)))[R_RESULT] is None:
+                break
+
+
+def await_change(prefix: bytes, revision: int) -> Generator[Ask, Reply, None]:
+    """Wait until a key with this prefix may have changed after this revision, for `LOOK_MS` at most."""
+    try:
+        yield Ask(WAIT, (prefix, revision, LOOK_MS), None, 2 * LOOK_MS)
+    except EtcdError as refusal:
+        if refusal.code != Compacted.code:
+            raise
+
+
+def is_same_place(record: Record | None, known: Record) -> bool:
+    """Whether a place is still there. If so, nobody has overtaken it, and the queue need not be read again."""
+    return record is not None and bool(record[2] == known[2])
 
 
 # ---------------------------------------------------------------- the service
