@@ -19,11 +19,12 @@ from danube_raft.errors import Corrupt, PermissionDenied, Timeout
 from danube_raft.storage.files import DISK, guarded
 from danube_raft.storage.snapshot_file import UNFINISHED_SUFFIX, SnapshotMeta, verify
 
+from .progress import ProgressBar
+
 if TYPE_CHECKING:
     from danube_raft.client.operation import SavedMeta
     from danube_raft.client.store import MetadataStore
 
-    from .progress import ProgressBar
 
 ASK_AGAIN_S = 0.2
 REPLACED_MAX = 3
@@ -38,12 +39,13 @@ def check_place(file: Path) -> None:
         unfinished.unlink()
 
 
-def save(store: MetadataStore, file: Path, wait_ms: int, progress: ProgressBar) -> SnapshotMeta:
+def save(store: MetadataStore, file: Path, wait_ms: int, progress: ProgressBar | None = None) -> SnapshotMeta:
     """Save a snapshot of the node at the only endpoint of `store`; returns its metadata.
 
     Raises Timeout if the node has made no snapshot after `wait_ms`, Corrupt if the file is not the announced snapshot,
     DiskFailed, and the errors of the node.
     """
+    progress = progress or ProgressBar("")
     if not store.whoami()["admin"]:
         # Or the next line would name the right to read a key, as if that were enough.
         raise PermissionDenied("only admins may save a snapshot: use admin.key")

@@ -154,7 +154,9 @@ def top(
     ] = None,
     once: Annotated[bool, typer.Option("--once", help="Print it once, also on a terminal.")] = False,
 ) -> None:
-    """Show who puts load on the cluster: by client, by prefix, and the slowest requests. Needs the key of an admin.
+    """Show who puts load on the cluster.
+
+    Lists the load by client and by prefix, and the slowest requests. Needs the key of an admin.
 
     On a terminal it goes on until Ctrl-C. Otherwise it measures for two seconds, and prints the result once.
 

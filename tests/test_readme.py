@@ -356,7 +356,11 @@ def test_settings_have_the_defaults_that_are_told():
             number, _, unit = told.replace(",", "").partition(" ")
             value = int(number) * units.get(unit, 1) if number.isdigit() else told.strip("`")
             default = getattr(Config(), name)
-            empty = "none" if name.endswith("_file") or name.startswith("etcd_") else "as the listen address"
+            empty = (
+                "none"
+                if name.endswith(("_file", "_dir")) or name.startswith("etcd_")
+                else "as the listen address"
+            )
             plain = {False: "false", (): "none", "": empty}
             assert value == (plain.get(default, default)), name
 

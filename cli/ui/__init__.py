@@ -31,7 +31,9 @@ def ui(
     port: Annotated[int, plain_option("PORT", "Port on 127.0.0.1; 0: any free one.", min=0, max=65_535)] = 0,
     no_browser: Annotated[bool, typer.Option("--no-browser", help="Only print the address.")] = False,
 ) -> None:
-    """Open a page about the cluster: what is wrong, nodes, load, keys, changes and locks. Runs until Ctrl-C.
+    """Open a page about the cluster in your browser.
+
+    It shows what is wrong, nodes, load, keys, changes and locks. The command runs until Ctrl-C.
 
     Prints the address of the page. Everybody on this host who has that address can do what your key allows, until this command ends.
 

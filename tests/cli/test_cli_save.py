@@ -57,7 +57,7 @@ def failures(store, monkeypatch):
     """What the next nodes answer that are asked for a snapshot, the last one first; after that one has it."""
     found = []
 
-    def save(opened, file, wait_ms):
+    def save(opened, file, wait_ms, progress):
         if found:
             raise found.pop()
         file.write_bytes(store.data)
@@ -139,9 +139,7 @@ def test_no_node_is_asked_for_what_cannot_be_written_here(run, tmp_path, monkeyp
 
 
 def test_the_command_goes_to_the_next_endpoint_and_says_what_it_has(run, node, store, tmp_path, monkeypatch):
-    monkeypatch.setattr(
-        saving, "save", lambda opened, file, wait_ms: (opened.status(), saving_of(store, file))[1]
-    )
+    monkeypatch.setattr(saving, "save", lambda opened, file, *_: (opened.status(), saving_of(store, file))[1])
 
     def saving_of(store, file):
         file.write_bytes(store.data)

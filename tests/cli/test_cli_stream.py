@@ -80,7 +80,7 @@ def test_a_terminal_gets_no_snapshot(run):
 def test_standard_output_gets_the_snapshot_and_nothing_else(run, tmp_path, monkeypatch, name):
     meta = glance(saved(tmp_path))
 
-    def save(store, file, wait_ms):
+    def save(store, file, wait_ms, progress):
         file.write_bytes(b"snapshot")
         return meta
 

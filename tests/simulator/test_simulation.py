@@ -50,7 +50,7 @@ def test_seeds_pass_and_faults_of_all_kinds_have_an_effect():
 DIGESTS = """
 from tests.simulator.run import simulate
 from tests.simulator.settings import Options
-for seed in (6, 8):
+for seed in (6, 9):
     report = simulate(Options(seed, 3, 5.0))
     print(seed, report.trace, report.effects["prefixes_deleted"])
 """

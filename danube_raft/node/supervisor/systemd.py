@@ -24,10 +24,12 @@ class Systemd:
         os.environ.pop("WATCHDOG_PID", None)
         self._status = ""
         self._alive_at = 0
+        self._owes_ready = False
+        """systemd's queue was full. Without the message it would wait for ever."""
 
     def ready(self) -> None:
         """The node serves."""
-        self._send("READY=1")
+        self._owes_ready = not self._send("READY=1")
 
     def stopping(self) -> None:
         """The node was told to stop."""
@@ -35,18 +37,22 @@ class Systemd:
 
     def alive(self, now: int) -> None:
         """The supervisor runs. Call this once a second or more often."""
+        if self._owes_ready:
+            self.ready()
         if self._is_watched and now >= self._alive_at:
             self._alive_at = now + 200
             self._send("WATCHDOG=1")
 
     def status(self, text: str) -> None:
         """One line for `systemctl status`."""
-        if text != self._status:
+        if text != self._status and self._send(f"STATUS={' '.join(text.split())}"):
             self._status = text
-            self._send(f"STATUS={' '.join(text.split())}")
 
-    def _send(self, message: str) -> None:
-        if self._address:
-            # The node must not wait for systemd, nor end with it.
-            with suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sender:
-                sender.sendto(message.encode(errors="replace"), socket.MSG_DONTWAIT, self._address)
+    def _send(self, message: str) -> bool:
+        """Whether nothing is left to send. The node must not wait for systemd, nor end with it."""
+        if not self._address:
+            return True
+        with suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sender:
+            sender.sendto(message.encode(errors="replace"), socket.MSG_DONTWAIT, self._address)
+            return True
+        return False

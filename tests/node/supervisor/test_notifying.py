@@ -2,10 +2,13 @@
 
 import socket
 import tempfile
+import time
 from contextlib import suppress
 
 import pytest
 from real_node import WAIT_S, RealNode, own_node
+
+from danube_raft.node.supervisor.systemd import Systemd
 
 pytestmark = pytest.mark.process
 
@@ -23,10 +26,10 @@ def systemd(monkeypatch):
 
 def told(systemd, *wanted):
     """Receive messages until one has begun with each of these."""
-    found = []
+    found, deadline = [], time.monotonic() + 3 * WAIT_S
     while not all(any(message.startswith(each) for message in found) for each in wanted):
         found.append(systemd.recv(4_096).decode())
-        assert len(found) < 100, found
+        assert time.monotonic() < deadline, found
     return found
 
 
@@ -42,6 +45,16 @@ def test_a_node_reports_its_life(tmp_path, systemd):
         found += told(systemd, "STOPPING=1")
         assert node.process.wait(WAIT_S) == 0
     assert found.count("READY=1") == 1
+
+
+def test_ready_is_not_lost_in_a_full_queue(systemd):
+    sender = Systemd()
+    for now in range(0, 1_000_000, 1_000):
+        sender.alive(now)
+    sender.ready()
+    systemd.recv(4_096)
+    sender.alive(0)
+    told(systemd, "READY=1")
 
 
 def test_an_embedded_node_does_not_speak_for_its_program(tmp_path, systemd):
