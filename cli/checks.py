@@ -215,7 +215,7 @@ def lag(survey: Survey) -> list[Remark]:
                     "check what else uses its processor",
                 )
             )
-    return _or_else(found, "no node that is in contact lacks much of the log") if known else []
+    return _or_else(found, "no reachable node is far behind") if known else []
 
 
 # ---------------------------------------------------------------- how fast
@@ -464,7 +464,7 @@ def elections(survey: Survey) -> list[Remark]:
         Remark(
             WARNING,
             text,
-            "if that happens again, mend this cause; the log of each node has a line for every election",
+            "if it happens again, fix that cause; each node logs every election",
         )
     ]
 
@@ -506,9 +506,7 @@ def backups(survey: Survey) -> list[Remark]:
     """Those by schedule."""
     making = [node for node in _diagnosed(survey) if "backup_ms" in node.diagnostics]
     if not making:
-        return (
-            [Remark(NOTE, "no node that answers makes any", "set backup_dir")] if _diagnosed(survey) else []
-        )
+        return [Remark(NOTE, "none are scheduled", "set backup_dir")] if _diagnosed(survey) else []
     found, made = [], []
     for node in making:
         told = node.diagnostics

@@ -105,8 +105,8 @@ def _knock(endpoint: str) -> str:
     return HANGS
 
 
-def _refuse_other_clusters(nodes: list[SeenNode]) -> None:
-    """A node of another cluster than most counts as one that does not serve."""
+def _mark_foreign(nodes: list[SeenNode]) -> None:
+    """A node that belongs to another cluster than most of them counts as not serving."""
     clusters = Counter(node.status["cluster_id"] for node in nodes if node.status.get("cluster_id"))
     for node in nodes:
         if (own := node.status.get("cluster_id")) and own != (usual := clusters.most_common(1)[0][0]):
@@ -126,7 +126,7 @@ class Surveyor:
     def take(self) -> Survey:
         """Ask all nodes."""
         asked = self._ask_all([*self._endpoints, *(row["client_addr"] for row in self._members)], {})
-        _refuse_other_clusters(list(asked.values()))
+        _mark_foreign(list(asked.values()))
         self._members = self._find_members(Survey(list(asked.values())))
         if not self._members:
             return Survey(list(asked.values()))

@@ -135,7 +135,7 @@ def test_ranges_share_one_budget_in_which_keys_count(monkeypatch):
 
 @pytest.mark.parametrize("path", ["/v3electionpb.Election/Leader", "/v3electionpb.Election/Observe"])
 async def test_the_queue_of_an_election_counts_in_that_budget(path):
-    """The fuzzer filled 3 GiB with calls whose name was a prefix of many keys."""
+    """A name may be a prefix of very many keys."""
     call = Call(path)
     call.send(name=b"e")
     play(call, reply((record("e/" + "a" * 2_000, 2),), b"token", 2, 1))
@@ -167,7 +167,7 @@ async def test_an_observer_learns_the_leader_from_one_read():
 
 
 async def test_an_observer_reads_the_queue_again_only_when_the_leader_has_gone():
-    """With an empty name, it read the whole store after every write."""
+    """With an empty name, the queue is the whole store, and every write changes it."""
     call = Call("/v3electionpb.Election/Observe")
     call.send(name=b"e")
     first = record("e/1", 9)

@@ -34,7 +34,7 @@ def test_each_answer_leaves_at_once():
 
 
 async def test_clients_that_read_nothing_share_one_limit(monkeypatch):
-    """Each stays below the limit of a connection. The fuzzer filled 1.5 GiB so, with some hundred connections that had watches."""
+    """Each stays below the limit of a connection, and together they could fill the memory."""
     monkeypatch.setattr(limits, "PORT_BYTES", 5 << 20)
     served, writers = asyncio.Queue(), []
     with socket.socket() as bound:

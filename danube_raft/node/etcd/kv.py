@@ -232,12 +232,6 @@ def compact(request: Any) -> Plan:
     return answered(messages.CompactionResponse(), reply)
 
 
-def oldest_watchable(error: Any) -> int:
-    """The first revision that a watch may begin with, after the node has refused an older one."""
-    assert error.code == Compacted.code
-    return int(error.details) + 1
-
-
 # ---------------------------------------------------------------- transactions
 
 
