@@ -14,6 +14,7 @@ from danube_raft.grpc.streams import Stream, block_of
 
 _HEAD: Final = struct.Struct(">BI")
 """Whether the message is compressed, and its size."""
+_HEAD_BYTES: Final = _HEAD.size
 _FIELDS: Final = {"content-type": "application/grpc"}
 _OPENING: Final = block_of({":status": "200", **_FIELDS})
 _CLOSING: Final = block_of({"grpc-status": "0"})
@@ -42,7 +43,6 @@ class Status(IntEnum):
 class Rpc(Protocol):
     """One call, however its messages travel. `on_message` gets each one, `on_end` is called after the last."""
 
-    path: str
     exchange: Exchange
     on_message: Callable[[Any], None]
     on_end: Callable[[], None]
@@ -60,11 +60,10 @@ class Rpc(Protocol):
 class GrpcCall:
     """A call whose messages are packed as gRPC does."""
 
-    __slots__ = ("_data", "_decode", "exchange", "on_end", "on_message", "path")
+    __slots__ = ("_data", "_decode", "exchange", "on_end", "on_message")
 
     def __init__(self, exchange: Exchange, decode: Callable[[bytes], Any]) -> None:
         """`decode` makes of the bytes of a message what `on_message` gets. It raises ValueError if they are none."""
-        self.path = exchange.headers.fields[":path"]
         self.exchange = exchange
         self.on_message: Callable[[Any], None] = ignore
         self.on_end: Callable[[], None] = ignore
@@ -75,8 +74,8 @@ class GrpcCall:
 
     def _receive(self, data: bytes) -> None:
         data = self._data + data if self._data else data
-        place = 0
-        while len(data) - place >= _HEAD.size and not self.exchange.is_over:
+        place, total = 0, len(data)
+        while (start := place + _HEAD_BYTES) <= total and not self.exchange.is_over:
             is_compressed, size = _HEAD.unpack_from(data, place)
             if is_compressed:
                 self.finish(status=Status.UNIMPLEMENTED, text="grpc: compressed messages are not supported")
@@ -85,8 +84,7 @@ class GrpcCall:
                 text = f"grpc: received message larger than max ({size} vs. {MESSAGE_BYTES})"
                 self.finish(status=Status.RESOURCE_EXHAUSTED, text=text)
                 return
-            start = place + _HEAD.size
-            if start + size > len(data):
+            if start + size > total:
                 break
             place = start + size
             try:
@@ -95,6 +93,8 @@ class GrpcCall:
                 self.finish(status=Status.INTERNAL, text="grpc: error unmarshalling request")
                 return
             self.on_message(message)
+        if place == total and not self._data:
+            return
         before, self._data = self._data, b"" if self.exchange.is_over else data[place:]
         if (before or self._data) and not self.exchange.hold(len(self._data)):
             self.finish(status=Status.RESOURCE_EXHAUSTED, text="grpc: too many unfinished messages")

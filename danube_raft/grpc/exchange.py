@@ -32,11 +32,13 @@ UNKNOWN = Caller()
 class Exchange(ABC):
     """One request. The subclasses send the answer."""
 
-    __slots__ = ("caller", "headers", "is_working", "on_close", "on_data", "on_end", "on_sent")
+    __slots__ = ("caller", "headers", "is_over", "is_working", "on_close", "on_data", "on_end", "on_sent")
 
     def __init__(self, headers: Headers, caller: Caller) -> None:
         self.headers = headers
         self.caller = caller
+        self.is_over = False
+        """Whether nothing can be sent any more."""
         self.is_working = False
         """Whether work for this request is under way that the client cannot stop."""
         self.on_data: Callable[[bytes], None] = ignore
@@ -47,11 +49,6 @@ class Exchange(ABC):
         """Called once: when the answer has left, the client has given up, or its connection is lost."""
         self.on_sent: Callable[[], None] = ignore
         """Called each time when all that was written has left."""
-
-    @property
-    @abstractmethod
-    def is_over(self) -> bool:
-        """Whether nothing can be sent any more."""
 
     def closed(self) -> None:
         """Call `on_close`, and drop all callbacks: they refer to this, so only the garbage collector could free a request."""

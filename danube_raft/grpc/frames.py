@@ -7,8 +7,9 @@ from enum import IntEnum
 from typing import Final
 
 PREFACE: Final = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
-HEAD: Final = struct.Struct(">BHBBI")
-"""Length (in two parts), kind, flags, stream."""
+HEAD: Final = struct.Struct(">IBI")
+"""Length << 8 | kind, flags, stream."""
+HEAD_BYTES: Final = HEAD.size
 NUMBER: Final = struct.Struct(">I")
 SETTING: Final = struct.Struct(">HI")
 WINDOW_MAX: Final = (1 << 31) - 1
@@ -83,14 +84,11 @@ class StreamFault(Exception):
 
 def frame(kind: int, flags: int, stream: int, payload: bytes | memoryview = b"") -> bytes:
     """Pack a frame."""
-    size = len(payload)
-    return HEAD.pack(size >> 16, size & 0xFFFF, kind, flags, stream) + payload
+    return HEAD.pack(len(payload) << 8 | kind, flags, stream) + payload
 
 
-def unpadded(flags: int, payload: bytes) -> bytes:
-    """The payload without its padding. Raises ConnectionFault."""
-    if not flags & PADDED:
-        return payload
+def unpadded(payload: bytes) -> bytes:
+    """The payload of a padded frame without its padding. Raises ConnectionFault."""
     if not payload or payload[0] >= len(payload):
         raise ConnectionFault(Code.PROTOCOL_ERROR, "the padding is longer than the frame")
     return payload[1 : len(payload) - payload[0]]

@@ -23,6 +23,9 @@ TABLE_UPDATE = 0x20
 """The first byte of a block that changes the size of the table, without its low bits."""
 TIMEOUT = "grpc-timeout"
 _UNITS_MS: Final = {"H": 3_600_000, "M": 60_000, "S": 1_000, "m": 1, "u": 0.001, "n": 0.000_001}
+_STATIC: Final = {(":status", "200"): b"\x88"}
+_STATIC_NAMES: Final = {"content-type": b"\x0f\x10"}
+"""The codes of what every answer has, from the static table (RFC 7541, appendix A)."""
 _PSEUDO = (":method", ":path", ":scheme", ":authority")
 _OF_HTTP_1 = ("connection", "proxy-connection", "keep-alive", "transfer-encoding", "upgrade")
 
@@ -54,12 +57,15 @@ class HeaderDecoder:
 
     def __init__(self) -> None:
         self._decoder = hpack.Decoder(HEADER_BYTES)
+        self._has_table = True
 
     def decode(self, block: bytes) -> Headers:
         """The headers of a block. Raises ConnectionFault."""
-        changes_table = bool(block) and block[0] & 0xE0 == TABLE_UPDATE
-        if self._decoder.header_table_size or changes_table:
+        if self._has_table or not block or block[0] & 0xE0 == TABLE_UPDATE:
             return self._decoded(block)
+        found = self._known.get(block)
+        if found is not None:
+            return found
         rest, timeout_ms = _without_timeout(block)
         found = self._known.get(rest)
         if found is None:
@@ -68,7 +74,7 @@ class HeaderDecoder:
                 if len(self._known) >= KNOWN_MAX:
                     self._known.clear()
                 self._known[rest] = found
-        return found if timeout_ms is None else found._replace(timeout_ms=timeout_ms)
+        return found if timeout_ms is None else Headers(found.fields, found.is_valid, timeout_ms)
 
     def _decoded(self, block: bytes) -> Headers:
         try:
@@ -77,6 +83,7 @@ class HeaderDecoder:
             raise ConnectionFault(Code.ENHANCE_YOUR_CALM, "the headers are too large") from None
         except (hpack.HPACKError, UnicodeDecodeError):
             raise ConnectionFault(Code.COMPRESSION_ERROR, "the headers cannot be decoded") from None
+        self._has_table = self._decoder.header_table_size > 0
         found = dict(fields)
         return Headers(found, _are_valid(fields), timeout_of(found.get(TIMEOUT, "")))
 
@@ -128,8 +135,8 @@ def _are_valid(fields: Iterable[tuple[str, str]]) -> bool:
 
 
 def literal(name: str, value: str) -> bytes:
-    """One header of an answer, which needs no table. The value must be Latin-1."""
-    return b"\x00" + _text(name) + _text(value)
+    """One header of an answer, which needs no dynamic table. The value must be Latin-1."""
+    return _STATIC.get((name, value)) or _STATIC_NAMES.get(name, b"\x00" + _text(name)) + _text(value)
 
 
 def _text(text: str) -> bytes:

@@ -17,19 +17,15 @@ REASONS: Final = {200: "OK", 400: "Bad Request", 403: "Forbidden", 404: "Not Fou
 class Exchange1(Exchange):
     """A request over HTTP/1.1. Its answer is sent in chunks unless the headers tell its length."""
 
-    __slots__ = ("_connection", "_has_begun", "_is_over")
+    __slots__ = ("_connection", "_has_begun")
 
     def __init__(self, connection: Http1, headers: Headers, caller: Caller) -> None:
         super().__init__(headers, caller)
         self._connection = connection
-        self._has_begun = self._is_over = False
-
-    @property
-    def is_over(self) -> bool:
-        return self._is_over
+        self._has_begun = False
 
     def begin(self, status: int, fields: Fields) -> None:
-        if not self._has_begun and not self._is_over:
+        if not self._has_begun and not self.is_over:
             self._has_begun = True
             self._connection.send(
                 h11.Response(status_code=status, headers=list(fields.items()), reason=REASONS.get(status, ""))
@@ -37,7 +33,7 @@ class Exchange1(Exchange):
 
     def write(self, data: bytes) -> None:
         connection = self._connection
-        if self._is_over:
+        if self.is_over:
             return
         if connection.unsent > limits.UNSENT_BYTES:
             self.lose()
@@ -50,16 +46,16 @@ class Exchange1(Exchange):
             self.on_sent()
 
     def finish(self, trailers: Fields | None = None) -> None:  # noqa: ARG002 -- clients of HTTP/1.1 read none
-        if not self._is_over:
-            self._is_over = True
+        if not self.is_over:
+            self.is_over = True
             self._connection.send(h11.EndOfMessage())
             self.closed()
             self._connection.next_request()
 
     def lose(self) -> None:
         """The connection is closed."""
-        if not self._is_over:
-            self._is_over = True
+        if not self.is_over:
+            self.is_over = True
             self.closed()
 
 

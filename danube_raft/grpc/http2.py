@@ -11,6 +11,7 @@ from danube_raft.grpc.frames import (
     END_HEADERS,
     END_STREAM,
     HEAD,
+    HEAD_BYTES,
     NUMBER,
     PADDED,
     PREFACE,
@@ -102,29 +103,30 @@ class Http2(Streams):
             place = len(PREFACE)
             self.write(frame(Kind.SETTINGS, 0, 0, _SETTINGS))
             self._return_window(limits.WINDOW_BYTES - FIRST_WINDOW)
-        while len(data) - place >= HEAD.size:
-            high, low, kind, flags, number = HEAD.unpack_from(data, place)
-            size = high << 16 | low
+        self._data = data[self._take_frames(data, place) :]
+
+    def _take_frames(self, data: bytes, place: int) -> int:
+        """Process the whole frames from this place on. Returns where the rest begins."""
+        total, handlers = len(data), self._HANDLERS
+        while (start := place + HEAD_BYTES) <= total:
+            head, flags, number = HEAD.unpack_from(data, place)
+            size, kind = head >> 8, head & 0xFF
             if size > limits.FRAME_BYTES:
                 raise ConnectionFault(Code.FRAME_SIZE_ERROR, "the frame is too large")
-            end = place + HEAD.size + size
-            if end > len(data):
+            if start + size > total:
                 break
-            self._take(kind, flags, number & frames.STREAM_MASK, data[place + HEAD.size : end])
-            place = end
-        self._data = data[place:]
-
-    def _take(self, kind: int, flags: int, number: int, payload: bytes) -> None:
-        if self._block is not None and (kind != Kind.CONTINUATION or number != self._block[0]):
-            raise ConnectionFault(Code.PROTOCOL_ERROR, "the headers of a request are incomplete")
-        take = self._HANDLERS.get(kind)
-        if take is None:
-            self._count_control()
-            return
-        try:
-            take(self, flags, number, payload)
-        except StreamFault as fault:
-            self._reset(fault.number, fault.code)
+            place = start + size
+            number &= frames.STREAM_MASK
+            if self._block is not None and (kind != Kind.CONTINUATION or number != self._block[0]):
+                raise ConnectionFault(Code.PROTOCOL_ERROR, "the headers of a request are incomplete")
+            if kind not in handlers:
+                self._count_control()
+                continue
+            try:
+                handlers[kind](self, flags, number, data[start:place])
+            except StreamFault as fault:
+                self._reset(fault.number, fault.code)
+        return place
 
     def _count_control(self) -> None:
         self._control_frames += 1
@@ -149,13 +151,13 @@ class Http2(Streams):
             self._credit = 0
         if not size and not flags & END_STREAM:
             self._count_control()
-        stream = self._find(number)
+        stream = self.streams.get(number) or self._find(number)
         if stream is None or stream.has_ended:
             raise StreamFault(number, Code.STREAM_CLOSED)
         if self.unsent and number in self._blocked and self._is_full():
             self.shed(stream)
             return
-        data = unpadded(flags, payload) if flags & PADDED else payload
+        data = unpadded(payload) if flags & PADDED else payload
         stream.received += len(data)
         if flags & END_STREAM:
             stream.has_ended = True
@@ -173,32 +175,33 @@ class Http2(Streams):
             raise StreamFault(stream.number, Code.PROTOCOL_ERROR)
 
     def _headers_frame(self, flags: int, number: int, payload: bytes) -> None:
-        payload = unpadded(flags, payload)
+        if flags & PADDED:
+            payload = unpadded(payload)
         if flags & frames.PRIORITY:
             if len(payload) < 5 or NUMBER.unpack_from(payload)[0] & frames.STREAM_MASK == number:
                 raise ConnectionFault(Code.PROTOCOL_ERROR, "a stream cannot depend on itself")
             payload = payload[5:]
         if not number & 1:
             raise ConnectionFault(Code.PROTOCOL_ERROR, "clients open streams with odd numbers")
-        self._block = number, flags, [payload]
         if flags & END_HEADERS:
-            self._whole_headers()
+            self._whole_headers(number, flags, payload)
+        else:
+            self._block = number, flags, [payload]
 
-    def _continuation_frame(self, flags: int, number: int, payload: bytes) -> None:  # noqa: ARG002
+    def _continuation_frame(self, flags: int, number: int, payload: bytes) -> None:
         if self._block is None:
             raise ConnectionFault(Code.PROTOCOL_ERROR, "there are no headers to go on with")
-        parts = self._block[2]
+        _, first_flags, parts = self._block
         parts.append(payload)
         if len(parts) > limits.HEADER_FRAMES or sum(map(len, parts)) > limits.HEADER_BYTES:
             raise ConnectionFault(Code.ENHANCE_YOUR_CALM, "the headers are too large")
         if flags & END_HEADERS:
-            self._whole_headers()
+            self._block = None
+            self._whole_headers(number, first_flags, b"".join(parts))
 
-    def _whole_headers(self) -> None:
-        assert self._block is not None
-        (number, flags, parts), self._block = self._block, None
+    def _whole_headers(self, number: int, flags: int, block: bytes) -> None:
         # Also headers that are of no use have to be decoded: the table of the client may depend on them.
-        headers = self._headers.decode(parts[0] if len(parts) == 1 else b"".join(parts))
+        headers = self._headers.decode(block)
         if number <= self._last:
             self._trailers(number, flags)
             return
@@ -315,14 +318,14 @@ class Http2(Streams):
         self.resume()
 
     _HANDLERS: Mapping[int, Callable[[Http2, int, int, bytes], None]] = {
-        Kind.DATA: _data_frame,
-        Kind.HEADERS: _headers_frame,
-        Kind.PRIORITY: _priority_frame,
-        Kind.RST_STREAM: _reset_frame,
-        Kind.SETTINGS: _settings_frame,
-        Kind.PUSH_PROMISE: _push_frame,
-        Kind.PING: _ping_frame,
-        Kind.GOAWAY: _goaway_frame,
-        Kind.WINDOW_UPDATE: _window_frame,
-        Kind.CONTINUATION: _continuation_frame,
+        Kind.DATA.value: _data_frame,
+        Kind.HEADERS.value: _headers_frame,
+        Kind.PRIORITY.value: _priority_frame,
+        Kind.RST_STREAM.value: _reset_frame,
+        Kind.SETTINGS.value: _settings_frame,
+        Kind.PUSH_PROMISE.value: _push_frame,
+        Kind.PING.value: _ping_frame,
+        Kind.GOAWAY.value: _goaway_frame,
+        Kind.WINDOW_UPDATE.value: _window_frame,
+        Kind.CONTINUATION.value: _continuation_frame,
     }

@@ -92,20 +92,21 @@ class HttpConnection(asyncio.Protocol):
     def write(self, data: bytes) -> None:
         """Send bytes at the end of this turn."""
         if not self._out:
-            self._loop.call_soon(self._flush)
+            self._port.flush_soon(self)
         self._out.append(data)
         self._out_bytes += len(data)
         if self._out_bytes > TURN_BYTES:
-            self._flush()
+            self.flush()
 
-    def _flush(self) -> None:
+    def flush(self) -> None:
+        """Send what was written."""
         out, self._out, self._out_bytes = self._out, [], 0
         if out and not self._transport.is_closing():
             self._transport.write(b"".join(out))
 
     def close(self) -> None:
         """Send what waits, and close the connection."""
-        self._flush()
+        self.flush()
         self._transport.close()
 
     # ---------------------------------------------------------------- what the port calls
@@ -166,6 +167,7 @@ class GrpcPort:
         self.connections: set[HttpConnection] = set()
         self._connections_max = connections_max
         self._refused = 0
+        self._written: list[HttpConnection] = []
         self._server: asyncio.Server | None = None
         self._checks: asyncio.TimerHandle | None = None
 
@@ -188,6 +190,17 @@ class GrpcPort:
             return False
         self.connections.add(connection)
         return True
+
+    def flush_soon(self, connection: HttpConnection) -> None:
+        """Let a connection send at the end of this turn. One callback serves all of them."""
+        if not self._written:
+            asyncio.get_running_loop().call_soon(self._flush)
+        self._written.append(connection)
+
+    def _flush(self) -> None:
+        written, self._written = self._written, []
+        for connection in written:
+            connection.flush()
 
     def _check(self) -> None:
         loop = asyncio.get_running_loop()

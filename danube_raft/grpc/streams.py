@@ -19,6 +19,7 @@ from danube_raft.grpc.headers import Headers, literal
 
 FIRST_WINDOW = 65_535
 """Of both ends, until they say something else."""
+_HEADERS = int(Kind.HEADERS)
 
 
 @lru_cache(512)
@@ -49,7 +50,7 @@ class Stream(Exchange):
     )
 
     def __init__(self, connection: Streams, number: int, headers: Headers) -> None:
-        super().__init__(headers, connection.caller)
+        Exchange.__init__(self, headers, connection.caller)
         self.number = number
         self.window = connection.first_window
         """How much the client still takes."""
@@ -58,16 +59,13 @@ class Stream(Exchange):
         """Whether the client has sent everything."""
         self.is_closed = False
         self._connection = connection
-        self._queue: deque[bytes | memoryview] = deque()
+        self._queue: deque[bytes | memoryview] | None = None
+        """Most answers leave at once, and need none."""
         self._waiting = 0
         self._ending: bytes | None = None
         """The last frames, once the answer is complete."""
         self._has_begun = False
         self._held = 0
-
-    @property
-    def is_over(self) -> bool:
-        return self.is_closed or self._ending is not None
 
     def is_long(self) -> bool:
         """Whether more than a frame waits."""
@@ -93,6 +91,8 @@ class Stream(Exchange):
             ):
                 self._connection.shed(self)
                 return
+            if self._queue is None:
+                self._queue = deque()
             self._queue.append(data)
             self._waiting += len(data)
             self._connection.unsent += len(data)
@@ -105,9 +105,11 @@ class Stream(Exchange):
             self._end(frame(Kind.HEADERS, END_HEADERS | END_STREAM, self.number, block_of(trailers)))
 
     def _end(self, last: bytes) -> None:
-        self._stop_working()
+        if self.is_working:
+            self.is_working = False
+            self._connection.work_done(self)
         if not self.is_over:
-            self._ending = last
+            self.is_over, self._ending = True, last
             self.send()
 
     def answer(self, head: bytes, body: bytes, trailers: bytes) -> None:
@@ -117,7 +119,9 @@ class Stream(Exchange):
             self._has_begun
             or self.is_over
             or connection.is_paused
-            or size > min(connection.window, self.window, connection.frame_bytes)
+            or size > connection.window
+            or size > self.window
+            or size > connection.frame_bytes
         ):
             if not self.is_over and not self._has_begun:
                 self._has_begun = True
@@ -130,18 +134,13 @@ class Stream(Exchange):
         number = self.number
         connection.write(
             b"".join((
-                HEAD.pack(0, len(head), Kind.HEADERS, END_HEADERS, number), head,
-                HEAD.pack(size >> 16, size & 0xFFFF, Kind.DATA, 0, number), body,
-                HEAD.pack(0, len(trailers), Kind.HEADERS, END_HEADERS | END_STREAM, number), trailers,
+                HEAD.pack(len(head) << 8 | _HEADERS, END_HEADERS, number), head,
+                HEAD.pack(size << 8, 0, number), body,
+                HEAD.pack(len(trailers) << 8 | _HEADERS, END_HEADERS | END_STREAM, number), trailers,
             ))
         )  # fmt: skip
-        self._stop_working()
+        self.is_working = False
         connection.remove(self)
-
-    def _stop_working(self) -> None:
-        if self.is_working:
-            self.is_working = False
-            self._connection.work_done(self)
 
     def send(self) -> None:
         """Send what the windows allow, and the end after everything else."""
@@ -172,10 +171,10 @@ class Stream(Exchange):
 
     def drop(self) -> None:
         """Forget what was not sent: the stream is closed."""
-        self.is_closed = True
+        self.is_over = self.is_closed = True
         self.hold(0)
         self._connection.unsent -= self._waiting
-        self._queue.clear()
+        self._queue = None
         self._waiting = 0
 
 
@@ -209,11 +208,12 @@ class Streams:
 
     def remove(self, stream: Stream) -> None:
         """The answer has left."""
-        stream.is_closed = True
+        stream.is_over = stream.is_closed = True
         if self.held:
             stream.hold(0)
         self.streams.pop(stream.number, None)
-        self._blocked.pop(stream.number, None)
+        if self._blocked:
+            self._blocked.pop(stream.number, None)
         if not stream.has_ended:
             # The client need not send the rest.
             self.write(frame(Kind.RST_STREAM, 0, stream.number, NUMBER.pack(Code.NO_ERROR)))

@@ -22,7 +22,8 @@ from danube_raft.wire.arguments import COUNTERS, MARKS, OWN, USER_COPIES, USERS
 from danube_raft.wire.byte_key import AnyKey, begins, below, bytes_of, key_of, prefix_end
 
 _MAY_BE: Final = (*OWN, COUNTERS, USER_COPIES)
-"""No other string is reserved."""
+"""No other key is reserved."""
+_MAY_BE_BYTES: Final = tuple(map(str.encode, _MAY_BE))
 
 
 class Reserved:
@@ -43,7 +44,7 @@ class Reserved:
 
     def covers(self, history: History, key: AnyKey) -> bool:
         """Whether this key is reserved."""
-        if isinstance(key, str) and not key.startswith(_MAY_BE):
+        if not (key.startswith(_MAY_BE) if isinstance(key, str) else key.startswith(_MAY_BE_BYTES)):
             return False
         if begins(key, self._roots):
             return True

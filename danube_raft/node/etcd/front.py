@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Final
 
 from danube_raft.grpc.call import GrpcCall, Rpc, Status
 from danube_raft.grpc.exchange import Caller, Exchange
 from danube_raft.node.etcd import cluster, election, kv, lease, locks, maintenance, watch
 from danube_raft.node.etcd.gateway import PATHS, JsonCall, answer_plain, refuse
-from danube_raft.node.etcd.messages import METHODS
+from danube_raft.node.etcd.messages import METHODS, Method
 from danube_raft.node.etcd.service import Client, Service, serve_once
 from danube_raft.node.handler import EVERYBODY, on_behalf
 from danube_raft.node.transport.node_link import NodeLink
@@ -60,13 +61,10 @@ STREAMS: Final[Mapping[str, Callable[[Rpc, Client], None]]] = {
 }
 
 
-def serve(call: Rpc, client: Client) -> None:
-    """Serve a call."""
-    service = ONCE.get(call.path)
-    if service is not None:
-        serve_once(service, call, client)
-    else:
-        STREAMS[call.path](call, client)
+SERVED: Final[Mapping[str, Callable[[Rpc, Client], None]]] = {
+    **{path: partial(serve_once, service) for path, service in ONCE.items()},
+    **STREAMS,
+}
 
 
 class Front:
@@ -85,19 +83,29 @@ class Front:
 
     def serve(self, exchange: Exchange) -> None:
         """Serve a request."""
-        path = exchange.headers.fields[":path"].partition("?")[0]
-        method = METHODS.get(path)
-        if "origin" in exchange.headers.fields:
+        fields = exchange.headers.fields
+        path = fields[":path"].partition("?")[0]
+        if "origin" in fields:
             # Any web page can make a browser send a POST, from loopback or with the certificate of its user. Browsers add this header to each.
-            exchange.on_end = lambda: refuse(
-                exchange, 403, Status.PERMISSION_DENIED, "requests from web pages are refused"
+            exchange.on_end = partial(
+                refuse, exchange, 403, Status.PERMISSION_DENIED, "requests from web pages are refused"
             )
-        elif method is not None or exchange.headers.fields.get("content-type", "").startswith(
-            "application/grpc"
-        ):
-            self._serve_grpc(exchange, path)
-        elif path in PATHS and exchange.headers.fields[":method"] == "POST":
-            serve(JsonCall(exchange, PATHS[path]), self._client(exchange))
+        elif path in METHODS:
+            method = METHODS[path]
+            call = GrpcCall(exchange, method.decode)
+            if fields.get(NEEDS_LEADER) != "true" or self._admit_needing(call, method):
+                SERVED[path](call, self._clients.get(exchange.caller) or self._new_client(exchange.caller))
+        else:
+            self._serve_other(exchange, path)
+
+    def _serve_other(self, exchange: Exchange, path: str) -> None:
+        fields = exchange.headers.fields
+        if fields.get("content-type", "").startswith("application/grpc"):
+            call = GrpcCall(exchange, bytes)
+            call.on_end = lambda: call.finish(status=Status.UNIMPLEMENTED, text=f"unknown method {path}")
+        elif path in PATHS and fields[":method"] == "POST":
+            client = self._clients.get(exchange.caller) or self._new_client(exchange.caller)
+            SERVED[PATHS[path]](JsonCall(exchange, PATHS[path]), client)
         else:
             # An earlier answer would reset the stream, and a client that is still sending may report that instead of the answer.
             exchange.on_end = lambda: self._serve_plain(exchange, path)
@@ -108,36 +116,23 @@ class Front:
         elif not answer_plain(exchange, path, self.has_leader):
             refuse(exchange, 404, Status.NOT_FOUND, "Not Found")
 
-    def _serve_grpc(self, exchange: Exchange, path: str) -> None:
-        method = METHODS.get(path)
-        if method is None:
-            call = GrpcCall(exchange, bytes)
-            call.on_end = lambda: call.finish(status=Status.UNIMPLEMENTED, text=f"unknown method {path}")
-            return
-        call = GrpcCall(exchange, method.decode)
-        if exchange.headers.fields.get(NEEDS_LEADER) == "true":
-            if not self.has_leader:
-                call.finish(status=Status.UNAVAILABLE, text="etcdserver: no leader")
-                return
-            if method.has_many_answers:
-                self._need_leader(call)
-        serve(call, self._client(exchange))
+    def _admit_needing(self, call: GrpcCall, method: Method) -> bool:
+        """End a call that needs a leader if there is none. Returns whether it goes on."""
+        if not self.has_leader:
+            call.finish(status=Status.UNAVAILABLE, text="etcdserver: no leader")
+            return False
+        if method.has_many_answers:
+            self._needing.add(call)
+            if len(self._needing) >= self._sweep_at:
+                self._needing = {each for each in self._needing if not each.exchange.is_over}
+                self._sweep_at = max(SWEEP_MIN, 2 * len(self._needing))
+        return True
 
-    def _need_leader(self, call: GrpcCall) -> None:
-        self._needing.add(call)
-        if len(self._needing) >= self._sweep_at:
-            self._needing = {each for each in self._needing if not each.exchange.is_over}
-            self._sweep_at = max(SWEEP_MIN, 2 * len(self._needing))
-
-    def _client(self, exchange: Exchange) -> Client:
-        client = self._clients.get(exchange.caller)
-        if client is None:
-            if len(self._clients) >= CLIENTS_KEPT:
-                self._clients.clear()
-            user, host = exchange.caller
-            client = self._clients[exchange.caller] = Client(
-                self._link, on_behalf(self._name(user), host.encode())
-            )
+    def _new_client(self, caller: Caller) -> Client:
+        if len(self._clients) >= CLIENTS_KEPT:
+            self._clients.clear()
+        client = Client(self._link, on_behalf(self._name(caller.user), caller.host.encode()))
+        self._clients[caller] = client
         return client
 
     def _name(self, user: str | None) -> bytes:

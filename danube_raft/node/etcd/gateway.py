@@ -105,7 +105,6 @@ class JsonCall:
     """A call whose messages are JSON."""
 
     def __init__(self, exchange: Exchange, path: str) -> None:
-        self.path = path
         self.exchange = exchange
         self.on_message: Callable[[Any], None] = ignore
         self.on_end: Callable[[], None] = ignore

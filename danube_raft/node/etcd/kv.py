@@ -10,7 +10,7 @@ from danube_raft.errors import Compacted
 from danube_raft.grpc.call import Status
 from danube_raft.node.etcd import messages
 from danube_raft.node.etcd.pages import Pages
-from danube_raft.node.etcd.records import EtcdError, answered, check_key, end_of, fill, refused
+from danube_raft.node.etcd.records import EtcdError, answered, check_key, end_of, fill, header_only, refused
 from danube_raft.node.etcd.service import Ask, Plan
 from danube_raft.node.transport.node_link import Reply
 from danube_raft.wire.byte_key import bytes_of, key_of, prefix_end
@@ -163,15 +163,16 @@ def _count(request: Any, revision: int) -> Generator[Ask, Reply, int]:
 def put(request: Any) -> Plan:
     """Serve Put."""
     _check_put(request)
-    answer = messages.PutResponse()
     if request.ignore_value or request.ignore_lease:
         reply = yield Ask("txn", ((), (_put_step(request),)))
         previous = reply[RESULT + 1][0][2]
     else:
         reply = yield Ask("put", (request.key, request.value, request.prev_kv, request.lease))
         previous = reply[RESULT + 2]
-    if previous is not None:
-        fill(answer.prev_kv, previous)
+    if previous is None:
+        return header_only(reply)
+    answer = messages.PutResponse()
+    fill(answer.prev_kv, previous)
     return answered(answer, reply)
 
 

@@ -232,13 +232,11 @@ def _method(request: str, answer: str) -> Method:
 
 _schema = _Schema(SCHEMA)
 _CLASSES: Final = _classes(_schema.file)
+globals().update(_CLASSES)
 METHODS: Final = {path: _method(*ends) for path, ends in _schema.methods.items()}
 """By path."""
 
 
 def __getattr__(name: str) -> Any:
-    """The class of a message."""
-    try:
-        return _CLASSES[name]
-    except KeyError:
-        raise AttributeError(name) from None
+    """Tells type checkers that the classes of the messages are here."""
+    raise AttributeError(name)

@@ -10,10 +10,13 @@ from typing import Any, Final, TypeVar
 from danube_raft import errors
 from danube_raft.grpc.call import Status
 from danube_raft.kv.results import NO_SUCH_KEY, RESERVED_KEY
+from danube_raft.node.etcd import messages
 from danube_raft.node.transport.node_link import Reply
 from danube_raft.wire.client import R_CLUSTER_ID, R_NODE_ID, R_RESULT, R_REVISION, R_STATUS, R_TERM
 
 M = TypeVar("M")
+_HEADER_ONLY: Final = messages.PutResponse()
+_HEADER: Final = _HEADER_ONLY.header
 
 
 class EtcdError(Exception):
@@ -83,6 +86,12 @@ def answered(answer: M, reply: Reply) -> M:
     header.cluster_id, header.member_id = reply[R_CLUSTER_ID], reply[R_NODE_ID]
     header.raft_term, header.revision = reply[R_TERM], reply[R_REVISION]
     return answer
+
+
+def header_only(reply: Reply) -> Any:
+    """The answer to most puts. It is valid until the next call, since a new message would cost more than to fill and pack it."""
+    _HEADER.cluster_id, _HEADER.member_id, _HEADER.raft_term, _HEADER.revision = reply[R_CLUSTER_ID:R_RESULT]
+    return _HEADER_ONLY
 
 
 def fill(into: Any, record: tuple[Any, ...]) -> None:

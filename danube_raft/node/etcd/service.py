@@ -53,10 +53,9 @@ class Client(NamedTuple):
         plan: Plan,
         done: Callable[[Any], None],
         failed: Callable[[EtcdError], None],
-        timeout_ms: int | None = None,
     ) -> Execution:
         """Run a plan to its end. `done` gets what it returns."""
-        run = Execution(self, plan, done, failed, timeout_ms or TIMEOUT_MS)
+        run = Execution(self, plan, done, failed, TIMEOUT_MS)
         run.step(None)
         return run
 
@@ -124,16 +123,16 @@ def serve_once(service: Service, call: Rpc, client: Client) -> None:
 
     def take(request: Any) -> None:
         # Such a call has one message. Others that follow would cause work that no limit counts.
-        call.on_message = ignore
-        call.exchange.is_working = True
+        call.on_message = call.on_end = ignore
+        exchange = call.exchange
+        exchange.is_working = True
         try:
-            plan = service(request)
+            run = Execution(client, service(request), done, failed, exchange.headers.timeout_ms or TIMEOUT_MS)
         except EtcdError as refusal:
             failed(refusal)
-        else:
-            run = client.run(plan, done, failed, call.exchange.headers.timeout_ms)
-            if not call.exchange.is_over:
-                call.exchange.on_close = run.give_up
+            return
+        exchange.on_close = run.give_up
+        run.step(None)
 
     def done(answer: Any) -> None:
         call.finish(answer.SerializeToString())
@@ -142,7 +141,6 @@ def serve_once(service: Service, call: Rpc, client: Client) -> None:
         call.finish(status=refusal.status, text=refusal.text)
 
     def end() -> None:
-        if not call.exchange.is_working:
-            call.finish(status=Status.INTERNAL, text="grpc: the call has no message")
+        call.finish(status=Status.INTERNAL, text="grpc: the call has no message")
 
     call.on_message, call.on_end = take, end
