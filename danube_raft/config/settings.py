@@ -75,6 +75,12 @@ class Config:
         "",
         "with it, etcd's clients need a certificate that it has signed; with a cluster key, it names a user, whose rights count",
     )
+    etcd_batch_max_ms: int = setting(
+        100,
+        "how long requests of etcd's clients may wait for others while the processors are overloaded; 0: never",
+        0,
+        500,
+    )
     health_listen: str = setting(
         "127.0.0.1:7850", "address of /health, /ready and /metrics over HTTP; empty: none"
     )

@@ -39,6 +39,8 @@ class EventOptions(NamedTuple):
     deletes: bool = True
     latest: bool = False
     """Of several changes of a key only the last one. How many are left out depends on how far the reader is behind."""
+    exact: bool = False
+    """Only the key that equals the prefix, of which there is one."""
 
 
 ALL = EventOptions()
@@ -61,6 +63,8 @@ class Selection:
 
     def includes(self, history: History, event: Record) -> bool:
         """Whether the options include this event."""
+        if self.options.exact and event[KEY] not in self.prefixes:
+            return False
         if self.options.latest and not history.is_newest(event):
             return False
         return self.options.deletes if event[VALUE] is None else self.options.puts

@@ -79,6 +79,15 @@ def facts() -> dict[str, Any]:
     }
 
 
+def processor_times() -> tuple[int, int]:
+    """The ns that this thread has run, and has waited for a processor; zeros if the kernel does not count them."""
+    try:
+        ran, waited, *_ = Path("/proc/thread-self/schedstat").read_bytes().split()
+        return int(ran), int(waited)
+    except (OSError, ValueError):
+        return 0, 0
+
+
 def address_of(descriptor: int) -> tuple[str, int]:
     """Host and port at the other end of a connection that ZeroMQ holds; empty if it is closed."""
     # No copy of the descriptor: `socket.fromfd` leaks it if the number belongs to a file by now.

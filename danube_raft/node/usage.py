@@ -41,7 +41,7 @@ _KEYED: Final = frozenset(
     for op, each in OPERATIONS.items()
     if each.arguments and each.arguments[0].name in ("key", "prefix", "path")
 ) | {"lock"}
-_UNANSWERED: Final = frozenset(("watch", "watch_credit", "watch_progress"))
+_UNANSWERED: Final = frozenset(("watch", "watch_key", "watch_credit", "watch_progress"))
 _WAITING: Final = frozenset(("watch_poll", "leadership_poll", "lock"))
 """They take long on purpose."""
 _LOOKING: Final = frozenset(("usage", "diagnostics"))
@@ -65,7 +65,7 @@ def key_of(request: Request) -> str:
     key: str | bytes = ""
     if op in _KEYED:
         key = request[ARGS] or (request[ARGS + 7] if op == "range" else "") or ALL_KEYS
-    elif op in ("watch", "watch_poll"):
+    elif op in ("watch", "watch_key", "watch_poll"):
         key = next(iter(request[ARGS]), "") if type(request[ARGS]) is tuple else request[ARGS]
         key = key or ALL_KEYS
     elif op == "allocate_id":

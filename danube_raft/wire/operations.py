@@ -39,6 +39,11 @@ _EVENTS = (
     Argument("deletes", arguments.flag, True),
     Argument("latest", arguments.flag, False),
 )
+_STREAM = (
+    Argument("from_revision", arguments.optional_positive, None),
+    Argument("credit_bytes", arguments.natural, WATCH_CREDIT_BYTES),
+    *_EVENTS,
+)
 _WATCH = Argument("watch", arguments.natural)
 _WAIT_MS = Argument("wait_ms", arguments.natural, 0)
 _TTL = Argument("ttl_ms", arguments.positive)
@@ -207,15 +212,13 @@ OPERATIONS: dict[str, Operation] = {
     ),
     "watch": Operation(
         WATCH,
-        (
-            _PREFIXES,
-            Argument("from_revision", arguments.optional_positive, None),
-            Argument("credit_bytes", arguments.natural, WATCH_CREDIT_BYTES),
-            *_EVENTS,
-        ),
+        (_PREFIXES, *_STREAM),
         "stream of [0, events, last revision in them, whether more of that revision follows] and [1, revision]: "
         "all up to it was delivered",
         needs.read_prefixes,
+    ),
+    "watch_key": Operation(
+        WATCH, (KEY, *_STREAM), "as watch, for this key and none that begins with it", needs.read_key
     ),
     "watch_credit": Operation(
         WATCH,

@@ -128,7 +128,7 @@ class FakeLink:
     def with_room(self):
         return self
 
-    def watch(self, user, arguments, frame):
+    def watch(self, user, op, arguments, frame):
         self.frames.append(frame)
         return len(self.frames)
 
@@ -305,7 +305,7 @@ async def test_silent_watches_are_kept_alive(monkeypatch):
     """The node ends them after 30 seconds. By the time they began again, their revision could be compacted."""
     link = NodeLink(Config(client_listen=f"127.0.0.1:{free_ports(1)[0]}"), None)
     try:
-        number = link.watch(b"", ("a",), print)
+        number = link.watch(b"", "watch", ("a",), print)
         told = []
         monkeypatch.setattr(link, "tell", lambda *request: told.append(request))
         link._sweeping.cancel()

@@ -271,6 +271,23 @@ def test_a_stream_begins_with_a_progress_frame_even_when_there_is_history_to_sen
     assert [reply[7] for reply in node.take(watch)] == [1, 0]
 
 
+@pytest.mark.parametrize("key", ["/a", "/ä", b"/\xff"])
+def test_a_watch_of_a_key_gets_nothing_of_the_keys_that_begin_with_it(key):
+    node = SteppedNode()
+    for _ in range(20):
+        node.advance(100)
+    assert node.ask("status")[2]["feature_level"] == 2
+    longer = key + ("2" if isinstance(key, str) else b"2")
+    live, prefix = node.send("watch_key", key), node.send("watch", key)
+    node.ask("put", longer, b"1")
+    node.ask("put", key, b"2")
+    node.ask("delete_prefix", key)
+    late = node.send("watch_key", key, 2)
+    node.settle()
+    assert list(node.events(live)) == list(node.events(late)) == [(0, key, 3), (1, key, 4)]
+    assert len(list(node.events(prefix))) == 4
+
+
 def test_a_silent_stream_is_closed_and_told():
     node = SteppedNode()
     watch = node.send("watch", "/a")

@@ -21,13 +21,13 @@ def text64(text):
 
 
 def ask(port, files, path, **fields):
-    """What the JSON gateway answers to somebody with this certificate: the HTTP status, and the JSON."""
+    """What the JSON gateway answers to somebody with this certificate: the HTTP status, and the first JSON value."""
     context = ssl.create_default_context(cafile=files / "ca.pem")
     context.load_cert_chain(files / "broker.pem", files / "broker-key.pem")
     with closing(HTTPSConnection("localhost", port, context=context, timeout=20)) as connection:
         connection.request("POST", f"/v3/{path}", json.dumps(fields))
         answer = connection.getresponse()
-        return answer.status, json.loads(answer.read())
+        return answer.status, json.loads(answer.readline())
 
 
 def test_a_certificate_names_a_user_whose_rights_count(tmp_path):
@@ -61,6 +61,10 @@ def test_a_certificate_names_a_user_whose_rights_count(tmp_path):
             assert asked("kv/put", **put)[0] == 200
             assert store.get("/topics/a").value == 1
             assert asked("kv/range", key=text64("/other/a"))[0] == 403
+            # The right to a key is enough to watch it, and not to watch /topics2.
+            for end, refused in (("", None), ("/topics\0", None), ("/topict", True)):
+                create = {"key": text64("/topics"), "range_end": text64(end)}
+                assert asked("watch", create_request=create)[1]["result"].get("canceled") is refused
             assert asked("kv/compaction", revision=2)[0] == 403
         bare = ssl.create_default_context(cafile=tmp_path / "ca.pem")
         with (

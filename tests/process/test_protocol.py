@@ -19,7 +19,7 @@ from danube_raft.wire.operations import OPERATIONS
 
 PAGE = Path(__file__).parents[2] / "docs" / "protocol.md"
 ANSWER_MS = 20_000
-STREAMS = ("watch", "watch_credit", "watch_cancel", "watch_progress")
+STREAMS = ("watch", "watch_key", "watch_credit", "watch_cancel", "watch_progress")
 """They need a DEALER socket."""
 REFUSED = {
     "compact": FutureRevision,

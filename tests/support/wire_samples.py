@@ -73,6 +73,7 @@ REQUESTS: dict[str, tuple[tuple[Any, ...], tuple[Any, ...]]] = {
     "get_children": (("/",), ("/", None, None, None)),
     "get_bulk": (("/a", 10), ("/a", 10, None, None)),
     "watch": ((("/a", "/b"), 2), (("/a", "/b"), 2, 1_048_576, False, False, True, True, False)),
+    "watch_key": (("/a", 2), ("/a", 2, 1_048_576, False, False, True, True, False)),
     "watch_credit": ((5, 100), (5, 100)),
     "watch_cancel": ((5,), (5,)),
     "watch_progress": ((5,), (5,)),

@@ -1,6 +1,6 @@
 """Watch: any number of watches on one call.
 
-Each is a watch of the node below the longest prefix that its keys share; what is beside its range is left out here. If the node was lost, or cannot
+Each is a watch of the node: of its key, or below the longest prefix that its keys share. What is beside its range is left out here. If the node was lost, or cannot
 serve, the watch begins again at the next revision, and its client notices nothing but a pause. The node gets its credit back when the client has taken the
 events, so a slow client fills no memory here.
 """
@@ -170,7 +170,9 @@ class EtcdWatch:
         self.id = number
         self._all = watches
         self._request = request
-        self._start, self._end = request.key or b"\0", request.range_end
+        self._start = request.key or b"\0"
+        self._end = b"" if request.range_end == self._start + b"\0" else request.range_end
+        """Empty: it watches one key."""
         self._next = request.start_revision
         self._is_created = False
         self._link = watches.client.link
@@ -201,7 +203,8 @@ class EtcdWatch:
         self._parts = []
         self._owed = 0
         self._link = client.link.with_room()
-        self._number = self._link.watch(client.user, arguments, self._take)
+        op = "watch" if self._end else "watch_key"
+        self._number = self._link.watch(client.user, op, arguments, self._take)
 
     def close(self) -> None:
         """End the watch at the node."""
@@ -252,9 +255,9 @@ class EtcdWatch:
             self.return_credit()
 
     def _includes(self, event: Any) -> bool:
-        key = bytes_of(event[1][0])
         if not self._end:
-            return bool(key == self._start)
+            return True
+        key = bytes_of(event[1][0])
         return bool(self._start <= key and (self._end == b"\0" or key < self._end))
 
     def _send(self, revision: int) -> None:

@@ -30,7 +30,7 @@ from danube_raft.kv.watches import Watches
 from danube_raft.node.handler import Envelope
 from danube_raft.node.kv_server.reads import ReadQueue
 from danube_raft.node.kv_server.service import ClientRequest, Quota, Replica, Service, Waiting
-from danube_raft.wire.client import ARGS, FRAME_PROGRESS, REQUEST_ID, STATUS_OK, Request
+from danube_raft.wire.client import ARGS, FRAME_PROGRESS, OP, REQUEST_ID, STATUS_OK, Request
 from danube_raft.wire.limits import REQUEST_MS
 
 REPORT_EVERY_MS = 100
@@ -60,6 +60,7 @@ class WatchService(Service):
     def __init__(self, replica: Replica, queue: ReadQueue) -> None:
         self.operations = {
             "watch": self._watch,
+            "watch_key": self._watch,
             "watch_poll": self._watch_poll,
             "watch_credit": self._credit,
             "watch_cancel": self._cancel,
@@ -127,7 +128,8 @@ class WatchService(Service):
         if len(mine) >= self._config.watches_per_connection_max:
             raise Overloaded(f"this connection has {len(mine)} watches already, which is the limit")
         credit = min(credit, self._config.watch_credit_max_bytes)
-        first = self._watches.add(key, prefixes, from_revision, credit, EventOptions(*options))
+        chosen = EventOptions(*options)._replace(exact=request.fields[OP] == "watch_key")
+        first = self._watches.add(key, prefixes, from_revision, credit, chosen)
         watch = self._open[key] = _OpenWatch(request, now, min(first - 1, self._revision))
         self._by_connection.setdefault(connection, mine).add(key)
         self._opened += 1

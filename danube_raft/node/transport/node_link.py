@@ -1,7 +1,7 @@
 """The connection of the etcd process to the kv-server of its node.
 
 It sends requests as any client does, but only to this node, and never twice: etcd's clients have their own retries. What is asked in one turn of the
-loop leaves in one frame. Each request gets one answer: that of the node, or Uncertain if the node was lost or does not answer. A watch gets all of
+loop leaves in one frame, and on an overloaded host that of several turns (`batch_window.py`). Each request gets one answer: that of the node, or Uncertain if the node was lost or does not answer. A watch gets all of
 its frames, and after a lost connection `LOST`, so that it can begin again.
 
 `user` is a frame that names for whom it asks (`on_behalf` in `node/handler.py`). With keys, the node's own key proves that it may say so.
@@ -12,7 +12,9 @@ from __future__ import annotations
 import asyncio
 import itertools
 import logging
+from collections import defaultdict
 from collections.abc import Callable
+from time import monotonic
 from typing import Any, Final
 
 import zmq
@@ -20,7 +22,9 @@ from zmq.utils.monitor import recv_monitor_message
 
 from danube_raft.config import Config
 from danube_raft.errors import Uncertain
+from danube_raft.node.host import processor_times
 from danube_raft.node.transport.authenticator import connect
+from danube_raft.node.transport.batch_window import BatchWindow
 from danube_raft.node.transport.client_port import local_address, own_address
 from danube_raft.node.transport.local_edge import open_context
 from danube_raft.wire import codec
@@ -40,6 +44,8 @@ KEEP_ALIVE_S = WATCH_SILENCE_MS / 3_000
 LATE_MS = 1_000
 """The node answers at the deadline. So long after that, the answer is lost."""
 RECONNECT_MS = 20
+POLLS: Final = frozenset(("watch_poll", "leadership_poll"))
+"""Requests that wait on purpose. No batch waits for their clients."""
 LOST: Final = (VERSION, 0, Uncertain.code, 0, 0, 0, 0, "the connection to this node was lost", None)
 """The answer to everything that was under way when the connection was lost."""
 
@@ -81,11 +87,19 @@ class NodeLink:
         self._watches: dict[int, tuple[Done, bytes]] = {}
         """By id: who gets the frames, and for whom the node serves it."""
         self._keep_alive_at = 0.0
-        self._requests: dict[bytes, list[bytes]] = {}
-        """By user: the packed requests of this turn."""
+        self._requests: defaultdict[bytes, list[bytes]] = defaultdict(list)
+        """By user: the packed requests of the next batch."""
+        self._held = 0
+        """How many of them get an answer."""
+        self._polls = 0
+        self._window = BatchWindow(config.etcd_batch_max_ms / 1_000, processor_times)
+        self._sending: asyncio.Handle | None = None
+        """Sends the next batch."""
+        self._is_due = False
+        """Whether it does so in this turn of the loop."""
         self._readable = [(self._socket, zmq.POLLIN)]
         self._pack = codec.packer()
-        self._loop.add_reader(int(self._socket.getsockopt(zmq.FD)), self._turn)
+        self._loop.add_reader(int(self._socket.getsockopt(zmq.FD)), self._receive)
         self._loop.add_reader(int(self._monitor.getsockopt(zmq.FD)), self._look_at_connection)
         self._sweeping = self._loop.call_later(SWEEP_S, self._sweep)
 
@@ -102,9 +116,26 @@ class NodeLink:
     ) -> int:
         """Send a request for this user. `done` gets the answer. Returns its number."""
         number = next(self._numbers)
-        self._waiting[number] = done, self._loop.time() + (min(timeout_ms, REQUEST_MS) + LATE_MS) / 1_000
-        self._post(user, (VERSION, op, number, timeout_ms, consistency, None, None, None, None, *arguments))
+        if op in POLLS:
+            done = self._counted_as_poll(done)
+        self._waiting[number] = done, monotonic() + (min(timeout_ms, REQUEST_MS) + LATE_MS) / 1_000
+        request = (VERSION, op, number, timeout_ms, consistency, None, None, None, None, *arguments)
+        self._requests[user].append(self._pack(request))
+        self._held += 1
+        if not self._is_due:
+            if self._held >= self._window.enough:
+                self._send_soon()
+            elif self._sending is None:
+                self._sending = self._loop.call_later(self._window.closes_at - monotonic(), self._send_batch)
         return number
+
+    def _counted_as_poll(self, done: Done) -> Done:
+        def answered(reply: Reply) -> None:
+            self._polls -= 1
+            done(reply)
+
+        self._polls += 1
+        return answered
 
     def abandon(self, number: int) -> None:
         """Wait no longer for the answer to a request. It gets `LOST`."""
@@ -126,11 +157,11 @@ class NodeLink:
             link = link._next
         return link
 
-    def watch(self, user: bytes, arguments: tuple[Any, ...], frame: Done) -> int:
+    def watch(self, user: bytes, op: str, arguments: tuple[Any, ...], frame: Done) -> int:
         """Begin a watch. `frame` gets each answer to it, until `forget`. Returns its number."""
         number = next(self._numbers)
         self._watches[number] = frame, user
-        self._post(user, (VERSION, "watch", number, None, None, None, None, None, None, *arguments))
+        self._post(user, (VERSION, op, number, None, None, None, None, None, None, *arguments))
         return number
 
     def tell(self, user: bytes, op: str, *arguments: Any) -> None:
@@ -142,19 +173,32 @@ class NodeLink:
         self._watches.pop(number, None)
 
     def _post(self, user: bytes, request: tuple[Any, ...]) -> None:
-        if not self._requests:
-            self._loop.call_soon(self._turn)
-        self._requests.setdefault(user, []).append(self._pack(request))
+        """Send a request about a watch. It never waits for others: the watch may need its credit."""
+        self._requests[user].append(self._pack(request))
+        if not self._is_due:
+            self._send_soon()
+
+    def _send_soon(self) -> None:
+        if self._sending is not None:
+            self._sending.cancel()
+        self._sending, self._is_due = self._loop.call_soon(self._send_batch), True
 
     # ---------------------------------------------------------------- the socket
 
-    def _turn(self) -> None:
-        """Send everything, then receive everything: the descriptor reports a message only once."""
+    def _send_batch(self) -> None:
         if self._socket.closed:
             return
-        requests, self._requests = self._requests, {}
+        requests, self._requests = self._requests, defaultdict(list)
+        self._held, self._sending, self._is_due = 0, None, False
+        self._window.count(len(self._waiting) - self._polls)
+        self._window.sent(monotonic())
         for user, packed in requests.items():
             self._send(user, packed)
+        # The descriptor reports a message only once, and sending may have taken that report away.
+        self._receive()
+
+    def _receive(self) -> None:
+        self._window.count(len(self._waiting) - self._polls)
         while zmq.zmq_poll(self._readable, 0):
             frame = self._socket.recv(zmq.NOBLOCK, copy=False)
             if not frame.more:
@@ -200,7 +244,7 @@ class NodeLink:
                 _pass_on(frame, LOST)
 
     def _sweep(self) -> None:
-        now = self._loop.time()
+        now = monotonic()
         for number in [number for number, (_, until) in self._waiting.items() if until < now]:
             _pass_on(self._waiting.pop(number)[0], LOST)
         if now >= self._keep_alive_at:

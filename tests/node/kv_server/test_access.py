@@ -46,7 +46,7 @@ LEAST = {
          "lease_grant", "lease_keep_alive", "lease_revoke", "lease_time_to_live", "lease_list"),
         WRITER,
     ),
-    **dict.fromkeys(("get", "range", "get_children", "get_bulk", "watch", "watch_poll", "lock_list"), READ),
+    **dict.fromkeys(("get", "range", "get_children", "get_bulk", "watch", "watch_key", "watch_poll", "lock_list"), READ),
     **dict.fromkeys(
         ("watch_credit", "watch_cancel", "watch_progress", "leadership_poll", "members", "member_history", "status", "whoami"),
         ANY,
@@ -470,6 +470,7 @@ REQUEST = st.one_of(
         st.booleans(), st.booleans(), st.booleans(), MAYBE, MAYBE,
     ),
     st.tuples(st.just("watch"), st.lists(KEY, min_size=1, max_size=2).map(tuple), st.none() | st.integers(1, 30), st.just(10**6), st.just(value=True)),
+    st.tuples(st.just("watch_key"), KEY, st.none() | st.integers(1, 30), st.just(10**6), st.just(value=True)),
     st.tuples(st.just("watch_poll"), KEY, st.integers(0, 30), st.sampled_from((0, 1_000)), st.just(value=True)),
     st.tuples(st.just("put"), KEY, st.just(b"new"), st.just(value=True)),
     st.tuples(st.just("put_with_ttl"), KEY, st.just(b"new"), st.just(5), st.just(value=True)),

@@ -1,0 +1,66 @@
+"""When the etcd process sends the requests that it has: at once, unless the host is short of processor time.
+
+A batch takes a dozen turns of processes on all nodes, however few requests it has. With a free processor that costs nothing, and small batches keep
+all processes at work. Without one, these turns take their time from the requests. Then it is faster to wait for more requests, as databases do for a
+group commit.
+
+Rules:
+- A batch leaves when most of the clients that were active for the last one have sent again. So a single client never waits.
+- It waits in proportion to the number of these clients and to the contention, and never longer than `max_s`.
+- The wait counts from the last batch, so the first request after a pause leaves at once.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from typing import Final
+
+CONTENDED: Final = 0.3
+"""Below this share of waiting for a processor, batches do not wait."""
+CLIENT_S: Final = 0.004
+"""The wait for each other client, times the contention above `CONTENDED`."""
+MOST: Final = 0.6
+"""The share of the clients that a batch waits for. The last ones may not return."""
+MEASURE_S: Final = 0.1
+
+ProcessorTimes = Callable[[], tuple[int, int]]
+"""Returns how long this thread has run, and how long it has waited for a processor."""
+
+
+class BatchWindow:
+    """Decides how long the next batch waits, and for how many requests."""
+
+    def __init__(self, max_s: float, times: ProcessorTimes) -> None:
+        self.enough = 0
+        """With so many requests, the next batch leaves at once."""
+        self.closes_at = 0.0
+        """When it leaves at the latest."""
+        self._max_s = max_s
+        self._times = times
+        self._clients = 0
+        self._contention = 0.0
+        self._measured = times()
+        self._measure_at = 0.0
+
+    def count(self, under_way: int) -> None:
+        """So many requests have no answer now."""
+        self._clients = max(self._clients, under_way)
+
+    def sent(self, now: float) -> None:
+        """A batch has left: open the window for the next one."""
+        clients, self._clients = self._clients, 0
+        wait_s = 0.0
+        if clients > 1:
+            wait_s = min(self._max_s, CLIENT_S * (clients - 1) * (self._measure(now) - CONTENDED))
+        self.enough = math.ceil(MOST * clients) if wait_s > 0 else 0
+        self.closes_at = now + wait_s
+
+    def _measure(self, now: float) -> float:
+        """The share of its time in which this thread could have run, and had no processor."""
+        if now >= self._measure_at:
+            self._measure_at = now + MEASURE_S
+            before, self._measured = self._measured, self._times()
+            ran, waited = self._measured[0] - before[0], self._measured[1] - before[1]
+            self._contention = waited / (ran + waited) if ran > 0 < waited else 0.0
+        return self._contention

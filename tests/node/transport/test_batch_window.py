@@ -1,0 +1,142 @@
+"""When the requests of etcd's clients wait for each other, and that none waits for ever."""
+
+import asyncio
+import itertools
+
+import pytest
+import zmq
+import zmq.asyncio
+
+from danube_raft.config import Config
+from danube_raft.node import host
+from danube_raft.node.transport import batch_window, node_link
+from danube_raft.node.transport.batch_window import BatchWindow
+from danube_raft.wire import codec
+from danube_raft.wire.client import OP, REQUEST_ID, VERSION
+
+
+def waiting(percent):
+    """The times of a thread that waits so much for a processor."""
+    return zip(itertools.count(0, 100 - percent), itertools.count(0, percent)).__next__
+
+
+def after_batch(percent, clients, max_s=0.1):
+    window = BatchWindow(max_s, waiting(percent))
+    window.count(clients)
+    window.sent(5.0)
+    return window
+
+
+@pytest.mark.parametrize(
+    ("percent", "clients", "max_s"),
+    [(0, 1_000, 0.1), (25, 1_000, 0.1), (90, 1, 0.1), (90, 1_000, 0)],
+    ids=["free processors", "little contention", "one client", "switched off"],
+)
+def test_nothing_waits(percent, clients, max_s):
+    assert after_batch(percent, clients, max_s).enough == 0
+
+
+def test_the_wait_grows_with_clients_and_contention_up_to_the_limit():
+    windows = [after_batch(*each) for each in ((50, 3), (50, 30), (80, 30), (80, 3_000))]
+    waits = [window.closes_at - 5.0 for window in windows]
+    assert 0 < waits[0] < 0.002 < waits[1] < waits[2] < waits[3] == pytest.approx(0.1)
+    assert [window.enough for window in windows] == [2, 18, 18, 1_800]
+
+
+def test_clients_that_have_gone_are_waited_for_once():
+    window = after_batch(80, 30)
+    window.count(1)
+    window.sent(5.1)
+    assert window.enough == 0
+
+
+def test_a_kernel_that_counts_nothing_means_no_contention():
+    window = BatchWindow(0.1, lambda: (0, 0))
+    window.count(30)
+    window.sent(5.0)
+    assert window.enough == 0
+
+
+def test_the_times_of_this_thread_do_not_fall():
+    before, after = host.processor_times(), host.processor_times()
+    assert 0 <= before[0] <= after[0]
+    assert 0 <= before[1] <= after[1]
+
+
+class Node:
+    """The other end of a link on an overloaded host."""
+
+    def __enter__(self):
+        self._context = zmq.asyncio.Context()
+        self._socket = self._context.socket(zmq.ROUTER)
+        port = self._socket.bind_to_random_port("tcp://127.0.0.1")
+        self.link = node_link.NodeLink(Config(client_listen=f"127.0.0.1:{port}"), None)
+        self._answers = asyncio.Queue()
+        return self
+
+    def __exit__(self, *_):
+        self.link.close()
+        self._context.destroy(linger=0)
+
+    async def ask(self, *ops):
+        """Send each request in a turn of its own."""
+        for op in ops:
+            self.link.ask(b"", op, (), self._answers.put_nowait)
+            turned = asyncio.Event()
+            asyncio.get_running_loop().call_soon(turned.set)
+            await turned.wait()
+
+    async def batch(self):
+        """The operations of the next batch. All but polls are answered."""
+        identity, body = await asyncio.wait_for(self._socket.recv_multipart(), 10)
+        requests = list(codec.unpack_stream(body))
+        for request in requests:
+            if request[OP] == "get":
+                reply = codec.pack((VERSION, request[REQUEST_ID], 0, 1, 1, 1, 1))
+                await self._socket.send_multipart([identity, reply])
+                await asyncio.wait_for(self._answers.get(), 10)
+        return [request[OP] for request in requests]
+
+    async def crowd(self, *ops):
+        """Send these at once, so that the link knows so many clients."""
+        for op in ops:
+            self.link.ask(b"", op, (), self._answers.put_nowait)
+        assert await self.batch() == list(ops)
+
+
+@pytest.fixture
+def node(monkeypatch):
+    """Its window never closes, unless a test changes that."""
+    monkeypatch.setattr(batch_window, "CLIENT_S", 1_000)
+    monkeypatch.setattr(node_link, "BatchWindow", lambda *_: BatchWindow(1_000, waiting(80)))
+    return Node()
+
+
+async def test_a_batch_leaves_when_most_clients_have_sent_again(node):
+    with node:
+        await node.crowd(*["get"] * 10)
+        await node.ask(*["get"] * 6)
+        assert await node.batch() == ["get"] * 6
+
+
+async def test_a_batch_leaves_without_clients_that_do_not_return(node, monkeypatch):
+    monkeypatch.setattr(batch_window, "CLIENT_S", 0.01)
+    with node:
+        await node.crowd(*["get"] * 10)
+        await node.ask("get")
+        assert await node.batch() == ["get"]
+
+
+async def test_nobody_waits_for_those_that_wait_for_a_lock(node):
+    with node:
+        await node.crowd("leadership_poll", *["watch_poll"] * 10)
+        await node.ask("get")
+        assert await node.batch() == ["get"]
+
+
+async def test_the_credit_of_a_watch_leaves_at_once_and_overtakes_nothing(node):
+    with node:
+        await node.crowd(*["get"] * 10)
+        await node.ask("get")
+        node.link.tell(b"", "watch_credit", 1, 0)
+        assert await node.batch() == ["get", "watch_credit"]
