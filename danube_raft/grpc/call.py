@@ -73,9 +73,10 @@ class GrpcCall:
         exchange.on_end = self._end
 
     def _receive(self, data: bytes) -> None:
+        exchange = self.exchange
         data = self._data + data if self._data else data
         place, total = 0, len(data)
-        while (start := place + _HEAD_BYTES) <= total and not self.exchange.is_over:
+        while (start := place + _HEAD_BYTES) <= total and not (exchange.is_over or exchange.is_working):
             is_compressed, size = _HEAD.unpack_from(data, place)
             if is_compressed:
                 self.finish(status=Status.UNIMPLEMENTED, text="grpc: compressed messages are not supported")
@@ -95,8 +96,8 @@ class GrpcCall:
             self.on_message(message)
         if place == total and not self._data:
             return
-        before, self._data = self._data, b"" if self.exchange.is_over else data[place:]
-        if (before or self._data) and not self.exchange.hold(len(self._data)):
+        before, self._data = self._data, b"" if exchange.is_over or exchange.is_working else data[place:]
+        if (before or self._data) and not exchange.hold(len(self._data)) and not exchange.is_working:
             self.finish(status=Status.RESOURCE_EXHAUSTED, text="grpc: too many unfinished messages")
 
     def _end(self) -> None:

@@ -40,7 +40,7 @@ class Exchange(ABC):
         self.is_over = False
         """Whether nothing can be sent any more."""
         self.is_working = False
-        """Whether work for this request is under way that the client cannot stop."""
+        """Whether work for this request is under way that the client cannot stop. What it sends meanwhile is ignored."""
         self.on_data: Callable[[bytes], None] = ignore
         """Gets the body of the request, in parts."""
         self.on_end: Callable[[], None] = ignore

@@ -21,6 +21,8 @@ KNOWN_BYTES = 1_024
 """A longer block is not kept."""
 TABLE_UPDATE = 0x20
 """The first byte of a block that changes the size of the table, without its low bits."""
+NO_TABLE: Final = bytes((TABLE_UPDATE,))
+"""Begins each block of an answer: a client that has lowered the size of its table refuses blocks until one confirms that (RFC 7541, 4.2)."""
 TIMEOUT = "grpc-timeout"
 _UNITS_MS: Final = {"H": 3_600_000, "M": 60_000, "S": 1_000, "m": 1, "u": 0.001, "n": 0.000_001}
 _STATIC: Final = {(":status", "200"): b"\x88"}

@@ -15,7 +15,7 @@ from functools import lru_cache
 from danube_raft.grpc import limits
 from danube_raft.grpc.exchange import Caller, Exchange, Fields
 from danube_raft.grpc.frames import END_HEADERS, END_STREAM, HEAD, NUMBER, Code, Kind, frame
-from danube_raft.grpc.headers import Headers, literal
+from danube_raft.grpc.headers import NO_TABLE, Headers, literal
 
 FIRST_WINDOW = 65_535
 """Of both ends, until they say something else."""
@@ -24,7 +24,7 @@ _HEADERS = int(Kind.HEADERS)
 
 @lru_cache(512)
 def _block(fields: tuple[tuple[str, str], ...]) -> bytes:
-    return b"".join([literal(name, value) for name, value in fields])
+    return NO_TABLE + b"".join([literal(name, value) for name, value in fields])
 
 
 def block_of(fields: Fields) -> bytes:

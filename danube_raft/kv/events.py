@@ -40,7 +40,7 @@ class EventOptions(NamedTuple):
     latest: bool = False
     """Of several changes of a key only the last one. How many are left out depends on how far the reader is behind."""
     exact: bool = False
-    """Only the key that equals the prefix, of which there is one."""
+    """The selection has one prefix, and only the key that equals it matches."""
 
 
 ALL = EventOptions()

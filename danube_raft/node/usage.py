@@ -65,7 +65,7 @@ def key_of(request: Request) -> str:
     key: str | bytes = ""
     if op in _KEYED:
         key = request[ARGS] or (request[ARGS + 7] if op == "range" else "") or ALL_KEYS
-    elif op in ("watch", "watch_key", "watch_poll"):
+    elif op in ("watch", "watch_poll"):
         key = next(iter(request[ARGS]), "") if type(request[ARGS]) is tuple else request[ARGS]
         key = key or ALL_KEYS
     elif op == "allocate_id":

@@ -7,7 +7,7 @@ import pytest
 from h2.settings import SettingCodes
 from real_node import until
 
-from danube_raft.errors import LeaseNotFound, NoLeader
+from danube_raft.errors import Compacted, LeaseNotFound, NoLeader, PermissionDenied
 from danube_raft.grpc.call import Status
 from danube_raft.node.etcd import election, kv, lease, messages, pages, watch
 from danube_raft.node.etcd.records import EtcdError
@@ -170,12 +170,62 @@ async def test_an_observer_reads_the_queue_again_only_when_the_leader_has_gone()
     """With an empty name, the queue is the whole store, and every write changes it."""
     call = Call("/v3electionpb.Election/Observe")
     call.send(name=b"e")
-    first = record("e/1", 9)
-    play(call, reply((first, record("e/2", 10)), None, 10, 2), reply(first), reply((), 11), reply(None))
-    play(call, reply((record("e/2", 10),), None, 12, 1))
-    assert [op for op, *_ in call.link.asked] == ["range", "get", "watch_poll", "get", "range", "get"]
-    assert call.link.asked[2][1][0] == b"e/1"
+    play(call, reply((record("e/1", 9), record("e/2", 10)), None, 10, 2), reply((), 11, False))
+    play(call, reply(((1, record("e/1", 12), None),), 12, False), reply((record("e/2", 10),), None, 12, 1))
+    assert [op for op, *_ in call.link.asked] == ["range", "watch_poll", "watch_poll", "range", "watch_poll"]
+    assert [arguments[:2] for _, arguments, _ in call.link.asked[1:3]] == [(b"e/1", 10), (b"e/1", 11)]
     assert [answer.kv.key for answer in call.answers()] == [b"e/1", b"e/2"]
+
+
+async def test_an_observer_gets_every_value_of_the_leader_once_and_none_of_another():
+    call = Call("/v3electionpb.Election/Observe")
+    call.send(name=b"e")
+    changes = record("e/1", 10, b"b"), record("e/1f", 11, b"other"), record("e/1", 12, b"c")
+    play(call, reply((record("e/1", 9, b"a"),), None, 9, 1))
+    play(call, reply([(0, change, None) for change in changes], 12, False))
+    play(call, failure(Compacted), reply((changes[2],), None, 20, 1))
+    assert [(answer.kv.value, answer.header.revision) for answer in call.answers()] == [
+        (b"a", 9), (b"b", 10), (b"c", 12)
+    ]  # fmt: skip
+
+
+async def test_a_lock_is_freed_whose_client_leaves_during_the_last_read():
+    call = Call("/v3lockpb.Lock/Lock")
+    call.send(name=b"l", lease=1, end=True)
+    play(call, reply(True, ((9, 1, None),)))
+    call.client.server.lost()
+    play(call, reply((record("l/1", 9),), None, 9, 1))
+    assert call.link.asked[-1][:2] == ("txn", ((("mod_revision", b"l/1", 9),), (("delete", b"l/1"),)))
+
+
+@pytest.mark.parametrize("rest", [b"\0", b"\1\0\0\0\0", b"\0\0\0\0\1\xff"])
+async def test_a_write_that_has_begun_is_not_refused_for_what_follows_it(rest):
+    call = Call("/etcdserverpb.KV/Put")
+    call.client.h2.send_data(call.number, b"\0\0\0\0\3\n\1a" + rest, end_stream=True)
+    call.client.step()
+    play(call, reply(2, 1, None))
+    assert (len(call.answers()), call.client.answer(call.number)[2]) == (1, {"grpc-status": "0"})
+
+
+@pytest.mark.process
+def test_a_put_in_json_is_not_refused_for_what_follows_it(address):
+    connection = http.client.HTTPConnection(address, timeout=5)
+    connection.request("POST", "/v3/kv/put", '{"key": "eg==", "value": "MQ=="}}')
+    status = connection.getresponse().status
+    connection.close()
+    assert (status, ask(address, "kv/range", key="eg==")["count"]) == (200, "1")
+
+
+@pytest.mark.parametrize("first", [reply(1, 5), failure(PermissionDenied)])
+async def test_requests_for_watches_are_answered_in_their_order(first):
+    call = Call("/etcdserverpb.Watch/Watch")
+    for create in ({"key": b"a"}, {"key": b"b", "range_end": b"a"}, {"key": b"c"}):
+        call.send(create_request=create)
+    call.link.frames[0](first)
+    call.link.frames[1](reply(1, 5))
+    answers = call.answers()
+    assert [answer.created for answer in answers] == [True] * 3
+    assert ["empty" in answer.cancel_reason for answer in answers] == [False, True, False]
 
 
 def test_leader_reads_only_below_the_name():

@@ -54,6 +54,14 @@ def test_a_large_answer_leaves_as_the_client_takes_it():
     assert client.server.unsent == 0
 
 
+@pytest.mark.parametrize("size", [0, 100, 65_536])
+def test_a_client_may_change_the_size_of_its_header_table(size):
+    client = Client(answered)
+    client.h2.update_settings({SettingCodes.HEADER_TABLE_SIZE: size})
+    client.step()
+    assert client.answer(client.request()) == ({":status": "200", "x": "1"}, b"fine", {"t": "2"}, True)
+
+
 def test_a_larger_window_is_acknowledged_before_it_is_used():
     client = Client(lambda exchange: answered(exchange, bytes(100)))
     client.h2.update_settings({SettingCodes.INITIAL_WINDOW_SIZE: 10})

@@ -7,12 +7,14 @@ from typing import Any
 
 from danube_raft.grpc.call import Rpc, Status
 from danube_raft.grpc.exchange import ignore
+from danube_raft.kv.record import MOD_REVISION
 from danube_raft.node.etcd import messages
-from danube_raft.node.etcd.locks import LOOK_MS, Record, await_change, await_turn, is_same_place, places
+from danube_raft.node.etcd.locks import LOOK_MS, Record, await_change, await_turn, places
 from danube_raft.node.etcd.records import EtcdError, answered, fill
 from danube_raft.node.etcd.service import Ask, Client, Plan
+from danube_raft.node.transport.node_link import Reply
 from danube_raft.wire.byte_key import bytes_of
-from danube_raft.wire.client import R_RESULT, R_REVISION
+from danube_raft.wire.client import DELETE_EVENT, R_RESULT, R_REVISION
 
 AGAIN_S = 0.2
 
@@ -80,35 +82,48 @@ class Observer:
         self._name = name
         self._told = 0
         """Revision of the last change that the client knows."""
-        self._leader: Record | None = None
+        self._key: bytes | None = None
+        """The place of the leader; None: not known."""
+        self._revision = 0
+        """Up to this revision, all changes of that place were sent."""
 
     def look(self) -> None:
         """Look who leads, and tell the client what is new."""
         if not self._call.exchange.is_over:
-            run = self._client.run(self._next(), self._tell, self._fail)
-            self._call.exchange.on_close = run.give_up
+            plan = self._find_leader() if self._key is None else self._follow(self._key)
+            self._call.exchange.on_close = self._client.run(plan, lambda _: self.look(), self._fail).give_up
 
-    def _next(self) -> Plan:
-        if self._leader is not None:
-            reply = yield Ask("get", (self._leader[0],))
-            self._leader = reply[R_RESULT] if is_same_place(reply[R_RESULT], self._leader) else None
-        if self._leader is None:
-            queue, reply = yield from places(self._name)
-            self._leader = queue[0] if queue else None
-            del queue
-        if self._leader is not None and self._leader[3] != self._told:
-            self._told = self._leader[3]
-            answer = messages.LeaderResponse()
-            fill(answer.kv, self._leader)
-            return answered(answer, reply)
-        prefix = self._name + b"/" if self._leader is None else bytes_of(self._leader[0])
-        yield from await_change(prefix, reply[R_REVISION])
-        return None
+    def _find_leader(self) -> Plan:
+        queue, reply = yield from places(self._name)
+        self._revision = reply[R_REVISION]
+        if queue:
+            self._key = bytes_of(queue[0][0])
+            self._tell(queue[0], reply, self._revision)
+        else:
+            yield from await_change(self._name + b"/", self._revision)
 
-    def _tell(self, answer: Any) -> None:
-        if answer is not None:
+    def _follow(self, key: bytes) -> Plan:
+        """Send what the leader proclaims next. The queue may be long, so it is read again only when the leader has gone."""
+        reply = yield from await_change(key, self._revision)
+        if reply is None:
+            self._key = None
+            return
+        events, self._revision, _ = reply[R_RESULT:]
+        for kind, record, _ in events:
+            if bytes_of(record[0]) != key:
+                continue
+            if kind == DELETE_EVENT:
+                self._key = None
+                return
+            self._tell(record, reply, record[MOD_REVISION])
+
+    def _tell(self, record: Record, reply: Reply, revision: int) -> None:
+        if record[MOD_REVISION] != self._told:
+            self._told = record[MOD_REVISION]
+            answer = answered(messages.LeaderResponse(), reply)
+            answer.header.revision = revision
+            fill(answer.kv, record)
             self._call.send(answer.SerializeToString())
-        self.look()
 
     def _fail(self, refusal: EtcdError) -> None:
         if refusal.status in (Status.PERMISSION_DENIED, Status.INVALID_ARGUMENT):

@@ -127,7 +127,7 @@ class JsonCall:
         decoder, place = json.JSONDecoder(), 0
         try:
             text = b"".join(self._body).decode().strip() or "{}"
-            while place < len(text) and not self.exchange.is_over:
+            while place < len(text) and not (self.exchange.is_over or self.exchange.is_working):
                 value, place = decoder.raw_decode(text, place)
                 place = _SPACE.match(text, place).end()  # type: ignore[union-attr]
                 self.on_message(self._message(value))

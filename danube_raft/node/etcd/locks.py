@@ -94,20 +94,24 @@ def _first_of(name: bytes, key: bytes) -> Generator[Ask, Reply, tuple[Record, Re
         while True:
             yield from await_change(bytes_of(before[0]), reply[R_REVISION])
             reply = yield Ask("get", (before[0],))
-            if not is_same_place(reply[R_RESULT], before) or (yield Ask("get", (key,)))[R_RESULT] is None:
+            if not _is_same_place(reply[R_RESULT], before) or (yield Ask("get", (key,)))[R_RESULT] is None:
                 break
 
 
-def await_change(prefix: bytes, revision: int) -> Generator[Ask, Reply, None]:
-    """Wait until a key with this prefix may have changed after this revision, for `LOOK_MS` at most."""
+def await_change(prefix: bytes, revision: int) -> Generator[Ask, Reply, Reply | None]:
+    """Wait until a key with this prefix may have changed after this revision, for `LOOK_MS` at most.
+
+    Returns the answer with the events; None if they are compacted.
+    """
     try:
-        yield Ask(WAIT, (prefix, revision, LOOK_MS), None, 2 * LOOK_MS)
+        return (yield Ask(WAIT, (prefix, revision, LOOK_MS), None, 2 * LOOK_MS))
     except EtcdError as refusal:
         if refusal.code != Compacted.code:
             raise
+        return None
 
 
-def is_same_place(record: Record | None, known: Record) -> bool:
+def _is_same_place(record: Record | None, known: Record) -> bool:
     """Whether a place is still there. If so, nobody has overtaken it, and the queue need not be read again."""
     return record is not None and bool(record[2] == known[2])
 

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple, TypeAlias
 from danube_raft.grpc.call import Rpc, Status
 from danube_raft.grpc.exchange import ignore
 from danube_raft.node.etcd.records import EtcdError, refusal_of
-from danube_raft.node.transport.node_link import NodeLink, Reply
+from danube_raft.node.transport.node_link import LOST, NodeLink, Reply
 from danube_raft.wire.client import R_STATUS
 
 TIMEOUT_MS = 5_000
@@ -63,7 +63,7 @@ class Client(NamedTuple):
 class Execution:
     """A plan on its way. Each answer of the node takes it one step further."""
 
-    __slots__ = ("_client", "_done", "_failed", "_is_alone", "_plan", "_timeout_ms", "_wait")
+    __slots__ = ("_client", "_done", "_failed", "_is_alone", "_op", "_plan", "_timeout_ms", "_wait")
 
     def __init__(
         self,
@@ -80,6 +80,8 @@ class Execution:
         self._timeout_ms = timeout_ms
         self._is_alone = False
         """Whether its client has gone."""
+        self._op = ""
+        """Of its last request."""
         self._wait = 0
         """Number of the request with which it waits for others; 0: it does not wait."""
 
@@ -91,6 +93,9 @@ class Execution:
 
     def step(self, reply: Reply | None) -> None:
         """Continue with an answer; None: begin."""
+        if self._is_alone and self._op == "range":
+            # With this page, a plan could take a lock that nobody would free.
+            reply = LOST
         try:
             if reply is None:
                 ask = next(self._plan)
@@ -113,6 +118,7 @@ class Execution:
             number = link.ask(
                 self._client.user, op, arguments, self.step, consistency, timeout_ms or self._timeout_ms
             )
+            self._op = op
             self._wait = number if op == WAIT else 0
             if self._is_alone and op in (WAIT, "range"):
                 link.abandon(number)
@@ -122,7 +128,7 @@ def serve_once(service: Service, call: Rpc, client: Client) -> None:
     """Serve a call with one message and one answer."""
 
     def take(request: Any) -> None:
-        # Such a call has one message. Others that follow would cause work that no limit counts.
+        # Such a call has one message. Once work has begun, nothing that follows may cause more work, or a refusal.
         call.on_message = call.on_end = ignore
         exchange = call.exchange
         exchange.is_working = True

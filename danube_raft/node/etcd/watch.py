@@ -1,8 +1,10 @@
 """Watch: any number of watches on one call.
 
-Each is a watch of the node: of its key, or below the longest prefix that its keys share. What is beside its range is left out here. If the node was lost, or cannot
-serve, the watch begins again at the next revision, and its client notices nothing but a pause. The node gets its credit back when the client has taken the
-events, so a slow client fills no memory here.
+Each is a watch of the node: of its key, or below the longest prefix that its keys share. What is beside its range is left out here. If the node was
+lost, or cannot serve, the watch begins again at the next revision, and its client notices nothing but a pause. The node gets its credit back when the
+client has taken the events, so a slow client fills no memory here.
+
+A client may tell by their order alone which of its requests an answer `created` belongs to. So a refusal waits for the watch before it.
 """
 
 from __future__ import annotations
@@ -60,6 +62,12 @@ class WatchStream:
         self.call = call
         self._by_id: dict[int, EtcdWatch] = {}
         self._next_id = 0
+        self._newest: EtcdWatch | None = None
+        """The watch of the last request, until its `created` is sent."""
+        self._refusals: dict[EtcdWatch, list[str]] = {}
+        """The reasons for which requests were refused, by the watch whose `created` they wait for."""
+        self._refused = 0
+        """How many they are."""
         self.owing: set[EtcdWatch] = set()
         """Those whose events the client has not taken yet."""
         self.is_behind = False
@@ -80,6 +88,7 @@ class WatchStream:
             watch = self._by_id.get(request.cancel_request.watch_id)
             if watch is not None:
                 watch.close()
+                watch.confirm()
                 self.send(watch_id=watch.id, canceled=True)
                 self.remove(watch)
         elif kind == "progress_request" and self._lowest is None:
@@ -102,13 +111,29 @@ class WatchStream:
             reason = "etcdserver: too many requests"
         else:
             watch = EtcdWatch(self, request.watch_id or self._free_id(), request)
-            self._by_id[watch.id] = watch
+            self._by_id[watch.id] = self._newest = watch
             if self._lowest is not None:
                 # The answer holds for this one as well. Its first frame tells how far it is.
                 self._asked.add(watch.id)
             watch.begin()
             return
+        if self._newest is None or self._refused >= WATCHES_MAX:
+            self.refuse(reason)
+        else:
+            self._refusals.setdefault(self._newest, []).append(reason)
+            self._refused += 1
+
+    def refuse(self, reason: str) -> None:
+        """Answer a request for a watch that will not be."""
         self.send(watch_id=NO_WATCH, created=True, canceled=True, cancel_reason=reason)
+
+    def answered(self, watch: EtcdWatch) -> None:
+        """The request for this watch has its answer: send the refusals that have waited for it."""
+        if watch is self._newest:
+            self._newest = None
+        for reason in self._refusals.pop(watch, ()):
+            self._refused -= 1
+            self.refuse(reason)
 
     def _free_id(self) -> int:
         while self._next_id in self._by_id:
@@ -160,6 +185,8 @@ class WatchStream:
             watch.close()
         self._by_id.clear()
         self.owing.clear()
+        self._refusals.clear()
+        self._newest = None
         self.call.on_message = ignore
 
 
@@ -215,6 +242,13 @@ class EtcdWatch:
             self._tell("watch_cancel")
             self._number = 0
 
+    def confirm(self) -> None:
+        """Send `created`, unless the client has got it."""
+        if not self._is_created:
+            self._is_created = True
+            self._all.send(watch_id=self.id, created=True)
+            self._all.answered(self)
+
     def ask_progress(self) -> None:
         """Let the node tell how far the watch is."""
         self._tell("watch_progress")
@@ -235,9 +269,7 @@ class EtcdWatch:
         if reply[R_STATUS]:
             self._fail(reply)
             return
-        if not self._is_created:
-            self._is_created = True
-            self._all.send(watch_id=self.id, created=True)
+        self.confirm()
         kind, *rest = reply[R_RESULT:]
         if kind == FRAME_PROGRESS:
             self._mark(rest[0])
@@ -305,20 +337,18 @@ class EtcdWatch:
         self._number = 0
         if refusal.code == Compacted.code:
             self._all.remove(self)
-            if not self._is_created:
-                self._all.send(watch_id=self.id, created=True)
+            self.confirm()
             self._all.send(watch_id=self.id, canceled=True, compact_revision=refusal.details + 1)
         elif (
             refusal.code in (PermissionDenied.code, Unauthenticated.code)
             or refusal.status == Status.INVALID_ARGUMENT
         ):
             self._all.remove(self)
-            self._all.send(
-                watch_id=self.id if self._is_created else NO_WATCH,
-                created=not self._is_created,
-                canceled=True,
-                cancel_reason=refusal.text,
-            )
+            if self._is_created:
+                self._all.send(watch_id=self.id, canceled=True, cancel_reason=refusal.text)
+            else:
+                self._all.refuse(refusal.text)
+                self._all.answered(self)
         else:
             self._again = asyncio.get_running_loop().call_later(AGAIN_S, self.begin)
 

@@ -5,8 +5,10 @@ all processes at work. Without one, these turns take their time from the request
 group commit.
 
 Rules:
-- A batch leaves when most of the clients that were active for the last one have sent again. So a single client never waits.
-- It waits in proportion to the number of these clients and to the contention, and never longer than `max_s`.
+- A client is a request that was under way with the last batch: once it has its answer, the next one is likely to follow.
+- A batch leaves when most of these clients have sent again. It never waits for much more than the size of the last batch, because requests may be
+  stuck. So after a batch of one request, nothing waits.
+- It waits in proportion to the number of clients and to the contention, and never longer than `max_s`.
 - The wait counts from the last batch, so the first request after a pause leaves at once.
 """
 
@@ -17,7 +19,7 @@ from collections.abc import Callable
 from typing import Final
 
 CONTENDED: Final = 0.3
-"""Below this share of waiting for a processor, batches do not wait."""
+"""Below this contention, batches do not wait."""
 CLIENT_S: Final = 0.004
 """The wait for each other client, times the contention above `CONTENDED`."""
 MOST: Final = 0.6
@@ -44,12 +46,12 @@ class BatchWindow:
         self._measure_at = 0.0
 
     def count(self, under_way: int) -> None:
-        """So many requests have no answer now."""
+        """Note how many requests are under way. The highest number between two batches counts."""
         self._clients = max(self._clients, under_way)
 
-    def sent(self, now: float) -> None:
-        """A batch has left: open the window for the next one."""
-        clients, self._clients = self._clients, 0
+    def sent(self, requests: int, now: float) -> None:
+        """A batch of so many requests has left: open the window for the next one."""
+        clients, self._clients = min(self._clients, 2 * requests - 1), 0
         wait_s = 0.0
         if clients > 1:
             wait_s = min(self._max_s, CLIENT_S * (clients - 1) * (self._measure(now) - CONTENDED))
@@ -57,10 +59,10 @@ class BatchWindow:
         self.closes_at = now + wait_s
 
     def _measure(self, now: float) -> float:
-        """The share of its time in which this thread could have run, and had no processor."""
+        """The contention: of the time in which this thread was ready to run, the share in which it had no processor."""
         if now >= self._measure_at:
             self._measure_at = now + MEASURE_S
             before, self._measured = self._measured, self._times()
             ran, waited = self._measured[0] - before[0], self._measured[1] - before[1]
-            self._contention = waited / (ran + waited) if ran > 0 < waited else 0.0
+            self._contention = waited / (ran + waited) if min(ran, waited) > 0 else 0.0
         return self._contention

@@ -1,8 +1,8 @@
 """The connection of the etcd process to the kv-server of its node.
 
 It sends requests as any client does, but only to this node, and never twice: etcd's clients have their own retries. What is asked in one turn of the
-loop leaves in one frame, and on an overloaded host that of several turns (`batch_window.py`). Each request gets one answer: that of the node, or Uncertain if the node was lost or does not answer. A watch gets all of
-its frames, and after a lost connection `LOST`, so that it can begin again.
+loop leaves in one frame; on an overloaded host, the frame may wait for more (`batch_window.py`). Each request gets one answer: that of the node, or
+Uncertain if the node was lost or does not answer. A watch gets all of its frames, and after a lost connection `LOST`, so that it can begin again.
 
 `user` is a frame that names for whom it asks (`on_behalf` in `node/handler.py`). With keys, the node's own key proves that it may say so.
 """
@@ -189,9 +189,9 @@ class NodeLink:
         if self._socket.closed:
             return
         requests, self._requests = self._requests, defaultdict(list)
-        self._held, self._sending, self._is_due = 0, None, False
         self._window.count(len(self._waiting) - self._polls)
-        self._window.sent(monotonic())
+        self._window.sent(self._held, monotonic())
+        self._held, self._sending, self._is_due = 0, None, False
         for user, packed in requests.items():
             self._send(user, packed)
         # The descriptor reports a message only once, and sending may have taken that report away.

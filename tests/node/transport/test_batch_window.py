@@ -23,7 +23,7 @@ def waiting(percent):
 def after_batch(percent, clients, max_s=0.1):
     window = BatchWindow(max_s, waiting(percent))
     window.count(clients)
-    window.sent(5.0)
+    window.sent(clients, 5.0)
     return window
 
 
@@ -43,17 +43,10 @@ def test_the_wait_grows_with_clients_and_contention_up_to_the_limit():
     assert [window.enough for window in windows] == [2, 18, 18, 1_800]
 
 
-def test_clients_that_have_gone_are_waited_for_once():
-    window = after_batch(80, 30)
-    window.count(1)
-    window.sent(5.1)
-    assert window.enough == 0
-
-
 def test_a_kernel_that_counts_nothing_means_no_contention():
     window = BatchWindow(0.1, lambda: (0, 0))
     window.count(30)
-    window.sent(5.0)
+    window.sent(30, 5.0)
     assert window.enough == 0
 
 
@@ -87,7 +80,7 @@ class Node:
             await turned.wait()
 
     async def batch(self):
-        """The operations of the next batch. All but polls are answered."""
+        """The operations of the next batch. Only gets are answered."""
         identity, body = await asyncio.wait_for(self._socket.recv_multipart(), 10)
         requests = list(codec.unpack_stream(body))
         for request in requests:
@@ -119,14 +112,6 @@ async def test_a_batch_leaves_when_most_clients_have_sent_again(node):
         assert await node.batch() == ["get"] * 6
 
 
-async def test_a_batch_leaves_without_clients_that_do_not_return(node, monkeypatch):
-    monkeypatch.setattr(batch_window, "CLIENT_S", 0.01)
-    with node:
-        await node.crowd(*["get"] * 10)
-        await node.ask("get")
-        assert await node.batch() == ["get"]
-
-
 async def test_nobody_waits_for_those_that_wait_for_a_lock(node):
     with node:
         await node.crowd("leadership_poll", *["watch_poll"] * 10)
@@ -140,3 +125,14 @@ async def test_the_credit_of_a_watch_leaves_at_once_and_overtakes_nothing(node):
         await node.ask("get")
         node.link.tell(b"", "watch_credit", 1, 0)
         assert await node.batch() == ["get", "watch_credit"]
+
+
+@pytest.mark.parametrize("op", ["get", "put"], ids=["gone", "stuck"])
+async def test_clients_that_do_not_send_again_are_waited_for_once(node, monkeypatch, op):
+    with node:
+        with monkeypatch.context() as short:
+            short.setattr(batch_window, "CLIENT_S", 0.001)
+            await node.crowd(*[op] * 10)
+        for _ in range(3):
+            await node.ask("get")
+            assert await node.batch() == ["get"]
