@@ -32,7 +32,7 @@ from danube_raft.node.handler import (
 )
 from danube_raft.node.transport.authenticator import AUTHENTICATION_FAILURE, Authenticator, ConnectionLimit
 from danube_raft.node.transport.client_port import ClientPort, Connections
-from danube_raft.node.transport.local_edge import Address, LocalEdge
+from danube_raft.node.transport.local_edge import Address, LocalEdge, etcd_address
 from danube_raft.node.transport.loop import Endpoint
 from danube_raft.storage.data_dir import SNAPSHOTS_DIR
 from danube_raft.wire.local import ProgressReport
@@ -110,7 +110,8 @@ def build(
     endpoints[AUTHENTICATOR] = Authenticator(
         ports, counters, handler.knows, AUTHENTICATION_FAILURE, limit, handler.trusts
     )
-    port = endpoints[CLIENTS] = ClientPort(ports, boot.config, counters, boot.keys)
+    for_etcd = etcd_address(boot.sockets) if own_process and boot.config.etcd_listen else ""
+    port = endpoints[CLIENTS] = ClientPort(ports, boot.config, counters, boot.keys, for_etcd)
     endpoints[Connections.NAME] = Connections(ports, port.socket, counters)
     return handler
 

@@ -303,7 +303,7 @@ async def test_a_request_leaves_no_garbage():
 
 async def test_silent_watches_are_kept_alive(monkeypatch):
     """The node ends them after 30 seconds. By the time they began again, their revision could be compacted."""
-    link = NodeLink(Config(client_listen=f"127.0.0.1:{free_ports(1)[0]}"), None)
+    link = NodeLink(Config(), f"tcp://127.0.0.1:{free_ports(1)[0]}", None)
     try:
         number = link.watch(b"", "watch", ("a",), print)
         told = []

@@ -18,7 +18,13 @@ from danube_raft.grpc.port import GrpcPort
 from danube_raft.node.boot import Boot
 from danube_raft.node.etcd.front import Front
 from danube_raft.node.handler import ETCD, SUPERVISOR
-from danube_raft.node.transport.local_edge import LocalEdge, end_context, ipc_address, open_context
+from danube_raft.node.transport.local_edge import (
+    LocalEdge,
+    end_context,
+    etcd_address,
+    ipc_address,
+    open_context,
+)
 from danube_raft.node.transport.node_link import NodeLink, Reply
 from danube_raft.wire.client import R_RESULT, R_STATUS
 from danube_raft.wire.local import FailureReport, ProgressReport, Ready, StatusReport
@@ -63,7 +69,7 @@ class _Process:
         self._boot = boot
         self._config = boot.config
         self._edge = edge
-        self._link = NodeLink(boot.config, boot.keys)
+        self._link = NodeLink(boot.config, etcd_address(boot.sockets), boot.keys)
         self._front = Front(self._link, boot.keys is not None)
         most = boot.config.connections_max or resource.getrlimit(resource.RLIMIT_NOFILE)[0] // 2
         self._port = GrpcPort(self._front.serve, most, user_of)

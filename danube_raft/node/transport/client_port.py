@@ -24,7 +24,7 @@ from danube_raft.node.handler import (
     on_behalf,
 )
 from danube_raft.node.transport.authenticator import connect, guard
-from danube_raft.node.transport.local_edge import FIRST_THREAD, open_context
+from danube_raft.node.transport.local_edge import FIRST_THREAD, attach, open_context
 from danube_raft.node.transport.loop import monotonic_ms
 from danube_raft.wire.keys import CLIENT_PORT, NodeKeys
 from danube_raft.wire.tcp import find, is_literal, keep_alive, lookup, unresolved
@@ -128,7 +128,10 @@ def listen_again(socket: zmq.Socket[bytes]) -> None:
 
 
 class ClientPort:
-    """The ROUTER socket for clients. It starts to listen on `OpenPort`, when the node can serve requests."""
+    """The ROUTER socket for clients. It starts to listen on `OpenPort`, when the node can serve requests.
+
+    `for_etcd` is one more address, for the etcd process. Its connections outlive a pause: etcd's clients do not repeat a write that was lost.
+    """
 
     def __init__(
         self,
@@ -136,6 +139,7 @@ class ClientPort:
         config: Config,
         counters: Counter[str],
         keys: NodeKeys | None = None,
+        for_etcd: str = "",
     ) -> None:
         self.socket = context.socket(zmq.ROUTER)
         guard(self.socket, keys, CLIENT_PORT)
@@ -151,6 +155,7 @@ class ClientPort:
         self.socket.rcvhwm = RECEIVED_MAX
         self.socket.sndhwm = config.client_queue_max_messages
         self._address = config.client_listen
+        self._for_etcd = for_etcd
         self._counters = counters
         self._has_keys = keys is not None
         self._emptied_at = 0
@@ -176,7 +181,7 @@ class ClientPort:
         troubled: dict[bytes, ClientGone | ClientSlow] = {}
         for message in messages:
             if isinstance(message, OpenPort):
-                listen(self.socket, self._address)
+                self._open()
                 continue
             envelope, body = message
             identity = envelope[0]
@@ -195,8 +200,14 @@ class ClientPort:
             self._counters["client_replies_dropped"] += 1
         return list(troubled.values())
 
+    def _open(self) -> None:
+        if self._for_etcd:
+            attach(self.socket, self._for_etcd, bind=True)
+        # `listen_again` takes the last address.
+        listen(self.socket, self._address)
+
     def resume(self, pause_ms: int) -> None:
-        """After a long pause, drop all connections. Not if the handler has emptied the port while it did something long."""
+        """After a long pause, drop all connections over TCP. Not if the handler has emptied the port while it did something long."""
         if min(pause_ms, monotonic_ms() - self._emptied_at) > HUNG_UP_MS:
             listen_again(self.socket)
 

@@ -50,6 +50,22 @@ def end_context(context: zmq.Context[Any]) -> None:
     ending.join(END_S)
 
 
+def attach(socket: zmq.Socket[bytes], address: str, bind: bool) -> None:
+    """Bind or connect to an address within this node. If that fails, close the socket and raise Fatal."""
+    try:
+        if bind:
+            socket.bind(address)
+        else:
+            socket.connect(address)
+    except zmq.ZMQError as error:
+        socket.close()
+        trouble = f"cannot connect the node's processes over {address}: {zmq.strerror(error.errno or 0)}"
+        if error.errno in _DISK_TROUBLE:
+            way_out = "check the disk of the data directory, free space and inodes"
+            raise disk_failed(OSError(error.errno, trouble), f"{trouble}; {way_out}") from None
+        raise Fatal(trouble) from None
+
+
 class LocalEdge:
     """One end of the edge between two processes of this node.
 
@@ -70,18 +86,7 @@ class LocalEdge:
         self.socket.linger = linger_ms
         self.socket.reconnect_ivl = LOCAL_RECONNECT_MS
         self._boot_epoch = boot_epoch
-        try:
-            if bind:
-                self.socket.bind(address)
-            else:
-                self.socket.connect(address)
-        except zmq.ZMQError as error:
-            self.socket.close()
-            trouble = f"cannot connect the node's processes over {address}: {zmq.strerror(error.errno or 0)}"
-            if error.errno in _DISK_TROUBLE:
-                way_out = "check the disk of the data directory, free space and inodes"
-                raise disk_failed(OSError(error.errno, trouble), f"{trouble}; {way_out}") from None
-            raise Fatal(trouble) from None
+        attach(self.socket, address, bind)
 
     def receive(self) -> list[local.Message] | None:
         """Receive the messages of one frame. Returns none of a frame of another boot epoch."""
@@ -118,6 +123,11 @@ Address = Callable[[str, str], str]
 def ipc_address(directory: str, boot_epoch: int) -> Address:
     """Addresses of socket files in this directory (`socket_dir.py`)."""
     return lambda one, other: f"ipc://{directory}/{one}-{other}.{boot_epoch}"
+
+
+def etcd_address(directory: str) -> str:
+    """Where the etcd process reaches the client port. It has no boot epoch, since that process outlives the others."""
+    return f"ipc://{directory}/etcd-clients"
 
 
 def inproc_address(name: str) -> Address:

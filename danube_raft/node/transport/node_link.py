@@ -23,9 +23,8 @@ from zmq.utils.monitor import recv_monitor_message
 from danube_raft.config import Config
 from danube_raft.errors import Uncertain
 from danube_raft.node.host import processor_times
-from danube_raft.node.transport.authenticator import connect
+from danube_raft.node.transport.authenticator import prove
 from danube_raft.node.transport.batch_window import BatchWindow
-from danube_raft.node.transport.client_port import local_address, own_address
 from danube_raft.node.transport.local_edge import open_context
 from danube_raft.wire import codec
 from danube_raft.wire.client import R_RESULT, VERSION
@@ -64,10 +63,12 @@ def _pass_on(done: Done, reply: Reply) -> None:
 class NodeLink:
     """Sends requests, and calls back with the answers."""
 
-    def __init__(self, config: Config, keys: NodeKeys | None, first: NodeLink | None = None) -> None:
+    def __init__(
+        self, config: Config, address: str, keys: NodeKeys | None, first: NodeLink | None = None
+    ) -> None:
         self.cluster_id = self.node_id = self.term = self.revision = 0
         """As of the newest answer; in the first connection, of all."""
-        self._config, self._keys = config, keys
+        self._config, self._address, self._keys = config, address, keys
         self._first = first or self
         self._next: NodeLink | None = None
         """One more connection, for the watches that are too many for this one."""
@@ -78,9 +79,9 @@ class NodeLink:
         self._socket.set_hwm(0)
         self._socket.reconnect_ivl = RECONNECT_MS
         self._monitor = self._socket.get_monitor_socket(zmq.EVENT_DISCONNECTED)
-        # The same address as that at which the node listens, also if its host has several.
-        address = own_address(local_address(config.client_listen))
-        connect(self._socket, address, keys, CLIENT_PORT, keys and keys.own)
+        if keys is not None:
+            prove(self._socket, keys.cluster[0], CLIENT_PORT, keys.own)
+        self._socket.connect(address)
         self._numbers = itertools.count(1)
         self._waiting: dict[int, tuple[Done, float]] = {}
         """By id: who gets the answer, and when it counts as lost."""
@@ -102,6 +103,8 @@ class NodeLink:
         self._loop.add_reader(int(self._socket.getsockopt(zmq.FD)), self._receive)
         self._loop.add_reader(int(self._monitor.getsockopt(zmq.FD)), self._look_at_connection)
         self._sweeping = self._loop.call_later(SWEEP_S, self._sweep)
+        # A descriptor of ZeroMQ reports nothing until its socket has been found empty.
+        self._look_at_connection()
 
     # ---------------------------------------------------------------- requests
 
@@ -153,7 +156,7 @@ class NodeLink:
         link = self
         while len(link._watches) >= self._config.watches_per_connection_max:
             if link._next is None:
-                link._next = NodeLink(self._config, self._keys, self)
+                link._next = NodeLink(self._config, self._address, self._keys, self)
             link = link._next
         return link
 

@@ -63,7 +63,7 @@ class Node:
         self._context = zmq.asyncio.Context()
         self._socket = self._context.socket(zmq.ROUTER)
         port = self._socket.bind_to_random_port("tcp://127.0.0.1")
-        self.link = node_link.NodeLink(Config(client_listen=f"127.0.0.1:{port}"), None)
+        self.link = node_link.NodeLink(Config(), f"tcp://127.0.0.1:{port}", None)
         self._answers = asyncio.Queue()
         return self
 
