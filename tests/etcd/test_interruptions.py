@@ -3,15 +3,22 @@
 import http.client
 import json
 import select
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 
+import psutil
 import pytest
 from real_node import RealNode, free_ports, until
 
+from danube_raft.errors import NoLeader
+from danube_raft.node.etcd import cluster
+from danube_raft.node.etcd.leader_poll import LeaderPoll
+from danube_raft.node.supervisor.etcd_process import STUCK_MS
 from danube_raft.node.transport.client_port import HUNG_UP_MS
+from danube_raft.node.transport.node_link import LOST
 from tests.etcd.gateway import ask, leader_of
+from tests.etcd.test_guards import failure
+from tests.etcd.test_port import Call, FakeLink, reply
 
-pytestmark = pytest.mark.process
 KEY = "dw=="
 ANSWER_S = 20
 
@@ -36,6 +43,10 @@ def sent(address, path, **fields):
         yield connection
 
 
+def is_silent(connection, wait_ms):
+    return not select.select([connection.sock], [], [], wait_ms / 1_000)[0]
+
+
 @contextmanager
 def watched(address):
     """Gives a function that returns the revisions of the next events."""
@@ -47,6 +58,7 @@ def watched(address):
         ]
 
 
+@pytest.mark.process
 def test_a_watch_and_a_request_outlive_a_pause_that_ends_all_other_connections(served):
     node, address = served
     server = node.child("kv-server")
@@ -54,7 +66,7 @@ def test_a_watch_and_a_request_outlive_a_pause_that_ends_all_other_connections(s
         server.suspend()
         try:
             with sent(address, "kv/put", key=KEY) as put:
-                assert select.select([put.sock], [], [], HUNG_UP_MS / 1_000 + 1.1)[0] == []
+                assert is_silent(put, HUNG_UP_MS + 1_100)
                 server.resume()
                 answer = json.load(put.getresponse())
         finally:
@@ -63,6 +75,33 @@ def test_a_watch_and_a_request_outlive_a_pause_that_ends_all_other_connections(s
         assert revisions() == [answer["header"]["revision"]]
 
 
+async def test_a_poll_that_fails_does_not_mean_that_there_is_no_leader():
+    """After a long pause it is overdue, and the clients that connect again just then would lose their watches."""
+    link, told = FakeLink(), []
+    LeaderPoll(link, told.append).check()
+    for answer in (reply(7, 2, ""), LOST, reply(7, 2, ""), LOST, LOST):
+        link.asked[-1][2](answer)
+    assert told == [True, True, False]
+
+
+@pytest.mark.parametrize(("failures", "status"), [(1, "0"), (cluster.ATTEMPTS, "14")])
+async def test_the_removal_of_the_leader_waits_for_the_next_one(failures, status):
+    call = Call("/etcdserverpb.Cluster/MemberRemove")
+    call.send(ID=7, end=True)
+    answers = {
+        "leadership_poll": reply(0, 2, ""),
+        "change_members": reply({"done": True}),
+        "members": reply(()),
+    }
+    while call.link.asked:
+        op, _, done = call.link.asked.pop()
+        failures -= op == "change_members"
+        done(failure(NoLeader) if op == "change_members" and failures >= 0 else answers[op])
+    call.client.step()
+    assert call.client.answer(call.number)[2]["grpc-status"] == status
+
+
+@pytest.mark.process
 def test_a_watch_outlives_a_restart_of_the_other_processes(served):
     node, address = served
     port = node.child("etcd").pid
@@ -77,3 +116,27 @@ def test_a_watch_outlives_a_restart_of_the_other_processes(served):
             written = ask(address, "kv/put", key=KEY)["header"]["revision"]
             assert revisions() == [written]
     assert node.child("etcd").pid == port
+
+
+@pytest.mark.process
+def test_a_pause_of_the_whole_node_does_not_count_against_the_etcd_process(tmp_path):
+    address = f"127.0.0.1:{free_ports(1)[0]}"
+    with RealNode(tmp_path / "data", etcd_listen=address) as node:
+        until(lambda: leader_of(address), "the port")
+        port, (supervisor, *children) = node.child("etcd"), node.family()
+        try:
+            with watched(address) as revisions:
+                # The supervisor takes the last report of the port, and misses the next ones.
+                port.suspend()
+                with sent(address, "kv/put", key=KEY) as put:
+                    assert is_silent(put, 1_500)
+                    supervisor.suspend()
+                    assert is_silent(put, STUCK_MS)
+                    supervisor.resume()
+                    assert is_silent(put, 1_500)
+                    port.resume()
+                    assert revisions() == [json.load(put.getresponse())["header"]["revision"]]
+        finally:
+            for process in (supervisor, *children):
+                with suppress(psutil.NoSuchProcess):
+                    process.resume()

@@ -132,7 +132,7 @@ class FakeLink:
         self.frames.append(frame)
         return len(self.frames)
 
-    def ask(self, user, op, arguments, done, *options):
+    def ask(self, user, op, arguments, done, *options, **named):
         self.asked.append((op, arguments, done))
         return len(self.asked)
 

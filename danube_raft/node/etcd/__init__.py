@@ -9,6 +9,7 @@
     pages.py      the limit for what reads keep
     gateway.py    the same calls as JSON
     front.py      takes each request, and finds what serves it
+    leader_poll.py   whether the node has a leader
     process.py    the life of the process, and TLS
 
 A service is a generator. It yields requests for the node, gets the answers, and returns the answer to its client. So it reads like a plain function,

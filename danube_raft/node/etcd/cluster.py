@@ -5,13 +5,29 @@ from __future__ import annotations
 from typing import Any
 from urllib.parse import urlsplit
 
-from danube_raft.errors import MemberNotFound
+from danube_raft.errors import MemberNotFound, NoLeader
 from danube_raft.grpc.call import Status
 from danube_raft.node.etcd import messages
 from danube_raft.node.etcd.records import EtcdError, answered, refused
 from danube_raft.node.etcd.service import Ask, Plan
 from danube_raft.node.transport.node_link import Reply
 from danube_raft.wire.client import R_RESULT
+
+ATTEMPTS = 30
+PAUSE_MS = 100
+
+
+def _of_leader(ask: Ask) -> Plan:
+    """Ask the leader, and wait for one through an election: to remove the leader causes one. A repetition changes nothing."""
+    for _ in range(ATTEMPTS - 1):
+        try:
+            return (yield ask)
+        except EtcdError as refusal:
+            if refusal.code != NoLeader.code:
+                raise
+        leader, term, _role = (yield Ask("leadership_poll"))[R_RESULT:]
+        yield Ask("leadership_poll", (term, leader, PAUSE_MS))
+    return (yield ask)
 
 
 def _listed(answer: Any, reply: Reply) -> Any:
@@ -30,7 +46,7 @@ def _listed(answer: Any, reply: Reply) -> Any:
 
 def members(request: Any) -> Plan:  # noqa: ARG001 -- every answer is that of the leader
     """Serve MemberList."""
-    return _listed(messages.MemberListResponse(), (yield Ask("members")))
+    return _listed(messages.MemberListResponse(), (yield from _of_leader(Ask("members"))))
 
 
 def add(request: Any) -> Plan:
@@ -41,7 +57,7 @@ def add(request: Any) -> Plan:
     address = urlsplit(url).netloc or url
     answer = messages.MemberAddResponse()
     yield from _change("add", address, request.isLearner)
-    _listed(answer, (yield Ask("members")))
+    _listed(answer, (yield from _of_leader(Ask("members"))))
     for member in answer.members:
         if member.name == address:
             answer.member.CopyFrom(member)
@@ -60,13 +76,13 @@ def promote(request: Any) -> Plan:
 
 def _changed(action: str, member: int, answer: Any) -> Plan:
     yield from _change(action, str(member), False)
-    return _listed(answer, (yield Ask("members")))
+    return _listed(answer, (yield from _of_leader(Ask("members"))))
 
 
 def _change(action: str, member: str, learner: bool) -> Plan:
     """Repeat the request until the change is done. The node answers as soon as it knows more."""
     while True:
-        reply = yield Ask("change_members", (action, member, learner))
+        reply = yield from _of_leader(Ask("change_members", (action, member, learner)))
         if reply[R_RESULT]["done"]:
             return reply
 

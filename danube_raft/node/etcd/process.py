@@ -17,6 +17,7 @@ from danube_raft.errors import ConfigInvalid, DanubeRaftError, PortInUse
 from danube_raft.grpc.port import GrpcPort
 from danube_raft.node.boot import Boot
 from danube_raft.node.etcd.front import Front
+from danube_raft.node.etcd.leader_poll import LeaderPoll
 from danube_raft.node.handler import ETCD, SUPERVISOR
 from danube_raft.node.transport.local_edge import (
     LocalEdge,
@@ -33,7 +34,6 @@ from danube_raft.wire.tcp import bindable
 LEVEL = 2
 """The feature level that this API needs."""
 AGAIN_S = 0.1
-POLL_MS = 10_000
 YOUNG_OBJECTS = 50_000
 """A garbage collection begins after so many new objects. Requests leave no garbage, but each one under way holds twenty objects."""
 LEAVE_S = 0.5
@@ -84,7 +84,7 @@ class _Process:
             if await self._wait_for_level():
                 await self._listen()
                 self._edge.send([Ready(ETCD, os.getpid())])
-                self._ask_leader(0, 0)
+                LeaderPoll(self._link, self._front.leader_changed).check()
                 await self._stopped.wait()
                 await self._port.leave(LEAVE_S)
         finally:
@@ -112,22 +112,6 @@ class _Process:
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(self._stopped.wait(), AGAIN_S)
         return False
-
-    def _ask_leader(self, term: int, leader: int) -> None:
-        """Ask the node to tell when it knows another leader."""
-        self._link.ask(
-            b"", "leadership_poll", (term, leader, POLL_MS), self._leader_told, timeout_ms=2 * POLL_MS
-        )
-
-    def _leader_told(self, reply: Reply) -> None:
-        if reply[R_STATUS]:
-            # Without its node, this port has no leader either.
-            self._front.leader_changed(False)
-            asyncio.get_running_loop().call_later(AGAIN_S, self._ask_leader, 0, 0)
-            return
-        leader, term, _ = reply[R_RESULT:]
-        self._front.leader_changed(leader != 0)
-        self._ask_leader(term, leader)
 
     async def _report(self) -> None:
         """Tell the supervisor that the process is alive, and its figures."""

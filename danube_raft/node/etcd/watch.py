@@ -24,7 +24,7 @@ from danube_raft.node.etcd.records import fill, refusal_of
 from danube_raft.node.etcd.service import Client
 from danube_raft.node.transport.node_link import Reply
 from danube_raft.wire.byte_key import bytes_of, key_of
-from danube_raft.wire.client import DELETE_EVENT, FRAME_PROGRESS, R_RESULT, R_STATUS
+from danube_raft.wire.client import DELETE_EVENT, FRAME_PROGRESS, R_RESULT, R_REVISION, R_STATUS
 from danube_raft.wire.limits import MAX_INTEGER, WATCH_CREDIT_BYTES
 from danube_raft.wire.needs import shared_prefix
 
@@ -242,11 +242,11 @@ class EtcdWatch:
             self._tell("watch_cancel")
             self._number = 0
 
-    def confirm(self) -> None:
-        """Send `created`, unless the client has got it."""
+    def confirm(self, revision: int = 0) -> None:
+        """Send `created`, unless the client has got it. A client that connects again may continue at its revision."""
         if not self._is_created:
             self._is_created = True
-            self._all.send(watch_id=self.id, created=True)
+            self._all.send(revision, watch_id=self.id, created=True)
             self._all.answered(self)
 
     def ask_progress(self) -> None:
@@ -269,7 +269,7 @@ class EtcdWatch:
         if reply[R_STATUS]:
             self._fail(reply)
             return
-        self.confirm()
+        self.confirm(reply[R_REVISION])
         kind, *rest = reply[R_RESULT:]
         if kind == FRAME_PROGRESS:
             self._mark(rest[0])

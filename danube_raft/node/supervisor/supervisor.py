@@ -202,6 +202,11 @@ class Supervisor:
             self._tell()
             if stopped:
                 return None
+            if now - last > OWN_PAUSE_MS + self._config.progress_ms:
+                # The supervisor itself did not run, so it cannot know what progress the others made.
+                for view in (*(child.view for child in self._children), *self._etcd.view):
+                    view.progress_at = now
+            last = now
             self._etcd.watch(now, self._start_child)
             self._view.etcd = self._etcd.view
             dead = next((child for child in self._children if child.ended()), None)
@@ -209,11 +214,6 @@ class Supervisor:
                 return self._why_ended(dead)
             if self._full_disk.has_room_again(now):
                 return ROOM_AGAIN
-            if now - last > OWN_PAUSE_MS + self._config.progress_ms:
-                # The supervisor itself did not run, so it cannot know what progress the others made.
-                for child in self._children:
-                    child.view.progress_at = now
-            last = now
             stuck = next((child for child in self._children if child.view.is_stuck(now)), None)
             if stuck is not None:
                 return self._dump_stacks(stuck, now)
