@@ -43,6 +43,11 @@ _Z85 = re.compile(r"[0-9A-Za-z.:+=^!/*?&<>()\[\]{}@%$#-]{40}")
 
 def key(name: str, value: Any) -> AnyKey | None:
     """A key."""
+    # Each replica checks the key of each write, so the usual ones take the shortest way.
+    if type(value) is bytes and 0 < len(value) <= MAX_KEY_BYTES:
+        return key_of(value)
+    if type(value) is str and 0 < len(value) <= MAX_KEY_BYTES and value.isascii():
+        return None
     made = prefix(name, value)
     if not value:
         raise KeyEmpty(f"{name} must not be empty")

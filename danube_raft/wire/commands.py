@@ -100,10 +100,9 @@ def _checked(command: Any) -> Command | None:
     if not (0 <= session <= MAX_INTEGER and 0 <= serial <= MAX_INTEGER and 0 <= low_water <= MAX_INTEGER):
         return None
     checked: Command = command
+    checks = operation.checks[:-missing] if missing else operation.checks
     try:
-        for place, (argument, check, default) in zip(
-            range(ARGUMENTS, len(command)), operation.checks, strict=False
-        ):
+        for place, (argument, check, default) in enumerate(checks, ARGUMENTS):
             if command[place] is not default:
                 made = check(argument, command[place])
                 if made is not None:
