@@ -19,7 +19,7 @@
 from __future__ import annotations
 
 from danube_raft.raft.output import Refusal
-from danube_raft.raft.progress import SNAPSHOT
+from danube_raft.raft.progress import REPLICATE, SNAPSHOT
 from danube_raft.raft.state import LeaderState, RaftState, Transfer
 from danube_raft.wire import peer
 
@@ -48,7 +48,10 @@ def successor(state: RaftState, *, unreported: bool) -> int:
     fit = [
         to for to, progress in lead.peers.items() if progress.low_space in roomy and _is_fit(state, lead, to)
     ]
-    return max(fit, key=lambda to: (lead.peers[to].counted_index, -to), default=0)
+    # A node that has just stopped, as the last leader may have, is not silent yet. But its link has failed, so it is probed.
+    return max(
+        fit, key=lambda to: (lead.peers[to].state == REPLICATE, lead.peers[to].counted_index, -to), default=0
+    )
 
 
 def advance(state: RaftState, lead: LeaderState) -> None:

@@ -231,6 +231,17 @@ def test_whoever_is_low_on_space_is_not_chosen_and_may_be_named():
     assert cluster[2].role == "leader"
 
 
+@pytest.mark.parametrize(("gone", "chosen"), [(2, 3), (3, 2)])
+def test_a_node_that_has_just_stopped_is_not_chosen(gone, chosen):
+    """It has the whole log, and is not silent yet. The cluster would be without a leader until an election."""
+    cluster = led()
+    cluster.isolate(gone)
+    cluster[1].unreachable(gone, cluster.now)
+    assert transfer(cluster, 0) is None
+    cluster.settle()
+    assert cluster[chosen].role == "leader"
+
+
 def test_among_nodes_that_are_all_low_leadership_stays_where_it_is():
     """A fresh leader knows nothing of the others' disks, and would pass it on at once: it went round for ever."""
     cluster = Cluster(3)
