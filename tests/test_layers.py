@@ -58,7 +58,6 @@ CONTEXT_OWNERS = {
 ROOM_FILES_MAX = 15
 SMALL_LINES = 60
 SMALL_WITH_ONE_USER = {
-    "node/etcd/leader_poll.py",  # a rule that is tested without a process or a port
     "raft/cluster_clock.py",  # how the leader's time passes: a rule that is easier to check alone
     "raft/uncommitted.py",  # a limit with its own arithmetic
     "storage/log_options.py",  # every RocksDB option, with its reason

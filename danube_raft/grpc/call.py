@@ -96,8 +96,8 @@ class GrpcCall:
             self.on_message(message)
         if place == total and not self._data:
             return
-        before, self._data = self._data, b"" if exchange.is_over or exchange.is_working else data[place:]
-        if (before or self._data) and not exchange.hold(len(self._data)) and not exchange.is_working:
+        self._data = b"" if exchange.is_over or exchange.is_working else data[place:]
+        if not exchange.hold(len(self._data)) and self._data:
             self.finish(status=Status.RESOURCE_EXHAUSTED, text="grpc: too many unfinished messages")
 
     def _end(self) -> None:

@@ -19,7 +19,8 @@ from danube_raft.grpc.headers import NO_TABLE, Headers, literal
 
 FIRST_WINDOW = 65_535
 """Of both ends, until they say something else."""
-_HEADERS = int(Kind.HEADERS)
+_HEADERS, _DATA = int(Kind.HEADERS), int(Kind.DATA)
+"""Plain numbers for the hot path: looking up a member of an enum is slow."""
 
 
 @lru_cache(512)
@@ -135,7 +136,7 @@ class Stream(Exchange):
         connection.write(
             b"".join((
                 HEAD.pack(len(head) << 8 | _HEADERS, END_HEADERS, number), head,
-                HEAD.pack(size << 8, 0, number), body,
+                HEAD.pack(size << 8 | _DATA, 0, number), body,
                 HEAD.pack(len(trailers) << 8 | _HEADERS, END_HEADERS | END_STREAM, number), trailers,
             ))
         )  # fmt: skip

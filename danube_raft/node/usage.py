@@ -15,7 +15,7 @@ from danube_raft.node.handler import Envelope, FromClient, behalf_of
 from danube_raft.wire.arguments import COUNTERS
 from danube_raft.wire.client import ARGS, OP, REQUEST_ID, Request
 from danube_raft.wire.declarations import WRITE
-from danube_raft.wire.operations import OPERATIONS
+from danube_raft.wire.operations import OPERATIONS, POLLS
 
 WINDOW_MS = 5_000
 ROWS_MAX = 500
@@ -42,7 +42,7 @@ _KEYED: Final = frozenset(
     if each.arguments and each.arguments[0].name in ("key", "prefix", "path")
 ) | {"lock"}
 _UNANSWERED: Final = frozenset(("watch", "watch_key", "watch_credit", "watch_progress"))
-_WAITING: Final = frozenset(("watch_poll", "leadership_poll", "lock"))
+_WAITING: Final = POLLS | {"lock"}
 """They take long on purpose."""
 _LOOKING: Final = frozenset(("usage", "diagnostics"))
 

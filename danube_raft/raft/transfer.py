@@ -48,7 +48,7 @@ def successor(state: RaftState, *, unreported: bool) -> int:
     fit = [
         to for to, progress in lead.peers.items() if progress.low_space in roomy and _is_fit(state, lead, to)
     ]
-    # A node that has just stopped, as the last leader may have, is not silent yet. But its link has failed, so it is probed.
+    # Prefer peers that replicate. A node that stopped less than an election timeout ago still counts as fit, but the leader only probes it.
     return max(
         fit, key=lambda to: (lead.peers[to].state == REPLICATE, lead.peers[to].counted_index, -to), default=0
     )

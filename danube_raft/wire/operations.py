@@ -52,6 +52,9 @@ _USER = Argument("name", arguments.user_name)
 _HOLDER = Argument("holder", arguments.user_name)
 _INDEX = Argument("index", arguments.natural, 0)
 
+POLLS = frozenset(("watch_poll", "leadership_poll"))
+"""Operations that wait on purpose, until something changes."""
+
 OPERATIONS: dict[str, Operation] = {
     "put": Operation(
         WRITE, (KEY, VALUE, PREV, LEASE), "mod_revision, version, previous record or nil", needs.write_key

@@ -114,5 +114,4 @@ def test_what_was_opened_for_its_effect_stays_without_a_holder(danube_node):
             until(partial(renewed, store, one, [6_000]), "a renewal")
         store.put("/a", 1)
         until(lambda: seen, "the change")
-        # On an overloaded machine the node may answer late, which suspends the connection for a moment.
-        assert State.LOST not in states
+        assert states == []

@@ -11,7 +11,7 @@ from real_node import RealNode, free_ports, until
 
 from danube_raft.errors import NoLeader
 from danube_raft.node.etcd import cluster
-from danube_raft.node.etcd.leader_poll import LeaderPoll
+from danube_raft.node.etcd.front import LeaderPoll
 from danube_raft.node.supervisor.etcd_process import STUCK_MS
 from danube_raft.node.transport.client_port import HUNG_UP_MS
 from danube_raft.node.transport.node_link import LOST

@@ -8,8 +8,7 @@
     records.py    what they share: headers, records, spans and errors
     pages.py      the limit for what reads keep
     gateway.py    the same calls as JSON
-    front.py      takes each request, and finds what serves it
-    leader_poll.py   whether the node has a leader
+    front.py      takes each request, and finds what serves it; tracks whether there is a leader
     process.py    the life of the process, and TLS
 
 A service is a generator. It yields requests for the node, gets the answers, and returns the answer to its client. So it reads like a plain function,

@@ -15,10 +15,11 @@ from danube_raft.wire.client import R_RESULT
 
 ATTEMPTS = 30
 PAUSE_MS = 100
+"""With `ATTEMPTS`, this covers an election."""
 
 
 def _of_leader(ask: Ask) -> Plan:
-    """Ask the leader, and wait for one through an election: to remove the leader causes one. A repetition changes nothing."""
+    """Send a request to the leader. Retry during an election, which removing the leader causes. These requests are safe to repeat."""
     for _ in range(ATTEMPTS - 1):
         try:
             return (yield ask)

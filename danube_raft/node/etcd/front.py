@@ -1,4 +1,7 @@
-"""Takes each request that arrives at the port, and finds out what serves it: every method of the API is in one of two tables."""
+"""Takes each request that arrives at the port, and finds out what serves it: every method of the API is in one of two tables.
+
+It also tracks whether the node has a leader, and ends the calls that need one.
+"""
 
 from __future__ import annotations
 
@@ -14,12 +17,16 @@ from danube_raft.node.etcd.gateway import PATHS, JsonCall, answer_plain, refuse
 from danube_raft.node.etcd.messages import METHODS, Method
 from danube_raft.node.etcd.service import Client, Service, serve_once
 from danube_raft.node.handler import EVERYBODY, on_behalf
-from danube_raft.node.transport.node_link import NodeLink
+from danube_raft.node.transport.node_link import NodeLink, Reply
+from danube_raft.wire.client import R_RESULT, R_STATUS
 
 NEEDS_LEADER = "hasleader"
 """Metadata of a call that must end when the node has lost the leader."""
 LEADERLESS_S: Final = 3.0
 """Calls that are open go on without a leader for this time, as with etcd: an election is much shorter."""
+POLL_MS: Final = 10_000
+CHECK_MS: Final = 1_000
+AGAIN_S: Final = 0.1
 SWEEP_MIN: Final = 100
 CLIENTS_KEPT: Final = 1_000
 
@@ -94,7 +101,7 @@ class Front:
             method = METHODS[path]
             call = GrpcCall(exchange, method.decode)
             if fields.get(NEEDS_LEADER) != "true" or self._admit_needing(call, method):
-                SERVED[path](call, self._clients.get(exchange.caller) or self._new_client(exchange.caller))
+                SERVED[path](call, self._client(exchange.caller))
         else:
             self._serve_other(exchange, path)
 
@@ -104,8 +111,7 @@ class Front:
             call = GrpcCall(exchange, bytes)
             call.on_end = lambda: call.finish(status=Status.UNIMPLEMENTED, text=f"unknown method {path}")
         elif path in PATHS and fields[":method"] == "POST":
-            client = self._clients.get(exchange.caller) or self._new_client(exchange.caller)
-            SERVED[PATHS[path]](JsonCall(exchange, PATHS[path]), client)
+            SERVED[PATHS[path]](JsonCall(exchange, PATHS[path]), self._client(exchange.caller))
         else:
             # An earlier answer would reset the stream, and a client that is still sending may report that instead of the answer.
             exchange.on_end = lambda: self._serve_plain(exchange, path)
@@ -117,7 +123,7 @@ class Front:
             refuse(exchange, 404, Status.NOT_FOUND, "Not Found")
 
     def _admit_needing(self, call: GrpcCall, method: Method) -> bool:
-        """End a call that needs a leader if there is none. Returns whether it goes on."""
+        """Whether a call that needs a leader may go on. If there is no leader, this ends the call."""
         if not self.has_leader:
             call.finish(status=Status.UNAVAILABLE, text="etcdserver: no leader")
             return False
@@ -128,11 +134,13 @@ class Front:
                 self._sweep_at = max(SWEEP_MIN, 2 * len(self._needing))
         return True
 
-    def _new_client(self, caller: Caller) -> Client:
-        if len(self._clients) >= CLIENTS_KEPT:
-            self._clients.clear()
-        client = Client(self._link, on_behalf(self._name(caller.user), caller.host.encode()))
-        self._clients[caller] = client
+    def _client(self, caller: Caller) -> Client:
+        client = self._clients.get(caller)
+        if client is None:
+            if len(self._clients) >= CLIENTS_KEPT:
+                self._clients.clear()
+            client = Client(self._link, on_behalf(self._name(caller.user), caller.host.encode()))
+            self._clients[caller] = client
         return client
 
     def _name(self, user: str | None) -> bytes:
@@ -161,3 +169,34 @@ class Front:
         for call in calls:
             if not call.exchange.is_over:
                 call.finish(status=Status.UNAVAILABLE, text="etcdserver: no leader")
+
+
+class LeaderPoll:
+    """Calls `changed` with whether there is a leader, whenever that may have changed.
+
+    A failed poll proves nothing: this process may have been paused past its deadline. So a short check follows. If that fails too, the node
+    is not serving, and the port reports no leader.
+    """
+
+    def __init__(self, link: NodeLink, changed: Callable[[bool], None]) -> None:
+        self._link = link
+        self._changed = changed
+
+    def check(self) -> None:
+        """Ask the node for its leader now, and follow its changes from then on."""
+        self._link.ask(b"", "leadership_poll", (0, 0, 0), self._checked, timeout_ms=CHECK_MS)
+
+    def _checked(self, reply: Reply) -> None:
+        if reply[R_STATUS]:
+            self._changed(False)
+            asyncio.get_running_loop().call_later(AGAIN_S, self.check)
+        else:
+            self._polled(reply)
+
+    def _polled(self, reply: Reply) -> None:
+        if reply[R_STATUS]:
+            self.check()
+            return
+        leader, term, _ = reply[R_RESULT:]
+        self._changed(leader != 0)
+        self._link.ask(b"", "leadership_poll", (term, leader, POLL_MS), self._polled, timeout_ms=2 * POLL_MS)

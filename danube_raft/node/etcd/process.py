@@ -16,8 +16,7 @@ from danube_raft.config import Config, split_address
 from danube_raft.errors import ConfigInvalid, DanubeRaftError, PortInUse
 from danube_raft.grpc.port import GrpcPort
 from danube_raft.node.boot import Boot
-from danube_raft.node.etcd.front import Front
-from danube_raft.node.etcd.leader_poll import LeaderPoll
+from danube_raft.node.etcd.front import Front, LeaderPoll
 from danube_raft.node.handler import ETCD, SUPERVISOR
 from danube_raft.node.transport.local_edge import (
     LocalEdge,

@@ -89,7 +89,7 @@ def answered(answer: M, reply: Reply) -> M:
 
 
 def header_only(reply: Reply) -> Any:
-    """The answer to most puts. All share one message, since a new one costs more than to fill and pack it: pack it at once."""
+    """The answer to a put without a previous record. All puts share this one message to save time, so serialize it at once."""
     _HEADER.cluster_id, _HEADER.member_id, _HEADER.raft_term, _HEADER.revision = reply[R_CLUSTER_ID:R_RESULT]
     return _HEADER_ONLY
 

@@ -63,7 +63,7 @@ class Client(NamedTuple):
 class Execution:
     """A plan on its way. Each answer of the node takes it one step further."""
 
-    __slots__ = ("_client", "_done", "_failed", "_is_alone", "_op", "_plan", "_timeout_ms", "_wait")
+    __slots__ = ("_client", "_done", "_failed", "_is_alone", "_number", "_op", "_plan", "_timeout_ms")
 
     def __init__(
         self,
@@ -80,21 +80,19 @@ class Execution:
         self._timeout_ms = timeout_ms
         self._is_alone = False
         """Whether its client has gone."""
-        self._op = ""
-        """Of its last request."""
-        self._wait = 0
-        """Number of the request with which it waits for others; 0: it does not wait."""
+        self._op, self._number = "", 0
+        """The operation and the number of its last request."""
 
     def give_up(self) -> None:
         """The client has gone. The plan finishes what it has begun, but waits for nobody and reads no more pages: such a request fails at once."""
         self._is_alone = True
-        if self._wait:
-            self._client.link.abandon(self._wait)
+        if self._op == WAIT:
+            self._client.link.abandon(self._number)
 
     def step(self, reply: Reply | None) -> None:
         """Continue with an answer; None: begin."""
         if self._is_alone and self._op == "range":
-            # With this page, a plan could take a lock that nobody would free.
+            # Drop the page. Otherwise the plan could take a lock for a client that has gone.
             reply = LOST
         try:
             if reply is None:
@@ -104,10 +102,10 @@ class Execution:
             else:
                 ask = self._plan.send(reply)
         except StopIteration as end:
-            self._wait = 0
+            self._op = ""
             self._done(end.value)
         except EtcdError as refusal:
-            self._wait = 0
+            self._op = ""
             self._failed(refusal.with_traceback(None))
         except Exception:
             log.exception("a request of an etcd client failed")
@@ -118,8 +116,7 @@ class Execution:
             number = link.ask(
                 self._client.user, op, arguments, self.step, consistency, timeout_ms or self._timeout_ms
             )
-            self._op = op
-            self._wait = number if op == WAIT else 0
+            self._op, self._number = op, number
             if self._is_alone and op in (WAIT, "range"):
                 link.abandon(number)
 

@@ -4,7 +4,7 @@ Each is a watch of the node: of its key, or below the longest prefix that its ke
 lost, or cannot serve, the watch begins again at the next revision, and its client notices nothing but a pause. The node gets its credit back when the
 client has taken the events, so a slow client fills no memory here.
 
-A client may tell by their order alone which of its requests an answer `created` belongs to. So a refusal waits for the watch before it.
+Clients match each `created` to its request by order. So a refusal is sent only after the answer to the request before it.
 """
 
 from __future__ import annotations
@@ -67,7 +67,7 @@ class WatchStream:
         self._refusals: dict[EtcdWatch, list[str]] = {}
         """The reasons for which requests were refused, by the watch whose `created` they wait for."""
         self._refused = 0
-        """How many they are."""
+        """How many refusals wait. Above `WATCHES_MAX`, they are sent at once."""
         self.owing: set[EtcdWatch] = set()
         """Those whose events the client has not taken yet."""
         self.is_behind = False
@@ -124,7 +124,7 @@ class WatchStream:
             self._refused += 1
 
     def refuse(self, reason: str) -> None:
-        """Answer a request for a watch that will not be."""
+        """Refuse a request for a watch."""
         self.send(watch_id=NO_WATCH, created=True, canceled=True, cancel_reason=reason)
 
     def answered(self, watch: EtcdWatch) -> None:

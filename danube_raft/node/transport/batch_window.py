@@ -1,14 +1,13 @@
-"""When the etcd process sends the requests that it has: at once, unless the host is short of processor time.
+"""Group commit for the etcd process: requests wait for each other only while the host is short of processor time.
 
-A batch takes a dozen turns of processes on all nodes, however few requests it has. With a free processor that costs nothing, and small batches keep
-all processes at work. Without one, these turns take their time from the requests. Then it is faster to wait for more requests, as databases do for a
-group commit.
+Each batch costs about a dozen process turns across the cluster, however small it is. With free processors, small batches are fastest, since they keep
+all processes busy. On an overloaded host those turns take time from the requests, so larger batches are faster.
 
 Rules:
-- A client is a request that was under way with the last batch: once it has its answer, the next one is likely to follow.
-- A batch leaves when most of these clients have sent again. It never waits for much more than the size of the last batch, because requests may be
-  stuck. So after a batch of one request, nothing waits.
-- It waits in proportion to the number of clients and to the contention, and never longer than `max_s`.
+- Each request that was under way with the last batch counts as one client, which will probably send again.
+- A batch leaves when most of these clients have sent again.
+- Requests may be stuck, so the clients count as fewer than twice the size of the last batch. After a batch of one request, nothing waits.
+- The wait grows with the number of clients and with the contention, up to `max_s`.
 - The wait counts from the last batch, so the first request after a pause leaves at once.
 """
 

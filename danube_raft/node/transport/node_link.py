@@ -30,6 +30,7 @@ from danube_raft.wire import codec
 from danube_raft.wire.client import R_RESULT, VERSION
 from danube_raft.wire.keys import CLIENT_PORT, NodeKeys
 from danube_raft.wire.limits import FRAME_BYTES, FRAME_REQUESTS, REQUEST_MS, WATCH_SILENCE_MS
+from danube_raft.wire.operations import POLLS
 
 Reply = tuple[Any, ...]
 """As it comes from the node, see `wire/client.py`."""
@@ -43,8 +44,6 @@ KEEP_ALIVE_S = WATCH_SILENCE_MS / 3_000
 LATE_MS = 1_000
 """The node answers at the deadline. So long after that, the answer is lost."""
 RECONNECT_MS = 20
-POLLS: Final = frozenset(("watch_poll", "leadership_poll"))
-"""Requests that wait on purpose. No batch waits for their clients."""
 LOST: Final = (VERSION, 0, Uncertain.code, 0, 0, 0, 0, "the connection to this node was lost", None)
 """The answer to everything that was under way when the connection was lost."""
 
@@ -93,6 +92,7 @@ class NodeLink:
         self._held = 0
         """How many of them get an answer."""
         self._polls = 0
+        """Polls without an answer. No batch waits for their clients."""
         self._window = BatchWindow(config.etcd_batch_max_ms / 1_000, processor_times)
         self._sending: asyncio.Handle | None = None
         """Sends the next batch."""
