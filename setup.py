@@ -11,8 +11,8 @@ from setuptools import setup
 from setuptools.command.build import build
 
 HERE = Path(__file__).parent
-NEXT = "0.2.0"
-"""The next release. A commit with the tag v0.2.0 is that release; then the number here is raised."""
+NEXT = "0.3.0"
+"""The next release. A commit with the tag v0.3.0 is that release; then the number here is raised."""
 TIME = "%Y%m%d%H%M%S"
 
 

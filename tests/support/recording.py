@@ -114,10 +114,10 @@ def _next_release():
     parser = argparse.ArgumentParser(
         "scripts/record", description="Record what this version writes, sends and offers."
     )
-    parser.add_argument("release", help="number of the release that it becomes, such as 0.2.0")
+    parser.add_argument("release", help="number of the release that it becomes, such as 0.3.0")
     release = parser.parse_args().release
     if not re.fullmatch(r"[0-9]+\.[0-9]+\.[0-9]+", release):
-        parser.error(f"{release!r} is no number of a release, such as 0.2.0")
+        parser.error(f"{release!r} is no number of a release, such as 0.3.0")
     if release in released():
         parser.error(f"{release} is released, so its recording never changes: name the next release")
     return RECORDINGS / str(release)
