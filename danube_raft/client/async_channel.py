@@ -221,6 +221,8 @@ class AsyncPool:
         """The open watches and handles of the store. A watch that the program has dropped ends by itself."""
         self.queued: set[Callable[[], Awaitable[None]]] = set()
         """The `aclose` methods of locks that the store still waits for."""
+        self.revoking: dict[asyncio.Task[None], None] = {}
+        """The tasks that revoke lost leases, in the order of their start. Closing the store cancels them."""
         self._lines: dict[str, _Line] = {}
         self._flights: dict[int, _Flight] = {}
         self._under_way: dict[_Flight, None] = {}
@@ -397,6 +399,10 @@ class AsyncPool:
         for aclose in [*[what.aclose for what in self._open], *self.queued]:
             await aclose()
         try:
+            for task in self.revoking:
+                task.cancel()
+            if self.revoking:
+                await asyncio.wait(self.revoking)
             while self._under_way:
                 if self._idle is None or self._idle.done():
                     self._idle = loop.create_future()

@@ -8,6 +8,9 @@ The nodes count the time of a lease from when they have got the request, and thi
 always notices the end first. A program that was stopped notices nothing. Then the fencing token of a lock protects the data: a
 transaction with `fence` has no effect after the lock was lost.
 
+A TTL does not run while the cluster has no leader, so a lease that was lost in an outage still exists afterwards. A task revokes it as soon as
+a node responds, but not before its owner has closed it or the whole TTL has passed.
+
 A lock is a lease with a place in the queue of a name. The lease is its own, so several tasks of a program can wait for the same lock.
 """
 
@@ -38,6 +41,8 @@ RENEWALS = 5
 SUSPENDED_SHARE = 2 / 5
 LOST_SHARE = 2 / 3
 """Parts of the TTL. A lease that was not renewed for this long is SUSPENDED or LOST."""
+REVOKE_AGAIN_MS = 500
+"""The pause before a failed revocation is retried."""
 QUEUE_MS = 20_000
 """How long one request waits for a lock, before the next one is sent."""
 
@@ -63,6 +68,8 @@ class AsyncLease(AsyncKept):
         self._id = 0
         self._cluster_id = 0
         """The cluster that has granted it. In another one, somebody else's lease may have the same id."""
+        self._exists = False
+        """Whether the nodes may still have the lease."""
         self._closed = False
         self._renewed = -math.inf
         """When the last request began that has renewed it."""
@@ -72,6 +79,8 @@ class AsyncLease(AsyncKept):
         """The error that is the reason, if there is one."""
         self._tasks: list[asyncio.Task[None]] = []
         """What works for it in the background."""
+        self._revoking: asyncio.Task[None] | None = None
+        """Revokes the lease after it was lost."""
         self._timer: asyncio.TimerHandle | None = None
         self._look_at = math.inf
         """When the timer is due."""
@@ -121,18 +130,24 @@ class AsyncLease(AsyncKept):
         return self
 
     async def aclose(self) -> None:
-        """End it now. In a forked process this does nothing."""
+        """Revoke the lease. If no node responds, a task retries until the store is closed. In a forked process this does nothing."""
         if not self._may_close():
             return
         self._closed = True
         self._reason = self._reason or "it was closed"
         self._told = State.LOST  # its owner knows
         self._stop()
-        if self._id and self.left_ms:
-            # If no node can do that, it ends by itself.
-            with suppress(DanubeRaftError, TimeoutError):
-                async with asyncio.timeout(self.left_ms / 1_000):
-                    await self._send(Request("lease_revoke", (self._id,), number))
+        if self._revoking is not None:
+            self._revoking.cancel()
+            self._tasks.append(self._revoking)
+        try:
+            if self._exists and self.left_ms:
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(self.left_ms / 1_000):
+                        self._exists = not await self._revoke(self._id, self._cluster_id)
+        finally:
+            self._revoking = None
+            self._revoke_after(0)
         if self._tasks:
             await asyncio.wait(self._tasks)
 
@@ -166,6 +181,7 @@ class AsyncLease(AsyncKept):
         granted = await self._store._call(Request("lease_grant", (self._ttl_ms,), number))  # noqa: SLF001
         assert granted.result is not None
         self._id, self._cluster_id = number(granted.result), granted.cluster_id
+        self._exists, self._revoking = True, None
         self._renewed, self._reason, self._cause = begun, "", None
         self._late_ms, self._look_at = 0.0, math.inf
         if self._closed:
@@ -201,10 +217,8 @@ class AsyncLease(AsyncKept):
                 await self._renew()
             except DanubeRaftError as error:
                 self._cause = error
-                # In another cluster, it does not exist.
-                used = self._store._pool.session.cluster_id  # noqa: SLF001 -- parts of one
-                if isinstance(error, LeaseNotFound) or used not in (0, self._cluster_id):
-                    self._lose("it has ended")
+                if isinstance(error, LeaseNotFound) or self._was_replaced(self._cluster_id):
+                    self._ended()
                     return
                 # The next attempt may succeed, and the time is limited.
                 pause_ms = min(AGAIN_MIN_MS, self._ttl_ms / RENEWALS)
@@ -225,6 +239,35 @@ class AsyncLease(AsyncKept):
     async def _send(self, request: Request[T], timeout_ms: int | None = None) -> T:
         """Make a request about this lease, in its cluster only."""
         return await self._store._send(request, timeout_ms=timeout_ms, cluster_id=self._cluster_id)  # noqa: SLF001
+
+    def _was_replaced(self, cluster_id: int) -> bool:
+        """Whether the store has moved from this cluster to another, where the lease does not exist."""
+        return self._store._pool.session.cluster_id not in (0, cluster_id)  # noqa: SLF001 -- parts of one
+
+    async def _revoke(self, lease_id: int, cluster_id: int) -> bool:
+        """Try to revoke a lease. Returns False if a retry may succeed."""
+        try:
+            await self._store._send(Request("lease_revoke", (lease_id,), number), cluster_id=cluster_id)  # noqa: SLF001
+        except DanubeRaftError as error:
+            return not isinstance(error, AGAIN) or self._was_replaced(cluster_id)
+        return True
+
+    def _revoke_after(self, delay_ms: int) -> None:
+        """Start a task that revokes the current lease after a delay, and retries until a node responds."""
+        pool, lease = self._store._pool, (self._id, self._cluster_id)  # noqa: SLF001 -- parts of one
+        if not self._exists or pool.owner.closed:
+            return
+
+        async def revoke() -> None:
+            await asyncio.sleep(delay_ms / 1_000)
+            while not await self._revoke(*lease):  # noqa: ASYNC110 -- no event announces that the nodes are back
+                await asyncio.sleep(REVOKE_AGAIN_MS / 1_000)
+            if lease == (self._id, self._cluster_id):
+                self._exists = False
+
+        self._revoking = asyncio.create_task(revoke(), name="danube-raft-revoke")
+        pool.revoking[self._revoking] = None
+        self._revoking.add_done_callback(pool.revoking.pop)
 
     def _look(self) -> None:
         """Report a change of the state, and look again when it may change by itself."""
@@ -260,6 +303,16 @@ class AsyncLease(AsyncKept):
         self._reason = reason
         self._stop()
         self._tell(State.LOST)
+        self._revoke_after(self._grace_ms())
+
+    def _ended(self) -> None:
+        """Record that the nodes no longer have the lease."""
+        self._exists = False
+        self._lose("it has ended")
+
+    def _grace_ms(self) -> int:
+        """The time that the owner of the lost lease has to stop."""
+        return self.left_ms
 
 
 class AsyncLock(AsyncLease):
@@ -352,6 +405,9 @@ class AsyncLock(AsyncLease):
         if self._token:
             super()._tell(state)
 
+    def _grace_ms(self) -> int:
+        return super()._grace_ms() if self._token else 0
+
     async def _acquire(self, until: float) -> None:
         while not await self._queue(until):
             if now_ms() >= until:
@@ -360,7 +416,8 @@ class AsyncLock(AsyncLease):
                         f"no node could tell within {self._wait_ms} ms whether {self._name} is free: {self._cause}"
                     ) from self._cause
                 raise Timeout(f"{self._name} was not free within {self._wait_ms} ms")
-            # The nodes were silent for so long that the lease is lost, and the place in the queue with it. So take the last place.
+            # The lease is lost, and its queue position with it. Revoke it, and queue again with a new lease.
+            self._lose(self._silence())
             await asyncio.sleep(AGAIN_MIN_MS / 1_000)
             with suppress(*AGAIN):
                 await self._begin()
@@ -374,7 +431,7 @@ class AsyncLock(AsyncLease):
                 request = lock(self._store._codec, self._name, self._id, wait_ms, self._value)  # noqa: SLF001
                 place = await self._send(request)
             except LeaseNotFound:
-                self._lose("it has ended")
+                self._ended()
             except AGAIN as error:
                 self._cause = error
                 await asyncio.sleep(pause_ms / 1_000)

@@ -11,7 +11,7 @@ import time
 from types import SimpleNamespace
 
 import pytest
-from real_node import at_newest_level, ran, until
+from real_node import RealNode, at_newest_level, ran, until
 
 from danube_raft import AsyncMetadataStore, Key, MetadataStore, State, errors, when
 from danube_raft.client import async_channel, async_lease
@@ -68,14 +68,14 @@ class SlowStore:
     """In place of a store whose nodes take a while to renew a lease."""
 
     def __init__(self):
-        self._pool = SimpleNamespace(owner=Owner(), check_loop=lambda: None)
+        self._pool = SimpleNamespace(owner=Owner(), check_loop=lambda: None, revoking={})
         self._timeout_ms = 5_000
         self.renewed = asyncio.Event()
 
     async def _call(self, _grant):
         return SimpleNamespace(result=(7,), cluster_id=9)
 
-    async def _send(self, request, timeout_ms, cluster_id):
+    async def _send(self, request, cluster_id, timeout_ms=None):
         assert cluster_id == 9
         if request.op == "lease_revoke":
             return
@@ -346,6 +346,41 @@ async def test_waiting_for_a_lock_outlasts_a_lost_lease(danube_node, monkeypatch
         assert lock.state is State.CONNECTED
         assert told == [], "what is LOST has ended for good"
         await lock.aclose()
+
+
+@pytest.mark.parametrize("closes", [True, False], ids=["closed", "left open"])
+def test_leases_lost_in_an_outage_are_revoked_when_the_node_is_back(tmp_path, threads, closes):
+    """The holder's lease and the waiter's first lease would both block the queue for the rest of their TTL."""
+    node = RealNode(tmp_path / "data")
+    with node, node.store(timeout_ms=300) as store, node.store(timeout_ms=20_000) as patient:
+        held = store.lock("/locks/a", ttl_ms=4_000).open()
+        later = store.lock("/locks/a", ttl_ms=4_000)
+        waiting = threads.submit(later.open)
+        until(lambda: len(patient.keys("/locks/a/")) == 2, "the waiter")
+        old = {held.id, later.id}
+        node.kill_all()
+        until(lambda: held.state is later.state is State.LOST, "the loss of both leases")
+        if closes:
+            held.close()
+        until(lambda: not held.left_ms, "the end of the TTL")
+        node.start()
+        patient.put("/back", 1)
+        back = time.monotonic()
+        assert waiting.result(LIMIT_S).id not in old
+        assert time.monotonic() - back < 3.0, "the leases had at least 3.2 s left"
+        assert patient.keys("/locks/a/") == [later.key]
+        later.close()
+        held.close()
+
+
+async def test_closing_the_store_cancels_a_pending_revocation(danube_node):
+    before = asyncio.all_tasks()
+    async with AsyncMetadataStore(danube_node.endpoint, timeout_ms=200) as store:
+        lease = await store.lease(ttl_ms=5_000).open()
+        await asyncio.to_thread(danube_node.stop)
+        await lease.aclose()
+        assert [task.get_name() for task in asyncio.all_tasks() - before] == ["danube-raft-revoke"]
+    assert asyncio.all_tasks() == before
 
 
 def test_a_forked_process_neither_holds_nor_releases(danube_store):

@@ -37,6 +37,8 @@ const RENEWALS: u32 = 5;
 /// Pause after a failed attempt. The time is limited, and the next one may succeed.
 const AGAIN_MIN: Duration = Duration::from_millis(100);
 const AGAIN_MAX: Duration = Duration::from_secs(2);
+/// The pause before a failed revocation is retried.
+const REVOKE_AGAIN: Duration = Duration::from_millis(500);
 /// How often to look at the clock. Timers stand still while the machine is suspended, and the time of a lease goes on.
 const LOOK: Duration = Duration::from_secs(1);
 /// How long one request waits for a lock, before the next one is sent.
@@ -223,7 +225,7 @@ impl Lease {
     /// End it now, and delete its keys.
     ///
     /// # Errors
-    /// See [`Error`]. In any case it ends soon.
+    /// See [`Error`]. After a transient error, a task retries until the nodes respond.
     pub async fn release(self) -> Result<()> {
         self.held.lose("it was released");
         self.held.revoke().await
@@ -316,19 +318,24 @@ impl Held {
     }
 }
 
-/// Keep a lease alive until it is lost. End it when its owner has dropped it, and not before: the owner needs time to stop.
+/// Keep a lease alive until it is lost, and then revoke it.
+///
+/// The owner of a lost lease needs time to stop. So the revocation waits until the owner has dropped the lease, or until the whole TTL has passed.
 async fn keep(held: Arc<Held>, mut dropped: oneshot::Receiver<()>) {
     tokio::select! {
         _ = &mut dropped => {}
         () = renew(&held) => {
-            let _ = dropped.await;
+            let passed = now().saturating_sub(locked(&held.renewal).began);
+            let _ = timeout(held.ttl.saturating_sub(passed), dropped).await;
         }
     }
     held.lose("it was dropped");
-    let is_gone = locked(&held.renewal).is_gone;
-    if !is_gone {
-        // If no node can do that, it ends by itself.
-        let _ = held.revoke().await;
+    // A TTL does not run while the cluster has no leader. Without retries, the lease would block its lock after an outage.
+    while !locked(&held.renewal).is_gone && !held.was_left_behind() {
+        match held.revoke().await {
+            Err(error) if error.may_pass() => sleep(REVOKE_AGAIN).await,
+            _ => return,
+        }
     }
 }
 
@@ -554,7 +561,7 @@ impl Lock {
     /// Release it now.
     ///
     /// # Errors
-    /// See [`Error`]. In any case it is released soon.
+    /// See [`Error`]. After a transient error, a task retries until the nodes respond.
     pub async fn release(self) -> Result<()> {
         self.lease.release().await
     }
@@ -616,9 +623,9 @@ mod tests {
     #[tokio::test]
     async fn a_lost_lease_ends_at_the_nodes_when_its_owner_has_stopped() {
         let mut node = FakeNode::start().await;
-        let lease = lease(&mut node, Duration::from_millis(300)).await;
+        let lease = lease(&mut node, Duration::from_secs(3)).await;
         let error = timeout(LIMIT, lease.lost()).await.unwrap();
-        assert!(error.message().contains("not renewed for 200ms"), "{error}");
+        assert!(error.message().contains("not renewed for 2s"), "{error}");
         let early = timeout(Duration::from_millis(200), node.asked("lease_revoke")).await;
         assert!(early.is_err(), "its owner may still work");
         // Another thread knows nothing of the runtime.

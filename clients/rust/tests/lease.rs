@@ -129,3 +129,21 @@ async fn a_lock_goes_from_one_to_the_next() {
     let next = timeout(LIMIT, async { store.lock("/locks/a").await });
     next.await.unwrap().unwrap();
 }
+
+#[tokio::test]
+async fn a_lock_lost_in_an_outage_is_released_although_its_owner_keeps_it() {
+    let mut cluster = Cluster::start(1);
+    let store = cluster.client();
+    let ttl = 3 * TTL;
+    let lock = store.lock("/locks/a").ttl(ttl).await.unwrap();
+    cluster.nodes[0].kill();
+    timeout(LIMIT, lock.lost()).await.unwrap();
+    let builder = Client::builder(&cluster.endpoints()).key_file("");
+    let probe = builder.timeout(ttl / 3).build().unwrap();
+    probe.put("/down", "").await.unwrap_err();
+
+    cluster.nodes[0].restart();
+    store.put("/back", "").await.unwrap();
+    // The lease has at least four fifths of its TTL left.
+    timeout(2 * ttl / 3, gone(&store, &lock.key())).await.unwrap();
+}
