@@ -104,10 +104,12 @@ async fn a_renewal_waits_for_the_nodes() {
     let store = Store::open(&client).await.unwrap();
     cluster.nodes[0].kill();
     let key = "/cluster/register/1";
-    let short = store.put_with_ttl(key, json!(1), Duration::from_secs(1));
-    timeout(SOON, short).await.unwrap().unwrap_err();
-    let renewal = tokio::spawn(async move { store.put_with_ttl(key, json!(1), Duration::from_secs(60)).await });
-    tokio::time::sleep(Duration::from_secs(2)).await;
+    let ttl = Duration::from_secs(1);
+    let other = store.put_with_ttl("/other", json!(1), ttl);
+    timeout(SOON, other).await.unwrap().unwrap_err();
+    // Danube counts each error towards draining the broker.
+    let mut renewal = tokio::spawn(async move { store.put_with_ttl(key, json!(1), ttl).await });
+    timeout(5 * ttl, &mut renewal).await.unwrap_err();
     cluster.nodes[0].restart();
     timeout(SOON, renewal).await.unwrap().unwrap().unwrap();
 }
@@ -211,4 +213,10 @@ async fn cluster_commands_are_about_the_nodes() {
     assert!(nodes.status().await.unwrap().voters.contains(&node_id));
     nodes.remove(&RemoveNodeRequest { node_id }).await.unwrap();
     assert_eq!(nodes.status().await.unwrap().voters, first.voters);
+    let unknown = nodes.promote(&PromoteNodeRequest { node_id: 1 }).await.unwrap_err();
+    let status = tonic::Status::from(unknown.clone());
+    assert_eq!(
+        (status.code(), status.message()),
+        (tonic::Code::NotFound, unknown.message())
+    );
 }

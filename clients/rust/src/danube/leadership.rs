@@ -7,7 +7,6 @@ use tokio::sync::oneshot;
 use tokio::time::sleep;
 
 use super::Store;
-use crate::client::Client;
 use crate::lease::{holder_of, Lock};
 use crate::mirror::Mirror;
 use crate::session::locked;
@@ -36,12 +35,15 @@ struct Candidate {
 }
 
 impl Leadership {
-    /// Take part in the election, until all clones are dropped.
+    /// Take part in the election until all clones are dropped.
+    ///
+    /// While this broker leads, the store's watches of `/cluster/unassigned` and `/cluster/register` repeat unhandled events every second:
+    /// topics that have no broker, and expired brokers that still have topics.
     #[must_use]
     pub fn join(store: &Store, broker_id: u64) -> Leadership {
         let (runs, has_left) = oneshot::channel();
         let lock = Arc::new(Mutex::new(None));
-        let campaign = campaign(store.client().clone(), broker_id, lock.clone());
+        let campaign = campaign(store.clone(), broker_id, lock.clone());
         tokio::spawn(async move {
             tokio::select! {
                 _ = has_left => {}
@@ -86,15 +88,22 @@ impl Leadership {
     }
 }
 
-async fn campaign(client: Client, broker_id: u64, held: Arc<Mutex<Option<Lock>>>) {
+async fn campaign(store: Store, broker_id: u64, held: Arc<Mutex<Option<Lock>>>) {
     loop {
-        match client.lock(ELECTION).ttl(TTL).value(broker_id.to_string()).await {
+        match store
+            .client()
+            .lock(ELECTION)
+            .ttl(TTL)
+            .value(broker_id.to_string())
+            .await
+        {
             Ok(lock) => {
                 tracing::info!("broker {broker_id} leads");
                 let lost = lock.when_lost();
                 *locked(&held) = Some(lock);
+                let _leading = store.assignments().lead();
                 let reason = lost.await;
-                tracing::warn!("broker {broker_id} leads no more: {reason}");
+                tracing::warn!("broker {broker_id} is no longer the leader: {reason}");
                 locked(&held).take();
             }
             Err(error) => tracing::warn!("broker {broker_id} cannot take part in the election: {error}"),

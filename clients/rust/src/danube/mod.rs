@@ -13,8 +13,10 @@
 //!
 //! `docs/danube.md` of danube-raft shows how a broker uses this.
 
+mod assignment;
 mod leadership;
 mod nodes;
+mod status;
 mod store;
 
 use std::fs;

@@ -1,5 +1,6 @@
 //! Danube's `MetadataStore`. Reads come from a mirror in the broker's memory.
 
+use std::future::IntoFuture;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -7,10 +8,11 @@ use async_trait::async_trait;
 use danube_core::metadata::{
     KeyValueVersion, MetaOptions, MetadataError, MetadataStore, Result, WatchEvent, WatchStream,
 };
-use futures_util::stream::unfold;
+use futures_util::stream::{iter, select, unfold, StreamExt as _};
 use serde_json::Value;
 use tokio::time::{sleep, Instant};
 
+use super::assignment::{is_registration, Assignments};
 use crate::client::Client;
 use crate::error::{Error, Reason};
 use crate::mirror::Mirror;
@@ -23,28 +25,39 @@ const ROOT: &str = "/";
 const SHOWN: Duration = Duration::from_secs(5);
 /// Pause before something that has failed is tried again.
 const AGAIN: Duration = Duration::from_millis(500);
+/// The shortest interval between two log lines about the same wait.
+const REPORT: Duration = Duration::from_secs(10);
 
 /// The metadata of a Danube cluster. Clones share their memory and connections.
 ///
 /// - A read costs no request. It shows every write of this broker that has ended, and everything that a watch of it has delivered.
 /// - Every write happens once, whatever happens to the nodes meanwhile.
 /// - A watch never ends. After a gap, it delivers an error whose text contains "lagged", and goes on with what happens after that.
+/// - A broker's registration waits for the nodes however long they are down, so an outage does not drain the broker.
+/// - A topic's assignment and the deletion of its key in `/cluster/unassigned` are one transaction, so a topic never gets two brokers.
 #[derive(Clone, Debug)]
 pub struct Store {
     client: Client,
     mirror: Mirror,
+    assignments: Arc<Assignments>,
 }
 
 impl Store {
-    /// Read all metadata.
+    /// Load all metadata. While no node is available, this logs a warning and keeps waiting; use `tokio::time::timeout` to set a limit.
     ///
     /// # Errors
-    /// If no node answers.
+    /// If the nodes reject the request, for example because of the access key.
     pub async fn open(client: &Client) -> crate::Result<Store> {
+        let mirror = retry("load the metadata", None, || client.mirror(ROOT)).await?;
         Ok(Store {
             client: client.clone(),
-            mirror: client.mirror(ROOT).await?,
+            assignments: Arc::new(Assignments::new(mirror.clone())),
+            mirror,
         })
+    }
+
+    pub(super) fn assignments(&self) -> &Arc<Assignments> {
+        &self.assignments
     }
 
     /// The client that it uses.
@@ -64,6 +77,29 @@ impl Store {
         if let Err(error) = self.mirror.wait_for(revision, SHOWN).await {
             tracing::warn!("reads do not show revision {revision} yet: {error}");
         }
+    }
+}
+
+/// Retry a request while the nodes are unavailable or out of disk space, until `limit` has passed if there is one.
+async fn retry<T, R>(purpose: &str, limit: Option<Duration>, request: impl Fn() -> R) -> crate::Result<T>
+where
+    R: IntoFuture<Output = crate::Result<T>>,
+{
+    let started = Instant::now();
+    let mut reported: Option<Instant> = None;
+    loop {
+        let error = match request().await {
+            Err(error) if error.may_pass() || error.reason() == Some(Reason::NoSpace) => error,
+            done => return done,
+        };
+        if limit.is_some_and(|limit| started.elapsed() + AGAIN >= limit) {
+            return Err(error);
+        }
+        if reported.is_none_or(|at| at.elapsed() >= REPORT) {
+            tracing::warn!("waiting for the danube-raft nodes to {purpose}: {error}");
+            reported = Some(Instant::now());
+        }
+        sleep(AGAIN).await;
     }
 }
 
@@ -108,16 +144,31 @@ impl MetadataStore for Store {
     }
 
     async fn put(&self, key: &str, value: Value, _: MetaOptions) -> Result<()> {
-        let written = self
-            .client
-            .put(key, serde_json::to_vec(&value)?)
-            .await
-            .map_err(failed)?;
-        self.shown(written.revision).await;
+        let value = serde_json::to_vec(&value)?;
+        let revision = if let Some(assignment) = self.assignments.transaction(key, &value) {
+            let outcome = self.client.transact(&assignment).await.map_err(failed)?;
+            if !outcome.held {
+                let text = format!("{key} was not written: the topic was assigned or marked again in the meantime");
+                return Err(failed(Error::Rejected(Reason::Refused, text)));
+            }
+            outcome.revision
+        } else if self.assignments.moves_topic(key) {
+            let put = || self.client.put(key, value.clone());
+            retry(&format!("write {key}"), None, put)
+                .await
+                .map_err(failed)?
+                .revision
+        } else {
+            self.client.put(key, value).await.map_err(failed)?.revision
+        };
+        self.shown(revision).await;
         Ok(())
     }
 
     async fn delete(&self, key: &str) -> Result<()> {
+        if self.assignments.absorbs_delete(key) {
+            return Ok(());
+        }
         let revision = self.client.delete_at(key).await.map_err(failed)?;
         self.shown(revision).await;
         Ok(())
@@ -130,8 +181,15 @@ impl MetadataStore for Store {
             prefix: prefix.to_owned(),
             changes: Some(changes),
         };
-        Ok(WatchStream::new(unfold(following, |mut following| async move {
+        let changes = unfold(following, |mut following| async move {
             Some((following.next().await, following))
+        });
+        let reminders = iter(self.assignments.reminders(prefix)).flatten().map(Ok);
+        let assignments = self.assignments.clone();
+        Ok(WatchStream::new(select(changes, reminders).inspect(move |event| {
+            if let Ok(event) = event {
+                assignments.delivered(event);
+            }
         })))
     }
 
@@ -140,20 +198,18 @@ impl MetadataStore for Store {
             // Brokers that run alone need no registration that ends.
             return self.put(key, value, MetaOptions::None).await;
         }
-        // Brokers take themselves out of service after four renewals that have failed. So each has as much time as the registration lives.
-        let (end, value) = (Instant::now() + ttl, serde_json::to_vec(&value)?);
-        loop {
-            match self.client.put(key, value.clone()).ttl(ttl).await {
-                Err(error) if error.may_pass() && Instant::now() + AGAIN < end => {
-                    tracing::warn!("{key} is not renewed yet: {error}");
-                    sleep(AGAIN).await;
-                }
-                done => {
-                    self.shown(done.map_err(failed)?.revision).await;
-                    return Ok(());
-                }
-            }
-        }
+        let value = serde_json::to_vec(&value)?;
+        let limit = if is_registration(key) {
+            // Danube drains a broker after four failed renewals. A TTL does not run while the nodes are down, so waiting loses nothing.
+            self.assignments.registers_for(ttl);
+            None
+        } else {
+            Some(ttl)
+        };
+        let put = || self.client.put(key, value.clone()).ttl(ttl);
+        let written = retry(&format!("renew {key}"), limit, put).await.map_err(failed)?;
+        self.shown(written.revision).await;
+        Ok(())
     }
 
     async fn get_bulk(&self, prefix: &str) -> Result<Vec<KeyValueVersion>> {

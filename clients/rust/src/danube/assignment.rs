@@ -1,0 +1,238 @@
+//! Assigning topics to brokers, reliably across outages and changes of the leading broker.
+//!
+//! Danube marks a topic that needs a broker with a key below `/cluster/unassigned/`. The leading broker reacts to the watch event: it writes
+//! the assignment and then deletes the marker, even if the write failed. A broker that does not consider itself the leader drops the event, and
+//! it learns of a new leader up to 10 s late. The same applies to the event for an expired registration.
+//!
+//! Two rules close these gaps:
+//!
+//! - At least once: while a broker leads, its watches repeat the events whose work is still undone.
+//! - At most once: one transaction writes the assignment and deletes the marker, on condition that the marker is unchanged.
+//!
+//! The second rule does not depend on the election, so it also holds while two brokers consider themselves the leader.
+
+use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use danube_core::metadata::WatchEvent;
+use futures_util::stream::{iter, unfold, Stream, StreamExt as _};
+use serde_json::Value;
+use tokio::time::{sleep, Instant};
+
+use crate::mirror::Mirror;
+use crate::record::{Event, Kind, Record};
+use crate::session::locked;
+use crate::transaction::{Condition, Step, Transaction};
+
+/// Followed by `/NAMESPACE/TOPIC`.
+const UNASSIGNED: &str = "/cluster/unassigned";
+/// Followed by `BROKER/NAMESPACE/TOPIC` for an assignment, and by `BROKER/state` for the broker's mode.
+const BROKERS: &str = "/cluster/brokers/";
+/// Followed by `/BROKER`.
+const REGISTER: &str = "/cluster/register";
+/// The interval at which the leading broker repeats events.
+const REMIND: Duration = Duration::from_secs(1);
+
+/// The state of topic assignment in one broker.
+#[derive(Debug)]
+pub(super) struct Assignments {
+    mirror: Mirror,
+    /// The number of candidates of this store that hold the election's lock.
+    leaders: AtomicUsize,
+    /// The TTL of this broker's registration.
+    registration_ttl: Mutex<Duration>,
+    /// The marker that a watch delivered last. Danube handles one event at a time.
+    offer: Mutex<Option<Offer>>,
+}
+
+#[derive(Debug)]
+struct Offer {
+    /// `/NAMESPACE/TOPIC`.
+    topic: String,
+    revision: u64,
+    /// The broker that the topic is moving away from.
+    source: Option<u64>,
+    /// The broker has tried to assign the topic, so the marker's fate belongs to that transaction.
+    is_taken: bool,
+}
+
+/// Counts a candidate as the leader until it is dropped.
+pub(super) struct Leading(Arc<Assignments>);
+
+impl Drop for Leading {
+    fn drop(&mut self) {
+        self.0.leaders.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+/// Split the key of an assignment into the broker ID and `/NAMESPACE/TOPIC`.
+fn assignment_of(key: &str) -> Option<(&str, &str)> {
+    let rest = key.strip_prefix(BROKERS)?;
+    let (broker, topic) = rest.split_at(rest.find('/')?);
+    topic[1..].contains('/').then_some((broker, topic))
+}
+
+/// Whether the key is a broker's registration.
+pub(super) fn is_registration(key: &str) -> bool {
+    key.strip_prefix(REGISTER).is_some_and(|rest| rest.starts_with('/'))
+}
+
+impl Assignments {
+    pub fn new(mirror: Mirror) -> Assignments {
+        Assignments {
+            mirror,
+            leaders: AtomicUsize::new(0),
+            registration_ttl: Mutex::default(),
+            offer: Mutex::default(),
+        }
+    }
+
+    pub fn lead(self: &Arc<Self>) -> Leading {
+        self.leaders.fetch_add(1, Ordering::Relaxed);
+        Leading(self.clone())
+    }
+
+    pub fn registers_for(&self, ttl: Duration) {
+        *locked(&self.registration_ttl) = ttl;
+    }
+
+    /// Record that a watch hands an event to the broker.
+    pub fn delivered(&self, event: &WatchEvent) {
+        let WatchEvent::Put {
+            key,
+            value,
+            mod_revision: Some(revision),
+            ..
+        } = event
+        else {
+            return;
+        };
+        if let Some(topic) = key.strip_prefix(UNASSIGNED.as_bytes()) {
+            let marker: Value = serde_json::from_slice(value).unwrap_or_default();
+            *locked(&self.offer) = Some(Offer {
+                topic: String::from_utf8_lossy(topic).into_owned(),
+                revision: revision.unsigned_abs(),
+                source: marker["from_broker"].as_u64(),
+                is_taken: false,
+            });
+        }
+    }
+
+    /// Return the transaction that replaces a put, if the put assigns the topic whose marker was delivered last.
+    ///
+    /// A retried request can mark a topic that already has a broker. Such a topic keeps that broker.
+    pub fn transaction(&self, key: &str, value: &[u8]) -> Option<Transaction> {
+        let (_, topic) = assignment_of(key)?;
+        let mut offer = locked(&self.offer);
+        let offer = offer.as_mut().filter(|offer| offer.topic == topic && !offer.is_taken)?;
+        offer.is_taken = true;
+        let existing = self
+            .registered()
+            .into_iter()
+            .filter(|broker| broker.parse().ok() != offer.source)
+            .map(|broker| format!("{BROKERS}{broker}{topic}"))
+            .find(|key| self.exists(key));
+        let marker = format!("{UNASSIGNED}{topic}");
+        let assign = Step::put(existing.as_deref().unwrap_or(key), value);
+        let unchanged = Condition::mod_revision(&marker, offer.revision);
+        Some(Transaction::when([unchanged]).then([assign, Step::delete(&marker)]))
+    }
+
+    /// Whether to skip the delete that follows an assignment. The transaction has deleted the marker, or else the marker is still needed.
+    pub fn absorbs_delete(&self, key: &str) -> bool {
+        let topic = key.strip_prefix(UNASSIGNED);
+        locked(&self.offer)
+            .take_if(|offer| offer.is_taken && topic == Some(&offer.topic))
+            .is_some()
+    }
+
+    /// Whether the key marks an existing topic. Danube may already have deleted the topic's assignment, so this write must not be lost.
+    pub fn moves_topic(&self, key: &str) -> bool {
+        key.strip_prefix(UNASSIGNED)
+            .is_some_and(|topic| matches!(self.mirror.first(&format!("/topics{topic}/")), Ok(Some(_))))
+    }
+
+    /// The events that a watch of the prefix repeats while this broker leads. Only the watches of Danube's load manager have any.
+    pub fn reminders(self: &Arc<Self>, prefix: &str) -> Option<impl Stream<Item = WatchEvent>> {
+        let of_markers = prefix == UNASSIGNED;
+        if !of_markers && prefix != REGISTER {
+            return None;
+        }
+        let opened = Instant::now();
+        let rounds = unfold(self.clone(), move |this| async move {
+            // Newer changes still have their original events on the way.
+            let revision = this.mirror.revision();
+            sleep(REMIND).await;
+            let keys = match this.leaders.load(Ordering::Relaxed) {
+                0 => Vec::new(),
+                _ if of_markers => this.markers(revision),
+                // After a restart of all brokers, the others get one TTL to register before they lose their topics.
+                _ if opened.elapsed() < *locked(&this.registration_ttl) => Vec::new(),
+                _ => this.departed(),
+            };
+            let current = this.clone();
+            // The state is read again when the broker asks for the event, because it may have done the work in the meantime.
+            let events = keys.into_iter().filter_map(move |key| current.reminder(key));
+            Some((iter(events), this))
+        });
+        Some(rounds.flatten())
+    }
+
+    /// The keys of the markers that have not changed since a revision.
+    fn markers(&self, revision: u64) -> Vec<String> {
+        let markers = self.below(&format!("{UNASSIGNED}/")).into_iter();
+        markers
+            .filter(|marker| marker.mod_revision <= revision)
+            .map(|marker| marker.key.clone())
+            .collect()
+    }
+
+    /// The registration keys of the brokers that have topics but are not registered.
+    fn departed(&self) -> Vec<String> {
+        let records = self.below(BROKERS);
+        let owners: BTreeSet<&str> = records
+            .iter()
+            .filter_map(|record| Some(assignment_of(&record.key)?.0))
+            .collect();
+        let keys = owners.into_iter().map(|broker| format!("{REGISTER}/{broker}"));
+        keys.filter(|key| !self.exists(key)).collect()
+    }
+
+    /// The event for a marker that still exists, or for a registration that is still missing.
+    fn reminder(&self, key: String) -> Option<WatchEvent> {
+        match (is_registration(&key), self.mirror.get(&key).ok()?) {
+            (false, Some(marker)) => Some(WatchEvent::from(Event {
+                kind: Kind::Put,
+                record: (*marker).clone(),
+                previous: None,
+            })),
+            (true, None) => Some(WatchEvent::Delete {
+                key: key.into_bytes(),
+                mod_revision: None,
+                version: None,
+            }),
+            _ => None,
+        }
+    }
+
+    /// The IDs of the registered brokers.
+    fn registered(&self) -> Vec<String> {
+        let prefix = format!("{REGISTER}/");
+        let records = self.below(&prefix);
+        records
+            .iter()
+            .map(|record| record.key[prefix.len()..].to_owned())
+            .collect()
+    }
+
+    /// A mirror that has failed shows nothing here. The broker gets the error from its own reads.
+    fn below(&self, prefix: &str) -> Vec<Arc<Record>> {
+        self.mirror.range(prefix).unwrap_or_default()
+    }
+
+    fn exists(&self, key: &str) -> bool {
+        matches!(self.mirror.get(key), Ok(Some(_)))
+    }
+}
