@@ -43,6 +43,8 @@ LOST_SHARE = 2 / 3
 """Parts of the TTL. A lease that was not renewed for this long is SUSPENDED or LOST."""
 REVOKE_AGAIN_MS = 500
 """The pause before a failed revocation is retried."""
+CLOSE_MIN_MS = 500
+"""How long `aclose` waits for the revocation of a lease whose TTL has passed. The store may be closed right afterwards."""
 QUEUE_MS = 20_000
 """How long one request waits for a lock, before the next one is sent."""
 
@@ -140,14 +142,15 @@ class AsyncLease(AsyncKept):
         if self._revoking is not None:
             self._revoking.cancel()
             self._tasks.append(self._revoking)
+            self._revoking = None
         try:
-            if self._exists and self.left_ms:
+            if self._exists:
                 with suppress(TimeoutError):
-                    async with asyncio.timeout(self.left_ms / 1_000):
+                    async with asyncio.timeout(max(self.left_ms, CLOSE_MIN_MS) / 1_000):
                         self._exists = not await self._revoke(self._id, self._cluster_id)
         finally:
-            self._revoking = None
-            self._revoke_after(0)
+            if self._revoking is None:
+                self._revoke_after(0)
         if self._tasks:
             await asyncio.wait(self._tasks)
 

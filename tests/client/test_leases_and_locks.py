@@ -352,9 +352,9 @@ async def test_waiting_for_a_lock_outlasts_a_lost_lease(danube_node, monkeypatch
 def test_leases_lost_in_an_outage_are_revoked_when_the_node_is_back(tmp_path, threads, closes):
     """The holder's lease and the waiter's first lease would both block the queue for the rest of their TTL."""
     node = RealNode(tmp_path / "data")
-    with node, node.store(timeout_ms=300) as store, node.store(timeout_ms=20_000) as patient:
-        held = store.lock("/locks/a", ttl_ms=4_000).open()
-        later = store.lock("/locks/a", ttl_ms=4_000)
+    with node, node.store(timeout_ms=2_000) as store, node.store(timeout_ms=20_000) as patient:
+        held = store.lock("/locks/a", ttl_ms=8_000).open()
+        later = store.lock("/locks/a", ttl_ms=8_000)
         waiting = threads.submit(later.open)
         until(lambda: len(patient.keys("/locks/a/")) == 2, "the waiter")
         old = {held.id, later.id}
@@ -367,7 +367,7 @@ def test_leases_lost_in_an_outage_are_revoked_when_the_node_is_back(tmp_path, th
         patient.put("/back", 1)
         back = time.monotonic()
         assert waiting.result(LIMIT_S).id not in old
-        assert time.monotonic() - back < 3.0, "the leases had at least 3.2 s left"
+        assert time.monotonic() - back < 5.5, "the leases had at least 6.4 s left"
         assert patient.keys("/locks/a/") == [later.key]
         later.close()
         held.close()
@@ -375,8 +375,8 @@ def test_leases_lost_in_an_outage_are_revoked_when_the_node_is_back(tmp_path, th
 
 async def test_closing_the_store_cancels_a_pending_revocation(danube_node):
     before = asyncio.all_tasks()
-    async with AsyncMetadataStore(danube_node.endpoint, timeout_ms=200) as store:
-        lease = await store.lease(ttl_ms=5_000).open()
+    async with AsyncMetadataStore(danube_node.endpoint, timeout_ms=2_000) as store:
+        lease = await store.lease(ttl_ms=20_000).open()
         await asyncio.to_thread(danube_node.stop)
         await lease.aclose()
         assert [task.get_name() for task in asyncio.all_tasks() - before] == ["danube-raft-revoke"]

@@ -39,6 +39,8 @@ const AGAIN_MIN: Duration = Duration::from_millis(100);
 const AGAIN_MAX: Duration = Duration::from_secs(2);
 /// The pause before a failed revocation is retried.
 const REVOKE_AGAIN: Duration = Duration::from_millis(500);
+/// The limit for these retries, which keep the client's connections open. After a longer outage, the lease expires by its TTL.
+const REVOKE_MAX: Duration = Duration::from_secs(3600);
 /// How often to look at the clock. Timers stand still while the machine is suspended, and the time of a lease goes on.
 const LOOK: Duration = Duration::from_secs(1);
 /// How long one request waits for a lock, before the next one is sent.
@@ -222,7 +224,7 @@ impl Lease {
         self.held.hold(work).await
     }
 
-    /// End it now, and delete its keys.
+    /// Revoke the lease, which deletes its keys.
     ///
     /// # Errors
     /// See [`Error`]. After a transient error, a task retries until the nodes respond.
@@ -331,7 +333,8 @@ async fn keep(held: Arc<Held>, mut dropped: oneshot::Receiver<()>) {
     }
     held.lose("it was dropped");
     // A TTL does not run while the cluster has no leader. Without retries, the lease would block its lock after an outage.
-    while !locked(&held.renewal).is_gone && !held.was_left_behind() {
+    let end = Instant::now() + REVOKE_MAX;
+    while !locked(&held.renewal).is_gone && !held.was_left_behind() && Instant::now() < end {
         match held.revoke().await {
             Err(error) if error.may_pass() => sleep(REVOKE_AGAIN).await,
             _ => return,
@@ -407,7 +410,7 @@ impl<'a> Locking<'a> {
                 Err(error) if error.reason() != Some(Reason::LeaseNotFound) => return Err(error),
                 Err(_) => {}
             }
-            // The nodes were silent for so long that the lease is lost, and the place in the queue with it. So take the last place.
+            // The lease is lost, and its queue position with it. Queue again with a new lease.
             lease = loop {
                 sleep(pause).await;
                 pause = AGAIN_MAX.min(2 * pause);
@@ -558,7 +561,7 @@ impl Lock {
         self.lease.hold(work).await
     }
 
-    /// Release it now.
+    /// Release the lock.
     ///
     /// # Errors
     /// See [`Error`]. After a transient error, a task retries until the nodes respond.

@@ -127,6 +127,11 @@ async fn a_new_leader_sees_expired_brokers_that_still_have_topics() {
         assert!(opened.elapsed() >= ttl, "broker 1 may still be starting");
     }
     store.delete("/cluster/brokers/1/default/t").await.unwrap();
+    assert_eq!(
+        keys(&cluster, "/cluster/unassigned/").await,
+        [MARKER],
+        "the leader may die now"
+    );
     timeout(QUIET, events.next()).await.unwrap_err();
 }
 
@@ -172,7 +177,32 @@ async fn a_topic_that_is_marked_twice_keeps_its_broker_unless_it_moves() {
     put(&store, MARKER, json!({"reason": "rebalance", "from_broker": 1})).await;
     next(&mut events).await;
     assert!(assign(&store, 2).await);
-    assert_eq!(keys(&cluster, "/cluster/brokers/2/").await.len(), 1);
+    assert_eq!(
+        keys(&cluster, "/cluster/brokers/").await,
+        ["/cluster/brokers/2/default/t"]
+    );
+}
+
+#[tokio::test]
+async fn a_topic_whose_broker_expires_while_unloading_it_is_assigned() {
+    let cluster = Cluster::start(1);
+    let store = Store::open(&cluster.client()).await.unwrap();
+    put(&store, "/cluster/register/1", json!(1)).await;
+    put(
+        &store,
+        MARKER,
+        json!({"reason": "unload", "from_broker": 1, "ready": false}),
+    )
+    .await;
+    let leader = Leadership::join(&store, 2);
+    until(SOON, || leader.is_leader()).await;
+    let mut events = store.watch("/cluster/unassigned").await.unwrap();
+    timeout(QUIET, events.next()).await.unwrap_err();
+    store.delete("/cluster/register/1").await.unwrap();
+    let Ok(Some(Ok(WatchEvent::Put { value, .. }))) = timeout(SOON, events.next()).await else {
+        panic!("the marker was not repeated");
+    };
+    assert_eq!(serde_json::from_slice::<Value>(&value).unwrap()["ready"], true);
 }
 
 #[tokio::test]

@@ -82,6 +82,12 @@ async fn refusal(store: &Client) -> String {
     let error = store.put("/a", "wrong").await.unwrap_err();
     assert_eq!(error.reason(), Some(Reason::Unauthenticated), "{error}");
     assert!(began.elapsed() < SOON, "after {:?}: {error}", began.elapsed());
+    #[cfg(feature = "danube")]
+    {
+        // A broker must not wait for nodes that reject its access key.
+        let opened = timeout(SOON, danube_raft_client::danube::Store::open(store)).await;
+        assert_eq!(opened.unwrap().unwrap_err().reason(), Some(Reason::Unauthenticated));
+    }
     error.message().to_owned()
 }
 

@@ -2,7 +2,7 @@
 //!
 //! Danube marks a topic that needs a broker with a key below `/cluster/unassigned/`. The leading broker reacts to the watch event: it writes
 //! the assignment and then deletes the marker, even if the write failed. A broker that does not consider itself the leader drops the event, and
-//! it learns of a new leader up to 10 s late. The same applies to the event for an expired registration.
+//! it detects a change of leader up to 10 s late. The same applies to the event for an expired registration.
 //!
 //! Two rules close these gaps:
 //!
@@ -45,6 +45,8 @@ pub(super) struct Assignments {
     registration_ttl: Mutex<Duration>,
     /// The marker that a watch delivered last. Danube handles one event at a time.
     offer: Mutex<Option<Offer>>,
+    /// The registration whose expiry a watch delivered last.
+    expired: Mutex<String>,
 }
 
 #[derive(Debug)]
@@ -54,7 +56,7 @@ struct Offer {
     revision: u64,
     /// The broker that the topic is moving away from.
     source: Option<u64>,
-    /// The broker has tried to assign the topic, so the marker's fate belongs to that transaction.
+    /// The broker has tried to assign the topic, so only that transaction may delete the marker.
     is_taken: bool,
 }
 
@@ -86,6 +88,7 @@ impl Assignments {
             leaders: AtomicUsize::new(0),
             registration_ttl: Mutex::default(),
             offer: Mutex::default(),
+            expired: Mutex::default(),
         }
     }
 
@@ -100,44 +103,64 @@ impl Assignments {
 
     /// Record that a watch hands an event to the broker.
     pub fn delivered(&self, event: &WatchEvent) {
-        let WatchEvent::Put {
-            key,
-            value,
-            mod_revision: Some(revision),
-            ..
-        } = event
-        else {
-            return;
-        };
-        if let Some(topic) = key.strip_prefix(UNASSIGNED.as_bytes()) {
-            let marker: Value = serde_json::from_slice(value).unwrap_or_default();
-            *locked(&self.offer) = Some(Offer {
-                topic: String::from_utf8_lossy(topic).into_owned(),
-                revision: revision.unsigned_abs(),
-                source: marker["from_broker"].as_u64(),
-                is_taken: false,
-            });
+        match event {
+            WatchEvent::Put {
+                key,
+                value,
+                mod_revision,
+                ..
+            } => {
+                if let Some(topic) = key.strip_prefix(UNASSIGNED.as_bytes()) {
+                    let marker: Value = serde_json::from_slice(value).unwrap_or_default();
+                    *locked(&self.offer) = Some(Offer {
+                        topic: String::from_utf8_lossy(topic).into_owned(),
+                        revision: mod_revision.map_or(0, i64::unsigned_abs),
+                        source: marker["from_broker"].as_u64(),
+                        is_taken: false,
+                    });
+                }
+            }
+            WatchEvent::Delete { key, .. } => {
+                let key = String::from_utf8_lossy(key);
+                if is_registration(&key) {
+                    *locked(&self.expired) = key.into_owned();
+                }
+            }
         }
     }
 
     /// Return the transaction that replaces a put, if the put assigns the topic whose marker was delivered last.
     ///
-    /// A retried request can mark a topic that already has a broker. Such a topic keeps that broker.
-    pub fn transaction(&self, key: &str, value: &[u8]) -> Option<Transaction> {
+    /// A retried request can mark a topic that already has a broker. Such a topic keeps that broker. A topic that moves loses its old
+    /// assignment here at the latest.
+    pub fn assign(&self, key: &str, value: &[u8]) -> Option<Transaction> {
         let (_, topic) = assignment_of(key)?;
         let mut offer = locked(&self.offer);
         let offer = offer.as_mut().filter(|offer| offer.topic == topic && !offer.is_taken)?;
         offer.is_taken = true;
+        let source = offer.source.map(|broker| format!("{BROKERS}{broker}{topic}"));
         let existing = self
             .registered()
             .into_iter()
-            .filter(|broker| broker.parse().ok() != offer.source)
             .map(|broker| format!("{BROKERS}{broker}{topic}"))
-            .find(|key| self.exists(key));
-        let marker = format!("{UNASSIGNED}{topic}");
-        let assign = Step::put(existing.as_deref().unwrap_or(key), value);
-        let unchanged = Condition::mod_revision(&marker, offer.revision);
-        Some(Transaction::when([unchanged]).then([assign, Step::delete(&marker)]))
+            .find(|key| Some(key) != source.as_ref() && self.exists(key));
+        let (marker, target) = (format!("{UNASSIGNED}{topic}"), existing.as_deref().unwrap_or(key));
+        let mut conditions = vec![Condition::mod_revision(&marker, offer.revision)];
+        conditions.extend(existing.as_deref().map(Condition::exists));
+        let mut steps = vec![Step::put(target, value), Step::delete(&marker)];
+        steps.extend(source.filter(|key| key != target).map(|key| Step::delete(&key)));
+        Some(Transaction::when(conditions).then(steps))
+    }
+
+    /// Return the transaction that replaces a delete, if the leader takes a topic away from the broker whose expiry was delivered last.
+    ///
+    /// Danube writes the marker after the delete. If the leader died in between, the topic would have neither a broker nor a marker.
+    pub fn unassign(&self, key: &str) -> Option<Transaction> {
+        let (broker, topic) = assignment_of(key)?;
+        let registration = format!("{REGISTER}/{broker}");
+        let is_failover = self.leads() && *locked(&self.expired) == registration && !self.exists(&registration);
+        let steps = [Step::delete(key), Step::put(&format!("{UNASSIGNED}{topic}"), "null")];
+        is_failover.then(|| Transaction::when([Condition::exists(key)]).then(steps))
     }
 
     /// Whether to skip the delete that follows an assignment. The transaction has deleted the marker, or else the marker is still needed.
@@ -162,18 +185,21 @@ impl Assignments {
         }
         let opened = Instant::now();
         let rounds = unfold(self.clone(), move |this| async move {
-            // Newer changes still have their original events on the way.
+            // Newer changes still have their original events in flight.
             let revision = this.mirror.revision();
             sleep(REMIND).await;
-            let keys = match this.leaders.load(Ordering::Relaxed) {
-                0 => Vec::new(),
-                _ if of_markers => this.markers(revision),
+            let keys = if !this.leads() {
+                Vec::new()
+            } else if of_markers {
+                this.markers(revision)
+            } else if opened.elapsed() >= *locked(&this.registration_ttl) {
                 // After a restart of all brokers, the others get one TTL to register before they lose their topics.
-                _ if opened.elapsed() < *locked(&this.registration_ttl) => Vec::new(),
-                _ => this.departed(),
+                this.departed()
+            } else {
+                Vec::new()
             };
             let current = this.clone();
-            // The state is read again when the broker asks for the event, because it may have done the work in the meantime.
+            // The state is read again when the broker polls the stream, because it may have done the work in the meantime.
             let events = keys.into_iter().filter_map(move |key| current.reminder(key));
             Some((iter(events), this))
         });
@@ -200,21 +226,34 @@ impl Assignments {
         keys.filter(|key| !self.exists(key)).collect()
     }
 
-    /// The event for a marker that still exists, or for a registration that is still missing.
+    /// The event for a registration that is still missing, or for a marker that still exists.
     fn reminder(&self, key: String) -> Option<WatchEvent> {
-        match (is_registration(&key), self.mirror.get(&key).ok()?) {
-            (false, Some(marker)) => Some(WatchEvent::from(Event {
-                kind: Kind::Put,
-                record: (*marker).clone(),
-                previous: None,
-            })),
-            (true, None) => Some(WatchEvent::Delete {
+        if is_registration(&key) {
+            return (!self.exists(&key)).then(|| WatchEvent::Delete {
                 key: key.into_bytes(),
                 mod_revision: None,
                 version: None,
-            }),
-            _ => None,
+            });
         }
+        let mut record = (*self.mirror.get(&key).ok()??).clone();
+        let mut marker: Value = serde_json::from_slice(&record.value).unwrap_or_default();
+        if marker["ready"] == false {
+            // The old broker is unloading the topic. It cannot report completion once it has expired.
+            if self.exists(&format!("{REGISTER}/{}", marker["from_broker"])) {
+                return None;
+            }
+            marker["ready"] = true.into();
+            record.value = marker.to_string().into_bytes();
+        }
+        Some(WatchEvent::from(Event {
+            kind: Kind::Put,
+            record,
+            previous: None,
+        }))
+    }
+
+    fn leads(&self) -> bool {
+        self.leaders.load(Ordering::Relaxed) > 0
     }
 
     /// The IDs of the registered brokers.
@@ -227,7 +266,7 @@ impl Assignments {
             .collect()
     }
 
-    /// A mirror that has failed shows nothing here. The broker gets the error from its own reads.
+    /// Returns no records if the mirror has failed. The broker gets the error from its own reads.
     fn below(&self, prefix: &str) -> Vec<Arc<Record>> {
         self.mirror.range(prefix).unwrap_or_default()
     }

@@ -46,9 +46,12 @@ impl Store {
     /// Load all metadata. While no node is available, this logs a warning and keeps waiting; use `tokio::time::timeout` to set a limit.
     ///
     /// # Errors
-    /// If the nodes reject the request, for example because of the access key.
+    /// If the nodes reject the request, for example because of the access key, or if the endpoints belong to two clusters.
     pub async fn open(client: &Client) -> crate::Result<Store> {
-        let mirror = retry("load the metadata", None, || client.mirror(ROOT)).await?;
+        let may_start = |error: &Error| {
+            is_outage(error) && !matches!(error, Error::Fatal(_) | Error::Rejected(Reason::ClusterIdMismatch, _))
+        };
+        let mirror = retry("load the metadata", may_start, || client.mirror(ROOT)).await?;
         Ok(Store {
             client: client.clone(),
             assignments: Arc::new(Assignments::new(mirror.clone())),
@@ -80,21 +83,22 @@ impl Store {
     }
 }
 
-/// Retry a request while the nodes are unavailable or out of disk space, until `limit` has passed if there is one.
-async fn retry<T, R>(purpose: &str, limit: Option<Duration>, request: impl Fn() -> R) -> crate::Result<T>
+/// Whether the nodes are unavailable or out of disk space.
+fn is_outage(error: &Error) -> bool {
+    error.may_pass() || error.reason() == Some(Reason::NoSpace)
+}
+
+/// Retry a request as long as `waits` returns true for its error.
+async fn retry<T, R>(purpose: &str, waits: impl Fn(&Error) -> bool, request: impl Fn() -> R) -> crate::Result<T>
 where
     R: IntoFuture<Output = crate::Result<T>>,
 {
-    let started = Instant::now();
     let mut reported: Option<Instant> = None;
     loop {
         let error = match request().await {
-            Err(error) if error.may_pass() || error.reason() == Some(Reason::NoSpace) => error,
+            Err(error) if waits(&error) => error,
             done => return done,
         };
-        if limit.is_some_and(|limit| started.elapsed() + AGAIN >= limit) {
-            return Err(error);
-        }
         if reported.is_none_or(|at| at.elapsed() >= REPORT) {
             tracing::warn!("waiting for the danube-raft nodes to {purpose}: {error}");
             reported = Some(Instant::now());
@@ -145,7 +149,7 @@ impl MetadataStore for Store {
 
     async fn put(&self, key: &str, value: Value, _: MetaOptions) -> Result<()> {
         let value = serde_json::to_vec(&value)?;
-        let revision = if let Some(assignment) = self.assignments.transaction(key, &value) {
+        let revision = if let Some(assignment) = self.assignments.assign(key, &value) {
             let outcome = self.client.transact(&assignment).await.map_err(failed)?;
             if !outcome.held {
                 let text = format!("{key} was not written: the topic was assigned or marked again in the meantime");
@@ -153,8 +157,11 @@ impl MetadataStore for Store {
             }
             outcome.revision
         } else if self.assignments.moves_topic(key) {
+            if matches!(self.mirror.get(key), Ok(Some(marker)) if marker.value == value) {
+                return Ok(());
+            }
             let put = || self.client.put(key, value.clone());
-            retry(&format!("write {key}"), None, put)
+            retry(&format!("write {key}"), is_outage, put)
                 .await
                 .map_err(failed)?
                 .revision
@@ -169,7 +176,10 @@ impl MetadataStore for Store {
         if self.assignments.absorbs_delete(key) {
             return Ok(());
         }
-        let revision = self.client.delete_at(key).await.map_err(failed)?;
+        let revision = match self.assignments.unassign(key) {
+            Some(failover) => self.client.transact(&failover).await.map_err(failed)?.revision,
+            None => self.client.delete_at(key).await.map_err(failed)?,
+        };
         self.shown(revision).await;
         Ok(())
     }
@@ -199,15 +209,14 @@ impl MetadataStore for Store {
             return self.put(key, value, MetaOptions::None).await;
         }
         let value = serde_json::to_vec(&value)?;
-        let limit = if is_registration(key) {
-            // Danube drains a broker after four failed renewals. A TTL does not run while the nodes are down, so waiting loses nothing.
+        // Danube drains a broker after four failed renewals, although a TTL does not run while the cluster has no leader.
+        let (started, has_no_limit) = (Instant::now(), is_registration(key));
+        if has_no_limit {
             self.assignments.registers_for(ttl);
-            None
-        } else {
-            Some(ttl)
-        };
+        }
+        let waits = |error: &Error| is_outage(error) && (has_no_limit || started.elapsed() + AGAIN < ttl);
         let put = || self.client.put(key, value.clone()).ttl(ttl);
-        let written = retry(&format!("renew {key}"), limit, put).await.map_err(failed)?;
+        let written = retry(&format!("renew {key}"), waits, put).await.map_err(failed)?;
         self.shown(written.revision).await;
         Ok(())
     }
