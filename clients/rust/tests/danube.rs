@@ -206,6 +206,9 @@ async fn cluster_commands_are_about_the_nodes() {
     assert!(first.voters.contains(&first.leader_id) && first.voters.contains(&first.self_node_id));
     assert!(first.raft_addr.starts_with("127.0.0.1:") && first.current_term > 0 && first.last_applied > 0);
 
+    let addr = first.raft_addr.clone();
+    let voter = nodes.add(&AddNodeRequest { node_id: 1, addr }).await.unwrap_err();
+    assert_eq!(tonic::Status::from(voter).code(), tonic::Code::AlreadyExists);
     let addr = cluster.add();
     let node_id = nodes.add(&AddNodeRequest { node_id: 1, addr }).await.unwrap().node_id;
     assert_eq!(nodes.status().await.unwrap().learners, [node_id]);

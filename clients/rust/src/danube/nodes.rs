@@ -9,7 +9,7 @@ use danube_core::admin_proto::{
 
 use super::Store;
 use crate::client::Client;
-use crate::error::Result;
+use crate::error::{Error, Reason, Result};
 
 /// How long a command waits for its change. A node with much data may take longer, and the cluster still finishes it.
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -54,8 +54,20 @@ impl Nodes {
     /// Add the node at a Raft address as a learner. The id of the request is not needed: the node has one.
     ///
     /// # Errors
-    /// See [`Client::add_member`].
+    /// [`Reason::MemberExists`] if that node is a voter. For the other errors, see [`Client::add_member`].
     pub async fn add(&self, request: &AddNodeRequest) -> Result<AddNodeResponse> {
+        // `danube-admin cluster add-node` takes the address from a broker's status, which names an existing node.
+        let members = self.0.members().await?;
+        if members
+            .iter()
+            .any(|member| member.is_voter && member.raft_address == request.addr)
+        {
+            let text = format!(
+                "cannot add {}: it is already a voter. Add nodes with `danube-raft members add`; brokers need not be added",
+                request.addr
+            );
+            return Err(Error::Rejected(Reason::MemberExists, text));
+        }
         let node_id = self.0.add_learner(&request.addr, PATIENCE).await?;
         let message = format!("node {node_id} at {} is a learner", request.addr);
         Ok(AddNodeResponse {
