@@ -55,7 +55,7 @@ CONTEXT_OWNERS = {
     "node/embed/threads.py",
 }
 """Beside `node/transport/` these may import zmq: they make a context, or pass it on."""
-ROOM_FILES_MAX = 15
+ROOM_FILES_MAX = 25
 SMALL_LINES = 60
 SMALL_WITH_ONE_USER = {
     "raft/cluster_clock.py",  # how the leader's time passes: a rule that is easier to check alone

@@ -75,6 +75,9 @@ class Config:
         "",
         "with it, etcd's clients need a certificate that it has signed; with a cluster key, it names a user, whose rights count",
     )
+    etcd_progress_ms: int = setting(
+        600_000, "interval of progress notifications for idle etcd watches that request them", 10
+    )
     etcd_batch_max_ms: int = setting(
         100,
         "how long requests of etcd's clients may wait for others while the processors are overloaded; 0: never",

@@ -67,7 +67,7 @@ class NodeLink:
     ) -> None:
         self.cluster_id = self.node_id = self.term = self.revision = 0
         """As of the newest answer; in the first connection, of all."""
-        self._config, self._address, self._keys = config, address, keys
+        self.config, self._address, self._keys = config, address, keys
         self._first = first or self
         self._next: NodeLink | None = None
         """One more connection, for the watches that are too many for this one."""
@@ -154,9 +154,9 @@ class NodeLink:
     def with_room(self) -> NodeLink:
         """A connection for one more watch: the node limits their number on each."""
         link = self
-        while len(link._watches) >= self._config.watches_per_connection_max:
+        while len(link._watches) >= self.config.watches_per_connection_max:
             if link._next is None:
-                link._next = NodeLink(self._config, self._address, self._keys, self)
+                link._next = NodeLink(self.config, self._address, self._keys, self)
             link = link._next
         return link
 
