@@ -115,6 +115,10 @@ def _check_etcd(config: Config) -> None:
     )
     has_files = bool(config.etcd_cert_file)
     _expect(has_files or not (config.etcd_key_file or config.etcd_client_ca_file), "set etcd_cert_file, too")
+    _expect(
+        config.etcd_client_ca_file or not config.etcd_certificates_admin,
+        "etcd_certificates_admin = True needs etcd_client_ca_file: the CA whose certificates get all permissions",
+    )
     for name in ("etcd_cert_file", "etcd_key_file", "etcd_client_ca_file"):
         path = getattr(config, name)
         _expect(not path or Path(path).is_file(), f"{name} = {path!r}: there is no such file")

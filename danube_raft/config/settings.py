@@ -75,6 +75,10 @@ class Config:
         "",
         "with it, etcd's clients need a certificate that it has signed; with a cluster key, it names a user, whose rights count",
     )
+    etcd_certificates_admin: bool = setting(
+        False,
+        "give every certificate signed by etcd_client_ca_file all permissions, as in etcd without users",
+    )
     etcd_progress_ms: int = setting(
         600_000, "interval of progress notifications for idle etcd watches that request them", 10
     )
