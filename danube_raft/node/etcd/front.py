@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Mapping
 from functools import partial
-from typing import Final
+from typing import Final, TypeAlias
 
 from danube_raft.grpc.call import GrpcCall, Rpc, Status
 from danube_raft.grpc.exchange import Caller, Exchange
@@ -29,6 +29,9 @@ CHECK_MS: Final = 1_000
 AGAIN_S: Final = 0.1
 SWEEP_MIN: Final = 100
 CLIENTS_KEPT: Final = 1_000
+
+Metrics: TypeAlias = Callable[[Callable[[bytes | None], None]], None]
+"""Calls back with the node's metrics in the Prometheus text format, or with None if they are unavailable."""
 
 ONCE: Final[Mapping[str, Service]] = {
     "/etcdserverpb.KV/Range": kv.find,
@@ -77,8 +80,9 @@ SERVED: Final[Mapping[str, Callable[[Rpc, Client], None]]] = {
 class Front:
     """Serves the requests of all connections."""
 
-    def __init__(self, link: NodeLink, has_keys: bool) -> None:
+    def __init__(self, link: NodeLink, has_keys: bool, metrics: Metrics | None = None) -> None:
         self._link = link
+        self._metrics = metrics
         self._has_keys = has_keys
         self.has_leader = True
         self._clients: dict[Caller, Client] = {}
