@@ -153,7 +153,8 @@ class WatchStream:
             return
         lowest, self._lowest = self._lowest, None
         # As with etcd, there is no answer while a watch lags: clients continue all watches behind it, and would get events twice.
-        if self._sent <= lowest < MAX_INTEGER:
+        starts = (each.start_revision for each in self._by_id.values())
+        if max(self._sent, max(starts, default=0)) <= lowest < MAX_INTEGER:
             self.send(lowest, watch_id=NO_WATCH)
 
     def send(self, revision: int = 0, events: Sequence[Any] = (), **fields: Any) -> None:
@@ -200,6 +201,7 @@ class EtcdWatch:
         self._start = request.key or b"\0"
         self._end = b"" if request.range_end == self._start + b"\0" else request.range_end
         """Empty: it watches one key."""
+        self.start_revision: int = request.start_revision
         self._next = request.start_revision
         self._is_created = False
         self._link = watches.client.link
@@ -269,8 +271,10 @@ class EtcdWatch:
         if reply[R_STATUS]:
             self._fail(reply)
             return
-        self.confirm(reply[R_REVISION])
         kind, *rest = reply[R_RESULT:]
+        # A client resumes a watch from "now" at the revision of `created`, which must therefore precede all its events.
+        before = rest[0] if kind == FRAME_PROGRESS else rest[0][0][1][MOD_REVISION] - 1
+        self.confirm(reply[R_REVISION] if self.start_revision else before)
         if kind == FRAME_PROGRESS:
             self._mark(rest[0])
             return
@@ -321,6 +325,7 @@ class EtcdWatch:
             self._request.progress_notify
             and self._now() - self._silent_since > PROGRESS_S
             and self._silent_since
+            and revision >= max(self.start_revision, self._next - 1)
         ):
             self._silent_since = self._now()
             self._all.send(revision, watch_id=self.id)
