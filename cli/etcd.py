@@ -10,10 +10,9 @@ from __future__ import annotations
 
 import base64
 import sys
-from collections.abc import Iterator
+import time
 from contextlib import nullcontext
 from itertools import chain
-from operator import attrgetter
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, NoReturn
 
@@ -29,10 +28,11 @@ if TYPE_CHECKING:
     from danube_raft.client.record import Record
     from danube_raft.client.store import MetadataStore
 
-    from .listing import Export, ExportedKey
+    from .listing import Export
+    from .revision_order import Change
 
-BATCH_BYTES = 1 << 19
-"""Keys and values in one transaction; a single larger value has one to itself."""
+RENEWALS = 3
+"""Renewals per TTL while a file is imported."""
 
 COUNTED_FROM = 10_000
 """An export of fewer keys is too quick for a progress bar."""
@@ -162,35 +162,32 @@ async def _count_on(settings: Settings, counters: dict[str, int]) -> None:
                 reached = together
 
 
-def _write(store: MetadataStore, entries: list[ExportedKey], ttl_ms: int, progress: ProgressBar) -> None:
-    """Put all keys, sorted by lease: a lease could otherwise end before its last key was put."""
+def _write(store: MetadataStore, entries: list[Change], ttl_ms: int, progress: ProgressBar) -> None:
+    """Put all keys. The new leases are renewed until the last key is written."""
     from danube_raft.client.transaction import Key, when
+    from danube_raft.wire.byte_key import key_of
+    from danube_raft.wire.limits import MAX_EXPIRED_LEASES
 
-    leases = {0: 0}
-    for batch in _batches(sorted(entries, key=attrgetter("lease"))):
-        for lease in {entry.lease for entry in batch} - leases.keys():
+    from .revision_order import batches, rank, replay
+
+    leases: dict[int, int] = {}
+    renewed_at = time.monotonic()
+    changes = [*(entry for entry in entries if not rank(entry)), *replay(filter(rank, entries))]
+    for batch in batches(changes):
+        if leases and time.monotonic() > renewed_at + ttl_ms / 1_000 / RENEWALS:
+            renewed_at, granted = time.monotonic(), list(leases.values())
+            for at in range(0, len(granted), MAX_EXPIRED_LEASES):
+                store.lease_keep_alive(*granted[at : at + MAX_EXPIRED_LEASES])
+        for lease in {change.lease for change in batch if change.lease and change.lease not in leases}:
             leases[lease] = store.lease_grant(ttl_ms)
-        puts = [Key(entry.key).put(entry.value, lease=leases[entry.lease]) for entry in batch]
-        store.txn(when().then(*puts))
-        progress.done += len(batch)
-
-
-def _batches(entries: list[ExportedKey]) -> Iterator[list[ExportedKey]]:
-    """What fits into one transaction each."""
-    from danube_raft.wire.byte_key import bytes_of
-    from danube_raft.wire.limits import MAX_STEPS
-
-    batch: list[ExportedKey] = []
-    size = 0
-    for entry in entries:
-        more = len(bytes_of(entry.key)) + len(entry.value)
-        if batch and (len(batch) == MAX_STEPS or size + more > BATCH_BYTES):
-            yield batch
-            batch, size = [], 0
-        batch.append(entry)
-        size += more
-    if batch:
-        yield batch
+        steps = [
+            Key(key_of(key)).delete()
+            if value is None
+            else Key(key_of(key)).put(value, lease=leases.get(lease, 0))
+            for key, value, lease, *_ in batch
+        ]
+        store.txn(when().then(*steps))
+        progress.done = min(len(entries), progress.done + sum(change.value is not None for change in batch))
 
 
 @with_settings()

@@ -19,6 +19,8 @@ from urllib.parse import urlsplit
 
 import typer
 
+from .revision_order import Change
+
 PORT = 2379
 PAGE = 1_000
 """Keys in one answer."""
@@ -42,19 +44,11 @@ class EtcdFailed(Exception):
         self.code = code
 
 
-class EtcdEvent(NamedTuple):
-    """A key as it is now. `value` is None if it was deleted; `lease` is 0 if it has none."""
-
-    key: bytes
-    value: bytes | None
-    lease: int
-
-
 class EtcdEvents(NamedTuple):
     """Keys that were read together, up to this revision."""
 
     revision: int
-    changes: list[EtcdEvent]
+    changes: list[Change]
     more: bool = False
 
 
@@ -228,6 +222,7 @@ def _encoded(key: bytes) -> str:
     return base64.b64encode(key).decode()
 
 
-def _change(kv: dict[str, Any], is_deleted: bool = False) -> EtcdEvent:
+def _change(kv: dict[str, Any], is_deleted: bool = False) -> Change:
     value = None if is_deleted else base64.b64decode(kv.get("value", ""))
-    return EtcdEvent(base64.b64decode(kv["key"]), value, int(kv.get("lease", 0)))
+    numbers = (int(kv.get(name, 0)) for name in ("lease", "create_revision", "mod_revision"))
+    return Change(base64.b64decode(kv["key"]), value, *numbers)

@@ -33,13 +33,13 @@ from danube_raft.errors import (
     Uncertain,
 )
 from danube_raft.wire.byte_key import key_of
-from danube_raft.wire.limits import MAX_STEPS
 
-from .etcd_source import COMPACTED, FIRST, EtcdEvent, EtcdEvents, EtcdFailed, EtcdSource
+from .etcd_source import COMPACTED, FIRST, EtcdEvents, EtcdFailed, EtcdSource
 from .exit_codes import FAILED
 from .listing import refusal
 from .output import Format, line, show_json, shown_key, warn
 from .progress import ProgressBar
+from .revision_order import Change, batches, rank, replay
 
 if TYPE_CHECKING:
     from danube_raft.client.store import MetadataStore
@@ -47,8 +47,6 @@ if TYPE_CHECKING:
 
     from .options import Settings
 
-BATCH_BYTES = 1 << 19
-"""Keys and values in one transaction; a single larger value has one to itself."""
 RENEWED_TOGETHER = 1_000
 LOOK_S = 1.0
 """Pause between two looks at how far etcd is."""
@@ -97,33 +95,31 @@ class Copy:
 
     def _read_all(self) -> None:
         found: set[bytes] = set()
+        ranked: list[Change] = []
         start, first, more = FIRST, 0, True
         self.renew(now=True)
         while more:
             revision, changes, more = self._source.page(start)
             first = first or revision
-            self.write(changes)
-            self.renew()
-            found.update(change.key for change in changes)
+            # The watch creates newer keys, in order.
+            older = [change for change in changes if change.create_revision <= first]
+            ranked += filter(rank, older)
+            self.write(change for change in older if not rank(change))
+            found.update(change.key for change in older)
             if changes:
                 start = changes[-1].key + b"\0"
-        self.write([EtcdEvent(key, None, 0) for key in self.keys - found])
+        self.write([Change(key, None, 0) for key in self.keys - found])
+        self.keys.update(change.key for change in ranked)
+        self.write(replay(ranked))
         self.revision = first
 
-    def write(self, changes: Iterable[EtcdEvent]) -> None:
-        """Write keys in as few transactions as possible: of several changes of a key, the last one."""
-        batch: dict[bytes, EtcdEvent] = {}
-        size = 0
-        for change in changes:
-            more = len(change.key) + len(change.value or b"")
-            if len(batch) == MAX_STEPS or (batch and size + more > BATCH_BYTES):
-                self._write(list(batch.values()))
-                batch, size = {}, 0
-            batch[change.key] = change
-            size += more
-        self._write(list(batch.values()))
+    def write(self, changes: Iterable[Change]) -> None:
+        """Write changes in order."""
+        for batch in batches(changes):
+            self._write(batch)
+            self.renew()
 
-    def _write(self, batch: list[EtcdEvent]) -> None:
+    def _write(self, batch: list[Change]) -> None:
         new = {change.key for change in batch} - self.keys
         try:
             if steps := [step for change in batch if (step := self._step(change))]:
@@ -140,19 +136,17 @@ class Copy:
             else:
                 self._refuse(batch[0], error.message or type(error).__name__)
         else:
-            for key, value, _ in batch:
-                if value is None:
-                    self.keys.discard(key)
+            self.keys.difference_update(change.key for change in batch if change.value is None)
 
-    def _refuse(self, change: EtcdEvent, reason: str) -> None:
+    def _refuse(self, change: Change, reason: str) -> None:
         """Note a change that cannot be written. Delete the older value of its key, which programs would take for the present one."""
         if change.value is not None and change.key in self.keys:
             self._write([change._replace(value=None)])
         self.refused[shown_key(change.key)] = reason
 
-    def _step(self, change: EtcdEvent) -> Step[Any] | None:
+    def _step(self, change: Change) -> Step[Any] | None:
         """What to do for this change; None: nothing, because the key cannot be written, or its lease has just ended."""
-        raw, value, lease = change
+        raw, value, lease, *_ = change
         key = key_of(raw)
         self.refused.pop(shown_key(raw), None)
         if value is None:

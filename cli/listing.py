@@ -14,9 +14,11 @@ import base64
 import json
 import re
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple
+from typing import Any
 
 import typer
+
+from .revision_order import Change
 
 RECORD_BYTES = 1_500_000
 """The longest key with its value: a request may have little more."""
@@ -30,19 +32,11 @@ _AROUND = {"header", "kvs", "count", "more"}
 """What etcdctl prints about a listing. If no key was found, `kvs` is missing."""
 
 
-class ExportedKey(NamedTuple):
-    """One key to import. `lease` is the id that it had; 0: none."""
-
-    key: str | bytes
-    value: bytes
-    lease: int
-
-
 @dataclass
 class Export:
     """What a file holds."""
 
-    entries: dict[str | bytes, ExportedKey] = field(default_factory=dict)
+    entries: dict[str | bytes, Change] = field(default_factory=dict)
     counters: dict[str, int] = field(default_factory=dict)
     """By name: the last id that was given out."""
     refused: dict[str | bytes, str] = field(default_factory=dict)
@@ -54,14 +48,14 @@ class Export:
     missing: int = 0
     """Keys that were counted, and left out by --limit."""
 
-    def take(self, raw: bytes, value: bytes, lease: int) -> None:
+    def take(self, entry: Change) -> None:
         """Sort out one key."""
         from danube_raft.wire.arguments import COUNTERS, OWN, USER_COPIES
         from danube_raft.wire.byte_key import key_of
 
-        key = key_of(raw)
+        key, value, lease = key_of(entry.key), entry.value or b"", entry.lease
         if not isinstance(key, str):
-            self._take_entry(key, value, lease, len(raw))
+            self._take_entry(key, entry)
         elif key.startswith(COUNTERS) and _COUNTED.fullmatch(value):
             self._count(key, value)
         elif key.startswith(OWN) or (key.startswith(USER_COPIES) and _is_user(value)):
@@ -69,13 +63,13 @@ class Export:
         elif lease and key.endswith(f"/{lease}"):
             self.locks += 1
         else:
-            self._take_entry(key, value, lease, len(raw))
+            self._take_entry(key, entry)
 
-    def _take_entry(self, key: str | bytes, value: bytes, lease: int, size: int) -> None:
+    def _take_entry(self, key: str | bytes, entry: Change) -> None:
         """Sort out one key that is nothing special."""
-        if reason := refusal(key, size + len(value)):
+        if reason := refusal(key, len(entry.key) + len(entry.value or b"")):
             self.refused[key] = reason
-        elif self.entries.setdefault(key, ExportedKey(key, value, lease)).value != value:
+        elif self.entries.setdefault(key, entry).value != entry.value:
             self.refused[key] = "the file has it more than once, with different values"
 
     def _count(self, key: str, value: bytes) -> None:
@@ -115,16 +109,17 @@ def read(data: bytes, file: str, empty_values: bool) -> Export:
         )
     listing = Export(missing=_missing(found, len(kvs)))
     for item in items:
-        listing.take(*item)
+        listing.take(item)
     for key in listing.refused:
         listing.entries.pop(key, None)
     return listing
 
 
-def _decoded(item: Any, number: int) -> tuple[bytes, bytes, int]:
+def _decoded(item: Any, number: int) -> Change:
     try:
         key = base64.b64decode(item["key"], validate=True)
-        return key, base64.b64decode(item.get("value", ""), validate=True), int(item.get("lease", 0))
+        numbers = (int(item.get(name, 0)) for name in ("lease", "create_revision", "mod_revision"))
+        return Change(key, base64.b64decode(item.get("value", ""), validate=True), *numbers)
     except (AttributeError, KeyError, TypeError, ValueError, OverflowError):
         raise typer.BadParameter(f"kvs[{number}]: expected a key and a value, both in base64") from None
 

@@ -9,7 +9,8 @@ from real_node import free_ports, own_node, until
 
 from danube_raft import MetadataStore
 from danube_raft_cli import from_etcd
-from danube_raft_cli.etcd_source import COMPACTED, EtcdEvent, EtcdEvents, EtcdFailed, EtcdSource
+from danube_raft_cli.etcd_source import COMPACTED, EtcdEvents, EtcdFailed, EtcdSource
+from danube_raft_cli.revision_order import Change
 
 
 @pytest.fixture(scope="module")
@@ -83,7 +84,7 @@ class CompactedEtcd:
 
     def page(self, start):
         revision, kvs = next(self.pages)
-        return EtcdEvents(revision, [EtcdEvent(key, value, 0) for key, value in kvs.items()])
+        return EtcdEvents(revision, [Change(key, value, 0) for key, value in kvs.items()])
 
     def revision(self):
         return 9
@@ -140,10 +141,10 @@ def test_a_refused_update_removes_the_old_value(live, monkeypatch, who):
         monkeypatch.setattr(from_etcd, "refusal", lambda *_: None)
     with MetadataStore(live.endpoint, raw=True) as here:
         copy = from_etcd.Copy(None, here)
-        copy.write([EtcdEvent(b"/ir/a", b"old", 0)])
-        copy.write([EtcdEvent(b"/ir/a", bytes(3 << 20), 0)])
+        copy.write([Change(b"/ir/a", b"old", 0)])
+        copy.write([Change(b"/ir/a", bytes(3 << 20), 0)])
         assert (here.count("/ir/"), list(copy.refused), copy.keys) == (0, ["/ir/a"], set())
-        copy.write([EtcdEvent(b"/ir/a", None, 0)])
+        copy.write([Change(b"/ir/a", None, 0)])
         assert copy.refused == {}
 
 

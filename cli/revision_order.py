@@ -1,0 +1,70 @@
+"""The order and the transactions in which an import writes keys.
+
+Locks and elections rank their keys by `create_revision`, queues and read-write locks by `mod_revision`. Keys that are written in one
+transaction share a revision, so two waiters would both hold their lock. One transaction per key would be too slow for a large store.
+
+So only *ranked* keys keep their order: keys with a lease, and the items of etcd's queue recipe, which are named after a time in
+nanoseconds. Keys of one lease have one owner, and may share a revision. All other keys fill up the transactions.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Iterator
+from operator import attrgetter
+from typing import NamedTuple
+
+from danube_raft.wire.limits import MAX_STEPS
+
+BATCH_BYTES = 1 << 19
+"""Keys and values in one transaction; a single larger value gets its own."""
+
+_QUEUE_ITEM = re.compile(rb"/[12][0-9]{18}\Z")
+
+
+class Change(NamedTuple):
+    """A put, or a delete if `value` is None. `lease` is 0 if the key has none. The revisions are those of the source."""
+
+    key: bytes
+    value: bytes | None
+    lease: int = 0
+    create_revision: int = 0
+    mod_revision: int = 0
+
+
+def rank(change: Change) -> tuple[str, int] | None:
+    """Ranked puts may share a transaction only if this is equal. None: the change may share any transaction."""
+    if change.value is None:
+        return None
+    if _QUEUE_ITEM.search(change.key):
+        return "revision", change.mod_revision
+    return ("lease", change.lease) if change.lease else None
+
+
+def replay(ranked: Iterable[Change]) -> list[Change]:
+    """The changes that recreate these keys in the order of both their revisions.
+
+    An existing key would keep its `create_revision`, so all keys are deleted first. The newest go first, so that no waiter is ever at the
+    head of its queue.
+    """
+    keys = sorted(ranked, key=attrgetter("create_revision"))
+    puts = [key._replace(mod_revision=key.create_revision) for key in keys]
+    puts += [key for key in keys if key.mod_revision > key.create_revision]
+    return [*(Change(key.key, None) for key in reversed(keys)), *sorted(puts, key=attrgetter("mod_revision"))]
+
+
+def batches(changes: Iterable[Change], steps: int = MAX_STEPS) -> Iterator[list[Change]]:
+    """Split changes into transactions, in order. Of consecutive puts of a key in one transaction, only the last is kept."""
+    batch: dict[bytes, Change] = {}
+    size, batch_rank = 0, None
+    for change in changes:
+        more, own_rank = len(change.key) + len(change.value or b""), rank(change)
+        is_full = len(batch) == steps or size + more > BATCH_BYTES
+        is_recreated = change.key in batch and batch[change.key].value is None
+        if batch and (is_full or is_recreated or (own_rank and batch_rank and own_rank != batch_rank)):
+            yield list(batch.values())
+            batch, size, batch_rank = {}, 0, None
+        batch[change.key] = change
+        size, batch_rank = size + more, own_rank or batch_rank
+    if batch:
+        yield list(batch.values())
