@@ -21,6 +21,7 @@ skips events silently.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Hashable, Iterable
 from typing import NamedTuple, TypeAlias
 
@@ -101,7 +102,8 @@ class Watches:
         self._by_prefix: dict[str, list[_Group]] = {}
         """By the prefix as `_spelled` gives it."""
         self._lengths: list[int] = []
-        """Of the prefixes."""
+        """The distinct lengths of the prefixes, sorted."""
+        self._length_counts: Counter[int] = Counter()
         self._touched: dict[_Group, None] = {}
         self._lagging: dict[_Group, None] = {}
         self._room = 0
@@ -146,7 +148,7 @@ class Watches:
             group = self._groups[selection.prefixes, options] = _Group(selection)
             for prefix in map(_spelled, selection.prefixes):
                 self._by_prefix.setdefault(prefix, []).append(group)
-            self._measure()
+                self._count_length(len(prefix), 1)
         watch = self._watches[key] = _Watch(group, credit)
         self._place(key, watch, (start, 0))
         return start
@@ -167,7 +169,7 @@ class Watches:
                 self._by_prefix[prefix].remove(group)
                 if not self._by_prefix[prefix]:
                     del self._by_prefix[prefix]
-            self._measure()
+                self._count_length(len(prefix), -1)
         return True
 
     def credit(self, key: Hashable, added_bytes: int, max_bytes: int) -> None:
@@ -186,8 +188,13 @@ class Watches:
         pending = watch.group.pending
         return revision_of(pending[0]) - 1 if pending else self._frontier
 
-    def _measure(self) -> None:
-        self._lengths = sorted({len(prefix) for prefix in self._by_prefix})
+    def _count_length(self, length: int, change: int) -> None:
+        counts = self._length_counts
+        counts[length] += change
+        if not counts[length]:
+            del counts[length]
+        if len(counts) != len(self._lengths):
+            self._lengths = sorted(counts)
 
     def _detach(self, key: Hashable, watch: _Watch) -> None:
         """Remove a watch from its place in its group."""

@@ -20,6 +20,7 @@ from danube_raft.wire.limits import (
     MAX_KEY_BYTES,
     MAX_LEASE,
     MAX_PATHS,
+    MAX_POSITIONS,
     MAX_PREFIXES,
 )
 
@@ -134,6 +135,14 @@ def natural(name: str, value: Any) -> None:
     """An integer from 0 to 2^53."""
     if type(value) is not int or not 0 <= value <= MAX_INTEGER:
         raise InvalidArgument(f"{name} must be an integer from 0 to 2^53")
+
+
+def watches(name: str, value: Any) -> None:
+    """An array of ids of watches."""
+    if type(value) is not tuple or len(value) > MAX_POSITIONS:
+        raise InvalidArgument(f"{name} must be an array of at most {MAX_POSITIONS} ids")
+    for each in value:
+        natural(name, each)
 
 
 def positive(name: str, value: Any) -> None:

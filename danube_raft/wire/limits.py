@@ -14,6 +14,8 @@ MAX_LEASE = 2**63 - 1
 MAX_KEY_BYTES = 4_096
 MAX_PREFIXES = 64
 """Prefixes of one watch."""
+MAX_POSITIONS = 1_000
+"""Watches in one `watch_positions`."""
 MAX_PATHS = 64
 """Paths of one right of a user."""
 MAX_IDS = 1_000_000

@@ -231,6 +231,12 @@ OPERATIONS: dict[str, Operation] = {
     ),
     "watch_cancel": Operation(WATCH, (_WATCH,), "nothing", needs.nothing),
     "watch_progress": Operation(WATCH, (_WATCH,), "a progress frame on the stream", needs.nothing),
+    "watch_positions": Operation(
+        WATCH,
+        (Argument("watches", arguments.watches),),
+        "for each watch the revision up to which it was sent all events, or nil if it is unknown; needs no leader",
+        needs.nothing,
+    ),
     "watch_poll": Operation(
         WATCH,
         (_PREFIXES, Argument("after_revision", arguments.natural), _WAIT_MS, *_EVENTS),

@@ -52,3 +52,9 @@ class RealEtcd:
                 node.wait()
                 break
         await_another_leader(self.addresses, leader)
+
+    def lose_quorum(self):
+        """Kill all nodes except the first."""
+        for node in self._nodes[1:]:
+            node.kill()
+            node.wait()

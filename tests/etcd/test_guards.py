@@ -9,7 +9,7 @@ from real_node import until
 
 from danube_raft.errors import Compacted, LeaseNotFound, NoLeader, PermissionDenied
 from danube_raft.grpc.call import Status
-from danube_raft.node.etcd import election, kv, lease, messages, pages, watch
+from danube_raft.node.etcd import election, kv, lease, messages, pages, range_watch
 from danube_raft.node.etcd.records import EtcdError
 from danube_raft.wire.operations import OPERATIONS
 from tests.etcd.gateway import ask
@@ -93,7 +93,7 @@ async def test_renewals_that_wait_have_a_limit(monkeypatch):
 
 
 async def test_a_stalled_watcher_gets_no_credit_for_the_parts_of_a_revision(monkeypatch):
-    monkeypatch.setattr(watch, "CREDIT_BYTES", 1)
+    monkeypatch.setattr(range_watch, "CREDIT_BYTES", 1)
     call = watching()
     set_window(call, 0)
     for revision, more in ((6, False), (7, True)):

@@ -13,7 +13,7 @@ from real_node import free_ports, until
 from danube_raft.config import Config
 from danube_raft.grpc.frames import Code
 from danube_raft.kv.collector import collector_paused
-from danube_raft.node.etcd import front, messages, watch
+from danube_raft.node.etcd import front, messages
 from danube_raft.node.transport.node_link import NodeLink
 from tests.etcd.gateway import ask
 
@@ -224,44 +224,6 @@ async def test_watches_end_with_their_call_also_if_the_port_ends_it():
     call = watching()
     call.send(b"\xff\xff")
     assert call.link.told == [("watch_cancel", 1)]
-
-
-async def test_progress_is_not_ahead_of_events_that_wait_for_the_rest_of_their_revision():
-    call = watching()
-    (frame,) = call.link.frames
-    frame(reply(0, ((0, record("a1", 6), None), (0, record("a2", 6), None)), 6, True))
-    call.send(progress_request={})
-    frame(reply(1, 6))
-    assert [(answer.watch_id, answer.header.revision) for answer in call.answers()] == [(-1, 5)]
-
-
-async def test_progress_waits_for_a_watch_that_began_meanwhile_and_not_for_one_that_ended():
-    call = watching(2)
-    call.send(progress_request={})
-    call.send(create_request={"key": b"a", "start_revision": 3})
-    call.send(cancel_request={"watch_id": 1})
-    call.link.frames[0](reply(1, 9))
-    assert [answer.canceled for answer in call.answers()] == [True]
-    call.link.frames[2](reply(1, 2))
-    assert [answer.header.revision for answer in call.answers() if answer.watch_id == -1] == [2]
-
-
-async def test_progress_is_never_behind_an_event_that_was_sent():
-    call = watching(2)
-    call.send(progress_request={})
-    call.link.frames[0](reply(1, 5))
-    call.link.frames[1](reply(0, ((0, record("a", 6), None),), 6, False))
-    call.link.frames[1](reply(1, 6))
-    assert [answer.watch_id for answer in call.answers()] == [1]
-
-
-async def test_the_last_fragment_says_so_although_its_revision_ends_beside_the_range(monkeypatch):
-    monkeypatch.setattr(watch, "FRAGMENT_BYTES", 1)
-    call = watching(fragment=True)
-    (frame,) = call.link.frames
-    frame(reply(0, ((0, record("a1", 6), None), (0, record("a2", 6), None)), 6, True))
-    frame(reply(0, ((0, record("c", 6), None),), 6, False))
-    assert [(len(answer.events), answer.fragment) for answer in call.answers()] == [(1, True), (1, False)]
 
 
 async def test_a_lock_is_not_granted_while_an_older_place_is_on_a_later_page():

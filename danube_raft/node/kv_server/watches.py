@@ -8,7 +8,8 @@ ends it with an error. If a connection closes, its watches end too.
 The bytes that one turn sends and the past events that it looks at are limited. The rest follows in the next turns.
 
 A node without a leader may lag behind for as long as that lasts. So it sends no progress marks until it has one. A client that receives
-nothing continues at another node.
+nothing continues at another node. The etcd port is an exception, because etcd serves watches without a leader. Its watches get their
+marks regardless, and one more mark when they have caught up with the revision at which they were opened.
 
 If the queue of a connection is full, a frame is lost and the watch has a gap. The node then ends all watches of that connection, and
 repeats the error until it can be sent. The client watches again from its cursor, and the history has the events.
@@ -27,7 +28,7 @@ from danube_raft.config import NEVER
 from danube_raft.errors import DanubeRaftError, InvalidArgument, Overloaded, Timeout
 from danube_raft.kv.events import MAX_SCANNED_EVENTS, EventOptions, Selection, compacted, event_bytes, poll
 from danube_raft.kv.watches import Watches
-from danube_raft.node.handler import Envelope
+from danube_raft.node.handler import Envelope, behalf_of
 from danube_raft.node.kv_server.reads import ReadQueue
 from danube_raft.node.kv_server.service import ClientRequest, Quota, Replica, Service, Waiting
 from danube_raft.wire.client import ARGS, FRAME_PROGRESS, OP, REQUEST_ID, STATUS_OK, Request
@@ -50,6 +51,8 @@ class _OpenWatch:
     request: ClientRequest
     active_at: int
     marked: int
+    is_relayed: bool
+    """Whether the etcd port has opened it for one of its clients."""
     owed: bool = False
     """Whether a progress mark waits for a leader."""
 
@@ -65,6 +68,7 @@ class WatchService(Service):
             "watch_credit": self._credit,
             "watch_cancel": self._cancel,
             "watch_progress": self._ask_progress,
+            "watch_positions": self._ask_positions,
         }
         self._replica = replica
         self._queue = queue
@@ -75,6 +79,10 @@ class WatchService(Service):
         self._by_connection: dict[bytes, set[WatchKey]] = {}
         self._ended: dict[WatchKey, None] = {}
         """Watches that were ended because their connection was full, and whose clients may not know that yet."""
+        self._replaying: dict[WatchKey, int] = {}
+        """Relayed watches that have not caught up with the revision at which they were opened, with that revision."""
+        self._position_requests: list[ClientRequest] = []
+        """The requests of this turn. They are answered after its frames, when most watches have caught up."""
         self._reporting: list[WatchKey] = []
         self._report_at = NEVER
         self._polls: Waiting[int] = Waiting(Quota(replica.config, "{} polls wait already; try again shortly"))
@@ -130,7 +138,10 @@ class WatchService(Service):
         credit = min(credit, self._config.watch_credit_max_bytes)
         chosen = EventOptions(*options)._replace(exact=request.fields[OP] == "watch_key")
         first = self._watches.add(key, prefixes, from_revision, credit, chosen)
-        watch = self._open[key] = _OpenWatch(request, now, min(first - 1, self._revision))
+        is_relayed = any(behalf_of(request.envelope))
+        watch = self._open[key] = _OpenWatch(request, now, min(first - 1, self._revision), is_relayed)
+        if is_relayed and first <= self._revision:
+            self._replaying[key] = self._revision
         self._by_connection.setdefault(connection, mine).add(key)
         self._opened += 1
         self._unsent = True
@@ -162,9 +173,20 @@ class WatchService(Service):
         watch.active_at = now
         self._mark(key, watch)
 
+    def _ask_positions(self, request: ClientRequest, now: int) -> None:  # noqa: ARG002
+        self._position_requests.append(request)
+        self.wake()
+
+    def _answer_positions(self) -> None:
+        requests, self._position_requests = self._position_requests, []
+        for request in requests:
+            positions = [self._watches.progress((request.envelope, each)) for each in request.fields[ARGS]]
+            self._replica.answer(request, (positions,))
+
     def _drop(self, key: WatchKey) -> None:
         if self._open.pop(key, None) is not None:
             self._watches.remove(key)
+            self._replaying.pop(key, None)
             mine = self._by_connection[key[0][0]]
             mine.discard(key)
             if not mine:
@@ -241,6 +263,7 @@ class WatchService(Service):
     def turn(self, now: int) -> None:
         """See Service: send new events as far as credit allows, answer polls, and send progress marks."""
         self._feed(now)
+        self._answer_positions()
         if not self._open:
             # Timers of watches that have ended must not wake the process.
             self._check_at, self._unsent = NEVER, False
@@ -296,6 +319,10 @@ class WatchService(Service):
         for key in collected.compacted:
             self._replies.error(*_own(key), revision, compacted(self._replica.machine.history))
             self._drop(_own(key))
+        for key, opened_at in list(self._replaying.items()):
+            if (self._watches.progress(key) or 0) >= opened_at:
+                del self._replaying[key]
+                self._mark(key, self._open[key])
         self._unsent = collected.more
 
     def _check_watches(self, now: int) -> None:
@@ -313,7 +340,7 @@ class WatchService(Service):
         self._check_at = now + self._config.watch_progress_ms if self._open else NEVER
 
     def _mark(self, key: WatchKey, watch: _OpenWatch) -> None:
-        watch.owed = not self._replica.role.leader_id
+        watch.owed = not (self._replica.role.leader_id or watch.is_relayed)
         if not watch.owed:
             watch.marked = max(self._watches.progress(key) or 0, watch.marked)
             self._replies.add(*key, STATUS_OK, self._revision, (FRAME_PROGRESS, watch.marked))

@@ -48,7 +48,7 @@ LEAST = {
     ),
     **dict.fromkeys(("get", "range", "get_children", "get_bulk", "watch", "watch_key", "watch_poll", "lock_list"), READ),
     **dict.fromkeys(
-        ("watch_credit", "watch_cancel", "watch_progress", "leadership_poll", "members", "member_history", "status", "whoami"),
+        ("watch_credit", "watch_cancel", "watch_progress", "watch_positions", "leadership_poll", "members", "member_history", "status", "whoami"),
         ANY,
     ),
     **dict.fromkeys(

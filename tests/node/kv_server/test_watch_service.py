@@ -4,8 +4,17 @@ import pytest
 from stepped_kv import ENVELOPE, FOLLOWER, SteppedKv
 
 from danube_raft import errors
-from danube_raft.node.handler import CLIENTS, CONSENSUS, ClientGone, ClientSlow
+from danube_raft.node.handler import (
+    CLIENTS,
+    CONSENSUS,
+    EVERYBODY,
+    ClientGone,
+    ClientSlow,
+    FromClient,
+    on_behalf,
+)
 from danube_raft.node.kv_server.watches import REPORT_EVERY_MS
+from danube_raft.wire.client import pack_request
 
 
 @pytest.fixture
@@ -64,3 +73,16 @@ def test_a_node_without_a_leader_owes_its_progress_marks(tmp_path):
     assert len(node.replies(1)) == 1
     node.ask("watch_progress", 3, 1)
     assert len(node.replies(1)) == 2
+
+
+def test_the_etcd_port_gets_marks_and_positions_without_a_leader(tmp_path):
+    node = SteppedKv(tmp_path)
+    node.serve()
+    node.receive(CONSENSUS, FOLLOWER._replace(leader_id=0))
+    envelope = (ENVELOPE[0], on_behalf(EVERYBODY), b"")
+    for request in (("watch", 1, "/"), ("watch", 2, "/", 1), ("watch_positions", 3, (1, 2, 9))):
+        node.kv.receive(CLIENTS, FromClient(envelope, pack_request(*request)), node.now)
+    node.turn()
+    assert node.replies(1) == [(0, 1, 1, 1)]
+    assert node.replies(2) == [(0, 1, 1, 0), (0, 1, 1, 1)]
+    assert node.replies(3) == [(0, 1, (1, 1, None))]

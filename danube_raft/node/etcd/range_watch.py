@@ -1,0 +1,276 @@
+"""One watch of an etcd client, on a key or a range of keys.
+
+The node watches the key, or the longest prefix that the keys of the range share. Events outside the range are dropped here. If the
+connection to the node is lost or the node cannot serve, the watch restarts at the next revision, and the client notices only a pause.
+The node gets its credit back when the client has read the events, so a slow client fills no memory here.
+
+Clients resume from the revision in a header. So the client has received all events up to the revision of each header with events.
+
+For this port, the node's first frame is always a progress mark with the store's revision, even without a leader. If the watch starts in
+the past, another mark follows as soon as it has caught up with that revision.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from bisect import bisect_right
+from typing import TYPE_CHECKING, Any, Final
+
+from danube_raft.errors import Compacted
+from danube_raft.grpc.call import Status
+from danube_raft.kv.events import event_bytes, revision_of
+from danube_raft.node.etcd import messages
+from danube_raft.node.etcd.records import fill, refusal_of
+from danube_raft.node.transport.node_link import Reply
+from danube_raft.wire.byte_key import bytes_of, key_of
+from danube_raft.wire.client import DELETE_EVENT, FRAME_PROGRESS, R_RESULT, R_REVISION, R_STATUS
+from danube_raft.wire.limits import MAX_INTEGER, MAX_KEY_BYTES, WATCH_CREDIT_BYTES
+from danube_raft.wire.needs import shared_prefix
+
+if TYPE_CHECKING:
+    from danube_raft.node.etcd.watch import WatchStream
+
+RETRY_S = 0.2
+"""Pause before a watch restarts."""
+FRAGMENT_BYTES: Final = 2 << 20
+"""A fragment with several events is smaller than this, as in etcd with its default limit for requests."""
+ENVELOPE_BYTES: Final = 64
+"""Upper bound of the bytes beside the events, in a frame of the node and in a response."""
+EVENT_TAG_BYTES: Final = 5
+"""Upper bound of the tag and the length that precede an event in a response."""
+CREDIT_BYTES: Final = WATCH_CREDIT_BYTES // 4
+NO_WATCH: Final = -1
+NO_PUT, NO_DELETE = 0, 1
+"""The filters. As in etcd, other numbers are ignored."""
+
+
+def refusal(reason: str) -> dict[str, Any]:
+    """The fields of the response that rejects a create request."""
+    return {"watch_id": NO_WATCH, "created": True, "canceled": True, "cancel_reason": reason}
+
+
+class RangeWatch:
+    """Turns the frames of a watch at the node into responses."""
+
+    def __init__(self, stream: WatchStream, watch_id: int, request: Any) -> None:
+        self.id = watch_id
+        self.link = stream.client.link
+        """The connection that carries its frames."""
+        self.number = 0
+        """Its id at the node; 0: the node has no such watch now."""
+        self.is_created = False
+        """Whether the response to its create request was sent."""
+        self.is_idle = True
+        """Whether it has sent no events in this interval of the progress notifications."""
+        self.start_revision: int = request.start_revision
+        self.floor: int = request.start_revision
+        """No progress response may be below this revision, because the client would resume too early."""
+        self._stream = stream
+        self._request = request
+        self._start = request.key or b"\0"
+        self._end = b"" if request.range_end == self._start + b"\0" else request.range_end
+        """Empty: it watches one key."""
+        self._next = min(request.start_revision, MAX_INTEGER)
+        """The first revision that has not arrived completely; 0: the node chooses it. No store exceeds MAX_INTEGER."""
+        self._opened_at = 0
+        """The store's revision in the first frame; 0: that frame has not arrived."""
+        self._is_replaying = False
+        """Whether events up to `_opened_at` may still arrive."""
+        self._is_closed = False
+        self._early: list[Reply] = []
+        """Frames that wait for `created`. The credit limits them."""
+        self._events: list[Any] = []
+        """Events that have arrived and were not sent yet."""
+        self._owed = 0
+        """Credit that the node has not got back yet."""
+        self._retry: asyncio.TimerHandle | None = None
+
+    # ---------------------------------------------------------------- requests to the node
+
+    def start(self) -> None:
+        """Start the watch at the node, or restart it."""
+        request, client = self._request, self._stream.client
+        # No stored key is that long. The watch gets no events, but it still reports progress and compaction.
+        prefix = self._prefix()
+        can_match = len(prefix) <= MAX_KEY_BYTES
+        puts, deletes = (can_match and kind not in request.filters for kind in (NO_PUT, NO_DELETE))
+        options = request.prev_kv, False, puts, deletes
+        arguments = prefix[:MAX_KEY_BYTES], self._next or None, WATCH_CREDIT_BYTES, *options
+        self._owed = self._opened_at = 0
+        self.link = client.link.with_room()
+        self.number = self.link.watch(
+            client.user, "watch" if self._end else "watch_key", arguments, self._receive
+        )
+
+    def _prefix(self) -> bytes:
+        """The longest prefix of all its keys."""
+        if not self._end:
+            return bytes(self._start)
+        if self._end == b"\0":
+            return b""
+        return bytes_of(shared_prefix(key_of(self._start), key_of(self._end)))
+
+    def close(self) -> None:
+        """Close the watch at the node."""
+        self._is_closed = True
+        if self._retry is not None:
+            self._retry.cancel()
+        self._tell("watch_cancel")
+        self._forget()
+
+    def _forget(self) -> None:
+        self.link.forget(self.number)
+        self.number = 0
+
+    def return_credit(self) -> None:
+        """The client has read all events. Credit returns in large parts, because a request per frame would cost as much as the frame."""
+        if self._owed >= CREDIT_BYTES:
+            owed, self._owed = self._owed, 0
+            self._tell("watch_credit", owed)
+
+    def _tell(self, op: str, *arguments: int) -> None:
+        if self.number:
+            self.link.tell(self._stream.client.user, op, self.number, *arguments)
+
+    # ---------------------------------------------------------------- the response to the create request
+
+    @property
+    def can_confirm(self) -> bool:
+        """Whether the response to the create request is known."""
+        return bool(self._early) or self._is_closed
+
+    def confirm(self) -> None:
+        """Send the response to the create request, then the frames that have waited for it."""
+        early, self._early = self._early, []
+        self.is_created = True
+        if self._is_closed:
+            self._stream.send(watch_id=self.id, created=True)
+            return
+        first = early[0]
+        if reason := _cancel_reason(first):
+            self._stream.remove(self)
+            self._stream.send(**refusal(reason))
+            return
+        self._stream.send(first[R_REVISION], watch_id=self.id, created=True)
+        for reply in early:
+            self._process(reply)
+
+    # ---------------------------------------------------------------- frames of the node
+
+    def _receive(self, reply: Reply) -> None:
+        if reply[R_STATUS]:
+            self._forget()
+        if self.is_created:
+            self._process(reply)
+        elif not self._early and reply[R_STATUS] not in (0, Compacted.code) and not _cancel_reason(reply):
+            self._restart_later()
+        else:
+            self._early.append(reply)
+            self._stream.respond()
+
+    def _process(self, reply: Reply) -> None:
+        if reply[R_STATUS]:
+            self._fail(reply)
+        elif reply[R_RESULT] == FRAME_PROGRESS:
+            self._take_mark(reply[R_RESULT + 1], reply[R_REVISION])
+        else:
+            self._take_events(*reply[R_RESULT + 1 :])
+
+    def _take_mark(self, revision: int, store_revision: int) -> None:
+        self._opened_at = self._opened_at or store_revision
+        self._is_replaying = revision < self._opened_at
+        self._next = max(self._next, revision + 1)
+        self._send(revision)
+
+    def _take_events(self, events: Any, revision: int, more: bool) -> None:
+        # The node has charged at most this much. If less were returned, the watch would eventually stall.
+        self._owed += ENVELOPE_BYTES + sum(map(event_bytes, events))
+        # etcd sends past events with the store's revision. So each frame of a replay waits for the next frame or for the mark.
+        if self._is_replaying:
+            self._send(self._next - 1)
+        self._events += filter(self._includes, events)
+        self._next = revision if more else revision + 1
+        if not self._is_replaying:
+            self._send(self._next - 1)
+        if self._stream.is_behind:
+            self._stream.owing.add(self)
+        else:
+            self.return_credit()
+
+    def _includes(self, event: Any) -> bool:
+        if not self._end:
+            return True
+        key = bytes_of(event[1][0])
+        return bool(self._start <= key and (self._end == b"\0" or key < self._end))
+
+    def may_report(self, revision: int) -> bool:
+        """Whether a progress response may name this revision, up to which the node has sent all events."""
+        if self._events and revision_of(self._events[0]) <= revision:
+            return False
+        return self.is_created and self.floor <= revision
+
+    def _send(self, revision: int) -> None:
+        """Send the events up to this revision, which must be complete."""
+        count = bisect_right(self._events, revision, key=revision_of)
+        if not count:
+            return
+        events, self._events = list(map(_event, self._events[:count])), self._events[count:]
+        self.floor, self.is_idle = revision, False
+        *fragments, last = _fragments(events) if self._request.fragment else (events,)
+        for fragment in fragments:
+            self._stream.send(revision, watch_id=self.id, events=fragment, fragment=True)
+        self._stream.send(revision, watch_id=self.id, events=last)
+
+    def _fail(self, reply: Reply) -> None:
+        """Cancel the watch, or restart it if a retry may succeed."""
+        self._send(self._next - 1)
+        self._events = []
+        if reply[R_STATUS] == Compacted.code:
+            # etcd's header has no revision here.
+            oldest = refusal_of(reply).details + 1
+            self._stream.send(0, watch_id=self.id, canceled=True, compact_revision=oldest)
+        elif reason := _cancel_reason(reply):
+            self._stream.remove(self)
+            self._stream.send(watch_id=self.id, canceled=True, cancel_reason=reason)
+        else:
+            self._restart_later()
+
+    def _restart_later(self) -> None:
+        if not self._is_closed:
+            self._retry = asyncio.get_running_loop().call_later(RETRY_S, self.start)
+
+
+def _cancel_reason(reply: Reply) -> str:
+    """The text for the client if the node rejects the watch permanently, otherwise an empty string."""
+    if not reply[R_STATUS]:
+        return ""
+    error = refusal_of(reply)
+    if error.status == Status.PERMISSION_DENIED:
+        # Clients compare this with the text of the gRPC error in Go.
+        return f"rpc error: code = PermissionDenied desc = {error.text}"
+    return error.text if error.status == Status.INVALID_ARGUMENT else ""
+
+
+def _fragments(events: list[Any]) -> list[list[Any]]:
+    fragments: list[list[Any]] = [[]]
+    room = FRAGMENT_BYTES - ENVELOPE_BYTES
+    for event in events:
+        size = event.ByteSize() + EVENT_TAG_BYTES
+        if size > room and fragments[-1]:
+            fragments.append([])
+            room = FRAGMENT_BYTES - ENVELOPE_BYTES
+        fragments[-1].append(event)
+        room -= size
+    return fragments
+
+
+def _event(event: Any) -> Any:
+    kind, record, previous = event
+    made = messages.Event(type=kind)
+    if kind == DELETE_EVENT:
+        made.kv.key, made.kv.mod_revision = bytes_of(record[0]), record[3]
+    else:
+        fill(made.kv, record)
+    if previous is not None:
+        fill(made.prev_kv, previous)
+    return made

@@ -1,0 +1,179 @@
+"""Progress responses of a Watch call: on request for all its watches, and periodically for each idle watch that has asked for them.
+
+A client resumes after the revision R of a progress response. So a response is sent only if, for each watch that it covers:
+
+    start revision ≤ R,   every event that was sent ≤ R,   every event that was not sent > R
+
+Otherwise there is no response, as in etcd, which is also silent while a watch has not caught up with the store.
+
+One request, `watch_positions`, returns the positions of many watches. Its response follows their frames on the same connection, and
+needs no leader.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict
+from collections.abc import Callable, Iterable
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+from danube_raft.node.etcd import messages
+from danube_raft.node.etcd.range_watch import RangeWatch
+from danube_raft.node.transport.node_link import NodeLink, Reply
+from danube_raft.wire.client import R_RESULT, R_REVISION, R_STATUS
+from danube_raft.wire.limits import MAX_POSITIONS
+
+if TYPE_CHECKING:
+    from danube_raft.node.etcd.watch import WatchStream
+
+REQUESTS_MAX: Final = 1_000
+"""Progress requests of one call that wait for a query. Further requests share their responses."""
+ATTEMPTS: Final = 5
+"""Queries for one progress request. A query is repeated if an event or a new watch has overtaken its result."""
+
+
+class _Query:
+    """Fetches the positions of watches. `on_synced` gets those of each response that have caught up, with the store's revision."""
+
+    def __init__(
+        self, on_synced: Callable[[list[RangeWatch], int], None], on_done: Callable[[], None]
+    ) -> None:
+        self._on_synced = on_synced
+        self._on_done = on_done
+        self._in_flight = 0
+
+    @property
+    def is_running(self) -> bool:
+        """Whether a response is outstanding."""
+        return self._in_flight > 0
+
+    def start(self, user: bytes, watches: Iterable[RangeWatch]) -> None:
+        """Query the node. If it has none of the watches, nothing is called."""
+        by_link: defaultdict[NodeLink, list[RangeWatch]] = defaultdict(list)
+        for watch in watches:
+            if watch.number:
+                by_link[watch.link].append(watch)
+        for link, linked in by_link.items():
+            for start in range(0, len(linked), MAX_POSITIONS):
+                batch = linked[start : start + MAX_POSITIONS]
+                numbers = [watch.number for watch in batch]
+                self._in_flight += 1
+                link.ask(user, "watch_positions", (numbers,), partial(self._receive, batch, numbers))
+
+    def _receive(self, batch: list[RangeWatch], numbers: list[int], reply: Reply) -> None:
+        self._in_flight -= 1
+        if not reply[R_STATUS]:
+            revision = reply[R_REVISION]
+            found = zip(batch, numbers, reply[R_RESULT], strict=True)
+            self._on_synced(
+                [watch for watch, number, at in found if at == revision and watch.number == number], revision
+            )
+        if not self._in_flight:
+            self._on_done()
+
+
+class Progress:
+    """Sends the progress responses of one call."""
+
+    def __init__(self, stream: WatchStream) -> None:
+        self._stream = stream
+        self._requested = _Query(self._collect, self._respond)
+        self._waiting = self._serving = 0
+        """The numbers of requests for the next query and for the running one. A response is never older than its request."""
+        self._attempts = 0
+        self._asked: list[RangeWatch] = []
+        self._synced: dict[RangeWatch, int] = {}
+        """The results of the running query."""
+        self._periodic = _Query(self._notify, self.notify_if_due)
+        self._subscribers: dict[RangeWatch, bytes] = {}
+        """Each with its id, serialized as a response."""
+        self._timer: asyncio.TimerHandle | None = None
+        self._is_due = False
+
+    # ---------------------------------------------------------------- on request
+
+    def request(self) -> None:
+        """Serve a progress request."""
+        self._waiting = min(self._waiting + 1, REQUESTS_MAX)
+        if not self._requested.is_running:
+            self._serve_waiting()
+
+    def _serve_waiting(self) -> None:
+        self._serving, self._waiting, self._attempts = self._waiting, 0, 0
+        if self._serving:
+            self._query()
+
+    def _query(self) -> None:
+        self._attempts += 1
+        self._asked = list(self._stream.by_id.values())
+        self._requested.start(self._stream.client.user, self._asked)
+
+    def _collect(self, watches: list[RangeWatch], revision: int) -> None:
+        self._synced.update(dict.fromkeys(watches, revision))
+
+    def _respond(self) -> None:
+        by_id, synced = self._stream.by_id, self._synced
+        asked = [watch for watch in self._asked if by_id.get(watch.id) is watch]
+        self._asked, self._synced = [], {}
+        if asked and all(watch in synced and synced[watch] >= watch.start_revision for watch in asked):
+            revision = min(synced[watch] for watch in asked)
+            # Clients apply the response to every watch whose `created` they have received.
+            if all(
+                watch in synced and watch.may_report(revision) for watch in by_id.values() if watch.is_created
+            ):
+                for _ in range(self._serving):
+                    self._stream.send(revision)
+                for watch in asked:
+                    watch.floor = max(watch.floor, revision)
+            elif self._attempts < ATTEMPTS:
+                self._query()
+        if not self._requested.is_running:
+            self._serve_waiting()
+
+    # ---------------------------------------------------------------- periodically
+
+    def subscribe(self, watch: RangeWatch) -> None:
+        """Notify this watch after each interval in which it had no events."""
+        self._subscribers[watch] = messages.WatchResponse(watch_id=watch.id).SerializeToString()
+        if self._timer is None:
+            self._schedule(asyncio.get_running_loop().time())
+
+    def unsubscribe(self, watch: RangeWatch) -> None:
+        """Stop the notifications of this watch, if it has any."""
+        self._subscribers.pop(watch, None)
+        if not self._subscribers and self._timer is not None:
+            self._timer.cancel()
+            self._timer, self._is_due = None, False
+
+    def _schedule(self, last: float) -> None:
+        """Set the timer to the next multiple of the interval after `last`, so that delays do not add up."""
+        loop = asyncio.get_running_loop()
+        interval = self._stream.client.link.config.etcd_progress_ms / 1_000
+        missed = max(loop.time() - last, 0) // interval
+        due = last + (missed + 1) * interval
+        self._timer = loop.call_at(due, self._tick, due)
+
+    def _tick(self, due: float) -> None:
+        self._schedule(due)
+        self._is_due = True
+        self.notify_if_due()
+
+    def notify_if_due(self) -> None:
+        """Start the notifications of an interval. They wait for the previous ones to leave, so they never pile up for a slow client."""
+        if not self._is_due or self._stream.is_behind or self._periodic.is_running:
+            return
+        self._is_due = False
+        self._periodic.start(
+            self._stream.client.user, [watch for watch in self._subscribers if watch.is_idle]
+        )
+        for watch in self._subscribers:
+            watch.is_idle = True
+
+    def _notify(self, watches: list[RangeWatch], revision: int) -> None:
+        # Protobuf merges concatenated messages, so all responses share one serialized header.
+        header = self._stream.response(revision, watch_id=0).SerializeToString()
+        for watch in watches:
+            if watch in self._subscribers and watch.may_report(revision):
+                watch.floor = revision
+                self._stream.write(header + self._subscribers[watch])

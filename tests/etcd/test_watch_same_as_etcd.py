@@ -1,0 +1,113 @@
+"""One script of watch requests gets the same responses from a node as from a real etcd, also after the quorum is lost."""
+
+import socket
+from base64 import b64encode
+from contextlib import closing
+
+import pytest
+from h2.connection import H2Connection
+from h2.events import DataReceived
+from real_node import START_S, until
+
+from danube_raft.node.etcd import messages
+from tests.etcd.conftest import NODES
+from tests.etcd.gateway import ask, leader_of
+from tests.etcd.real_etcd import RealEtcd
+
+pytestmark = pytest.mark.process
+LONG = b"k" * 4_096
+LARGEST = 2**63 - 1
+
+
+class WatchCall:
+    """A Watch call over gRPC."""
+
+    def __init__(self, address):
+        host, port = address.split(":")
+        self._socket = socket.create_connection((host, int(port)), START_S)
+        self._h2, self._data = H2Connection(), b""
+        self._h2.initiate_connection()
+        headers = {":method": "POST", ":scheme": "http", ":authority": address}
+        headers |= {
+            ":path": "/etcdserverpb.Watch/Watch",
+            "content-type": "application/grpc",
+            "te": "trailers",
+        }
+        self._h2.send_headers(1, list(headers.items()))
+
+    def close(self):
+        self._socket.close()
+
+    def send(self, **fields):
+        data = messages.WatchRequest(**fields).SerializeToString()
+        while self._h2.local_flow_control_window(1) < len(data) + 5:
+            self._read()
+        self._h2.send_data(1, b"\0" + len(data).to_bytes(4) + data)
+        self._socket.sendall(self._h2.data_to_send())
+
+    def _read(self):
+        data = self._socket.recv(1 << 16)
+        assert data
+        for event in self._h2.receive_data(data):
+            if isinstance(event, DataReceived):
+                self._data += event.data
+                self._h2.acknowledge_received_data(event.flow_controlled_length, 1)
+        self._socket.sendall(self._h2.data_to_send())
+
+    def receive(self):
+        """The next response, without the ids and the term, which differ between clusters."""
+        while len(self._data) < (end := 5 + int.from_bytes(self._data[1:5])):
+            self._read()
+        response, self._data = messages.WatchResponse.FromString(self._data[5:end]), self._data[end:]
+        response.header.cluster_id = response.header.member_id = response.header.raft_term = 0
+        return response
+
+
+def script(address, lose_quorum):
+    """Yields the responses. A response that should be absent would appear in the place of a later one."""
+
+    def put(key, value=b"v"):
+        assert ask(address, "kv/put", key=b64encode(key).decode(), value=b64encode(value).decode())["header"]
+
+    def watch(responses, progress=0, **create):
+        call.send(create_request=create)
+        found = [call.receive() for _ in range(responses)]
+        if progress:
+            call.send(progress_request={})
+            found.append(call.receive())
+        if found[0].watch_id != -1:
+            call.send(cancel_request={"watch_id": found[0].watch_id})
+            found.append(call.receive())
+        return found
+
+    for key in (b"a", b"a", b"\0", LONG, b"z"):
+        put(key)
+    with closing(WatchCall(address)) as call:
+        yield watch(1, progress=1, key=b"a")
+        yield watch(2, progress=1, key=b"a", start_revision=1, prev_kv=True, filters=[7, 1])
+        yield watch(2, key=b"", start_revision=1, watch_id=LARGEST)
+        yield watch(2, key=b"", range_end=b"\0", start_revision=3, watch_id=-LARGEST - 1)
+        yield watch(1, key=b"a", start_revision=LARGEST)
+        yield watch(1, key=b"a", start_revision=-LARGEST - 1)
+        yield watch(1, progress=1, key=LONG + b"k")
+        yield watch(1, progress=1, key=LONG + b"k", range_end=LONG + b"l")
+        yield watch(2, key=LONG, range_end=LONG + b"kk", start_revision=1)
+        yield watch(2, key=LONG + b"k", range_end=b"\0", start_revision=1)
+        assert ask(address, "kv/compaction", revision=2)["header"]
+        yield watch(2, key=b"a", start_revision=1)
+        yield watch(2, key=b"a", start_revision=2)
+        for _ in range(4):
+            put(b"large", bytes(200_000))
+        yield watch(2, key=b"large", start_revision=2, fragment=True)
+        lose_quorum()
+        until(lambda: not leader_of(address), "the node to lose its leader", START_S)
+        yield watch(1, progress=1, key=b"a")
+        yield watch(2, progress=1, key=b"a", start_revision=3)
+
+
+def test_watches_get_the_same_responses(cluster, program, tmp_path):
+    ours = list(script(cluster.addresses[0], lambda: [cluster.kill(node) for node in cluster.nodes[1:]]))
+    with RealEtcd(program("bin/server"), tmp_path, NODES) as etcd:
+        theirs = list(script(etcd.addresses[0], etcd.lose_quorum))
+    for step, (found, expected) in enumerate(zip(ours, theirs, strict=True)):
+        assert found == expected, step
