@@ -6,6 +6,7 @@ file.py        read the file
 values.py      read one value: `10s`, `64MiB`, `~/data`
 variables.py   which environment variables nobody reads
 checks.py      what the settings must fulfil together
+certificates.py  the TLS context of the etcd port
 addresses.py   `host:port`
 """
 

@@ -95,18 +95,6 @@ def _are_installed(*modules: str) -> bool:
         return False
 
 
-def _check_certificate(certificate: str, key: str) -> None:
-    """Without this, the node would start, and its port never."""
-    import ssl  # noqa: PLC0415 -- takes 10 ms
-
-    try:
-        # Nobody is there to type a password.
-        ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER).load_cert_chain(certificate, key or None, password="")
-    except (OSError, ValueError) as error:
-        has_key = "" if key else "; set etcd_key_file, unless the key is in the same file"
-        _expect(False, f"etcd_cert_file = {certificate!r} and its key cannot be used: {error}{has_key}")
-
-
 def _check_etcd(config: Config) -> None:
     """The port for etcd's clients must be no way around the keys of the cluster."""
     _expect(
@@ -123,7 +111,9 @@ def _check_etcd(config: Config) -> None:
         path = getattr(config, name)
         _expect(not path or Path(path).is_file(), f"{name} = {path!r}: there is no such file")
     if has_files:
-        _check_certificate(config.etcd_cert_file, config.etcd_key_file)
+        from danube_raft.config.certificates import server_context  # noqa: PLC0415 -- importing ssl takes 10 ms
+
+        server_context(config)
     host = split_address("etcd_listen", config.etcd_listen)[0]
     _expect(
         not config.cluster_key_file or bool(config.etcd_client_ca_file) or is_loopback(host),

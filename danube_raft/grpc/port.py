@@ -13,13 +13,12 @@ from danube_raft.grpc.exchange import Caller, Serve
 from danube_raft.grpc.frames import PREFACE, ConnectionFault
 from danube_raft.grpc.http1 import Http1
 from danube_raft.grpc.http2 import Http2
+from danube_raft.grpc.listener import Listener
 
 CHECK_S = 1.0
 """How often the port looks at its connections."""
 TURN_BYTES = 1 << 20
 """More than this leaves before the end of the turn, so that the transport can tell when it has enough."""
-BACKLOG = 1_024
-"""Connections that the system accepts before the port does."""
 
 log = logging.getLogger("danube_raft.etcd")
 
@@ -42,9 +41,7 @@ class HttpConnection(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         assert isinstance(transport, asyncio.Transport)
         self._transport = transport
-        if not self._port.admit(self):
-            transport.abort()
-            return
+        self._port.connections.add(self)
         _prepare(transport.get_extra_info("socket"))
 
     def connection_lost(self, error: Exception | None) -> None:  # noqa: ARG002
@@ -168,28 +165,20 @@ class GrpcPort:
         self._connections_max = connections_max
         self._refused = 0
         self._written: list[HttpConnection] = []
-        self._server: asyncio.Server | None = None
+        self._server: Listener | None = None
         self._checks: asyncio.TimerHandle | None = None
 
-    async def listen(self, bound: socket.socket, context: ssl.SSLContext | None = None) -> None:
-        """Accept connections from now on. `bound` has its address already. Raises OSError."""
-        loop = asyncio.get_running_loop()
-        self._server = await loop.create_server(
-            lambda: HttpConnection(self),
-            sock=bound,
-            ssl=context,
-            ssl_handshake_timeout=limits.PREFACE_S if context else None,
-            backlog=BACKLOG,
-        )
+    async def listen(
+        self, bound: socket.socket, tls: Callable[[], ssl.SSLContext | None] = lambda: None
+    ) -> None:
+        """Accept connections on a bound socket. `tls` returns the context for each new connection. Raises OSError."""
+        self._server = Listener(bound, lambda: HttpConnection(self), tls, self._has_room)
         self._check()
 
-    def admit(self, connection: HttpConnection) -> bool:
-        """Take the place of one more connection, if there is one."""
-        if len(self.connections) >= self._connections_max:
-            self._refused += 1
-            return False
-        self.connections.add(connection)
-        return True
+    def _has_room(self, opening: int) -> bool:
+        has_room = len(self.connections) + opening < self._connections_max
+        self._refused += not has_room
+        return has_room
 
     def flush_soon(self, connection: HttpConnection) -> None:
         """Let a connection send at the end of this turn. One callback serves all of them."""

@@ -32,6 +32,8 @@ PROCESSES = (LOG, CONSENSUS, KV)
 """In the order in which they are started."""
 ETCD = "etcd"
 """The process for etcd's clients, where there is one. The others do not need it."""
+ETCD_LEVEL = 2
+"""The feature level from which the etcd port listens."""
 PEER_SENT_BYTES = "peer_sent_bytes"
 PEER_RECEIVED_BYTES = "peer_received_bytes"
 """Among the counters of consensus, all others of which count what was refused."""

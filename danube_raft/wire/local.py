@@ -426,6 +426,16 @@ class SupervisorReport(NamedTuple):
     status: dict[str, Any]
 
 
+class MetricsRequest(NamedTuple):
+    """From the etcd process: request the node's metrics. The reply is MetricsReply."""
+
+
+class MetricsReply(NamedTuple):
+    """The node's metrics in the Prometheus text format."""
+
+    text: bytes
+
+
 class Stop(NamedTuple):
     """End in order."""
 
@@ -435,7 +445,7 @@ Message = (
     | ReadReady | Role | SnapshotInstalled | StatusReply | Write | ReadLog | Purge
     | InstallPoint | Recovered | Durable | LogChunk | Ready | ProgressReport | StatusReport | FailureReport | Stop
     | CheckSnapshot | SnapshotUnusable | SnapshotsFound | GetChain | LoadSnapshot | ReadChunk | StageChunk | Chain | Chunk | Staged | Space | FreeSpace
-    | LeaderRequest | LeaderResult | HandOver | HandingOver | CommitIndex | SupervisorReport
+    | LeaderRequest | LeaderResult | HandOver | HandingOver | CommitIndex | SupervisorReport | MetricsRequest | MetricsReply
 )  # fmt: skip
 """All messages. The position of a class is its kind on the wire."""
 

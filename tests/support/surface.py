@@ -306,11 +306,12 @@ class _FullReport(Mapping[str, Any]):
     def __getitem__(self, name):
         from danube_raft.node.histogram import Histogram
 
-        if name.endswith("_seconds"):
+        if name.endswith("_seconds") and not name.endswith("_expiry_seconds"):
             return Histogram().report()
         # A process id has to be a real one. Any number will do for the others.
         return {
             "members": [{"node_id": 9, "lag_entries": 1}],
+            "alarms": [],
             "counters": {"any": 1},
             "request_errors": {"Any": 1},
         }.get(name, os.getpid())

@@ -71,6 +71,8 @@ LOCAL = [
     local.HandingOver(True),
     local.CommitIndex(9),
     local.SupervisorReport({"restarts": 1}),
+    local.MetricsRequest(),
+    local.MetricsReply(b"up 1"),
 ]  # fmt: skip
 
 

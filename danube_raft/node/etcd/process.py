@@ -8,16 +8,17 @@ import gc
 import os
 import resource
 import socket
-import ssl
 import sys
 from typing import Any
 
-from danube_raft.config import Config, split_address
-from danube_raft.errors import ConfigInvalid, DanubeRaftError, PortInUse
+from danube_raft.config import split_address
+from danube_raft.errors import DanubeRaftError, PortInUse
 from danube_raft.grpc.port import GrpcPort
 from danube_raft.node.boot import Boot
 from danube_raft.node.etcd.front import Front, LeaderPoll
-from danube_raft.node.handler import ETCD, SUPERVISOR
+from danube_raft.node.etcd.scrapes import Scrapes
+from danube_raft.node.etcd.tls import Certificates, user_of
+from danube_raft.node.handler import ETCD, ETCD_LEVEL, SUPERVISOR
 from danube_raft.node.transport.local_edge import (
     LocalEdge,
     end_context,
@@ -30,8 +31,6 @@ from danube_raft.wire.client import R_RESULT, R_STATUS
 from danube_raft.wire.local import FailureReport, ProgressReport, Ready, StatusReport
 from danube_raft.wire.tcp import bindable
 
-LEVEL = 2
-"""The feature level that this API needs."""
 AGAIN_S = 0.1
 YOUNG_OBJECTS = 50_000
 """A garbage collection begins after so many new objects. Requests leave no garbage, but each one under way holds twenty objects."""
@@ -68,8 +67,9 @@ class _Process:
         self._boot = boot
         self._config = boot.config
         self._edge = edge
+        self._certificates = Certificates(boot.config)
         self._link = NodeLink(boot.config, etcd_address(boot.sockets), boot.keys)
-        self._front = Front(self._link, boot.keys is not None)
+        self._front = Front(self._link, boot.keys is not None, metrics=Scrapes(edge).metrics)
         most = boot.config.connections_max or resource.getrlimit(resource.RLIMIT_NOFILE)[0] // 2
         self._port = GrpcPort(self._front.serve, most, user_of)
         self._stopped = asyncio.Event()
@@ -79,6 +79,7 @@ class _Process:
         loop = asyncio.get_running_loop()
         loop.add_reader(sys.stdin.fileno(), self._stopped.set)
         reporting = loop.create_task(self._report())
+        reloading = loop.create_task(self._reload())
         try:
             if await self._wait_for_level():
                 await self._listen()
@@ -88,13 +89,14 @@ class _Process:
                 await self._port.leave(LEAVE_S)
         finally:
             reporting.cancel()
+            reloading.cancel()
             loop.remove_reader(sys.stdin.fileno())
             self._link.close()
 
     async def _listen(self) -> None:
         config = self._config
         try:
-            await self._port.listen(bound_to(config.etcd_listen), server_context(config))
+            await self._port.listen(bound_to(config.etcd_listen), lambda: self._certificates.context)
         except OSError as error:
             raise PortInUse(
                 f"cannot listen on {config.etcd_listen} for etcd's clients: {error.strerror}; free the port"
@@ -106,17 +108,26 @@ class _Process:
             found: asyncio.Future[Reply] = asyncio.get_running_loop().create_future()
             self._link.ask(b"", "status", (), found.set_result)
             reply = await found
-            if not reply[R_STATUS] and reply[R_RESULT].get("feature_level", 1) >= LEVEL:
+            if not reply[R_STATUS] and reply[R_RESULT].get("feature_level", 1) >= ETCD_LEVEL:
                 return True
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(self._stopped.wait(), AGAIN_S)
         return False
 
+    async def _reload(self) -> None:
+        """Follow the certificate files, in a thread because their file system may be slow."""
+        while self._certificates.context is not None:
+            await asyncio.sleep(self._config.progress_ms / 1_000)
+            await asyncio.to_thread(self._certificates.refresh)
+
     async def _report(self) -> None:
         """Tell the supervisor that the process is alive, and its figures."""
         while True:
             self._turns += 1
-            status: dict[str, Any] = {"etcd_connections": len(self._port.connections)}
+            status: dict[str, Any] = {
+                "etcd_connections": len(self._port.connections),
+                **self._certificates.report,
+            }
             self._edge.send([ProgressReport(self._turns), StatusReport(status)])
             await asyncio.sleep(self._config.progress_ms / 1_000)
 
@@ -128,39 +139,3 @@ def bound_to(address: str) -> socket.socket:
     opened.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
     opened.bind(end)
     return opened
-
-
-# ---------------------------------------------------------------- TLS
-
-
-def server_context(config: Config) -> ssl.SSLContext | None:
-    """What TLS needs; None: the port has none. Raises ConfigInvalid."""
-    if not config.etcd_cert_file:
-        return None
-    context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
-    # Python 3.13 refuses certificates of small authorities that etcd takes.
-    context.verify_flags &= ~ssl.VERIFY_X509_STRICT
-    context.minimum_version = ssl.TLSVersion.TLSv1_2
-    context.set_alpn_protocols(["h2", "http/1.1"])
-    try:
-        context.load_cert_chain(config.etcd_cert_file, config.etcd_key_file or None)
-        if config.etcd_client_ca_file:
-            context.verify_mode = ssl.CERT_REQUIRED
-            context.load_verify_locations(config.etcd_client_ca_file)
-    except (OSError, ssl.SSLError) as error:
-        files = ", ".join(
-            filter(None, (config.etcd_cert_file, config.etcd_key_file, config.etcd_client_ca_file))
-        )
-        raise ConfigInvalid(
-            f"the certificates of the etcd port cannot be used: {error}; check {files}"
-        ) from None
-    return context
-
-
-def user_of(connection: ssl.SSLObject | None) -> str | None:
-    """The user that the certificate of a client names; None if it has sent none."""
-    certificate: Any = None if connection is None else connection.getpeercert()
-    if not certificate:
-        return None
-    names = [value for part in certificate["subject"] for name, value in part if name == "commonName"]
-    return str(names[0]) if names else ""

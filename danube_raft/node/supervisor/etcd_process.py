@@ -1,6 +1,9 @@
 """The process for etcd's clients. It is watched like the three others, but may end without them: then it starts again alone.
 
 It also outlives a restart of the others, because some of its clients never begin a watch again.
+
+The node is ready only when the port listens. The exception is a cluster below ETCD_LEVEL: a rolling upgrade waits for each node to be ready,
+and the level rises only after the last node. A new cluster raises its level at once, so the node first waits LEVEL_WAIT_MS for that.
 """
 
 from __future__ import annotations
@@ -11,18 +14,28 @@ import signal
 import subprocess
 from collections.abc import Callable
 
+import zmq
+
 from danube_raft import errors
 from danube_raft.node.boot import Boot
-from danube_raft.node.handler import ETCD
+from danube_raft.node.handler import ETCD, ETCD_LEVEL
 from danube_raft.node.supervisor.child import Child
 from danube_raft.node.supervisor.view import ProcessView
 from danube_raft.node.transport.loop import drained
-from danube_raft.wire.local import FailureReport, ProgressReport, Ready, StatusReport
+from danube_raft.wire.local import (
+    FailureReport,
+    MetricsReply,
+    MetricsRequest,
+    ProgressReport,
+    Ready,
+    StatusReport,
+)
 
 PAUSE_MIN_MS = 200
 PAUSE_MAX_MS = 10_000
 """Between its end and its next start. The pause doubles each time, until the process was ready for PAUSE_MAX_MS."""
 STUCK_MS = 10_000
+LEVEL_WAIT_MS = 5_000
 
 log = logging.getLogger("danube_raft.supervisor")
 
@@ -30,7 +43,10 @@ log = logging.getLogger("danube_raft.supervisor")
 class EtcdProcess:
     """Starts, watches and stops the process."""
 
-    def __init__(self, url: str) -> None:
+    def __init__(self, url: str, metrics: Callable[[], bytes]) -> None:
+        self._metrics = metrics
+        self.failure = ""
+        """Why the process last exited; empty once its port listens."""
         self._url = url
         self._child: Child | None = None
         self._start_at = 0
@@ -43,6 +59,21 @@ class EtcdProcess:
     def view(self) -> tuple[ProcessView, ...]:
         """The process, if it runs."""
         return () if self._child is None else (self._child.view,)
+
+    @property
+    def sockets(self) -> tuple[zmq.Socket[bytes], ...]:
+        """The sockets that `watch` reads."""
+        return () if self._child is None else (self._child.edge.socket,)
+
+    def unready(self, feature_level: int, serving_ms: int) -> str:
+        """Why the port keeps the node from being ready; empty if it does not. `serving_ms`: time since the node first served."""
+        if not self._url or self._ready_at:
+            return ""
+        if self.failure:
+            return f"the etcd port does not listen: {self.failure}"
+        if feature_level >= ETCD_LEVEL:
+            return "the etcd port does not listen yet"
+        return f"the etcd port waits for feature level {ETCD_LEVEL}" if serving_ms < LEVEL_WAIT_MS else ""
 
     def watch(self, now: int, start: Callable[[str, Boot, int], Child]) -> None:
         """Start the process if it does not run, and find out whether it still does. The supervisor calls this about once a second.
@@ -67,6 +98,7 @@ class EtcdProcess:
         if self._ready_at and now - self._ready_at > PAUSE_MAX_MS:
             self._pause_ms = PAUSE_MIN_MS
         log.warning("%s; starting it again in %d ms", why, self._pause_ms)
+        self.failure = why
         self._start_at, self._ready_at = now + self._pause_ms, 0
         self._pause_ms = min(2 * self._pause_ms, PAUSE_MAX_MS)
         self._close(child)
@@ -79,7 +111,12 @@ class EtcdProcess:
                 child.view.report = message.status
             elif isinstance(message, Ready):
                 self._ready_at, child.view.ready = now, True
+                self.failure = ""
                 log.info("etcd's clients are served at %s", self._url)
+            elif isinstance(message, MetricsRequest):
+                # If the process has exited, `watch` finds out why.
+                with contextlib.suppress(errors.Fatal):
+                    child.edge.send([MetricsReply(self._metrics())])
             elif isinstance(message, FailureReport):
                 child.error = errors.from_wire(message.code, message.message)
 

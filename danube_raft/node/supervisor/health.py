@@ -5,7 +5,8 @@ that stays unhealthy needs a look at its log. A node that waits for its seed nod
 
 Ready: this node serves clients now. The supervisor finds out as a client does, with one linearizable read on the node's
 own client port: that takes a leader, a majority, and a state machine that keeps up. A node that is not probed reads
-nothing. Each probe costs one read; `http_port.py` limits how many probes run at a time.
+nothing. Each probe costs one read; `http_port.py` limits how many probes run at a time. The etcd port, if there is one, must
+listen too (`etcd_process.py`).
 
 Both answer with reasons for people: what is wrong, which node is missing, what to do. No reason means yes.
 """
@@ -55,7 +56,11 @@ def unready(view: NodeView, now: int, port: OwnPort) -> list[str]:
     reasons = unhealthy(view, now) or _starting(view) or _refused_read(port, view.keys)
     # What consensus reported may be a second old: a read that was served proves that there is a leader.
     status = view.report(CONSENSUS) | view.report(KV)
-    return (reasons + missing(status) if reasons else []) + unsound(status)
+    if reasons:
+        reasons += missing(status)
+    elif etcd := view.etcd_unready:
+        reasons = [etcd]
+    return reasons + unsound(status)
 
 
 def _starting(view: NodeView) -> list[str]:

@@ -58,7 +58,11 @@ _GAUGES = {
         "snapshot_bytes": "Size of this node's newest snapshot file.",
         "digest_index": "Index of the last digest that this node has compared.",
     },
-    ETCD: {"etcd_connections": "Open connections of etcd's clients."},
+    ETCD: {
+        "etcd_connections": "Open connections of etcd's clients.",
+        "etcd_certificate_expiry_seconds": "Unix time at which the first certificate loaded from etcd_cert_file expires.",
+        "etcd_client_ca_expiry_seconds": "Unix time at which the first certificate loaded from etcd_client_ca_file expires.",
+    },
     SUPERVISOR: {
         "backup_age_seconds": "Age of the newest backup in backup_dir; without one, the time since the node started.",
         "backup_interval_seconds": "Time between two backups, as backup_ms says.",
@@ -137,6 +141,7 @@ class NodeCollector(Collector):
         differs = "Whether the nodes had different states at the last digest."
         difference = reports.get(KV, {}).get("digest_difference")
         yield GaugeMetricFamily(PREFIX + "digest_differs", differs, value=int(bool(difference)))
+        yield _alarms(reports.get(KV, {}))
         for make, metrics in ((_gauge, _GAUGES), (_counter, _COUNTERS), (_histogram, _HISTOGRAMS)):
             for process, texts in metrics.items():
                 report = reports.get(process, {})
@@ -197,6 +202,18 @@ class NodeCollector(Collector):
             memory.add_metric([name], resident)
             seconds.add_metric([name], times.user + times.system)
         yield from (up, memory, seconds)
+
+
+def _alarms(report: dict[str, Any]) -> Metric:
+    family = GaugeMetricFamily(
+        PREFIX + "alarm_active",
+        "Whether this alarm is active. Writes fail until it is disarmed.",
+        labels=["alarm"],
+    )
+    active = {alarm for _, alarm in report.get("alarms", ())}
+    for alarm in ("nospace", "corrupt"):
+        family.add_metric([alarm], int(alarm in active))
+    return family
 
 
 def _gauge(name: str, what: str, value: float) -> Metric:

@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import os
 import signal
 import subprocess
 import sys
@@ -90,10 +91,12 @@ class Supervisor:
         self._failed: errors.DanubeRaftError | None = None
         self._lost = ""
         """Which promises the disk has lost: the next start gives the node a new id."""
-        self._announced = False
+        self._first_ready_at = 0
+        """When the three processes first served; 0: never."""
+        self._printed_ready = self._notified_ready = False
         self._ready_at = 0
         self._log_at = 0
-        self._etcd = EtcdProcess(config.etcd_url)
+        self._etcd = EtcdProcess(config.etcd_url, self._metrics)
         self._full_disk = FullDisk(config, data_dir.path)
         self._restarts = Restarts(config, self._full_disk)
         self._stuck_ms = {
@@ -151,7 +154,9 @@ class Supervisor:
             reason = error.message
         if reason is None:
             return None
-        return Ending(reason, self._failed, began, self._ready_at, monotonic_ms(), started, self._announced)
+        return Ending(
+            reason, self._failed, began, self._ready_at, monotonic_ms(), started, bool(self._first_ready_at)
+        )
 
     def _start(self) -> None:
         boot = next_boot(self._config, self._data_dir, self._cluster, read_only=self._full_disk.read_only)
@@ -194,7 +199,7 @@ class Supervisor:
         """Wait until the node is told to stop (None) or something goes wrong: what it was."""
         last = monotonic_ms()
         while True:
-            stopped = self._await_event(self._config.progress_ms, self._stop_descriptors)
+            stopped = self._await_event(self._config.progress_ms, self._stop_descriptors, self._etcd.sockets)
             now = monotonic_ms()
             for child in self._children:
                 self._receive(child, now)
@@ -209,6 +214,7 @@ class Supervisor:
             last = now
             self._etcd.watch(now, self._start_child)
             self._view.etcd = self._etcd.view
+            self._announce(now)
             dead = next((child for child in self._children if child.ended()), None)
             if dead is not None:
                 return self._why_ended(dead)
@@ -231,14 +237,19 @@ class Supervisor:
                 return f"{(found or crashed(self._children) or dead).ended()}"
             self._await_event(left)
 
-    def _await_event(self, wait_ms: int, stop_descriptors: tuple[int, ...] = ()) -> bool:
+    def _await_event(
+        self,
+        wait_ms: int,
+        stop_descriptors: tuple[int, ...] = (),
+        sockets: tuple[zmq.Socket[bytes], ...] = (),
+    ) -> bool:
         """Wait until a message arrives, one more process ends, or one of `stop_descriptors` is readable (True)."""
         self._systemd.alive(monotonic_ms())
         poller = zmq.Poller()
         for child in self._children:
             poller.register(child.edge.socket, zmq.POLLIN)
-        for descriptor in stop_descriptors:
-            poller.register(descriptor, zmq.POLLIN)
+        for source in (*stop_descriptors, *sockets):
+            poller.register(source, zmq.POLLIN)
         # Not `ended()`: the caller has yet to see one that ended since it last looked.
         running = {
             child.stdin.fileno(): child for child in self._children if child.process.returncode is None
@@ -260,7 +271,7 @@ class Supervisor:
                 child.view.ready = True
                 child.view.progressed(now)
                 if all(other.view.ready for other in self._children):
-                    self._announce(now)
+                    self._serving(now)
             elif isinstance(message, FailureReport):
                 child.error = errors.from_wire(message.code, message.message)
                 self._failed = self._failed if is_cause(self._failed) else child.error
@@ -270,9 +281,8 @@ class Supervisor:
         view = self._view
         status = view.report(CONSENSUS) | view.report(KV)
         work = [f"{name} is {doing}" for name, doing in view.long_work().items()]
-        self._systemd.status(
-            "; ".join(work + missing(status) + unsound(status)) or status.get("role", "starting")
-        )
+        reasons = work + missing(status) + unsound(status)
+        self._systemd.status("; ".join(reasons) or view.etcd_unready or status.get("role", "starting"))
         # This end of the edge can send once it has received.
         if view.report(KV) and self._told != (news := view.diagnostics()):
             self._told = news
@@ -289,17 +299,33 @@ class Supervisor:
             self._log_at = now + LONG_WORK_LOG_MS
             text = "; ".join(f"{name} is {doing}" for name, doing in work.items())
             log.info("%s", text)
-            if self._embedded and not self._announced:
+            if self._embedded and not self._printed_ready:
                 _print_line(text)
 
-    def _announce(self, now: int) -> None:
+    def _metrics(self) -> bytes:
+        from danube_raft.node.supervisor import metrics  # noqa: PLC0415 -- its library would slow down every start
+
+        return metrics.text(self._view, os.getpid())
+
+    def _serving(self, now: int) -> None:
         self._ready_at = now
+        self._first_ready_at = self._first_ready_at or now
         pids = {child.name: child.process.pid for child in self._children}
         text = " ".join(f"{name}={pid}" for name, pid in pids.items())
         log.info("ready %s", text, extra={"fields": {"pids": pids}})
-        if not self._announced:
-            self._announced = True
+
+    def _announce(self, now: int) -> None:
+        """Report the node as ready, once, when its three processes serve and its etcd port listens."""
+        level = self._view.report(KV).get("feature_level", 1)
+        waits = self._view.etcd_unready = self._etcd.unready(level, now - (self._first_ready_at or now))
+        if not self._ready_at:
+            return
+        if not waits and not self._notified_ready:
+            self._notified_ready = True
             self._systemd.ready()
+        # A script that waits for this line has no other way to learn that the port failed, and would wait forever.
+        if (not waits or self._etcd.failure) and not self._printed_ready:
+            self._printed_ready = True
             config = self._config
             _print_line(
                 f"ready endpoint={config.client_address} raft={config.raft_address} node_id={self._view.identity.node_id} "

@@ -1,6 +1,6 @@
 """Tells systemd how the node is, if systemd has started it with `Type=notify`: the protocol of sd_notify(3).
 
-The node is ready when it serves for the first time. The watchdog covers the supervisor, which covers the other processes.
+The node is ready when it serves for the first time, on its etcd port too. The watchdog covers the supervisor, which covers the other processes.
 """
 
 from __future__ import annotations

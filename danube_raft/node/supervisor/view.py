@@ -20,6 +20,9 @@ DOWN = "down"
 """The processes have ended, and the supervisor is about to start them again."""
 STOPPING = "stopping"
 
+CERTIFICATE_FIELDS = ("etcd_certificate_expiry_seconds", "etcd_client_ca_expiry_seconds", "etcd_reload_error")
+"""The fields of the etcd process's report that `diagnostics` includes."""
+
 LOADING_MS = 20_000
 """A process reports no progress while it loads its modules. That takes 0.25 s of processor time; on two cores with a load
 of 15 it took more than 5 s."""
@@ -62,7 +65,9 @@ class NodeView:
         """With these the supervisor connects to the client port of the node."""
         self.processes: tuple[ProcessView, ...] = ()
         self.etcd: tuple[ProcessView, ...] = ()
-        """The process for etcd's clients, where it runs. The node is fine without it."""
+        """The process for etcd's clients, where it runs. The node is healthy without it."""
+        self.etcd_unready = ""
+        """Why the etcd port keeps the node from being ready; empty if it does not."""
         self.restarts = 0
         self.trouble = ""
         """Why the processes ended the last time."""
@@ -110,6 +115,12 @@ class NodeView:
             "restart_reason": self.trouble,
             "restart_at_ms": self.trouble_at,
             **self.backup,
+            **{
+                name: each.report[name]
+                for each in self.etcd
+                for name in CERTIFICATE_FIELDS
+                if each.report.get(name)
+            },
         }
 
     def report(self, process: str) -> dict[str, Any]:

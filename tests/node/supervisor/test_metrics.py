@@ -110,6 +110,14 @@ def test_a_difference_between_the_nodes_has_a_metric(watched):
     assert found["digest_index"] == 9
 
 
+def test_an_active_alarm_has_a_metric(watched):
+    watched.tell()
+    kv = watched.view.processes[[each.name for each in watched.view.processes].index(KV)]
+    kv.report |= {"alarms": [[7, "nospace"], [8, "nospace"]]}
+    found = {labels["alarm"]: value for name, labels, value in watched.labelled() if name == "alarm_active"}
+    assert found == {"nospace": 1, "corrupt": 0}
+
+
 def test_the_open_connections_are_a_gauge_and_no_refusals(watched):
     watched.node.kv.replica.counters.update({"client_connections": 3, "client_requests_refused": 2})
     watched.tell()

@@ -6,7 +6,7 @@ import time
 from contextlib import suppress
 
 import pytest
-from real_node import WAIT_S, RealNode, own_node
+from real_node import WAIT_S, RealNode, free_ports, own_node
 
 from danube_raft.node.supervisor.systemd import Systemd
 
@@ -45,6 +45,25 @@ def test_a_node_reports_its_life(tmp_path, systemd):
         found += told(systemd, "STOPPING=1")
         assert node.process.wait(WAIT_S) == 0
     assert found.count("READY=1") == 1
+
+
+def test_ready_waits_for_the_etcd_port(tmp_path, systemd):
+    with socket.create_server(("127.0.0.1", 0)) as occupant:
+        address = occupant.getsockname()
+        with RealNode(tmp_path / "data", progress_ms=100, etcd_listen=f"127.0.0.1:{address[1]}"):
+            assert "READY=1" not in told(systemd, "STATUS=the etcd port does not listen: ")
+            occupant.close()
+            told(systemd, "READY=1")
+            socket.create_connection(address).close()
+
+
+def test_a_cluster_at_feature_level_1_is_ready_without_the_etcd_port(tmp_path, systemd):
+    """A rolling upgrade would otherwise stop at its first node."""
+    (port,) = free_ports(1)
+    with RealNode(tmp_path / "data", progress_ms=100, digest_ms=0, etcd_listen=f"127.0.0.1:{port}") as node:
+        told(systemd, "READY=1")
+        with node.store() as store:
+            assert store.status()["feature_level"] == 1
 
 
 def test_ready_is_not_lost_in_a_full_queue(systemd):

@@ -80,7 +80,7 @@ class Restarted:
 
     def _watch(self, supervisor):
         self._boots += 1
-        supervisor._announced, supervisor._failed = True, self.error if self._boots == 1 else None
+        supervisor._first_ready_at, supervisor._failed = 1, self.error if self._boots == 1 else None
         return KILLED if self._boots == 1 else None
 
 

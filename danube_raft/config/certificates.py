@@ -1,0 +1,33 @@
+"""Builds the TLS context of the etcd port from the settings, both to validate them and to serve with it."""
+
+from __future__ import annotations
+
+import ssl
+
+from danube_raft.config.settings import Config
+from danube_raft.errors import ConfigInvalid
+
+
+def server_context(config: Config) -> ssl.SSLContext:
+    """Load the certificate, its key and the client CA. Raises ConfigInvalid."""
+    certificate, key, authority = config.etcd_cert_file, config.etcd_key_file, config.etcd_client_ca_file
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.minimum_version = ssl.TLSVersion.TLSv1_2
+    context.set_alpn_protocols(["h2", "http/1.1"])
+    try:
+        # Without a password, OpenSSL would prompt for one.
+        context.load_cert_chain(certificate, key or None, password="")
+    except (OSError, ValueError) as error:
+        hint = "" if key else "; set etcd_key_file, unless the key is in the same file"
+        raise ConfigInvalid(
+            f"etcd_cert_file = {certificate!r} and its key cannot be used: {error}{hint}"
+        ) from None
+    if authority:
+        context.verify_mode = ssl.CERT_REQUIRED
+        # As in etcd, every certificate in the file is a trust anchor, even an intermediate CA.
+        context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
+        try:
+            context.load_verify_locations(authority)
+        except OSError as error:
+            raise ConfigInvalid(f"etcd_client_ca_file = {authority!r} cannot be used: {error}") from None
+    return context

@@ -1,0 +1,121 @@
+"""The certificates of the etcd port: loading, reloading and expiry.
+
+The files are compared by content, so a rewrite, a rename and a swapped symlink all count as a change. A new context replaces the old one
+only if all files load together. It applies to new connections; open connections keep their certificates, as in etcd.
+"""
+
+from __future__ import annotations
+
+import base64
+import contextlib
+import logging
+import re
+import ssl
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Any
+
+from danube_raft.config import Config
+from danube_raft.config.certificates import server_context
+from danube_raft.errors import ConfigInvalid
+
+_PEM = re.compile(rb"^-----BEGIN (?:TRUSTED |X509 )?CERTIFICATE-----(.*?)-----END", re.DOTALL | re.MULTILINE)
+_VERSION_TAG, _UTC_TIME_TAG = 0xA0, 0x17
+
+log = logging.getLogger("danube_raft.etcd")
+
+
+class Certificates:
+    """The current TLS context of the port. Raises ConfigInvalid if the files cannot be used at the start."""
+
+    def __init__(self, config: Config) -> None:
+        self._config = config
+        self.context: ssl.SSLContext | None = None
+        """None: the port has no TLS."""
+        self.report: dict[str, Any] = {}
+        """For metrics and diagnostics: when the certificates in use expire, and why the last reload failed."""
+        self._seen: tuple[bytes, ...] = ()
+        """The content of the files at the last attempt to load them."""
+        while config.etcd_cert_file and self.context is None:
+            self._load(self._read())
+
+    def refresh(self) -> None:
+        """Reload the files if they have changed. Blocks on the file system."""
+        if self.context is None:
+            return
+        try:
+            contents = self._read()
+            if contents != self._seen and self._load(contents):
+                log.info("reloaded the certificates of the etcd port")
+        except ConfigInvalid as error:
+            if error.message != self.report.get("etcd_reload_error"):
+                log.warning("the etcd port keeps its previous certificates: %s", error.message)
+            self.report = self.report | {"etcd_reload_error": error.message}
+
+    def _read(self) -> tuple[bytes, ...]:
+        config = self._config
+        paths = (config.etcd_cert_file, config.etcd_key_file, config.etcd_client_ca_file)
+        try:
+            return tuple(Path(path).read_bytes() if path else b"" for path in paths)
+        except OSError as error:
+            self._seen = ()
+            raise ConfigInvalid(f"cannot read {error.filename}: {error.strerror}") from None
+
+    def _load(self, contents: tuple[bytes, ...]) -> bool:
+        """Returns False if the files changed while OpenSSL read them. Raises ConfigInvalid."""
+        self._seen = contents
+        context = server_context(self._config)
+        if self._read() != contents:
+            self._seen = ()
+            return False
+        chain, _, authorities = contents
+        self.context = context
+        self.report = {
+            "etcd_certificate_expiry_seconds": first_expiry(chain),
+            "etcd_client_ca_expiry_seconds": first_expiry(authorities),
+        }
+        return True
+
+
+def first_expiry(pem: bytes) -> int | None:
+    """The Unix time at which the first certificate of a PEM file expires; None if it has none."""
+    times = []
+    for body in _PEM.findall(pem):
+        # OpenSSL also accepts some encodings that RFC 5280 forbids. They must not keep the port from serving.
+        with contextlib.suppress(ValueError, IndexError):
+            times.append(_not_after(base64.b64decode(body)))
+    return min(times, default=None)
+
+
+def _not_after(certificate: bytes) -> int:
+    """Read `notAfter` (RFC 5280, section 4.1). The `ssl` module decodes only the certificates of peers and CAs."""
+    signed = _elements(_elements(certificate)[0][1])[0][1]
+    _serial, _algorithm, _issuer, validity, *_ = (
+        content for tag, content in _elements(signed) if tag != _VERSION_TAG
+    )
+    tag, time = _elements(validity)[1]
+    if tag == _UTC_TIME_TAG:
+        time = (b"19" if time >= b"50" else b"20") + time
+    return int(datetime.strptime(time.decode(), "%Y%m%d%H%M%SZ").replace(tzinfo=UTC).timestamp())
+
+
+def _elements(der: bytes) -> list[tuple[int, bytes]]:
+    """Split consecutive DER values into (tag, content)."""
+    found = []
+    while der:
+        tag, size, start = der[0], der[1], 2
+        if size & 0x80:
+            start += size & 0x7F
+            size = int.from_bytes(der[2:start])
+        found.append((tag, der[start : start + size]))
+        der = der[start + size :]
+    return found
+
+
+def user_of(connection: ssl.SSLObject | None) -> str | None:
+    """The common name in a client's certificate; None if the client has sent no certificate."""
+    certificate: Any = None if connection is None else connection.getpeercert()
+    if not certificate:
+        return None
+    names = [value for part in certificate["subject"] for name, value in part if name == "commonName"]
+    return str(names[0]) if names else ""

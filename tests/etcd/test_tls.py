@@ -1,0 +1,164 @@
+"""TLS of the etcd port on real sockets, without a node: reloading, CAs, expiry and failed handshakes."""
+
+import asyncio
+import logging
+import re
+import shutil
+import socket
+import time
+from contextlib import asynccontextmanager, suppress
+
+import pytest
+from certificates import client_context, issue, settings
+
+from danube_raft.config import Config, load
+from danube_raft.errors import ConfigInvalid
+from danube_raft.grpc import listener
+from danube_raft.grpc.port import GrpcPort
+from danube_raft.node.etcd.tls import Certificates, first_expiry, user_of
+
+
+@pytest.fixture
+def files(tmp_path):
+    issue(tmp_path, "ca", is_ca=True, days=100)
+    issue(tmp_path, "host1", "ca")
+    issue(tmp_path, "broker", "ca")
+    return tmp_path
+
+
+@asynccontextmanager
+async def serving(certificates, connections_max=10):
+    """Yields the port's address, and `connect`, which returns the names of node and user, or None if the handshake fails."""
+    callers = asyncio.Queue()
+
+    def serve(exchange):
+        callers.put_nowait(exchange.caller.user)
+        for connection in tuple(port.connections):
+            connection.close()
+
+    async def connect(context):
+        with suppress(OSError):
+            reader, writer = await asyncio.open_connection(
+                *address, ssl=context, server_hostname=context and "localhost"
+            )
+            node = context and writer.get_extra_info("peercert")["subject"][0][0][1]
+            try:
+                writer.write(b"GET / HTTP/1.1\r\nhost: a\r\n\r\n")
+                await reader.read()
+            finally:
+                writer.transport.abort()
+        return None if callers.empty() else (node, callers.get_nowait())
+
+    with socket.socket() as bound:
+        bound.bind(("127.0.0.1", 0))
+        address, port = bound.getsockname(), GrpcPort(serve, connections_max, user_of)
+        await port.listen(bound, lambda: certificates.context)
+        try:
+            yield address, connect
+        finally:
+            await port.leave(0)
+
+
+async def test_a_swapped_symlink_replaces_the_certificate_and_the_client_ca(files):
+    issue(files, "host2", "ca")
+    issue(files, "new-ca", is_ca=True)
+    issue(files, "newcomer", "new-ca")
+    for version, names in (("1", ("host1", "ca")), ("2", ("host2", "new-ca"))):
+        (files / version).mkdir()
+        for source, target in zip(
+            settings(files, *names).values(), settings(files / version).values(), strict=True
+        ):
+            shutil.copy(source, target)
+    (files / "data").symlink_to("1")
+    certificates = Certificates(Config(**settings(files / "data")))
+    old, new = client_context(files, "broker"), client_context(files, "newcomer")
+    async with serving(certificates) as (_, connect):
+        assert [await connect(old), await connect(new)] == [("host1", "broker"), None]
+        (files / "next").symlink_to("2")
+        (files / "next").replace(files / "data")
+        certificates.refresh()
+        assert [await connect(old), await connect(new)] == [None, ("host2", "newcomer")]
+
+
+@pytest.mark.parametrize(
+    ("name", "fault", "cause"),
+    [
+        ("host1.pem", "half", "etcd_cert_file"),
+        ("host1.pem", "empty", "etcd_cert_file"),
+        ("host1-key.pem", "another", "key values mismatch"),
+        ("host1-key.pem", "missing", "No such file"),
+        ("ca.pem", "half", "etcd_client_ca_file"),
+        ("ca.pem", "empty", "etcd_client_ca_file"),
+    ],
+)
+def test_unusable_files_keep_the_old_certificates_and_are_logged_once(files, caplog, name, fault, cause):
+    certificates, file = Certificates(Config(**settings(files))), files / name
+    context, report, intact = certificates.context, certificates.report, file.read_bytes()
+    faults = {
+        "half": intact[: len(intact) // 2],
+        "empty": b"",
+        "another": (files / "broker-key.pem").read_bytes(),
+    }
+    file.unlink()
+    if fault in faults:
+        file.write_bytes(faults[fault])
+    certificates.refresh()
+    certificates.refresh()
+    assert certificates.context is context
+    assert [cause in message for message in caplog.messages] == [True]
+    assert cause in certificates.report["etcd_reload_error"]
+    with pytest.raises(ConfigInvalid):
+        load(flags={"etcd_listen": "127.0.0.1:2379", **settings(files)})
+    file.write_bytes(intact)
+    certificates.refresh()
+    assert certificates.report == report
+
+
+@pytest.mark.parametrize(
+    ("trusted", "sends_chain", "is_accepted"),
+    [("middle", False, True), ("middle", True, True), ("ca", True, True), ("ca", False, False)],
+)
+async def test_an_intermediate_ca(files, trusted, sends_chain, is_accepted):
+    issue(files, "middle", "ca", is_ca=True)
+    issue(files, "leaf", "middle")
+    if sends_chain:
+        (files / "leaf.pem").write_text((files / "leaf.pem").read_text() + (files / "middle.pem").read_text())
+    async with serving(Certificates(Config(**settings(files, authority=trusted)))) as (_, connect):
+        assert bool(await connect(client_context(files, "leaf"))) is is_accepted
+        # Trusting an intermediate CA does not trust its root.
+        assert bool(await connect(client_context(files, "broker"))) is (trusted == "ca")
+
+
+async def test_failed_handshakes_are_logged_with_peer_and_cause_at_a_limited_rate(files, caplog, monkeypatch):
+    monkeypatch.setattr(listener, "FAILURE_LINES", 3)
+    monkeypatch.setattr(listener, "FAILURE_WINDOW_S", 600)
+    caplog.set_level(logging.WARNING)
+    issue(files, "stranger")
+    async with serving(Certificates(Config(**settings(files)))) as (_, connect):
+        for context in (client_context(files, "stranger"), client_context(files), None, None, None):
+            assert await connect(context) is None
+        assert await connect(client_context(files, "broker"))
+    assert [re.sub(r"^TLS handshake with 127.0.0.1:\d+ failed: ", "", line) for line in caplog.messages] == [
+        "the client certificate was rejected: self-signed certificate",
+        "peer did not return a certificate",
+        "the client does not use TLS",
+    ]
+
+
+async def test_a_handshake_in_flight_counts_against_the_limit_of_connections(files):
+    async with serving(Certificates(Config(**settings(files))), connections_max=1) as (address, connect):
+        with socket.create_connection(address):
+            assert await connect(client_context(files, "broker")) is None
+
+
+@pytest.mark.parametrize("days", [3, 20_000], ids=["UTCTime", "GeneralizedTime"])
+def test_the_expiry_of_a_file_is_that_of_its_first_certificate_to_expire(tmp_path, days):
+    issue(tmp_path, "late", days=30_000)
+    issue(tmp_path, "early", days=days)
+    pem = b"".join((tmp_path / name).read_bytes() for name in ("late.pem", "late-key.pem", "early.pem"))
+    assert first_expiry(pem) == pytest.approx(time.time() + days * 86_400, abs=600)
+
+
+def test_admin_certificates_need_a_client_ca():
+    with pytest.raises(ConfigInvalid, match="needs etcd_client_ca_file"):
+        load(flags={"etcd_listen": "127.0.0.1:2379", "etcd_certificates_admin": True})

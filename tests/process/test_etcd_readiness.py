@@ -1,0 +1,30 @@
+"""When the etcd port listens, and when a node with that port is ready."""
+
+import socket
+from contextlib import suppress
+
+import pytest
+from real_cluster import RealCluster, quiet_ports
+from real_node import WAIT_S, at_newest_level, until
+
+pytestmark = pytest.mark.process
+
+
+def listens(port):
+    with suppress(ConnectionRefusedError), socket.create_connection(("127.0.0.1", port), WAIT_S):
+        return True
+    return False
+
+
+def test_the_port_listens_after_a_restart_without_a_quorum(tmp_path):
+    cluster, (port,) = RealCluster(tmp_path, nodes=2), quiet_ports(1)
+    node, other = cluster.nodes
+    node.environment["DANUBE_RAFT_ETCD_LISTEN"] = f"127.0.0.1:{port}"
+    with cluster:
+        with node.store() as store:
+            at_newest_level(store)
+            store.put("/a", 1)
+        other.stop()
+        node.stop()
+        node.spawn()
+        until(lambda: listens(port), "the etcd port")

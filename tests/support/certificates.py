@@ -1,0 +1,49 @@
+"""Certificates for tests, made with `openssl`: those that the documentation creates, and others."""
+
+import re
+import ssl
+import subprocess
+from pathlib import Path
+
+PAGE = Path(__file__).parents[2] / "docs" / "etcd-tls.md"
+
+
+def _run(directory, *command):
+    subprocess.run(command, cwd=directory, check=True, capture_output=True, timeout=60)
+
+
+def as_documented(directory):
+    """Create ca.pem, host1.pem and broker.pem, with their keys."""
+    (commands,) = re.findall(r"test_etcd_certificates.py does it\n(.*?)```", PAGE.read_text(), re.DOTALL)
+    _run(directory, "bash", "-ec", commands)
+
+
+def issue(directory, name, by=None, *, days=30, is_ca=False):
+    """Create NAME.pem and NAME-key.pem for localhost, signed by the CA `by` or self-signed."""
+    _run(
+        directory,
+        *("openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes"),
+        *("-days", str(days), "-subj", f"/CN={name}", "-keyout", f"{name}-key.pem", "-out", f"{name}.pem"),
+        *("-addext", f"basicConstraints=critical,CA:{str(is_ca).upper()}"),
+        *("-addext", f"keyUsage=critical,{'keyCertSign' if is_ca else 'digitalSignature'}"),
+        *("-addext", "subjectAltName=DNS:localhost"),
+        *(("-CA", f"{by}.pem", "-CAkey", f"{by}-key.pem") if by else ()),
+    )
+
+
+def settings(directory, name="host1", authority="ca"):
+    """The settings of a node with these certificates."""
+    return {
+        "etcd_cert_file": str(directory / f"{name}.pem"),
+        "etcd_key_file": str(directory / f"{name}-key.pem"),
+        "etcd_client_ca_file": str(directory / f"{authority}.pem"),
+    }
+
+
+def client_context(directory, name=None):
+    """A client that trusts ca.pem, and verifies as strictly as Python 3.13."""
+    context = ssl.create_default_context(cafile=directory / "ca.pem")
+    context.verify_flags |= ssl.VERIFY_X509_STRICT
+    if name:
+        context.load_cert_chain(directory / f"{name}.pem", directory / f"{name}-key.pem")
+    return context
