@@ -32,6 +32,8 @@ STUCK_MS = 5_000
 CLOCK_MS = 1_000
 LAG_ENTRIES = 1_000
 FORGOTTEN_MS = 3_600_000
+EXPIRY_DAYS = 14
+"""A certificate that expires within this time is a warning."""
 MEMORY_BYTES = 100 * MIB
 """Less memory than this is a problem. For a snapshot, a node should have this and as much again as its state."""
 
@@ -396,13 +398,11 @@ def versions(survey: Survey) -> list[Remark]:
     level = max((node.status.get("feature_level", 1) for node in survey.answering), default=0)
     if 0 < level < FEATURE_LEVEL:
         text = f"{next(iter(found))}, with feature level {level} of {FEATURE_LEVEL}"
-        return [
-            Remark(
-                NOTE,
-                text,
-                "the level rises when all members run the new version: by itself, or with `danube-raft digest`",
-            )
-        ]
+        holds = "the key /danube-raft/hold-feature-level"
+        if level == 1:
+            holds += " or any key below /danube-raft/counters/"
+        step = f"upgrade all members and delete {holds}; the level then rises automatically, or with `danube-raft digest`"
+        return [Remark(NOTE, text, step)]
     return [Remark(OK, f"{version} on all nodes that answer") for version in found]
 
 
@@ -535,6 +535,45 @@ def backups(survey: Survey) -> list[Remark]:
     )
 
 
+def alarms(survey: Survey) -> list[Remark]:
+    """Alarms that an etcd client has activated. They are replicated, so the node that has applied the most is right."""
+    known = [node.status for node in survey.answering if "alarms" in node.status]
+    if not known:
+        return []
+    found = [
+        Remark(
+            PROBLEM,
+            f"the {alarm.upper()} alarm is active for {survey.name_of(member)}, so writes fail",
+            "fix the cause, then run `etcdctl alarm disarm`",
+        )
+        for member, alarm in max(known, key=lambda status: status.get("applied_index", 0))["alarms"]
+    ]
+    return _or_else(found, "none are active")
+
+
+def certificates(survey: Survey) -> list[Remark]:
+    """The certificates that the etcd ports use: expiry by the node's clock, and failed reloads."""
+    found, days = [], []
+    for node in _diagnosed(survey):
+        told = node.diagnostics
+        if error := told.get("etcd_reload_error"):
+            text = f"{node.name} cannot reload its certificates: {error}"
+            found.append(Remark(WARNING, text, "fix the files before the node restarts"))
+        for field, setting in (
+            ("etcd_certificate_expiry_seconds", "etcd_cert_file"),
+            ("etcd_client_ca_expiry_seconds", "etcd_client_ca_file"),
+        ):
+            if field not in told:
+                continue
+            days.append(left := (told[field] - told["wall_ms"] / 1_000) / 86_400)
+            if left < EXPIRY_DAYS:
+                level, verb = (WARNING, "expires") if left > 0 else (PROBLEM, "expired")
+                when = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(told[field]))
+                text = f"a certificate in {setting} of {node.name} {verb} on {when}"
+                found.append(Remark(level, text, "replace it; the node reloads the file automatically"))
+    return _or_else(found, f"the first expires in {int(min(days)):,} days") if days else found
+
+
 def rights(survey: Survey) -> list[Remark]:
     """Why most checks are missing."""
     if not survey.answering or _diagnosed(survey):
@@ -550,7 +589,7 @@ def rights(survey: Survey) -> list[Remark]:
 
 CHECKS: tuple[Callable[[Survey], list[Remark]], ...] = (
     nodes, majority, elections, restarts, lag, disk, round_trips, writes, space, memory, descriptors, clocks, versions, learners, digests, backups,
-    rights,
+    alarms, certificates, rights,
 )  # fmt: skip
 
 

@@ -126,3 +126,27 @@ groups:
         annotations:
           summary: "The last two backups of {{ $labels.job }} were not made"
           description: The log of the nodes says why. Check backup_dir.
+
+      - alert: DanubeRaftAlarmActive
+        expr: max by (job, alarm) (danube_raft_alarm_active) == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "Writes to {{ $labels.job }} fail because the {{ $labels.alarm }} alarm is active"
+          description: Fix the cause, then run `etcdctl alarm disarm`.
+
+      - alert: DanubeRaftCertificateExpires
+        expr: danube_raft_etcd_certificate_expiry_seconds - time() < 14 * 86400
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The etcd certificate of {{ $labels.instance }} has less than 14 days left"
+          description: Replace etcd_cert_file and etcd_key_file. The node reloads them, or logs why it cannot.
+
+      - alert: DanubeRaftClientCaExpires
+        expr: danube_raft_etcd_client_ca_expiry_seconds - time() < 14 * 86400
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "A client CA of {{ $labels.instance }} has less than 14 days left"
+          description: Add a new CA to etcd_client_ca_file, reissue the client certificates, then remove the old CA.

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 import yaml
+from certificates import issue, settings
 from prometheus_client.parser import text_string_to_metric_families
 from real_cluster import RealCluster, quiet_ports
 from real_node import ran, until
@@ -43,11 +44,14 @@ def panels():
 
 @pytest.fixture(scope="module")
 def samples(tmp_path_factory):
-    """Those of a leader that has served a write, an error and a watch, and has backups."""
+    """Those of a leader that has served a write, an error and a watch, and has backups and certificates."""
     directory = tmp_path_factory.mktemp("contrib")
-    cluster = RealCluster(directory, nodes=2, backup_dir=directory)
-    for node, port in zip(cluster.nodes, quiet_ports(2), strict=True):
-        node.environment["DANUBE_RAFT_HEALTH_LISTEN"] = f"127.0.0.1:{port}"
+    issue(directory, "host1")
+    cluster = RealCluster(directory, nodes=2, backup_dir=directory, **settings(directory, authority="host1"))
+    ports = iter(quiet_ports(4))
+    for node in cluster.nodes:
+        for name in ("HEALTH", "ETCD"):
+            node.environment[f"DANUBE_RAFT_{name}_LISTEN"] = f"127.0.0.1:{next(ports)}"
 
     def scraped():
         leader = cluster.await_leader()
@@ -115,6 +119,15 @@ def test_prometheus_understands_all_queries(tmp_path):
         ({"up": (1, 1, 0), "danube_raft_has_leader": (1, 1)}, ["NodeDown"]),
         ({"up": (1, 0, 0), "danube_raft_has_leader": (0,)}, ["NodeDown", "MajorityDown", "NoLeader"]),
         ({"up": (1, 1, 1), "danube_raft_has_leader": (1, 1, 0)}, ["NodeCutOff"]),
+        ({"danube_raft_alarm_active": (0, 1)}, ["AlarmActive"]),
+        (
+            {
+                "danube_raft_etcd_certificate_expiry_seconds": (13 * 86_400,),
+                "danube_raft_etcd_client_ca_expiry_seconds": (15 * 86_400,),
+            },
+            ["CertificateExpires"],
+        ),
+        ({"danube_raft_etcd_client_ca_expiry_seconds": (0,)}, ["ClientCaExpires"]),
         (
             {
                 "danube_raft_backup_age_seconds": (9000, 100),

@@ -2,18 +2,15 @@
 
 import base64
 import json
-import re
 import ssl
-import subprocess
 from contextlib import closing
 from http.client import HTTPSConnection
-from pathlib import Path
 
 import pytest
-from real_node import RealNode, free_ports, until
+from certificates import as_documented, client_context, settings
+from real_node import RealNode, free_ports
 
 pytestmark = pytest.mark.process
-PAGE = Path(__file__).parents[2] / "docs" / "etcd.md"
 
 
 def text64(text):
@@ -22,8 +19,7 @@ def text64(text):
 
 def ask(port, files, path, **fields):
     """What the JSON gateway answers to somebody with this certificate: the HTTP status, and the first JSON value."""
-    context = ssl.create_default_context(cafile=files / "ca.pem")
-    context.load_cert_chain(files / "broker.pem", files / "broker-key.pem")
+    context = client_context(files, "broker")
     with closing(HTTPSConnection("localhost", port, context=context, timeout=20)) as connection:
         connection.request("POST", f"/v3/{path}", json.dumps(fields))
         answer = connection.getresponse()
@@ -31,17 +27,14 @@ def ask(port, files, path, **fields):
 
 
 def test_a_certificate_names_a_user_whose_rights_count(tmp_path):
-    (commands,) = re.findall(r"test_etcd_certificates.py does it\n(.*?)```", PAGE.read_text(), re.DOTALL)
-    subprocess.run(["bash", "-ec", commands], cwd=tmp_path, check=True, capture_output=True, timeout=60)
+    as_documented(tmp_path)
     (port,) = free_ports(1)
     node = RealNode(
         tmp_path / "data",
         cluster_key_file=tmp_path / "cluster.key",
         etcd_listen=f"0.0.0.0:{port}",
         etcd_advertise=f"localhost:{port}",
-        etcd_cert_file=tmp_path / "host1.pem",
-        etcd_key_file=tmp_path / "host1-key.pem",
-        etcd_client_ca_file=tmp_path / "ca.pem",
+        **settings(tmp_path),
     )
     assert node.run("key", "new", cwd=tmp_path).returncode == 0
     with node:
@@ -49,14 +42,10 @@ def test_a_certificate_names_a_user_whose_rights_count(tmp_path):
             store.put("/other/a", 1)
 
             def asked(path, **fields):
-                try:
-                    return ask(port, tmp_path, path, **fields)
-                except ConnectionRefusedError:
-                    return None
+                return ask(port, tmp_path, path, **fields)
 
             put = {"key": text64("/topics/a"), "value": text64("1")}
-            refused = until(lambda: asked("kv/put", **put), "the port for etcd's clients")
-            assert refused[0] == 403  # there is no such user yet
+            assert asked("kv/put", **put)[0] == 403  # there is no such user yet
             store.set_user("broker", write=["/topics"])
             assert asked("kv/put", **put)[0] == 200
             assert store.get("/topics/a").value == 1
@@ -66,7 +55,7 @@ def test_a_certificate_names_a_user_whose_rights_count(tmp_path):
                 create = {"key": text64("/topics"), "range_end": text64(end)}
                 assert asked("watch", create_request=create)[1]["result"].get("canceled") is refused
             assert asked("kv/compaction", revision=2)[0] == 403
-        bare = ssl.create_default_context(cafile=tmp_path / "ca.pem")
+        bare = client_context(tmp_path)
         with (
             closing(HTTPSConnection("localhost", port, context=bare, timeout=20)) as connection,
             pytest.raises((ssl.SSLError, ConnectionError)),
