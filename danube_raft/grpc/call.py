@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import struct
+import zlib
 from collections.abc import Callable
 from enum import IntEnum
 from typing import Any, Final, Protocol
@@ -18,6 +19,8 @@ _HEAD_BYTES: Final = _HEAD.size
 _FIELDS: Final = {"content-type": "application/grpc"}
 _OPENING: Final = block_of({":status": "200", **_FIELDS})
 _CLOSING: Final = block_of({"grpc-status": "0"})
+_GZIP: Final = 16 + zlib.MAX_WBITS
+"""Selects the gzip format in zlib."""
 _READABLE: Final = " !\"#$&'()*+,-./:;<=>?@[\\]^_`{|}~"
 """What stays as it is in the text of a status."""
 
@@ -38,6 +41,36 @@ class Status(IntEnum):
     INTERNAL = 13
     UNAVAILABLE = 14
     UNAUTHENTICATED = 16
+
+
+class _Undecodable(Exception):
+    """A compressed message cannot be decompressed. The call ends with this status."""
+
+    def __init__(self, status: Status, text: str) -> None:
+        super().__init__(text)
+        self.status = status
+
+
+def _decompressed(data: bytes, encoding: str) -> bytes:
+    """Decompress a message, but never to more than `MESSAGE_BYTES`. Raises _Undecodable."""
+    if encoding == "identity":
+        raise _Undecodable(Status.INTERNAL, "grpc: compressed flag set with identity or empty encoding")
+    if encoding != "gzip":
+        text = f'grpc: Decompressor is not installed for grpc-encoding "{encoding[:64]}"; use gzip'
+        raise _Undecodable(Status.UNIMPLEMENTED, text)
+    decompressor = zlib.decompressobj(_GZIP)
+    try:
+        message = decompressor.decompress(data, MESSAGE_BYTES + 1)
+    except zlib.error as error:
+        raise _Undecodable(Status.INTERNAL, f"grpc: failed to decompress the message: {error}") from None
+    if len(message) > MESSAGE_BYTES:
+        text = f"grpc: received message after decompression larger than max {MESSAGE_BYTES}"
+        raise _Undecodable(Status.RESOURCE_EXHAUSTED, text)
+    if not decompressor.eof or decompressor.unused_data:
+        raise _Undecodable(
+            Status.INTERNAL, "grpc: failed to decompress the message: it is not one gzip member"
+        )
+    return message
 
 
 class Rpc(Protocol):
@@ -78,9 +111,6 @@ class GrpcCall:
         place, total = 0, len(data)
         while (start := place + _HEAD_BYTES) <= total and not (exchange.is_over or exchange.is_working):
             is_compressed, size = _HEAD.unpack_from(data, place)
-            if is_compressed:
-                self.finish(status=Status.UNIMPLEMENTED, text="grpc: compressed messages are not supported")
-                return
             if size > MESSAGE_BYTES:
                 text = f"grpc: received message larger than max ({size} vs. {MESSAGE_BYTES})"
                 self.finish(status=Status.RESOURCE_EXHAUSTED, text=text)
@@ -89,7 +119,13 @@ class GrpcCall:
                 break
             place = start + size
             try:
-                message = self._decode(data[start:place])
+                packed = data[start:place]
+                if is_compressed:
+                    packed = _decompressed(packed, exchange.headers.fields.get("grpc-encoding") or "identity")
+                message = self._decode(packed)
+            except _Undecodable as error:
+                self.finish(status=error.status, text=str(error))
+                return
             except ValueError:
                 self.finish(status=Status.INTERNAL, text="grpc: error unmarshalling request")
                 return
@@ -121,6 +157,6 @@ class GrpcCall:
             return
         if message is not None:
             self.send(message)
-        self.open()
         told = {"grpc-message": quote(text, safe=_READABLE)} if text else {}
-        exchange.finish({"grpc-status": str(int(status)), **told})
+        # A gRPC client retries a failed call only if no headers came before the status.
+        exchange.finish_empty(_FIELDS, {"grpc-status": str(int(status)), **told})

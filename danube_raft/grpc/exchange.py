@@ -6,6 +6,7 @@ The server sets the callbacks that it needs, and then answers: `begin`, any numb
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
+from asyncio import TimerHandle
 from collections.abc import Callable, Mapping
 from typing import NamedTuple, Protocol, TypeAlias
 
@@ -32,7 +33,17 @@ UNKNOWN = Caller()
 class Exchange(ABC):
     """One request. The subclasses send the answer."""
 
-    __slots__ = ("caller", "headers", "is_over", "is_working", "on_close", "on_data", "on_end", "on_sent")
+    __slots__ = (
+        "caller",
+        "headers",
+        "is_over",
+        "is_working",
+        "on_close",
+        "on_data",
+        "on_end",
+        "on_sent",
+        "timer",
+    )
 
     def __init__(self, headers: Headers, caller: Caller) -> None:
         self.headers = headers
@@ -49,11 +60,15 @@ class Exchange(ABC):
         """Called once: when the answer has left, the client has given up, or its connection is lost."""
         self.on_sent: Callable[[], None] = ignore
         """Called each time when all that was written has left."""
+        self.timer: TimerHandle | None = None
+        """Enforces the deadline of the request. It is cancelled when the exchange closes."""
 
     def closed(self) -> None:
         """Call `on_close`, and drop all callbacks: they refer to this, so only the garbage collector could free a request."""
         on_close = self.on_close
         self.on_data = self.on_end = self.on_close = self.on_sent = ignore
+        if self.timer is not None:
+            self.timer.cancel()
         on_close()
 
     def hold(self, size: int) -> bool:  # noqa: ARG002
@@ -71,6 +86,11 @@ class Exchange(ABC):
     @abstractmethod
     def finish(self, trailers: Fields | None = None) -> None:
         """The answer is complete."""
+
+    def finish_empty(self, head: Fields, trailers: Fields) -> None:
+        """End a response with status 200. If it has not started, headers and trailers are sent as one block (gRPC's Trailers-Only)."""
+        self.begin(200, {**head, **trailers})
+        self.finish(trailers)
 
 
 class Serve(Protocol):

@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from http import HTTPStatus
 from typing import Final
 
 import h11
 
 from danube_raft.grpc import limits
 from danube_raft.grpc.exchange import Caller, Exchange, Fields, Serve
-from danube_raft.grpc.headers import Headers
+from danube_raft.grpc.headers import TIMEOUT, Headers, timeout_of
 
-REASONS: Final = {200: "OK", 400: "Bad Request", 403: "Forbidden", 404: "Not Found", 413: "Content Too Large"}
+REASONS: Final = {status.value: status.phrase for status in HTTPStatus}
 
 
 class Exchange1(Exchange):
@@ -147,7 +148,8 @@ class Http1:
         self._received, self.has_spoken = 0, True
         fields = {name.decode("latin-1"): value.decode("latin-1") for name, value in request.headers}
         headers = Headers(
-            {**fields, ":method": request.method.decode(), ":path": request.target.decode("latin-1")}
+            {**fields, ":method": request.method.decode(), ":path": request.target.decode("latin-1")},
+            timeout_ms=timeout_of(fields.get(TIMEOUT, "")),
         )
         self._exchange = Exchange1(self, headers, self._caller)
         self._serve(self._exchange)

@@ -44,6 +44,7 @@ class Http2(Streams):
         super().__init__(write, caller)
         self._control_frames = 0
         """Since the last check."""
+        self._resets_left = limits.RESET_BURST
         self._is_stalled = False
         """Whether answers waited at the last check, and the client had taken nothing since the one before."""
         self._serve = serve
@@ -62,6 +63,7 @@ class Http2(Streams):
     def check(self) -> None:
         """Begin the next second, for the limits that depend on time."""
         self._control_frames = 0
+        self._resets_left = min(self._resets_left + limits.RESETS, limits.RESET_BURST)
         self._is_stalled = self.unsent > 0 and not self.has_moved
         self.has_moved = False
 
@@ -242,7 +244,9 @@ class Http2(Streams):
             raise StreamFault(number, Code.PROTOCOL_ERROR)
 
     def _reset_frame(self, flags: int, number: int, payload: bytes) -> None:  # noqa: ARG002
-        self._count_control()
+        self._resets_left -= 1
+        if self._resets_left < 0:
+            raise ConnectionFault(Code.ENHANCE_YOUR_CALM, "too many streams were reset")
         if len(payload) != NUMBER.size:
             raise ConnectionFault(Code.FRAME_SIZE_ERROR, "a reset has four bytes")
         stream = self._find(number)

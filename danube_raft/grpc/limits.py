@@ -12,7 +12,7 @@ CALLS = 10_000
 """Requests under way on one connection. One that the client has given up counts until its work is done: otherwise a client that opens and resets
 requests could cause any amount of work."""
 MESSAGE_BYTES = 2 << 20
-"""The largest message of a call, and the largest body of a plain request."""
+"""The largest message of a call, also after decompression, and the largest body of a plain request."""
 UNFINISHED_BYTES = 64 << 20
 """Parts of messages that wait for the rest, on one connection."""
 WINDOW_BYTES = 16 << 20
@@ -26,7 +26,11 @@ waits."""
 PORT_BYTES = 288 << 20
 """Answers and unfinished messages of all connections together. Once a second, the port closes connections until they are no more."""
 CONTROL_FRAMES = 2_000
-"""Frames per second that carry no request: settings, resets, priorities, empty data, and pings but the first after an answer."""
+"""Frames per second that carry no request: settings, priorities, empty data, and pings but the first after an answer."""
+RESET_BURST = 2 * CALLS
+"""Streams that a client may reset at once. It may cancel all of its calls, retry them, and cancel them again."""
+RESETS = 5_000
+"""Resets per second by which that allowance recovers. A client that exhausts it loses the connection (rapid reset, CVE-2023-44487)."""
 PREFACE_S = 10.0
 """Time for the TLS handshake, and then for the preface of HTTP/2 or the head of the first request of HTTP/1.1."""
 SILENT_S = 60.0

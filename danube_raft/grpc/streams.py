@@ -105,6 +105,9 @@ class Stream(Exchange):
         else:
             self._end(frame(Kind.HEADERS, END_HEADERS | END_STREAM, self.number, block_of(trailers)))
 
+    def finish_empty(self, head: Fields, trailers: Fields) -> None:
+        self.finish(trailers if self._has_begun else {":status": "200", **head, **trailers})
+
     def _end(self, last: bytes) -> None:
         if self.is_working:
             self.is_working = False

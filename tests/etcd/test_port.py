@@ -190,7 +190,8 @@ class Call:
 
     def __init__(self, path):
         self.link = FakeLink()
-        self.client = Client(front.Front(self.link, has_keys=False).serve)
+        self.front = front.Front(self.link, has_keys=False)
+        self.client = Client(self.front.serve)
         self.method = messages.METHODS[path]
         self.number = self.client.request(headers=tuple((dict(REQUEST) | {":path": path}).items()), end=False)
         self._taken = 0

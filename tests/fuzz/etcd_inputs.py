@@ -21,8 +21,20 @@ ETCD_KINDS = ("calls", "frames", "gateway")
 OWN = b"/fuzz"
 OWN_LEASES = 1 << 50
 """The first of the leases that the fuzzer grants and revokes."""
-HARMFUL = ("Compact", "MemberAdd", "MemberRemove", "MemberPromote", "MoveLeader")
-READING = ("Range", "Watch", "LeaseLeases", "MemberList", "Status", "HashKV", "Leader", "Observe", "Check")
+HARMFUL = ("Compact", "MemberAdd", "MemberRemove", "MemberPromote", "MoveLeader", "Alarm")
+READING = (
+    "Range",
+    "RangeStream",
+    "Hash",
+    "Watch",
+    "LeaseLeases",
+    "MemberList",
+    "Status",
+    "HashKV",
+    "Leader",
+    "Observe",
+    "Check",
+)
 _KEYS = (b"", b"\0", b"/", OWN, OWN + b"/a", OWN + b"/\xff", OWN.ljust(4_096, b"k"), OWN.ljust(4_097, b"k"))
 _NUMBERS = (0, 1, 2, 1_000, (1 << 31) - 1, OWN_LEASES, (1 << 63) - 1)
 _VALUES = (b"", b"v", bytes(200))

@@ -265,3 +265,26 @@ def test_answers_to_requests_that_were_accepted_together_have_a_limit(monkeypatc
         exchange.finish()
     client.step()
     assert (client.resets(), client.server.unsent) == ({second: Code.INTERNAL_ERROR}, 200_010 - 65_535)
+
+
+def cancelled(count, first=1):
+    """The frames of calls that the client starts, and then cancels all at once."""
+    numbers = range(first, first + 2 * count, 2)
+    opened = [frame(Kind.HEADERS, END_HEADERS, number, bytes.fromhex("838684")) for number in numbers]
+    return b"".join(
+        opened + [frame(Kind.RST_STREAM, 0, number, struct.pack(">I", Code.CANCEL)) for number in numbers]
+    )
+
+
+def test_a_client_may_cancel_all_of_its_calls_at_once():
+    assert raw(cancelled(limits.CALLS)).streams == {}
+
+
+def test_a_client_that_keeps_resetting_streams_loses_the_connection(monkeypatch):
+    monkeypatch.setattr(limits, "RESET_BURST", 20)
+    monkeypatch.setattr(limits, "RESETS", 5)
+    server = raw(cancelled(20))
+    server.check()
+    server.receive(cancelled(5, first=101))
+    with pytest.raises(ConnectionFault, match="too many streams were reset"):
+        server.receive(cancelled(1, first=201))

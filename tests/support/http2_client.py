@@ -47,13 +47,14 @@ class Client:
         return number
 
     def answer(self, number):
-        """Headers, body and trailers of an answer, and whether it has ended."""
+        """Headers, body and trailers of an answer, and whether it has ended. A single block counts as both headers and trailers."""
         headers, body, trailers, ended = {}, b"", {}, False
         for event in self.events:
             if getattr(event, "stream_id", None) != number:
                 continue
             if isinstance(event, ResponseReceived):
                 headers = dict(event.headers)
+                trailers = headers if event.stream_ended else {}
             elif isinstance(event, DataReceived):
                 body += event.data
             elif isinstance(event, TrailersReceived):

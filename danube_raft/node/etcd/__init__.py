@@ -5,6 +5,9 @@
     messages.py   all messages
     service.py    what a service is, and how it runs
     kv.py, watch.py, lease.py, cluster.py, maintenance.py, locks.py, election.py     the services
+    range_stream.py   a range, sent page by page
+    health.py, probes.py, metrics.py     gRPC's health service; `/health`, `/livez` and `/readyz`; `/metrics`
+    unsupported.py    why a call is not served, and what to use instead
     records.py    what they share: headers, records, spans and errors
     pages.py      the limit for what reads keep
     gateway.py    the same calls as JSON

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from time import monotonic
 from typing import Any
 from urllib.parse import urlsplit
 
-from danube_raft.errors import MemberNotFound, NoLeader
+from danube_raft.errors import MemberExists, MemberNotFound, NoLeader
 from danube_raft.grpc.call import Status
 from danube_raft.node.etcd import messages
 from danube_raft.node.etcd.records import EtcdError, answered, refused
@@ -16,6 +18,10 @@ from danube_raft.wire.client import R_RESULT
 ATTEMPTS = 30
 PAUSE_MS = 100
 """With `ATTEMPTS`, this covers an election."""
+START_S = 2.0
+"""How long a change waits for a new node to respond or a learner to catch up. etcdctl gives up after 5 s, and must get the reason before."""
+CHANGE_S = 60.0
+"""How long one call follows a change. The limit also ends the calls whose clients have gone."""
 
 
 def _of_leader(ask: Ask) -> Plan:
@@ -52,17 +58,30 @@ def members(request: Any) -> Plan:  # noqa: ARG001 -- every answer is that of th
 
 def add(request: Any) -> Plan:
     """Serve MemberAdd. The new node must run already, without a cluster."""
-    if len(request.peerURLs) != 1:
-        raise refused(Status.INVALID_ARGUMENT, "given member URLs are invalid")
-    url = str(request.peerURLs[0])
-    address = urlsplit(url).netloc or url
+    address = _address(request.peerURLs)
     answer = messages.MemberAddResponse()
-    yield from _change("add", address, request.isLearner)
+    try:
+        yield from _change("add", address, request.isLearner)
+    except EtcdError as refusal:
+        if refusal.code != MemberExists.code:
+            raise
+        why = f"cannot add {address}: the node belongs to another cluster; restart it with an empty data directory"
+        raise refused(Status.FAILED_PRECONDITION, why) from None
     _listed(answer, (yield from _of_leader(Ask("members"))))
     for member in answer.members:
         if member.name == address:
             answer.member.CopyFrom(member)
     return answer
+
+
+def _address(urls: Sequence[str]) -> str:
+    """The Raft address in the peer URLs of a new member. Raises EtcdError."""
+    if len(urls) > 1:
+        raise refused(Status.INVALID_ARGUMENT, "a member has one peer URL; give the node's raft_advertise")
+    try:
+        return urlsplit(urls[0]).netloc or urls[0]
+    except (IndexError, ValueError):
+        raise refused(Status.INVALID_ARGUMENT, "given member URLs are invalid") from None
 
 
 def remove(request: Any) -> Plan:
@@ -82,10 +101,31 @@ def _changed(action: str, member: int, answer: Any) -> Plan:
 
 def _change(action: str, member: str, learner: bool) -> Plan:
     """Repeat the request until the change is done. The node answers as soon as it knows more."""
+    started_at = monotonic()
     while True:
         reply = yield from _of_leader(Ask("change_members", (action, member, learner)))
         if reply[R_RESULT]["done"]:
             return reply
+        _check_progress(action, member, reply[R_RESULT], monotonic() - started_at)
+
+
+def _check_progress(action: str, member: str, state: dict[str, Any], waited_s: float) -> None:
+    """Raise EtcdError with the reason if an unfinished change has waited long enough."""
+    if waited_s >= START_S and action == "add" and not state["node_id"]:
+        raise refused(
+            Status.FAILED_PRECONDITION,
+            f"cannot add {member}: no node responds at this address; start the node first, with members of this cluster as its "
+            "seed_nodes, then add it",
+        )
+    if waited_s >= START_S and action == "promote" and state["entries"]:
+        raise refused(
+            Status.FAILED_PRECONDITION, "can only promote a learner member which is in sync with leader"
+        )
+    if waited_s >= CHANGE_S:
+        raise refused(
+            Status.DEADLINE_EXCEEDED,
+            f"the membership change ({action} {member}) is still in progress: {state['waiting']}; repeat the request to keep waiting",
+        )
 
 
 def move_leader(request: Any) -> Plan:

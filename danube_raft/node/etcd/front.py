@@ -1,4 +1,4 @@
-"""Takes each request that arrives at the port, and finds out what serves it: every method of the API is in one of two tables.
+"""Takes each request that arrives at the port, and finds out what serves it: the methods of the etcd API are in two tables.
 
 It also tracks whether the node has a leader, and ends the calls that need one.
 """
@@ -8,13 +8,26 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Mapping
 from functools import partial
-from typing import Final, TypeAlias
+from typing import Final
 
 from danube_raft.grpc.call import GrpcCall, Rpc, Status
 from danube_raft.grpc.exchange import Caller, Exchange
-from danube_raft.node.etcd import cluster, election, kv, lease, locks, maintenance, watch
-from danube_raft.node.etcd.gateway import PATHS, JsonCall, answer_plain, refuse
+from danube_raft.node.etcd import (
+    cluster,
+    election,
+    kv,
+    lease,
+    locks,
+    maintenance,
+    probes,
+    range_stream,
+    unsupported,
+    watch,
+)
+from danube_raft.node.etcd.gateway import PATHS, JsonCall, answer, refuse
+from danube_raft.node.etcd.health import Health
 from danube_raft.node.etcd.messages import METHODS, Method
+from danube_raft.node.etcd.metrics import Metrics, serve_metrics
 from danube_raft.node.etcd.service import Client, Service, serve_once
 from danube_raft.node.handler import EVERYBODY, on_behalf
 from danube_raft.node.transport.node_link import NodeLink, Reply
@@ -22,6 +35,7 @@ from danube_raft.wire.client import R_RESULT, R_STATUS
 
 NEEDS_LEADER = "hasleader"
 """Metadata of a call that must end when the node has lost the leader."""
+JSON_NEEDS_LEADER = f"grpc-metadata-{NEEDS_LEADER}"
 LEADERLESS_S: Final = 3.0
 """Calls that are open go on without a leader for this time, as with etcd: an election is much shorter."""
 POLL_MS: Final = 10_000
@@ -29,9 +43,7 @@ CHECK_MS: Final = 1_000
 AGAIN_S: Final = 0.1
 SWEEP_MIN: Final = 100
 CLIENTS_KEPT: Final = 1_000
-
-Metrics: TypeAlias = Callable[[Callable[[bytes | None], None]], None]
-"""Calls back with the node's metrics in the Prometheus text format, or with None if they are unavailable."""
+VERSIONS: Final = dict.fromkeys(("etcdserver", "etcdcluster", "storage"), maintenance.VERSION)
 
 ONCE: Final[Mapping[str, Service]] = {
     "/etcdserverpb.KV/Range": kv.find,
@@ -50,6 +62,7 @@ ONCE: Final[Mapping[str, Service]] = {
     "/etcdserverpb.Maintenance/Alarm": maintenance.alarm,
     "/etcdserverpb.Maintenance/Status": maintenance.status,
     "/etcdserverpb.Maintenance/Defragment": maintenance.defragment,
+    "/etcdserverpb.Maintenance/Hash": maintenance.hash_all,
     "/etcdserverpb.Maintenance/HashKV": maintenance.hash_kv,
     "/etcdserverpb.Maintenance/MoveLeader": cluster.move_leader,
     "/etcdserverpb.Auth/AuthStatus": maintenance.auth_status,
@@ -60,14 +73,13 @@ ONCE: Final[Mapping[str, Service]] = {
     "/v3electionpb.Election/Proclaim": election.proclaim,
     "/v3electionpb.Election/Leader": election.leader,
     "/v3electionpb.Election/Resign": election.resign,
-    "/grpc.health.v1.Health/Check": maintenance.health,
 }
 """One message, one answer."""
 STREAMS: Final[Mapping[str, Callable[[Rpc, Client], None]]] = {
+    "/etcdserverpb.KV/RangeStream": range_stream.serve,
     "/etcdserverpb.Watch/Watch": watch.serve,
     "/etcdserverpb.Lease/LeaseKeepAlive": lease.keep_alive,
     "/v3electionpb.Election/Observe": election.observe,
-    "/grpc.health.v1.Health/Watch": maintenance.watch_health,
 }
 
 
@@ -77,6 +89,10 @@ SERVED: Final[Mapping[str, Callable[[Rpc, Client], None]]] = {
 }
 
 
+def _end_leaderless(call: Rpc) -> None:
+    call.finish(status=Status.UNAVAILABLE, text="etcdserver: no leader")
+
+
 class Front:
     """Serves the requests of all connections."""
 
@@ -84,9 +100,17 @@ class Front:
         self._link = link
         self._metrics = metrics
         self._has_keys = has_keys
+        self._health = Health()
+        self._served = {
+            **SERVED,
+            "/grpc.health.v1.Health/Check": partial(serve_once, self._health.check),
+            "/grpc.health.v1.Health/Watch": self._health.watch,
+        }
+        self._prober = Client(link, on_behalf(EVERYBODY if has_keys else b""))
+        """Runs the health checks, which reveal no data and so need no permission of the caller."""
         self.has_leader = True
         self._clients: dict[Caller, Client] = {}
-        self._needing: set[GrpcCall] = set()
+        self._needing: set[Rpc] = set()
         """Calls that need a leader, and some that are over."""
         self._sweep_at = SWEEP_MIN
         """The size at which those that are over are removed."""
@@ -105,31 +129,53 @@ class Front:
             method = METHODS[path]
             call = GrpcCall(exchange, method.decode)
             if fields.get(NEEDS_LEADER) != "true" or self._admit_needing(call, method):
-                SERVED[path](call, self._client(exchange.caller))
+                self._served[path](call, self._client(exchange.caller))
         else:
             self._serve_other(exchange, path)
 
     def _serve_other(self, exchange: Exchange, path: str) -> None:
         fields = exchange.headers.fields
         if fields.get("content-type", "").startswith("application/grpc"):
-            call = GrpcCall(exchange, bytes)
-            call.on_end = lambda: call.finish(status=Status.UNIMPLEMENTED, text=f"unknown method {path}")
-        elif path in PATHS and fields[":method"] == "POST":
-            SERVED[PATHS[path]](JsonCall(exchange, PATHS[path]), self._client(exchange.caller))
+            # At once, because the client of a streaming method waits for a response before it ends its request.
+            GrpcCall(exchange, bytes).finish(status=Status.UNIMPLEMENTED, text=unsupported.of_method(path))
+            return
+        if path.startswith("/v3beta/"):
+            path = path.replace("/v3beta/", "/v3/", 1)
+        if path in PATHS and fields[":method"] == "POST":
+            self._serve_json(exchange, PATHS[path])
         else:
             # An earlier answer would reset the stream, and a client that is still sending may report that instead of the answer.
             exchange.on_end = lambda: self._serve_plain(exchange, path)
 
+    def _serve_json(self, exchange: Exchange, path: str) -> None:
+        call = JsonCall(exchange, path)
+        if exchange.headers.fields.get(JSON_NEEDS_LEADER) != "true":
+            self._served[path](call, self._client(exchange.caller))
+        elif not self.has_leader:
+            call.on_end = partial(_end_leaderless, call)
+        elif self._admit_needing(call, METHODS[path]):
+            self._served[path](call, self._client(exchange.caller))
+
     def _serve_plain(self, exchange: Exchange, path: str) -> None:
         if path in PATHS:
             refuse(exchange, 501, Status.UNIMPLEMENTED, "Method Not Allowed")
-        elif not answer_plain(exchange, path, self.has_leader):
+        elif path == "/version":
+            answer(exchange, 200, VERSIONS)
+        elif path in probes.PATHS:
+            probes.serve(exchange, path, self._prober, self.has_leader)
+        elif path == "/metrics" and self._metrics is not None:
+            user = self._name(exchange.caller.user)
+            is_open = not self._has_keys or user == EVERYBODY
+            serve_metrics(exchange, self._client(exchange.caller), self._metrics, None if is_open else user)
+        elif reason := unsupported.of_route(path):
+            refuse(exchange, 501, Status.UNIMPLEMENTED, reason)
+        else:
             refuse(exchange, 404, Status.NOT_FOUND, "Not Found")
 
-    def _admit_needing(self, call: GrpcCall, method: Method) -> bool:
+    def _admit_needing(self, call: Rpc, method: Method) -> bool:
         """Whether a call that needs a leader may go on. If there is no leader, this ends the call."""
         if not self.has_leader:
-            call.finish(status=Status.UNAVAILABLE, text="etcdserver: no leader")
+            _end_leaderless(call)
             return False
         if method.has_many_answers:
             self._needing.add(call)
@@ -154,12 +200,15 @@ class Front:
         if user is None:
             # Without certificates, the port listens on loopback only.
             return EVERYBODY
+        if self._link.config.etcd_certificates_admin:
+            return EVERYBODY
         # No user is called so, and a certificate must not say it either.
         return b"" if user.encode() == EVERYBODY else user.encode()
 
     def leader_changed(self, has_leader: bool) -> None:
         """The node has found a leader, or lost it."""
         self.has_leader = has_leader
+        self._health.set_serving(has_leader)
         if has_leader and self._ending is not None:
             self._ending.cancel()
             self._ending = None
@@ -172,7 +221,7 @@ class Front:
         calls, self._needing = self._needing, set()
         for call in calls:
             if not call.exchange.is_over:
-                call.finish(status=Status.UNAVAILABLE, text="etcdserver: no leader")
+                _end_leaderless(call)
 
 
 class LeaderPoll:

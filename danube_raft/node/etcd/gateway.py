@@ -6,17 +6,18 @@ and `code`: APISIX reads the first, others the second.
 
 from __future__ import annotations
 
+import asyncio
 import json
 import re
 from collections.abc import Callable
+from functools import partial
 from typing import Any, Final
 
 from google.protobuf import json_format
 
 from danube_raft.grpc.call import Status
-from danube_raft.grpc.exchange import Exchange, ignore
+from danube_raft.grpc.exchange import Exchange, Fields, ignore
 from danube_raft.grpc.limits import MESSAGE_BYTES
-from danube_raft.node.etcd.maintenance import VERSION
 from danube_raft.node.etcd.messages import METHODS
 
 _CALLS: Final = """
@@ -51,41 +52,28 @@ HTTP_STATUS: Final = {
 _JSON: Final = {"content-type": "application/json"}
 _SPACE: Final = re.compile(r"\s*")
 _BASE64: Final = re.compile(r"[A-Za-z0-9+/_-]*={0,2}")
-_VERSIONS: Final = {"etcdserver": VERSION, "etcdcluster": VERSION, "storage": VERSION}
 
 
 def _packed(value: Any) -> bytes:
     return json.dumps(value, separators=(",", ":")).encode()
 
 
-def answer(exchange: Exchange, status: int, value: Any) -> None:
-    """Answer with one JSON value."""
-    body = _packed(value)
-    exchange.begin(status, {**_JSON, "content-length": str(len(body))})
+def respond(exchange: Exchange, status: int, body: bytes, fields: Fields) -> None:
+    """Send a whole response."""
+    exchange.begin(status, {**fields, "content-length": str(len(body))})
     if exchange.headers.fields[":method"] != "HEAD":
         exchange.write(body)
     exchange.finish()
 
 
+def answer(exchange: Exchange, status: int, value: Any) -> None:
+    """Answer with one JSON value."""
+    respond(exchange, status, _packed(value), _JSON)
+
+
 def refuse(exchange: Exchange, http: int, status: Status, text: str) -> None:
     """Answer with an error."""
     answer(exchange, http, {"error": text, "code": int(status), "message": text})
-
-
-def answer_plain(exchange: Exchange, path: str, has_leader: bool) -> bool:
-    """Answer a request that is no call; False: there is no such path."""
-    if path == "/version":
-        answer(exchange, 200, _VERSIONS)
-    elif path in ("/health", "/livez", "/readyz"):
-        is_fine = has_leader or path == "/livez"
-        answer(
-            exchange,
-            200 if is_fine else 503,
-            {"health": str(is_fine).lower(), "reason": "" if is_fine else "RAFT NO LEADER"},
-        )
-    else:
-        return False
-    return True
 
 
 def _check_base64(descriptor: Any, message: dict[str, Any]) -> None:
@@ -114,6 +102,10 @@ class JsonCall:
         self._has_begun = False
         exchange.on_data = self._receive
         exchange.on_end = self._end
+        if (timeout_ms := exchange.headers.timeout_ms) is not None:
+            # A gRPC client enforces its own deadline. A JSON client relies on the server.
+            expire = partial(self.finish, None, Status.DEADLINE_EXCEEDED, "context deadline exceeded")
+            exchange.timer = asyncio.get_running_loop().call_later(timeout_ms / 1_000, expire)
 
     def _receive(self, data: bytes) -> None:
         self._size += len(data)
@@ -165,8 +157,12 @@ class JsonCall:
                 answer(self.exchange, 200, {} if message is None else self._plain(message))
             return
         if status:
-            http = HTTP_STATUS[status]
-            self.exchange.write(
-                _packed({"error": {"grpc_code": int(status), "http_code": http, "message": text}}) + b"\n"
-            )
+            # etcd 3.6 sends `code`. Clients written for earlier versions read `grpc_code` and `http_code`.
+            error = {
+                "code": int(status),
+                "grpc_code": int(status),
+                "http_code": HTTP_STATUS[status],
+                "message": text,
+            }
+            self.exchange.write(_packed({"error": error}) + b"\n")
         self.exchange.finish()

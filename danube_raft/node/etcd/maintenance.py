@@ -1,4 +1,4 @@
-"""Maintenance, and what clients ask of Auth and Health."""
+"""Maintenance, and what clients ask of Auth."""
 
 from __future__ import annotations
 
@@ -6,22 +6,24 @@ from collections.abc import Iterable
 from typing import Any, Final
 from zlib import crc32
 
-from danube_raft.grpc.call import Rpc, Status
-from danube_raft.grpc.exchange import ignore
+from danube_raft.grpc.call import Status
 from danube_raft.kv.limits import MAX_STATE_BYTES
 from danube_raft.node.etcd import messages
 from danube_raft.node.etcd.records import answered, refused
-from danube_raft.node.etcd.service import Ask, Client, Plan
+from danube_raft.node.etcd.service import Ask, Plan
+from danube_raft.node.transport.node_link import Reply
 from danube_raft.wire.byte_key import bytes_of
 from danube_raft.wire.client import R_NODE_ID, R_RESULT, R_TERM, STALE
 
 VERSION: Final = "3.6.0"
 """The version of etcd whose API this is. Clients choose by it what they use."""
-NO_SPACE: Final = 1
+ALARMS: Final = {1: "nospace", 2: "corrupt"}
+"""The node's name for each of etcd's alarm types."""
+_ALARM_TYPES: Final = {kind: number for number, kind in ALARMS.items()}
+GET, ACTIVATE, DEACTIVATE = range(3)
 SMALLEST: Final = 4_096
 EMPTY_HASH: Final = 1
 """Of a store without keys. JSON would leave out a 0."""
-SERVING, NOT_SERVING = 1, 2
 
 
 def status(request: Any) -> Plan:  # noqa: ARG001 -- it is empty
@@ -32,23 +34,46 @@ def status(request: Any) -> Plan:  # noqa: ARG001 -- it is empty
     answer = messages.StatusResponse(
         version=VERSION, storageVersion=VERSION, raftTerm=reply[R_TERM], leader=found["leader_id"], dbSize=size, dbSizeInUse=size,
         dbSizeQuota=MAX_STATE_BYTES, raftIndex=found["commit_index"], raftAppliedIndex=found["applied_index"],
-        isLearner=any(row["node_id"] == found["node_id"] and row["kind"] == "learner" for row in found.get("members", ())),
+        isLearner=is_learner(reply),
     )  # fmt: skip
     if not answer.leader:
         answer.errors.append("etcdserver: no leader")
-    if found.get("full"):
-        answer.errors.append(f"memberID:{reply[R_NODE_ID]} alarm:NOSPACE")
+    answer.errors.extend(f"memberID:{member} alarm:{kind.upper()}" for member, kind in alarms_of(reply))
     return answered(answer, reply)
 
 
-def alarm(request: Any) -> Plan:
-    """Serve Alarm. The only one is a full store, which nobody can switch."""
-    if request.action:
-        raise refused(Status.UNIMPLEMENTED, "alarms follow the state of the store")
-    reply = yield Ask("status")
-    answer = messages.AlarmResponse()
+def is_learner(reply: Reply) -> bool:
+    """Whether the node that sent this status reply is a learner."""
+    found = reply[R_RESULT]
+    return any(
+        row["node_id"] == found["node_id"] and row["kind"] == "learner" for row in found.get("members", ())
+    )
+
+
+def alarms_of(reply: Reply) -> list[tuple[int, str]]:
+    """The member id and kind of each active alarm in a status reply. A full store counts as an alarm of this node."""
+    found = {(member, kind) for member, kind in reply[R_RESULT].get("alarms", ())}
     if reply[R_RESULT].get("full"):
-        answer.alarms.add(memberID=reply[R_NODE_ID], alarm=NO_SPACE)
+        found.add((reply[R_NODE_ID], "nospace"))
+    return sorted(found)
+
+
+def alarm(request: Any) -> Plan:
+    """Serve Alarm: list, activate or disarm. The alarm of a full store clears only when space is freed."""
+    if request.action not in (GET, ACTIVATE, DEACTIVATE) or (request.alarm and request.alarm not in ALARMS):
+        raise refused(Status.INVALID_ARGUMENT, "unknown alarm action or type")
+    answer = messages.AlarmResponse()
+    if request.action != GET and request.alarm:
+        is_active = request.action == ACTIVATE
+        reply = yield Ask("alarm", (request.memberID, ALARMS[request.alarm], is_active))
+        if is_active or reply[R_RESULT]:
+            answer.alarms.add(memberID=request.memberID, alarm=request.alarm)
+        return answered(answer, reply)
+    reply = yield Ask("status")
+    if request.action == GET:
+        for member, kind in alarms_of(reply):
+            if request.alarm in (0, _ALARM_TYPES[kind]):
+                answer.alarms.add(memberID=member, alarm=_ALARM_TYPES[kind])
     return answered(answer, reply)
 
 
@@ -56,6 +81,12 @@ def defragment(request: Any) -> Plan:  # noqa: ARG001
     """Serve Defragment: there is nothing to do. As with etcd, the answer has no header."""
     yield Ask("status")
     return messages.DefragmentResponse()
+
+
+def hash_all(request: Any) -> Plan:  # noqa: ARG001
+    """Serve Hash. etcd hashes its database file; this is the hash of the current keys."""
+    found = yield from hash_kv(messages.HashKVRequest())
+    return messages.HashResponse(header=found.header, hash=found.hash)
 
 
 def hash_kv(request: Any) -> Plan:
@@ -91,20 +122,3 @@ def auth_status(request: Any) -> Plan:  # noqa: ARG001
 def authenticate(request: Any) -> Plan:  # noqa: ARG001
     """Serve Authenticate."""
     raise refused(Status.FAILED_PRECONDITION, "authentication is not enabled")
-
-
-def health(request: Any) -> Plan:  # noqa: ARG001
-    """Serve Check: whether the node knows a leader."""
-    reply = yield Ask("status")
-    return messages.HealthCheckResponse(status=SERVING if reply[R_RESULT]["leader_id"] else NOT_SERVING)
-
-
-def watch_health(call: Rpc, client: Client) -> None:
-    """Serve Watch of the health service: the present state, and the call stays open."""
-
-    def take(request: Any) -> None:
-        call.on_message = ignore
-        client.run(health(request), lambda answer: call.send(answer.SerializeToString()), lambda _: None)
-
-    call.open()
-    call.on_message = take

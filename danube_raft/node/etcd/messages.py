@@ -27,6 +27,7 @@ RangeRequest: 1 key bytes, 2 range_end bytes, 3 limit int64, 4 revision int64, 5
 RangeRequest.SortOrder = 0 NONE, 1 ASCEND, 2 DESCEND
 RangeRequest.SortTarget = 0 KEY, 1 VERSION, 2 CREATE, 3 MOD, 4 VALUE
 RangeResponse: 1 header ResponseHeader, 2 kvs *KeyValue, 3 more bool, 4 count int64
+RangeStreamResponse: 1 range_response RangeResponse
 PutRequest: 1 key bytes, 2 value bytes, 3 lease int64, 4 prev_kv bool, 5 ignore_value bool, 6 ignore_lease bool
 PutResponse: 1 header ResponseHeader, 2 prev_kv KeyValue
 DeleteRangeRequest: 1 key bytes, 2 range_end bytes, 3 prev_kv bool
@@ -41,6 +42,7 @@ ResponseOp: 1 response_range RangeResponse |response, 2 response_put PutResponse
 CompactionRequest: 1 revision int64, 2 physical bool
 CompactionResponse: 1 header ResponseHeader
 /etcdserverpb.KV/Range RangeRequest RangeResponse
+/etcdserverpb.KV/RangeStream RangeRequest *RangeStreamResponse
 /etcdserverpb.KV/Put PutRequest PutResponse
 /etcdserverpb.KV/DeleteRange DeleteRangeRequest DeleteRangeResponse
 /etcdserverpb.KV/Txn TxnRequest TxnResponse
@@ -94,6 +96,8 @@ StatusRequest:
 StatusResponse: 1 header ResponseHeader, 2 version string, 3 dbSize int64, 4 leader uint64, 5 raftIndex uint64, 6 raftTerm uint64, 7 raftAppliedIndex uint64, 8 errors *string, 9 dbSizeInUse int64, 10 isLearner bool, 11 storageVersion string, 12 dbSizeQuota int64
 DefragmentRequest:
 DefragmentResponse: 1 header ResponseHeader
+HashRequest:
+HashResponse: 1 header ResponseHeader, 2 hash uint32
 HashKVRequest: 1 revision int64
 HashKVResponse: 1 header ResponseHeader, 2 hash uint32, 3 compact_revision int64, 4 hash_revision int64
 MoveLeaderRequest: 1 targetID uint64
@@ -101,6 +105,7 @@ MoveLeaderResponse: 1 header ResponseHeader
 /etcdserverpb.Maintenance/Alarm AlarmRequest AlarmResponse
 /etcdserverpb.Maintenance/Status StatusRequest StatusResponse
 /etcdserverpb.Maintenance/Defragment DefragmentRequest DefragmentResponse
+/etcdserverpb.Maintenance/Hash HashRequest HashResponse
 /etcdserverpb.Maintenance/HashKV HashKVRequest HashKVResponse
 /etcdserverpb.Maintenance/MoveLeader MoveLeaderRequest MoveLeaderResponse
 
@@ -135,7 +140,7 @@ ResignResponse: 1 header ResponseHeader
 
 HealthCheckRequest: 1 service string
 HealthCheckResponse: 1 status HealthCheckResponse.ServingStatus
-HealthCheckResponse.ServingStatus = 0 UNKNOWN, 1 SERVING, 2 NOT_SERVING
+HealthCheckResponse.ServingStatus = 0 UNKNOWN, 1 SERVING, 2 NOT_SERVING, 3 SERVICE_UNKNOWN
 /grpc.health.v1.Health/Check HealthCheckRequest HealthCheckResponse
 /grpc.health.v1.Health/Watch HealthCheckRequest *HealthCheckResponse
 """

@@ -4,6 +4,9 @@ It sends requests as any client does, but only to this node, and never twice: et
 loop leaves in one frame; on an overloaded host, the frame may wait for more (`batch_window.py`). Each request gets one answer: that of the node, or
 Uncertain if the node was lost or does not answer. A watch gets all of its frames, and after a lost connection `LOST`, so that it can begin again.
 
+While the node is down or reads nothing, requests wait here and not in ZeroMQ. So the queue has a limit, beyond which requests fail with Overloaded,
+and a request that timed out in the queue is never sent.
+
 `user` is a frame that names for whom it asks (`on_behalf` in `node/handler.py`). With keys, the node's own key proves that it may say so.
 """
 
@@ -13,7 +16,7 @@ import asyncio
 import itertools
 import logging
 from collections import defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from time import monotonic
 from typing import Any, Final
 
@@ -21,13 +24,13 @@ import zmq
 from zmq.utils.monitor import recv_monitor_message
 
 from danube_raft.config import Config
-from danube_raft.errors import Uncertain
+from danube_raft.errors import Overloaded, Uncertain
 from danube_raft.node.host import processor_times
 from danube_raft.node.transport.authenticator import prove
 from danube_raft.node.transport.batch_window import BatchWindow
 from danube_raft.node.transport.local_edge import open_context
 from danube_raft.wire import codec
-from danube_raft.wire.client import R_RESULT, VERSION
+from danube_raft.wire.client import R_RESULT, TIMEOUT_MS, VERSION
 from danube_raft.wire.keys import CLIENT_PORT, NodeKeys
 from danube_raft.wire.limits import FRAME_BYTES, FRAME_REQUESTS, REQUEST_MS, WATCH_SILENCE_MS
 from danube_raft.wire.operations import POLLS
@@ -36,7 +39,15 @@ Reply = tuple[Any, ...]
 """As it comes from the node, see `wire/client.py`."""
 Done = Callable[[Reply], None]
 
-_MORE = int(zmq.SNDMORE)
+_MORE, _NOBLOCK = int(zmq.SNDMORE), int(zmq.NOBLOCK)
+WAITING_MAX = 100_000
+"""Requests without an answer, whether they were sent or not."""
+QUEUE_BYTES = 128 << 20
+"""Requests that were not sent yet."""
+REQUEST_COST = 200
+"""What a request counts in `QUEUE_BYTES` beside its packed size."""
+SOCKET_FRAMES = 32
+"""Frames that ZeroMQ holds for a node that is connected but does not read."""
 SWEEP_S = 1.0
 """How often to look for requests that the node has not answered."""
 KEEP_ALIVE_S = WATCH_SILENCE_MS / 3_000
@@ -46,6 +57,7 @@ LATE_MS = 1_000
 RECONNECT_MS = 20
 LOST: Final = (VERSION, 0, Uncertain.code, 0, 0, 0, 0, "the connection to this node was lost", None)
 """The answer to everything that was under way when the connection was lost."""
+FULL: Final = (VERSION, 0, Overloaded.code, 0, 0, 0, 0, "too many requests are waiting for this node", None)
 
 
 log = logging.getLogger("danube_raft.etcd")
@@ -57,6 +69,20 @@ def _pass_on(done: Done, reply: Reply) -> None:
         done(reply)
     except Exception:
         log.exception("an answer was lost")
+
+
+def _frames(requests: list[bytes]) -> Iterator[list[bytes]]:
+    """Split packed requests into frames that every node accepts."""
+    frame: list[bytes] = []
+    size = 0
+    for request in requests:
+        if frame and (len(frame) == FRAME_REQUESTS or size + len(request) > FRAME_BYTES):
+            yield frame
+            frame, size = [], 0
+        frame.append(request)
+        size += len(request)
+    if frame:
+        yield frame
 
 
 class NodeLink:
@@ -75,20 +101,25 @@ class NodeLink:
         self._context = open_context(io_threads=1)
         self._socket = self._context.socket(zmq.DEALER)
         self._socket.linger = 0
-        self._socket.set_hwm(0)
+        self._socket.rcvhwm, self._socket.sndhwm = 0, SOCKET_FRAMES
+        # Without a connection, a send fails. What ZeroMQ holds is dropped with the connection.
+        self._socket.immediate = True
         self._socket.reconnect_ivl = RECONNECT_MS
         self._monitor = self._socket.get_monitor_socket(zmq.EVENT_DISCONNECTED)
         if keys is not None:
             prove(self._socket, keys.cluster[0], CLIENT_PORT, keys.own)
         self._socket.connect(address)
         self._numbers = itertools.count(1)
-        self._waiting: dict[int, tuple[Done, float]] = {}
-        """By id: who gets the answer, and when it counts as lost."""
+        self._waiting: dict[int, tuple[Done, float, bytes]] = {}
+        """By id: who gets the answer, when it counts as lost, and the user."""
         self._watches: dict[int, tuple[Done, bytes]] = {}
         """By id: who gets the frames, and for whom the node serves it."""
         self._keep_alive_at = 0.0
-        self._requests: defaultdict[bytes, list[bytes]] = defaultdict(list)
-        """By user: the packed requests of the next batch."""
+        self._requests: defaultdict[bytes, dict[int, bytes]] = defaultdict(dict)
+        """By user and id: the packed requests of the next batch."""
+        self._queued_bytes = 0
+        self._is_blocked = False
+        """Whether the socket has not taken all of the last batch."""
         self._held = 0
         """How many of them get an answer."""
         self._polls = 0
@@ -119,11 +150,18 @@ class NodeLink:
     ) -> int:
         """Send a request for this user. `done` gets the answer. Returns its number."""
         number = next(self._numbers)
+        # The process's own few requests name no user. They must get through, or an overload would look like a lost leader.
+        if user and (len(self._waiting) >= WAITING_MAX or self._queued_bytes >= QUEUE_BYTES):
+            self._loop.call_soon(_pass_on, done, FULL)
+            return number
         if op in POLLS:
             done = self._counted_as_poll(done)
-        self._waiting[number] = done, monotonic() + (min(timeout_ms, REQUEST_MS) + LATE_MS) / 1_000
-        request = (VERSION, op, number, timeout_ms, consistency, None, None, None, None, *arguments)
-        self._requests[user].append(self._pack(request))
+        packed = self._pack(
+            (VERSION, op, number, timeout_ms, consistency, None, None, None, None, *arguments)
+        )
+        self._waiting[number] = done, monotonic() + (min(timeout_ms, REQUEST_MS) + LATE_MS) / 1_000, user
+        self._requests[user][number] = packed
+        self._queued_bytes += len(packed) + REQUEST_COST
         self._held += 1
         if not self._is_due:
             if self._held >= self._window.enough:
@@ -144,7 +182,17 @@ class NodeLink:
         """Wait no longer for the answer to a request. It gets `LOST`."""
         waiting = self._waiting.pop(number, None)
         if waiting is not None:
-            waiting[0](LOST)
+            done, _, user = waiting
+            self._dequeue(user, number)
+            _pass_on(done, LOST)
+
+    def _dequeue(self, user: bytes, number: int) -> None:
+        """Remove a request from the queue, if it is still there."""
+        queue = self._requests.get(user)
+        if queue is not None and number in queue:
+            self._queued_bytes -= len(queue.pop(number)) + REQUEST_COST
+            if not queue:
+                del self._requests[user]
 
     @property
     def watches(self) -> int:
@@ -164,20 +212,29 @@ class NodeLink:
         """Begin a watch. `frame` gets each answer to it, until `forget`. Returns its number."""
         number = next(self._numbers)
         self._watches[number] = frame, user
-        self._post(user, (VERSION, op, number, None, None, None, None, None, None, *arguments))
+        if self._queued_bytes >= QUEUE_BYTES:
+            self._loop.call_later(SWEEP_S, self._lose_watch, number)
+        else:
+            self._post(user, op, number, arguments)
         return number
+
+    def _lose_watch(self, number: int) -> None:
+        if number in self._watches:
+            _pass_on(self._watches.pop(number)[0], LOST)
 
     def tell(self, user: bytes, op: str, *arguments: Any) -> None:
         """Send a request whose answer does not matter."""
-        self._post(user, (VERSION, op, next(self._numbers), None, None, None, None, None, None, *arguments))
+        self._post(user, op, next(self._numbers), arguments)
 
     def forget(self, number: int) -> None:
         """Ignore all further frames of a watch."""
         self._watches.pop(number, None)
 
-    def _post(self, user: bytes, request: tuple[Any, ...]) -> None:
+    def _post(self, user: bytes, op: str, number: int, arguments: tuple[Any, ...]) -> None:
         """Send a request about a watch. It never waits for others: the watch may need its credit."""
-        self._requests[user].append(self._pack(request))
+        packed = self._pack((VERSION, op, number, None, None, None, None, None, None, *arguments))
+        self._requests[user][number] = packed
+        self._queued_bytes += len(packed) + REQUEST_COST
         if not self._is_due:
             self._send_soon()
 
@@ -191,12 +248,13 @@ class NodeLink:
     def _send_batch(self) -> None:
         if self._socket.closed:
             return
-        requests, self._requests = self._requests, defaultdict(list)
         self._window.count(len(self._waiting) - self._polls)
-        self._window.sent(self._held, monotonic())
+        if self._held or not self._is_blocked:
+            # The rest of a blocked batch is not a new batch.
+            self._window.sent(self._held, monotonic())
         self._held, self._sending, self._is_due = 0, None, False
-        for user, packed in requests.items():
-            self._send(user, packed)
+        if not self._is_blocked or self._events() & zmq.POLLOUT:
+            self._is_blocked = not all(map(self._send, list(self._requests)))
         # The descriptor reports a message only once, and sending may have taken that report away.
         self._receive()
 
@@ -206,23 +264,53 @@ class NodeLink:
             frame = self._socket.recv(zmq.NOBLOCK, copy=False)
             if not frame.more:
                 self._take(frame.bytes)
+        if self._is_blocked and not self._is_due and self._events():
+            # The socket takes more, or this query has taken the report of a message away. The next batch handles both.
+            self._send_soon()
 
-    def _send(self, user: bytes, requests: list[bytes]) -> None:
-        frame: list[bytes] = []
-        size = 0
-        for request in requests:
-            if frame and (len(frame) == FRAME_REQUESTS or size + len(request) > FRAME_BYTES):
-                self._send_frame(user, frame)
-                frame, size = [], 0
-            frame.append(request)
-            size += len(request)
-        self._send_frame(user, frame)
+    def _events(self) -> int:
+        return int(self._socket.getsockopt(zmq.EVENTS))
 
-    def _send_frame(self, user: bytes, requests: list[bytes]) -> None:
-        if user:
-            self._socket.send(user, _MORE)
-            self._socket.send(b"", _MORE)
-        self._socket.send(b"".join(requests))
+    def _send(self, user: bytes) -> bool:
+        """Send the requests of a user. Returns whether the socket took all of them; the rest stays in the queue."""
+        if self._is_blocked:
+            self._shorten_timeouts(user)
+        queue = self._requests.pop(user, {})
+        requests, sent = list(queue.values()), 0
+        for frame in _frames(requests):
+            body = b"".join(frame)
+            if not self._send_frame(user, body):
+                self._requests[user] = dict(itertools.islice(queue.items(), sent, None))
+                return False
+            sent += len(frame)
+            self._queued_bytes -= len(body) + len(frame) * REQUEST_COST
+        return True
+
+    def _shorten_timeouts(self, user: bytes) -> None:
+        """Deduct the time that requests have spent in the queue, because the node counts from their arrival. Drop those with none left."""
+        queue, now = self._requests[user], monotonic()
+        for number in queue.keys() & self._waiting.keys():
+            left_ms = int((self._waiting[number][1] - now) * 1_000) - LATE_MS
+            if left_ms <= 0:
+                self._dequeue(user, number)
+                continue
+            (request,) = codec.unpack_stream(queue[number])
+            packed = self._pack((*request[:TIMEOUT_MS], left_ms, *request[TIMEOUT_MS + 1 :]))
+            self._queued_bytes += len(packed) - len(queue[number])
+            queue[number] = packed
+
+    def _send_frame(self, user: bytes, body: bytes) -> bool:
+        """Returns whether the socket took the frame. Once ZeroMQ has taken the first part of a message, the others never block."""
+        try:
+            if user:
+                self._socket.send(user, _MORE | _NOBLOCK)
+                self._socket.send(b"", _MORE)
+                self._socket.send(body)
+            else:
+                self._socket.send(body, _NOBLOCK)
+        except zmq.Again:
+            return False
+        return True
 
     def _take(self, body: bytes) -> None:
         first = self._first
@@ -241,16 +329,18 @@ class NodeLink:
             recv_monitor_message(self._monitor, zmq.NOBLOCK)
             waiting, self._waiting = self._waiting, {}
             watches, self._watches = self._watches, {}
-            for done, _ in waiting.values():
+            self._requests.clear()
+            self._queued_bytes = 0
+            for done, _, _ in waiting.values():
                 _pass_on(done, LOST)
             for frame, _ in watches.values():
                 _pass_on(frame, LOST)
 
     def _sweep(self) -> None:
         now = monotonic()
-        for number in [number for number, (_, until) in self._waiting.items() if until < now]:
-            _pass_on(self._waiting.pop(number)[0], LOST)
-        if now >= self._keep_alive_at:
+        for number in [number for number, (_, until, _) in self._waiting.items() if until < now]:
+            self.abandon(number)
+        if now >= self._keep_alive_at and self._queued_bytes < QUEUE_BYTES:
             self._keep_alive_at = now + KEEP_ALIVE_S
             for number, (_, user) in self._watches.items():
                 self.tell(user, "watch_credit", number, 0)

@@ -1,0 +1,59 @@
+"""gRPC's health service, `grpc.health.v1.Health`.
+
+As in etcd, the only service name is the empty one, which stands for the whole server. It is SERVING while the node has a leader, so that a
+client that balances by health avoids a partitioned node. The HTTP probes are in `probes.py`.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from danube_raft.grpc.call import Rpc, Status
+from danube_raft.grpc.exchange import ignore
+from danube_raft.node.etcd import messages
+from danube_raft.node.etcd.records import EtcdError
+from danube_raft.node.etcd.service import Client, Plan
+
+SERVING: Final = 1
+NOT_SERVING: Final = 2
+SERVICE_UNKNOWN: Final = 3
+
+
+def _packed(status: int) -> bytes:
+    return bytes(messages.HealthCheckResponse(status=status).SerializeToString())
+
+
+class Health:
+    """The serving status of the port, and the calls that watch it."""
+
+    def __init__(self) -> None:
+        self._status = SERVING
+        self._watchers: set[Rpc] = set()
+
+    def set_serving(self, is_serving: bool) -> None:
+        """Set the status, and send it to the watchers if it has changed."""
+        status = SERVING if is_serving else NOT_SERVING
+        if status != self._status:
+            self._status = status
+            for call in tuple(self._watchers):
+                call.send(_packed(status))
+
+    def check(self, request: Any) -> Plan:
+        """Serve Check. It needs no request to the node."""
+        yield from ()
+        if request.service:
+            raise EtcdError(Status.NOT_FOUND, "unknown service")
+        return messages.HealthCheckResponse(status=self._status)
+
+    def watch(self, call: Rpc, client: Client) -> None:  # noqa: ARG002
+        """Serve Watch: send the current status, and then each change."""
+
+        def take(request: Any) -> None:
+            call.on_message = call.on_end = ignore
+            if not request.service:
+                self._watchers.add(call)
+                call.exchange.on_close = lambda: self._watchers.discard(call)
+            call.send(_packed(SERVICE_UNKNOWN if request.service else self._status))
+
+        call.on_message = take
+        call.on_end = lambda: call.finish(status=Status.INTERNAL, text="grpc: the call has no message")

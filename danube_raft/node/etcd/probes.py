@@ -1,0 +1,128 @@
+"""The HTTP probes, with etcd's paths, query options and response bodies.
+
+    /health     no alarm, a leader, and a read; `?exclude=NOSPACE` ignores an alarm, `?serializable=true` needs no quorum
+    /livez      serializable_read
+    /readyz     data_corruption, serializable_read, linearizable_read, non_learner
+
+`/livez` and `/readyz` take `?exclude=CHECK` and `?verbose`, and serve each check alone at a path such as `/readyz/non_learner`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Generator, Iterable, Mapping
+from typing import Final, TypeAlias
+from urllib.parse import parse_qs
+
+from danube_raft.errors import Overloaded
+from danube_raft.grpc.exchange import Exchange
+from danube_raft.node.etcd.gateway import answer, respond
+from danube_raft.node.etcd.maintenance import alarms_of, is_learner
+from danube_raft.node.etcd.records import EtcdError
+from danube_raft.node.etcd.service import Ask, Client
+from danube_raft.node.transport.node_link import Reply
+from danube_raft.wire.client import LINEARIZABLE, STALE
+
+Check: TypeAlias = Generator[Ask, Reply, str]
+"""Returns why the check failed, or an empty string. May also raise EtcdError."""
+
+TEXT: Final = {"content-type": "text/plain; charset=utf-8"}
+_KEY: Final = b"health"
+"""The key that a probe reads. It need not exist."""
+
+
+def _serializable_read(has_leader: bool) -> Check:  # noqa: ARG001
+    try:
+        yield Ask("get", (_KEY,), STALE)
+    except EtcdError as refusal:
+        # An overloaded node is alive, and a restart would only move its load to the others.
+        if refusal.code != Overloaded.code:
+            raise
+    return ""
+
+
+def _linearizable_read(has_leader: bool) -> Check:
+    if not has_leader:
+        return "etcdserver: no leader"
+    yield Ask("get", (_KEY,), LINEARIZABLE)
+    return ""
+
+
+def _data_corruption(has_leader: bool) -> Check:  # noqa: ARG001
+    alarms = alarms_of((yield Ask("status")))
+    return "alarm activated: CORRUPT" if any(kind == "corrupt" for _, kind in alarms) else ""
+
+
+def _non_learner(has_leader: bool) -> Check:  # noqa: ARG001
+    return "not supported for learner" if is_learner((yield Ask("status"))) else ""
+
+
+_CHECKS: Final[Mapping[str, Callable[[bool], Check]]] = {
+    "data_corruption": _data_corruption,
+    "serializable_read": _serializable_read,
+    "linearizable_read": _linearizable_read,
+    "non_learner": _non_learner,
+}
+_GROUPS: Final = {"/livez": ("serializable_read",), "/readyz": tuple(_CHECKS)}
+_SINGLE: Final = {f"{group}/{name}": name for group, names in _GROUPS.items() for name in names}
+PATHS: Final = frozenset(("/health", *_GROUPS, *_SINGLE))
+
+
+def is_read(exchange: Exchange) -> bool:
+    """Whether the method is GET or HEAD. Any other is rejected here."""
+    if exchange.headers.fields[":method"] in ("GET", "HEAD"):
+        return True
+    respond(exchange, 405, b"Method Not Allowed\n", {**TEXT, "allow": "GET, HEAD"})
+    return False
+
+
+def serve(exchange: Exchange, path: str, client: Client, has_leader: bool) -> None:
+    """Serve a request for one of `PATHS`."""
+    if not is_read(exchange):
+        return
+    query = parse_qs(exchange.headers.fields[":path"].partition("?")[2], keep_blank_values=True)
+    excluded = query.get("exclude", [])
+
+    def report_health(reason: str) -> None:
+        answer(exchange, 503 if reason else 200, {"health": "false" if reason else "true", "reason": reason})
+
+    def report_checks(failures: Mapping[str, str]) -> None:
+        lines = "".join(
+            f"[-]{name} failed: {why}\n" if why else f"[+]{name} ok\n" for name, why in failures.items()
+        )
+        if any(failures.values()):
+            respond(exchange, 503, f"{lines}\n".encode(), TEXT)
+        else:
+            respond(exchange, 200, f"{lines if 'verbose' in query else ''}ok\n".encode(), TEXT)
+
+    def failed(refusal: EtcdError) -> None:
+        report_health(f"RANGE ERROR:{refusal.text}")
+
+    exchange.is_working = True
+    if path == "/health":
+        is_serializable = query.get("serializable", [""])[0] == "true"
+        client.run(_health(excluded, is_serializable, has_leader), report_health, failed)
+    else:
+        names = (
+            [_SINGLE[path]] if path in _SINGLE else [name for name in _GROUPS[path] if name not in excluded]
+        )
+        client.run(_run_checks(names, has_leader), report_checks, failed)
+
+
+def _health(excluded: list[str], is_serializable: bool, has_leader: bool) -> Check:
+    for _, kind in alarms_of((yield Ask("status"))):
+        if kind.upper() not in excluded:
+            return f"ALARM {kind.upper()}"
+    if is_serializable:
+        return (yield from _serializable_read(has_leader))
+    return (yield from _linearizable_read(has_leader)) if has_leader else "RAFT NO LEADER"
+
+
+def _run_checks(names: Iterable[str], has_leader: bool) -> Generator[Ask, Reply, dict[str, str]]:
+    """By check: why it failed, or an empty string."""
+    failures = {}
+    for name in names:
+        try:
+            failures[name] = yield from _CHECKS[name](has_leader)
+        except EtcdError as refusal:
+            failures[name] = refusal.text
+    return failures

@@ -1,0 +1,56 @@
+"""The calls that this port does not serve: the reason for each, and what to use instead.
+
+All of them end with UNIMPLEMENTED, which clients take as final. For a method that etcd lacks too, the text is that of a gRPC server.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from danube_raft.node.etcd.messages import METHODS
+
+_AUTH: Final = (
+    "etcd's users, roles and passwords are not supported: a client certificate names a danube-raft user; "
+    "manage users with `danube-raft user`"
+)
+_SNAPSHOT: Final = (
+    "Snapshot is not supported, because etcdutl could not restore the file; use `danube-raft snapshot save`"
+)
+_DOWNGRADE: Final = "Downgrade is not supported: danube-raft has feature levels instead of etcd's storage versions; see docs/upgrade.md"
+_UPDATE: Final = "MemberUpdate is not supported: restart the node with a new raft_advertise, and it updates its own address"
+_REFLECTION: Final = "gRPC reflection is not supported, as in etcd; give the client etcd's .proto files"
+
+_METHODS: Final = {
+    "/etcdserverpb.Auth/": _AUTH,
+    "/etcdserverpb.Maintenance/Snapshot": _SNAPSHOT,
+    "/etcdserverpb.Maintenance/Downgrade": _DOWNGRADE,
+    "/etcdserverpb.Cluster/MemberUpdate": _UPDATE,
+    "/grpc.reflection.": _REFLECTION,
+}
+"""By prefix of a gRPC path."""
+_ROUTES: Final = {
+    "/v3/auth/": _AUTH,
+    "/v3/maintenance/snapshot": _SNAPSHOT,
+    "/v3/maintenance/downgrade": _DOWNGRADE,
+    "/v3/cluster/member/update": _UPDATE,
+}
+"""By prefix of a path of the JSON gateway."""
+_SERVICES: Final = frozenset(path.split("/")[1] for path in METHODS)
+NAME_CHARACTERS: Final = 200
+"""How much of an unknown path is repeated in the error, which must fit into one frame."""
+
+
+def of_method(path: str) -> str:
+    """Why the gRPC method at this path is not served."""
+    service, _, method = path[1:NAME_CHARACTERS].rpartition("/")
+    unknown = (
+        f"unknown method {method} for service {service}"
+        if service in _SERVICES
+        else f"unknown service {service}"
+    )
+    return next((reason for prefix, reason in _METHODS.items() if path.startswith(prefix)), unknown)
+
+
+def of_route(path: str) -> str | None:
+    """Why this path of etcd's JSON gateway is not served; None if etcd lacks it too."""
+    return next((reason for prefix, reason in _ROUTES.items() if path.startswith(prefix)), None)
