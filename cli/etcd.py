@@ -108,7 +108,7 @@ def import_(
 
 def _copy(settings: Settings, addresses: str, follow: bool) -> NoReturn:
     """Import from a running etcd."""
-    from .etcd_source import EtcdFailed
+    from .etcd_server import EtcdFailed
     from .from_etcd import import_from
 
     try:

@@ -1,215 +1,100 @@
-"""`danube-raft import --from-etcd`: all keys of a running etcd, and with `--follow` also what changes there.
+"""`danube-raft import --from-etcd`: copies a running etcd, and with `--follow` also its later changes.
 
-Pages of keys are read one after the other while programs go on writing, so they show different moments. Then come all changes since the first
-page, in their order, and the last one of each key decides. This makes the copy right after any interruption, too. If etcd no longer has those
-changes, everything is read again, and what was copied and is gone there is deleted.
+Clients keep writing while the keys are listed, so the pages show different revisions. A watch starts before the first page, and its changes
+are applied in order after the last page. A compaction therefore affects the import only if the watch is interrupted or falls behind. All
+keys are then read again.
 
-Leases keep their ids and their time. They are kept alive here as long as they live there, so that their owners can go on with them.
+The import reports success only after it has verified that no copied key or lease has changed in this cluster.
 """
 
 from __future__ import annotations
 
-import queue
 import signal
 import socket
 import time
-from collections.abc import Iterable, Iterator
-from contextlib import contextmanager, suppress
-from threading import Thread
-from typing import TYPE_CHECKING, Any
+from collections.abc import Iterator
+from contextlib import closing, contextmanager, suppress
+from threading import Condition, Thread
+from typing import TYPE_CHECKING
 
-from danube_raft.client.transaction import Key, when
 from danube_raft.errors import (
+    Compacted,
     DanubeRaftError,
-    InvalidArgument,
-    LeaseExists,
-    LeaseNotFound,
     NoConnection,
     NoLeader,
     Overloaded,
-    PermissionDenied,
-    RequestTooLarge,
     Timeout,
     Uncertain,
 )
-from danube_raft.wire.byte_key import key_of
 
-from .etcd_source import COMPACTED, FIRST, EtcdEvents, EtcdFailed, EtcdSource
+from .etcd_client import needs_token
+from .etcd_copy import Copy
+from .etcd_server import COMPACTED, UNAVAILABLE, EtcdFailed
+from .etcd_source import EtcdEvents, EtcdSource, size_of
 from .exit_codes import FAILED
-from .listing import refusal
-from .output import Format, line, show_json, shown_key, warn
+from .lease_copy import LeaseCopy
+from .output import Format, line, show_json, warn
 from .progress import ProgressBar
-from .revision_order import Change, batches, rank, replay
 
 if TYPE_CHECKING:
-    from danube_raft.client.store import MetadataStore
-    from danube_raft.client.transaction import Step
-
     from .options import Settings
 
-RENEWED_TOGETHER = 1_000
-LOOK_S = 1.0
-"""Pause between two looks at how far etcd is."""
-LEASES_MS = 30_000
-"""If there are no leases, look for new ones as if there was one with this time."""
-RENEWALS = 3
-"""Renewals in the time of the shortest lease."""
-TELL_S = 10.0
-"""Pause between two lines about the state, as long as there are changes."""
+POLL_S = 1.0
+"""Interval between two checks of etcd's revision."""
+LEASES_S = 5.0
+"""Interval between two listings of etcd's leases."""
+REPORT_S = 10.0
+"""Interval between two status lines, as long as there are changes."""
 STALLED_S = 10.0
-"""If changes are missing and none has come for so long, the watch begins again."""
-WAITING = 100
-"""Answers of a watch that wait to be written."""
-_PASSES = (NoConnection, NoLeader, Overloaded, Timeout, Uncertain)
-"""Errors of this cluster after which a copy goes on."""
-
-
-class Copy:
-    """The keys of an etcd in this cluster."""
-
-    def __init__(self, source: EtcdSource, store: MetadataStore) -> None:
-        self._source = source
-        self._store = store
-        self.is_whole = False
-        """Whether everything up to `revision` is here. If not, all keys have to be read again."""
-        self.revision = 0
-        """The revision of etcd up to which its changes were taken."""
-        self.keys: set[bytes] = set()
-        """What was copied."""
-        self.leases: dict[int, int] = {}
-        """By id: the time that the lease was granted for, in ms."""
-        self.refused: dict[str, str] = {}
-        """By key: why it cannot be written here."""
-        self.told: set[str] = set()
-        """Those that the user knows about."""
-        self._renewed_at = time.monotonic()
-
-    def read_all(self) -> None:
-        """Copy all keys as they are now, and delete what was copied and is gone."""
-        self.is_whole = True
-        try:
-            self._read_all()
-        except (EtcdFailed, DanubeRaftError):
-            self.is_whole = False
-            raise
-
-    def _read_all(self) -> None:
-        found: set[bytes] = set()
-        ranked: list[Change] = []
-        start, first, more = FIRST, 0, True
-        self.renew(now=True)
-        while more:
-            revision, changes, more = self._source.page(start)
-            first = first or revision
-            # The watch creates newer keys, in order.
-            older = [change for change in changes if change.create_revision <= first]
-            ranked += filter(rank, older)
-            self.write(change for change in older if not rank(change))
-            found.update(change.key for change in older)
-            if changes:
-                start = changes[-1].key + b"\0"
-        self.write([Change(key, None, 0) for key in self.keys - found])
-        self.keys.update(change.key for change in ranked)
-        self.write(replay(ranked))
-        self.revision = first
-
-    def write(self, changes: Iterable[Change]) -> None:
-        """Write changes in order."""
-        for batch in batches(changes):
-            self._write(batch)
-            self.renew()
-
-    def _write(self, batch: list[Change]) -> None:
-        new = {change.key for change in batch} - self.keys
-        try:
-            if steps := [step for change in batch if (step := self._step(change))]:
-                self._store.txn(when().then(*steps))
-        except LeaseNotFound:
-            # It has ended here, because this program or the cluster stood still, and its keys are gone.
-            self.leases.clear()
-            self.is_whole = False
-        except (InvalidArgument, PermissionDenied, RequestTooLarge) as error:
-            self.keys -= new
-            if len(batch) > 1:
-                for change in batch:
-                    self._write([change])
-            else:
-                self._refuse(batch[0], error.message or type(error).__name__)
-        else:
-            self.keys.difference_update(change.key for change in batch if change.value is None)
-
-    def _refuse(self, change: Change, reason: str) -> None:
-        """Note a change that cannot be written. Delete the older value of its key, which programs would take for the present one."""
-        if change.value is not None and change.key in self.keys:
-            self._write([change._replace(value=None)])
-        self.refused[shown_key(change.key)] = reason
-
-    def _step(self, change: Change) -> Step[Any] | None:
-        """What to do for this change; None: nothing, because the key cannot be written, or its lease has just ended."""
-        raw, value, lease, *_ = change
-        key = key_of(raw)
-        self.refused.pop(shown_key(raw), None)
-        if value is None:
-            return Key(key).delete() if raw in self.keys else None
-        if reason := refusal(key, len(raw) + len(value)):
-            self._refuse(change, reason)
-            return None
-        if lease and not self._has_lease(lease):
-            return None
-        self.keys.add(raw)
-        return Key(key).put(value, lease=lease)
-
-    def _has_lease(self, lease: int) -> bool:
-        """Grant a lease as etcd has it; False: it has ended there."""
-        if lease not in self.leases:
-            ttl_ms = 1_000 * self._source.lease_ttl_s(lease)
-            if not ttl_ms:
-                return False
-            try:
-                self._store.lease_grant(ttl_ms, lease=lease)
-            except LeaseExists:
-                self._store.lease_keep_alive(lease)
-            self.leases[lease] = ttl_ms
-        return True
-
-    def renew(self, now: bool = False) -> None:
-        """Keep the leases alive that etcd has, also those without a key, if it is time for that, or `now`."""
-        since_ms = 1_000 * (time.monotonic() - self._renewed_at)
-        if not now and since_ms < min(self.leases.values(), default=LEASES_MS) / RENEWALS:
-            return
-        self._renewed_at = time.monotonic()
-        present = self._source.leases()
-        for ended in self.leases.keys() - present:
-            del self.leases[ended]
-        for new in present - self.leases.keys():
-            self._has_lease(new)
-        leases = list(self.leases)
-        for at in range(0, len(leases), RENEWED_TOGETHER):
-            try:
-                self._store.lease_keep_alive(*leases[at : at + RENEWED_TOGETHER])
-            except LeaseNotFound:
-                self.leases.clear()
-                self.is_whole = False
-                return
+"""The watch is restarted if changes are missing and none arrives for this long."""
+BUFFER_BYTES = 256 << 20
+"""Changes that wait to be written. The watch is not read while the buffer is full."""
+CHANGE_BYTES = 256
+"""What a change counts in the buffer in addition to its key and value."""
+ATTEMPTS = 5
+"""Attempts to reach a complete copy before the import fails."""
+_TRANSIENT = (Compacted, NoConnection, NoLeader, Overloaded, Timeout, Uncertain)
+"""Errors of this cluster after which `--follow` continues."""
 
 
 class WatchThread:
-    """A thread that waits for the changes in etcd from a revision on."""
+    """A thread that buffers the changes in etcd from a revision on."""
 
     def __init__(self, source: EtcdSource, first: int) -> None:
-        self.changes: queue.Queue[EtcdEvents | EtcdFailed] = queue.Queue(WAITING)
+        self._buffer: list[EtcdEvents] = []
+        self._bytes = 0
+        self._failure: EtcdFailed | None = None
+        self._changed = Condition()
         self._socket: socket.socket | None = None
         self._is_closed = False
         Thread(target=self._receive, args=(source, first), daemon=True).start()
 
+    def take(self, timeout_s: float) -> EtcdEvents | None:
+        """Remove all buffered changes; None: there were none in time. Raises EtcdFailed after the last change of a failed watch."""
+        with self._changed:
+            self._changed.wait_for(lambda: self._buffer or self._failure, timeout_s)
+            if not self._buffer:
+                if self._failure:
+                    raise self._failure
+                return None
+            buffered, self._buffer, self._bytes = self._buffer, [], 0
+            self._changed.notify_all()
+        return EtcdEvents(buffered[-1].revision, [change for each in buffered for change in each.changes])
+
     def _receive(self, source: EtcdSource, first: int) -> None:
         try:
-            for each in source.watch(first, self._opened):
-                if self._is_closed:
-                    return
-                self.changes.put(each)
+            for events in source.watch(first, self._opened):
+                with self._changed:
+                    self._changed.wait_for(lambda: self._bytes < BUFFER_BYTES or self._is_closed)
+                    if self._is_closed:
+                        return
+                    self._buffer.append(events)
+                    self._bytes += size_of(events.changes) + CHANGE_BYTES * len(events.changes)
+                    self._changed.notify_all()
         except EtcdFailed as error:
-            self.changes.put(error)
+            with self._changed:
+                self._failure = error if error.code else EtcdFailed(str(error), UNAVAILABLE)
+                self._changed.notify_all()
 
     def _opened(self, opened: socket.socket) -> None:
         self._socket = opened
@@ -217,111 +102,165 @@ class WatchThread:
             self.close()
 
     def close(self) -> None:
-        """End the thread, whether it waits for etcd or for room in the queue. It closes its connection."""
-        self._is_closed = True
+        """Stop the thread, whether it waits for etcd or for the buffer. The thread closes its connection."""
+        with self._changed:
+            self._is_closed = True
+            self._changed.notify_all()
         if self._socket is not None:
             with suppress(OSError):
                 # The method of a TLS socket would also drop the state with which the thread is reading.
                 socket.socket.shutdown(self._socket, socket.SHUT_RDWR)
-        with suppress(queue.Empty):
-            while True:
-                self.changes.get_nowait()
 
 
 class Follower:
-    """Takes what changes in etcd."""
+    """Keeps a copy up to date with etcd."""
 
     def __init__(self, source: EtcdSource, copy: Copy) -> None:
         self._source = source
         self._copy = copy
         self._watch: WatchThread | None = None
+        self._must_read = True
+        """Whether all keys have to be read before changes can be applied."""
+        self._leases_at = time.monotonic()
+
+    def complete(self) -> None:
+        """Catch up, verify the copy, and renew its leases. Raises EtcdFailed if repeated attempts fail."""
+        copy = self._copy
+        for attempts_left in reversed(range(ATTEMPTS)):
+            try:
+                self.catch_up(0)
+                copy.leases.synchronize()
+            except EtcdFailed as error:
+                if not attempts_left or not (error.code in (COMPACTED, UNAVAILABLE) or needs_token(error)):
+                    raise
+                warn(f"{error}; trying again")
+                continue
+            is_intact = copy.is_intact()
+            copy.leases.renew()
+            if is_intact and not copy.leases.has_lost:
+                return
+            self._must_read = True
+            cause = (
+                "copied leases expired in this cluster before the import could renew them"
+                if copy.leases.has_lost
+                else "another client changed copied keys in this cluster"
+            )
+            if not attempts_left:
+                raise EtcdFailed(f"the copy is incomplete after {ATTEMPTS} attempts: {cause}")
+            warn(f"{cause}; copying all keys again")
 
     def catch_up(self, at_least_s: float) -> bool:
-        """Write all that has changed in etcd until now, and what changes in the time to come. Returns whether everything is here."""
+        """Apply all changes up to now, and keep applying changes for this long. Returns False if a lease was lost."""
         copy = self._copy
-        if not copy.is_whole:
-            self._end_watch()
-            copy.read_all()
-        target, now = self._source.revision(), time.monotonic()
-        end, stalled = now + at_least_s, now + STALLED_S
-        while copy.is_whole and (copy.revision < target or time.monotonic() < end):
-            self._watch = self._watch or WatchThread(self._source, copy.revision + 1)
-            copy.renew()
-            try:
-                got = self._watch.changes.get(timeout=LOOK_S)
-            except queue.Empty:
-                if copy.revision < target and time.monotonic() > stalled:
-                    self._end_watch()
-                    raise EtcdFailed("no changes come, though there are some") from None
-                continue
-            if isinstance(got, EtcdFailed):
-                self._end_watch()
-                copy.is_whole = got.code != COMPACTED
-                raise got
-            try:
-                copy.write(got.changes)
-            except EtcdFailed:
-                # They are lost here. The next watch brings them again.
-                self._end_watch()
-                raise
-            copy.revision = max(copy.revision, got.revision)
-            stalled = time.monotonic() + STALLED_S
-        return copy.is_whole
+        try:
+            if self._must_read or copy.leases.has_lost:
+                self._must_read = True
+                self.close()
+                revision = self._source.revision()
+                self._watch = WatchThread(self._source, revision + 1)
+                copy.read_all(revision)
+                self._must_read = False
+            self._apply(self._source.revision(), time.monotonic() + at_least_s)
+        except (EtcdFailed, DanubeRaftError) as error:
+            # A new watch delivers the changes again that were taken but not applied. A failed write may or may not be applied.
+            self.close()
+            self._must_read |= not isinstance(error, EtcdFailed) or error.code == COMPACTED
+            raise
+        return not copy.leases.has_lost
 
-    def _end_watch(self) -> None:
+    def _apply(self, target: int, end: float) -> None:
+        copy = self._copy
+        stalled = time.monotonic() + STALLED_S
+        while copy.revision < target or time.monotonic() < end:
+            self._watch = self._watch or WatchThread(self._source, copy.revision + 1)
+            if events := self._watch.take(POLL_S):
+                copy.apply(events.changes)
+                copy.revision = max(copy.revision, events.revision)
+                stalled = time.monotonic() + STALLED_S
+            elif copy.revision < target and time.monotonic() > stalled:
+                raise EtcdFailed(f"the watch is stalled at revision {copy.revision} of {target}", UNAVAILABLE)
+        if time.monotonic() > self._leases_at + LEASES_S:
+            copy.leases.synchronize()
+            self._leases_at = time.monotonic()
+
+    def close(self) -> None:
+        """Close the watch."""
         if self._watch is not None:
             self._watch.close()
             self._watch = None
 
 
+class Report:
+    """Prints the state of a copy, and each refused key once."""
+
+    def __init__(self, copy: Copy, how: Format) -> None:
+        self._copy = copy
+        self._how = how
+        self._printed: set[str] = set()
+
+    def show(self, state: str, advice: str = "", only_here: int = 0) -> None:
+        """Print one status. `only_here` is the number of keys that are not from etcd."""
+        copy = self._copy
+        counts = {"revision": copy.revision, "keys": len(copy.keys), "leases": len(copy.leases.ttl_ms)}
+        if self._how is Format.JSON:
+            show_json(
+                {"state": state, **counts, "refused": copy.refused}
+                | ({"only_here": only_here} if only_here else {})
+            )
+            return
+        for key, reason in copy.refused.items():
+            if key not in self._printed:
+                line(f"refused {key}: {reason}")
+        self._printed.update(copy.refused)
+        numbers = ", ".join(f"{name} {count}" for name, count in counts.items())
+        line(f"{state}: {numbers}" + (f"; {advice}" if advice else ""))
+        if only_here:
+            line(f"keys that etcd does not have: {only_here}; they stay")
+
+
 def import_from(settings: Settings, addresses: str, follow: bool) -> int:
     """Copy the etcd at these addresses, and `follow` it until Ctrl-C. Returns the exit code."""
-    source = EtcdSource(addresses, settings.timeout_ms)
-    how = settings.format()
-    with settings.store(raw=True) as store:
+    with (
+        closing(EtcdSource(addresses, settings.timeout_ms)) as source,
+        settings.store(raw=True) as store,
+        LeaseCopy(source, store) as leases,
+    ):
         if source.cluster_id() == store.status()["cluster_id"]:
             raise EtcdFailed("it is this cluster itself, or a copy of it")
-        copy = Copy(source, store)
-        follower = Follower(source, copy)
-        with ProgressBar("copying", unit="keys", count=lambda: len(copy.keys)):
-            while not follower.catch_up(0):
-                pass
-        if follow:
-            _tell(copy, how, "in step with etcd", "Ctrl-C ends this as soon as the last change is here")
-            _follow(follower, copy, how)
-        copy.renew(now=True)
-        only_here = store.count("") - len(copy.keys)
+        progress = ProgressBar("copying")
+        copy = Copy(source, store, leases, progress)
+        report = Report(copy, settings.format())
+        with closing(Follower(source, copy)) as follower:
+            with progress:
+                follower.complete()
+            if follow:
+                with _interrupts() as pressed:
+                    report.show("in step with etcd", "Ctrl-C ends this as soon as the last change is here")
+                    _follow(follower, copy, report, pressed)
+                    with ProgressBar("copying the last changes"):
+                        follower.complete()
+        only_here = copy.only_here()
     missing = len(copy.refused)
     state = f"everything is here but {missing} refused keys" if missing else "everything is here"
-    _tell(copy, how, state, "programs can go on with this cluster")
-    if how is not Format.JSON and only_here:
-        line(f"keys that etcd does not have: {only_here}; they stay")
-    return FAILED if copy.refused else 0
+    report.show(state, "programs can go on with this cluster", only_here)
+    return FAILED if missing else 0
 
 
-def _follow(follower: Follower, copy: Copy, how: Format) -> None:
-    """Take changes until Ctrl-C, and then those that are missing."""
-    told, told_at, complaint = copy.revision, time.monotonic(), ""
-    with _interrupts() as pressed:
-        while True:
-            is_last = bool(pressed)
-            try:
-                is_here = follower.catch_up(0 if is_last else LOOK_S)
-            except (EtcdFailed, *_PASSES) as error:
-                if is_last:
-                    raise
-                if isinstance(error, DanubeRaftError):
-                    copy.is_whole = False
-                if str(error) != complaint:
-                    complaint = str(error)
-                    warn(f"{complaint}; trying again")
-                time.sleep(LOOK_S)
-                continue
-            if is_here and is_last:
-                return
-            if is_here and copy.revision > told and time.monotonic() > told_at + TELL_S:
-                told, told_at, complaint = copy.revision, time.monotonic(), ""
-                _tell(copy, how, "in step with etcd")
+def _follow(follower: Follower, copy: Copy, report: Report, pressed: list[int]) -> None:
+    """Apply changes until Ctrl-C. Outages of either cluster are reported and retried."""
+    reported, reported_at, complaint = copy.revision, time.monotonic(), ""
+    while not pressed:
+        try:
+            is_complete = follower.catch_up(POLL_S)
+        except (EtcdFailed, *_TRANSIENT) as error:
+            if str(error) != complaint:
+                complaint = str(error)
+                warn(f"{complaint}; trying again")
+            time.sleep(POLL_S)
+            continue
+        if is_complete and copy.revision > reported and time.monotonic() > reported_at + REPORT_S:
+            reported, reported_at, complaint = copy.revision, time.monotonic(), ""
+            report.show("in step with etcd")
 
 
 @contextmanager
@@ -339,17 +278,3 @@ def _interrupts() -> Iterator[list[int]]:
         yield pressed
     finally:
         signal.signal(signal.SIGINT, before)
-
-
-def _tell(copy: Copy, how: Format, state: str, advice: str = "") -> None:
-    """Print how far the copy is."""
-    counts = {"revision": copy.revision, "keys": len(copy.keys), "leases": len(copy.leases)}
-    if how is Format.JSON:
-        show_json({"state": state, **counts, "refused": copy.refused})
-    else:
-        numbers = ", ".join(f"{name} {count}" for name, count in counts.items())
-        for key, reason in copy.refused.items():
-            if key not in copy.told:
-                line(f"refused {key}: {reason}")
-        copy.told.update(copy.refused)
-        line(f"{state}: {numbers}" + (f"; {advice}" if advice else ""))

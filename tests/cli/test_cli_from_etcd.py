@@ -3,13 +3,17 @@
 import json
 import signal
 import threading
+from contextlib import closing
 
 import pytest
 from real_node import free_ports, own_node, until
 
 from danube_raft import MetadataStore
-from danube_raft_cli import from_etcd
-from danube_raft_cli.etcd_source import COMPACTED, EtcdEvents, EtcdFailed, EtcdSource
+from danube_raft_cli import etcd_copy, from_etcd
+from danube_raft_cli.etcd_server import EtcdFailed
+from danube_raft_cli.etcd_source import EtcdSource
+from danube_raft_cli.lease_copy import LeaseCopy
+from danube_raft_cli.progress import ProgressBar
 from danube_raft_cli.revision_order import Change
 
 
@@ -33,6 +37,18 @@ def etcd(tmp_path_factory):
 
         until(answers, "the port for etcd's clients")
         yield f"127.0.0.1:{port}", store, node.endpoint
+        source.close()
+
+
+@pytest.fixture
+def parts(live, etcd):
+    """The source, the target store and the copy of an import that has not started."""
+    with (
+        closing(EtcdSource(etcd[0], 5_000)) as source,
+        MetadataStore(live.endpoint, raw=True) as here,
+        LeaseCopy(source, here) as leases,
+    ):
+        yield source, here, etcd_copy.Copy(source, here, leases, ProgressBar(""))
 
 
 def test_keys_and_leases_are_copied(tell, live, etcd):
@@ -76,39 +92,22 @@ def test_a_cluster_is_not_copied_into_itself(run, etcd):
     assert (done.code, "this cluster itself" in done.err) == (1, True)
 
 
-class CompactedEtcd:
-    """An etcd that has compacted what the watch asks for: its keys changed in the meantime."""
-
-    def __init__(self):
-        self.pages = iter(((5, {b"/ic/a": b"1", b"/ic/b": b"1"}), (9, {b"/ic/b": b"2"})))
-
-    def page(self, start):
-        revision, kvs = next(self.pages)
-        return EtcdEvents(revision, [Change(key, value, 0) for key, value in kvs.items()])
-
-    def revision(self):
-        return 9
-
-    def leases(self):
-        return set()
-
-    def watch(self, revision, opened):
-        raise EtcdFailed("compacted", COMPACTED)
-
-
-def test_if_etcd_has_compacted_the_changes_all_keys_are_read_again(live):
-    source = CompactedEtcd()
-    with MetadataStore(live.endpoint, raw=True) as here:
-        here.put("/ic/own", b"")
-        copy = from_etcd.Copy(source, here)
-        follower = from_etcd.Follower(source, copy)
-        with pytest.raises(EtcdFailed, match="compacted"):
-            follower.catch_up(0)
-        assert follower.catch_up(0)
-        assert [(each.key, each.raw) for each in here.get_prefix("/ic/")] == [
-            ("/ic/b", b"2"),
-            ("/ic/own", b""),
-        ]
+@pytest.mark.parametrize("harm", ["put", "delete", "revoke"])
+def test_what_is_changed_here_is_copied_again_before_success(parts, etcd, harm):
+    source, here, copy = parts
+    there, key = etcd[1], f"/ih/{harm}"
+    lease = there.lease_grant(60_000, lease=(1 << 59) + len(key) + ord(harm[0]))
+    there.put(key, b"etcd", lease=lease)
+    with closing(from_etcd.Follower(source, copy)) as follower:
+        follower.complete()
+        {
+            "put": lambda: here.put(key, b""),
+            "delete": lambda: here.delete(key),
+            "revoke": lambda: here.lease_revoke(lease),
+        }[harm]()
+        follower.complete()
+    assert (here.get(key).raw, here.get(key).lease) == (b"etcd", lease)
+    there.lease_revoke(lease)
 
 
 @pytest.mark.parametrize(
@@ -136,39 +135,26 @@ def test_what_is_no_etcd_is_named(tell, live):
 
 
 @pytest.mark.parametrize("who", ["program", "cluster"])
-def test_a_refused_update_removes_the_old_value(live, monkeypatch, who):
+def test_a_refused_update_removes_the_old_value(parts, monkeypatch, who):
+    _, here, copy = parts
     if who == "cluster":
-        monkeypatch.setattr(from_etcd, "refusal", lambda *_: None)
-    with MetadataStore(live.endpoint, raw=True) as here:
-        copy = from_etcd.Copy(None, here)
-        copy.write([Change(b"/ir/a", b"old", 0)])
-        copy.write([Change(b"/ir/a", bytes(3 << 20), 0)])
-        assert (here.count("/ir/"), list(copy.refused), copy.keys) == (0, ["/ir/a"], set())
-        copy.write([Change(b"/ir/a", None, 0)])
-        assert copy.refused == {}
+        monkeypatch.setattr(etcd_copy, "refusal", lambda *_: None)
+    copy.apply([Change(b"/ir/a", b"old")])
+    copy.apply([Change(b"/ir/a", bytes(3 << 20))])
+    assert (here.count("/ir/"), list(copy.refused), copy.keys) == (0, ["/ir/a"], set())
+    copy.apply([Change(b"/ir/a", None)])
+    assert copy.refused == {}
 
 
-def test_a_watch_that_is_given_up_ends_its_thread(live, etcd, monkeypatch):
-    address, there, _ = etcd
-    source = EtcdSource(address, 5_000)
-    monkeypatch.setattr(from_etcd, "LOOK_S", 0.01)
+def test_a_watch_that_is_given_up_ends_its_thread(parts, etcd, monkeypatch):
+    source, _, copy = parts
+    follower = from_etcd.Follower(source, copy)
+    follower.complete()
+    follower.close()
+    monkeypatch.setattr(from_etcd, "POLL_S", 0.01)
     monkeypatch.setattr(from_etcd, "STALLED_S", 0.05)
-    monkeypatch.setattr(source, "revision", lambda: there.revision() + 1)
-    with MetadataStore(live.endpoint, raw=True) as here:
-        copy = from_etcd.Copy(source, here)
-        copy.is_whole, copy.revision = True, there.revision()
-        before = set(threading.enumerate())
-        with pytest.raises(EtcdFailed, match="no changes come"):
-            from_etcd.Follower(source, copy).catch_up(0)
-        until(lambda: set(threading.enumerate()) <= before, "the thread to end", 5)
-
-
-def test_a_server_that_is_lost_during_the_login_is_a_failure_of_etcd(monkeypatch):
-    source = EtcdSource("127.0.0.1:1", 5_000, {"ETCDCTL_USER": "a:b"})
-
-    def ask(path, fields):
-        raise ConnectionResetError if path == "auth/authenticate" else EtcdFailed("user name is empty")
-
-    monkeypatch.setattr(source, "_ask", ask)
-    with pytest.raises(EtcdFailed, match="does not answer"):
-        source.revision()
+    monkeypatch.setattr(source, "revision", lambda: etcd[1].revision() + 1)
+    before = set(threading.enumerate())
+    with pytest.raises(EtcdFailed, match="stalled"):
+        follower.catch_up(0)
+    until(lambda: set(threading.enumerate()) <= before, "the thread to end", 5)

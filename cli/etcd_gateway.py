@@ -1,0 +1,80 @@
+"""Calls to etcd through its JSON gateway, which needs only the standard library and passes HTTP/1.1 proxies.
+
+The gateway can be turned off, and it rejects client certificates if etcd has users. `etcd_grpc.py` has neither problem.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Generator
+from contextlib import closing
+from http import HTTPStatus
+from http.client import HTTPConnection, HTTPException, HTTPSConnection
+
+from .etcd_server import UNAVAILABLE, EtcdFailed, Message, Method, Opened, Server
+
+SHOWN = 200
+"""Characters of a response that is not JSON, in an error."""
+NEEDS_GRPC = "the import needs gRPC: install danube-raft[etcd] and connect to etcd directly"
+
+
+class Gateway:
+    """The gateway of one server. Each call has its own connection."""
+
+    def __init__(self, server: Server, timeout_s: float) -> None:
+        self._server = server
+        self._timeout_s = timeout_s
+
+    def exchange(
+        self, method: Method, request: Message, token: str, opened: Opened | None = None
+    ) -> Generator[Message]:
+        """Send a request and yield its responses. With `opened`, they are a stream without a timeout."""
+        host, port, tls = self._server
+        connection = (
+            HTTPSConnection(host, port, timeout=self._timeout_s, context=tls)
+            if tls
+            else HTTPConnection(host, port, timeout=self._timeout_s)
+        )
+        headers = {"Content-Type": "application/json"} | ({"Authorization": token} if token else {})
+        if tls:
+            tls.set_alpn_protocols(["http/1.1"])
+        try:
+            with closing(connection):
+                connection.request("POST", f"/v3/{method.gateway}", json.dumps(request), headers)
+                if opened is not None:
+                    connection.sock.settimeout(None)
+                    opened(connection.sock)
+                with connection.getresponse() as response:
+                    is_stream = opened is not None and response.status == HTTPStatus.OK
+                    for data in response if is_stream else [response.read()]:
+                        yield self._decoded(data, response.status)
+        except (OSError, HTTPException) as error:
+            raise self._server.failure(error) from None
+
+    def _decoded(self, data: bytes, status: int) -> Message:
+        """Raises EtcdFailed if the message is an error."""
+        try:
+            message = json.loads(data)
+        except ValueError:
+            message = None
+        if not isinstance(message, dict):
+            raise EtcdFailed(self._explained(data[:SHOWN].decode(errors="replace").strip(), status))
+        error = message.get("error")
+        if isinstance(error, dict):
+            code = error.get("grpc_code") or error.get("code") or UNAVAILABLE
+            raise EtcdFailed(error.get("message", "error"), code)
+        if "code" in message:
+            raise EtcdFailed(message.get("message") or str(error), message["code"])
+        result: Message = message.get("result", message)
+        if not result.keys() & {"header", "events"}:
+            raise EtcdFailed(self._explained(str(message)[:SHOWN], status))
+        return result
+
+    def _explained(self, text: str, status: int) -> str:
+        if "CommonName" in text:
+            return f"the JSON gateway of {self._server} rejects client certificates because etcd has users; {NEEDS_GRPC}"
+        if "HTTPS" in text and not self._server.tls:
+            return f"{self._server} uses TLS; set ETCDCTL_CACERT"
+        if status == HTTPStatus.NOT_FOUND:
+            return f"{self._server} has no JSON gateway; if it is etcd, {NEEDS_GRPC}"
+        return f"the response of {self._server} is not from etcd 3.4 or newer: HTTP {status}, {text!r}"

@@ -1,0 +1,186 @@
+"""Calls to etcd over gRPC, on blocking sockets. Importing this module requires the `etcd` extra.
+
+A connection carries one call at a time, so threads share nothing but the list of idle connections. Responses may have any size.
+"""
+
+from __future__ import annotations
+
+import socket
+import ssl
+import struct
+from collections import deque
+from collections.abc import Generator, Iterator
+from typing import Any
+from urllib.parse import unquote
+
+from google.protobuf import json_format
+from google.protobuf.message import DecodeError
+from google.protobuf.message import Message as Protobuf
+from h2 import events
+from h2.config import H2Configuration
+from h2.connection import H2Connection
+from h2.exceptions import H2Error
+from h2.settings import SettingCodes
+
+from danube_raft.node.etcd.messages import METHODS
+
+from .etcd_server import UNAVAILABLE, EtcdFailed, Message, Method, NoGrpc, Opened, Server
+
+WINDOW_BYTES = 16 << 20
+"""How much etcd may send before the client reads it."""
+READ_BYTES = 1 << 18
+_PREFIX = struct.Struct(">BL")
+"""Precedes each message: whether it is compressed, and its length."""
+
+
+class Grpc:
+    """The gRPC services of one server."""
+
+    def __init__(self, server: Server, timeout_s: float) -> None:
+        self._server = server
+        self._timeout_s = timeout_s
+        self._idle: list[_Connection] = []
+        """At most one connection per calling thread."""
+
+    def exchange(
+        self, method: Method, request: Message, token: str, opened: Opened | None = None
+    ) -> Generator[Message]:
+        """Send a request and yield its responses. With `opened`, they are a stream without a timeout."""
+        types = METHODS[method.grpc]
+        data = json_format.ParseDict(request, types.request()).SerializeToString()
+        connection = self._connection()
+        is_reusable = False
+        try:
+            if opened is not None:
+                connection.socket.settimeout(None)
+                opened(connection.socket)
+            for response in connection.call(method.grpc, data, token, is_stream=opened is not None):
+                yield _plain(types.answer.FromString(response))
+            is_reusable = opened is None
+        except (OSError, H2Error, DecodeError) as error:
+            self.close()
+            failure = self._server.failure(error)
+            is_final = connection.is_http2 or "ALERT" in str(error)
+            raise failure if is_final else NoGrpc(str(failure)) from None
+        finally:
+            if is_reusable:
+                self._idle.append(connection)
+            else:
+                connection.socket.close()
+
+    def _connection(self) -> _Connection:
+        try:
+            return self._idle.pop()
+        except IndexError:
+            pass
+        host, port, tls = self._server
+        try:
+            connected = socket.create_connection((host, port), self._timeout_s)
+            connected.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            if tls:
+                # A server with only HTTP/1.1 would abort the handshake if h2 were the only offer.
+                tls.set_alpn_protocols(["h2", "http/1.1"])
+                connected = tls.wrap_socket(connected, server_hostname=host)
+        except OSError as error:
+            raise self._server.failure(error) from None
+        return _Connection(self._server, connected)
+
+    def close(self) -> None:
+        """Close the idle connections."""
+        idle, self._idle = self._idle, []
+        for connection in idle:
+            connection.socket.close()
+
+
+class _Connection:
+    """One HTTP/2 connection."""
+
+    def __init__(self, server: Server, connected: socket.socket) -> None:
+        self.socket = connected
+        self.is_http2 = False
+        """Whether the server has sent a valid frame."""
+        self._server = server
+        self._events: deque[events.Event] = deque()
+        self._h2 = H2Connection(H2Configuration(client_side=True))
+        self._h2.initiate_connection()
+        self._h2.update_settings({SettingCodes.INITIAL_WINDOW_SIZE: WINDOW_BYTES})
+        self._h2.increment_flow_control_window(WINDOW_BYTES)
+
+    def call(self, path: str, request: bytes, token: str, is_stream: bool) -> Iterator[bytes]:
+        """Yield the encoded responses. Raises EtcdFailed unless the status is OK."""
+        stream = self._h2.get_next_available_stream_id()
+        headers = {
+            ":method": "POST",
+            ":scheme": "https" if isinstance(self.socket, ssl.SSLSocket) else "http",
+            ":path": path,
+            ":authority": str(self._server),
+            "content-type": "application/grpc",
+            "te": "trailers",
+        } | ({"token": token} if token else {})
+        self._h2.send_headers(stream, list(headers.items()))
+        data = _PREFIX.pack(0, len(request)) + request
+        while data:
+            if size := min(self._h2.local_flow_control_window(stream), self._h2.max_outbound_frame_size):
+                self._h2.send_data(stream, data[:size], end_stream=len(data) <= size and not is_stream)
+                data = data[size:]
+            else:
+                self._receive()
+        return self._responses(stream)
+
+    def _responses(self, stream: int) -> Iterator[bytes]:
+        received = bytearray()
+        headers: dict[bytes, bytes] = {}
+        while True:
+            while not self._events:
+                self._receive()
+            event = self._events.popleft()
+            if getattr(event, "stream_id", None) != stream:
+                continue
+            if isinstance(event, events.ResponseReceived | events.TrailersReceived):
+                headers.update(event.headers)
+                if not headers.get(b"content-type", b"").startswith(b"application/grpc"):
+                    raise NoGrpc(f"{self._server} does not serve gRPC")
+            elif isinstance(event, events.DataReceived):
+                self._h2.acknowledge_received_data(event.flow_controlled_length, stream)
+                received += event.data
+                yield from _messages(received)
+            elif isinstance(event, events.StreamReset):
+                raise EtcdFailed(f"{self._server} reset the call", UNAVAILABLE)
+            elif isinstance(event, events.StreamEnded):
+                break
+        if code := int(headers.get(b"grpc-status", UNAVAILABLE)):
+            raise EtcdFailed(unquote(headers.get(b"grpc-message", b"")) or f"gRPC status {code}", code)
+
+    def _receive(self) -> None:
+        self.socket.sendall(self._h2.data_to_send())
+        data = self.socket.recv(READ_BYTES)
+        if not self.is_http2 and data.startswith((b"HTTP/", b"<")):
+            raise NoGrpc(f"{self._server} does not serve gRPC")
+        if not data:
+            raise ConnectionResetError
+        self._events += self._h2.receive_data(data)
+        self.is_http2 = self.is_http2 or bool(self._events)
+
+
+def _messages(received: bytearray) -> Iterator[bytes]:
+    """Remove the complete messages from the buffer, and yield them."""
+    while len(received) >= _PREFIX.size:
+        end = _PREFIX.size + _PREFIX.unpack_from(received)[1]
+        if len(received) < end:
+            return
+        yield bytes(received[_PREFIX.size : end])
+        del received[:end]
+
+
+def _plain(message: Protobuf) -> Message:
+    """Like `json_format.MessageToDict`, but without converting bytes and integers to text."""
+    return {field.name: _value(field, value) for field, value in message.ListFields()}
+
+
+def _value(field: Any, value: Any) -> Any:
+    if isinstance(value, bytes | str):
+        return value
+    if isinstance(value, int):
+        named = field.enum_type and field.enum_type.values_by_number.get(value)
+        return named.name if named else value
+    return _plain(value) if isinstance(value, Protobuf) else [_value(field, each) for each in value]

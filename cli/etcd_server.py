@@ -1,0 +1,119 @@
+"""The address of an etcd server, TLS, and the errors that both transports of the import share.
+
+A transport exchanges messages as dictionaries in the form of etcd's JSON gateway. Fields with default values are absent. In a response, an
+integer may be a string and bytes may be base64, so read them with `int` and `binary`.
+"""
+
+from __future__ import annotations
+
+import base64
+import re
+import socket
+import ssl
+from collections.abc import Callable, Mapping
+from typing import Any, NamedTuple
+from urllib.parse import urlsplit
+
+import typer
+
+PORT = 2379
+
+# Status codes of gRPC.
+EXHAUSTED = 8
+COMPACTED = 11
+UNAVAILABLE = 14
+UNAUTHENTICATED = 16
+
+Message = dict[str, Any]
+Opened = Callable[[socket.socket], None]
+"""Receives the socket of a stream, with which another thread can close the stream."""
+
+
+class EtcdFailed(Exception):
+    """A request to etcd failed. `code` is the gRPC status; 0: etcd sent none."""
+
+    def __init__(self, message: str, code: int = 0) -> None:
+        super().__init__(message)
+        self.code = code
+
+
+class NoGrpc(EtcdFailed):
+    """The server accepted the connection but does not speak gRPC, as with a proxy for JSON."""
+
+
+class Method(NamedTuple):
+    """A call of the etcd API: its gRPC path, and its path below /v3/ in the gateway."""
+
+    grpc: str
+    gateway: str
+
+
+class Server(NamedTuple):
+    """One client address of etcd. `tls` is None for plain text."""
+
+    host: str
+    port: int
+    tls: ssl.SSLContext | None
+
+    def __str__(self) -> str:
+        return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
+
+    def failure(self, error: Exception) -> EtcdFailed:
+        """Explain why the connection failed."""
+        reason = getattr(error, "strerror", None) or str(error) or type(error).__name__
+        if isinstance(error, ssl.SSLCertVerificationError):
+            return EtcdFailed(
+                f"cannot verify the certificate of {self}: {error.verify_message}; check the address and ETCDCTL_CACERT"
+            )
+        if "WRONG_VERSION_NUMBER" in reason or "RECORD_LAYER_FAILURE" in reason:
+            return EtcdFailed(f"{self} does not use TLS; use http://{self}")
+        if "ALERT" in reason and ("CERTIFICATE" in reason or "UNKNOWN_CA" in reason):
+            return EtcdFailed(
+                f"{self} requires a client certificate that it trusts; check ETCDCTL_CERT and ETCDCTL_KEY"
+            )
+        if isinstance(error, ConnectionResetError | BrokenPipeError | ssl.SSLEOFError):
+            advice = (
+                f"check ETCDCTL_CERT and ETCDCTL_KEY, or use http://{self} if it has no TLS"
+                if self.tls
+                else "if it uses TLS, set ETCDCTL_CACERT"
+            )
+            return EtcdFailed(f"{self} does not answer: it closed the connection; {advice}")
+        return EtcdFailed(f"{self} does not answer: {reason}")
+
+
+def server_at(address: str, variables: Mapping[str, str]) -> Server:
+    """Parse `HOST:PORT` or a URL. Without a scheme, etcdctl's certificate variables turn TLS on. Raises typer.BadParameter."""
+    has_files = variables.get("ETCDCTL_CACERT") or variables.get("ETCDCTL_CERT")
+    url = address if "://" in address else f"{'https' if has_files else 'http'}://{address}"
+    wrong = typer.BadParameter(f"--from-etcd {address!r}: expected HOST:PORT or https://HOST:PORT")
+    try:
+        parts = urlsplit(url)
+        port = parts.port or PORT
+    except ValueError:
+        raise wrong from None
+    if (
+        parts.scheme not in ("http", "https")
+        or not parts.hostname
+        or parts.path.strip("/")
+        or re.search(r"\s", url)
+    ):
+        raise wrong
+    return Server(parts.hostname, port, _tls(variables) if parts.scheme == "https" else None)
+
+
+def _tls(variables: Mapping[str, str]) -> ssl.SSLContext:
+    try:
+        context = ssl.create_default_context(cafile=variables.get("ETCDCTL_CACERT") or None)
+        if certificate := variables.get("ETCDCTL_CERT"):
+            context.load_cert_chain(certificate, variables.get("ETCDCTL_KEY") or None)
+    except OSError as error:
+        names = "ETCDCTL_CACERT, ETCDCTL_CERT and ETCDCTL_KEY"
+        raise typer.BadParameter(f"cannot load the files in {names}: {error}") from None
+    # Like etcdctl, accept a CA without a key usage, which Python 3.13 rejects by default, and an intermediate CA.
+    context.verify_flags = context.verify_flags & ~ssl.VERIFY_X509_STRICT | ssl.VERIFY_X509_PARTIAL_CHAIN
+    return context
+
+
+def binary(field: bytes | str) -> bytes:
+    """The content of a bytes field in a response."""
+    return field if isinstance(field, bytes) else base64.b64decode(field)

@@ -1,0 +1,345 @@
+"""`import --from-etcd` against a real etcd, over gRPC and through the JSON gateway."""
+
+import base64
+import json
+import os
+import ssl
+import subprocess
+import sys
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing, suppress
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+
+import pytest
+from real_cluster import Guard, quiet_ports
+from real_node import START_S, own_node, until
+
+import danube_raft_cli
+from danube_raft import MetadataStore
+from danube_raft.errors import LeaseNotFound
+from danube_raft_cli import from_etcd
+from danube_raft_cli.etcd_copy import Copy
+from danube_raft_cli.etcd_server import EtcdFailed, Method, server_at
+from danube_raft_cli.etcd_source import EtcdSource
+from danube_raft_cli.lease_copy import LeaseCopy
+from danube_raft_cli.progress import ProgressBar
+from tests.etcd.gateway import ask
+
+PUT = Method("/etcdserverpb.KV/Put", "kv/put")
+DELETE = Method("/etcdserverpb.KV/DeleteRange", "kv/deleterange")
+COMPACT = Method("/etcdserverpb.KV/Compact", "kv/compaction")
+GRANT = Method("/etcdserverpb.Lease/LeaseGrant", "lease/grant")
+REVOKE = Method("/etcdserverpb.Lease/LeaseRevoke", "lease/revoke")
+
+CERTIFICATES = """
+new() { openssl req -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=$1 -keyout $1.key "${@:2}"; }
+new ca -x509 -out ca.pem
+new root -addext subjectAltName=IP:127.0.0.1 | openssl x509 -req -CA ca.pem -CAkey ca.key -copy_extensions copy -out root.pem
+"""
+
+
+def text64(data):
+    return base64.b64encode(data).decode()
+
+
+class Etcd(EtcdSource):
+    """A real etcd, with the calls that prepare a test."""
+
+    def __init__(self, address, etcdctl, variables):
+        super().__init__(address, 30_000, variables)
+        self.address, self.variables, self.etcdctl = address, variables, etcdctl
+
+    def put(self, key, value=b"1", lease=0):
+        self.call(PUT, key=text64(key), value=text64(value), lease=str(lease))
+
+    def delete(self, key):
+        self.call(DELETE, key=text64(key))
+
+    def grant(self, *leases, ttl_s=600):
+        for lease in leases:
+            self.call(GRANT, ID=str(lease), TTL=ttl_s)
+
+    def ctl(self, *arguments):
+        command = [self.etcdctl, "--endpoints", self.address, "--command-timeout=30s", *arguments]
+        subprocess.run(command, env=self.variables, check=True, capture_output=True, timeout=60)
+
+    def enable_users(self):
+        self.ctl("user", "add", "root:secret")
+        self.ctl("user", "grant-role", "root", "root")
+        self.ctl("auth", "enable")
+
+    def is_up(self):
+        with suppress(EtcdFailed):
+            return self.revision()
+        return False
+
+
+@pytest.fixture
+def start_etcd(program, tmp_path):
+    """Starts one etcd with these flags. With `tls`, it requires the client certificate of the user root."""
+    with ExitStack() as stack:
+
+        def start(*flags, tls=False):
+            client, peer = quiet_ports(2)
+            url, variables = f"{'https' if tls else 'http'}://127.0.0.1:{client}", {}
+            if tls:
+                subprocess.run(
+                    ["bash", "-ec", CERTIFICATES], cwd=tmp_path, check=True, capture_output=True, timeout=60
+                )
+                files = {"CACERT": "ca.pem", "CERT": "root.pem", "KEY": "root.key"}
+                variables = {f"ETCDCTL_{name}": str(tmp_path / file) for name, file in files.items()}
+                flags += (
+                    "--cert-file=root.pem",
+                    "--key-file=root.key",
+                    "--trusted-ca-file=ca.pem",
+                    "--client-cert-auth",
+                )
+            command = [
+                program("bin/server"), f"--data-dir=etcd{client}", "--unsafe-no-fsync", "--bcrypt-cost=4", "--election-timeout=100",
+                "--heartbeat-interval=10", f"--listen-client-urls={url}", f"--advertise-client-urls={url}",
+                f"--listen-peer-urls=http://127.0.0.1:{peer}", *flags,
+            ]  # fmt: skip
+            guard = stack.enter_context(closing(Guard()))
+            log = stack.enter_context((tmp_path / f"etcd{client}.log").open("wb"))
+            process = stack.enter_context(subprocess.Popen(command, cwd=tmp_path, stdout=log, stderr=log))
+            stack.callback(process.kill)
+            guard.watch(process.pid)
+            etcd = stack.enter_context(closing(Etcd(url, program("bin/etcdctl"), variables)))
+            until(etcd.is_up, "etcd to start", START_S)
+            return etcd
+
+        yield start
+
+
+@pytest.fixture(scope="module")
+def node(tmp_path_factory):
+    with own_node(tmp_path_factory.mktemp("node") / "data", threads=False) as node:
+        yield node
+
+
+@pytest.fixture
+def here(node):
+    """An empty store."""
+    with MetadataStore(node.endpoint, raw=True) as store:
+        for lease in store.lease_list():
+            with suppress(LeaseNotFound):
+                store.lease_revoke(lease.lease)
+        for prefix in ("/danube-raft/imports/", "k/", "job/"):
+            store.delete_prefix(prefix)
+        yield store
+
+
+@pytest.fixture(params=["grpc", "gateway"])
+def transport(request, monkeypatch):
+    if request.param == "gateway":
+        without_extra(monkeypatch)
+
+
+def without_extra(monkeypatch):
+    monkeypatch.setitem(sys.modules, "danube_raft_cli.etcd_grpc", None)
+    monkeypatch.delattr(danube_raft_cli, "etcd_grpc", raising=False)
+
+
+@pytest.fixture
+def follow(here):
+    """Prepares an import from a source, and returns its follower."""
+    with ExitStack() as stack:
+
+        def prepare(source):
+            stack.enter_context(closing(source))
+            copy = Copy(source, here, stack.enter_context(LeaseCopy(source, here)), ProgressBar(""))
+            return stack.enter_context(closing(from_etcd.Follower(source, copy)))
+
+        yield prepare
+
+
+def run_import(node, etcd):
+    command = [sys.executable, "-m", "danube_raft_cli", "import", "--from-etcd", etcd.address, "-o", "json"]
+    variables = os.environ | etcd.variables | {"DANUBE_RAFT_ENDPOINTS": node.endpoint}
+    done = subprocess.run(command, env=variables, capture_output=True, text=True, timeout=120, check=False)
+    assert done.returncode == 0, done.stderr
+    return json.loads(done.stdout)
+
+
+def queue_of(store):
+    records = sorted(store.get_prefix("job/"), key=lambda record: record.create_revision)
+    assert len({record.create_revision for record in records}) == len(records)
+    return [record.lease for record in records]
+
+
+def test_a_lock_keeps_its_order_in_every_phase(start_etcd, transport, here, follow):
+    etcd = start_etcd()
+
+    def enqueue(*leases):
+        for lease in leases:
+            etcd.delete(b"job/%x" % lease)
+            etcd.put(b"job/%x" % lease, lease=lease)
+
+    etcd.grant(0x10, 0x20, 0x30)
+    enqueue(0x20, 0x10)
+    follow(etcd).complete()
+    assert queue_of(here) == [0x20, 0x10]
+    enqueue(0x20)
+    second_run = follow(etcd)
+    second_run.complete()
+    assert queue_of(here) == [0x10, 0x20]
+    enqueue(0x30, 0x10)
+    second_run.complete()
+    assert queue_of(here) == [0x20, 0x30, 0x10]
+    etcd.call(REVOKE, ID=str(0x20))
+    second_run.complete()
+    assert queue_of(here) == [0x30, 0x10]
+    assert [lease.lease for lease in here.lease_list()] == [0x10, 0x30]
+
+
+def test_a_second_run_deletes_only_what_an_import_from_that_etcd_wrote(start_etcd, node, here):
+    etcd, other = start_etcd(), start_etcd()
+    assert etcd.cluster_id() == other.cluster_id()
+    for key in (b"k/kept", b"k/deleted", b"k/edited"):
+        etcd.put(key)
+    here.put("k/own", b"")
+    run_import(node, etcd)
+    here.put("k/edited", b"here")
+    etcd.delete(b"k/deleted")
+    etcd.delete(b"k/edited")
+    etcd.call(COMPACT, revision=etcd.revision())
+    done = run_import(node, etcd)
+    assert (done["state"], done["keys"], done["only_here"]) == ("everything is here", 1, 2)
+    assert here.keys("k/") == ["k/edited", "k/kept", "k/own"]
+    for _ in range(10):
+        other.put(b"k/other")
+    run_import(node, other)
+    assert here.keys("k/") == ["k/edited", "k/kept", "k/other", "k/own"]
+
+
+def test_a_compaction_during_the_first_copy_is_survived(start_etcd, transport, here, follow, monkeypatch):
+    etcd = start_etcd()
+    etcd.put(b"k/deleted")
+    pages, watch, compacted = etcd.pages, etcd.watch, threading.Event()
+
+    def pages_then_compaction():
+        yield from pages()
+        if not compacted.is_set():
+            etcd.delete(b"k/deleted")
+            etcd.put(b"k/new")
+            etcd.call(COMPACT, revision=etcd.revision())
+            compacted.set()
+
+    def late_watch(*arguments):
+        compacted.wait(START_S)
+        return watch(*arguments)
+
+    monkeypatch.setattr(etcd, "pages", pages_then_compaction)
+    monkeypatch.setattr(etcd, "watch", late_watch)
+    follow(etcd).complete()
+    assert here.keys("k/") == ["k/new"]
+
+
+def test_pages_and_events_may_exceed_4_mib(start_etcd, transport, here, follow):
+    etcd = start_etcd()
+    follower = follow(etcd)
+    for value in (b"a", b"b"):
+        for number in range(6):
+            etcd.put(b"k/%d" % number, value * 1_000_000)
+        follower.complete()
+        follower.close()
+        assert [record.raw == value * 1_000_000 for record in here.get_prefix("k/")] == [True] * 6
+
+
+def test_many_short_leases_are_copied(start_etcd, here, follow, monkeypatch):
+    """etcd holds the leases for longer than it reports, so that the test needs no owners who renew them."""
+    etcd = start_etcd()
+    with ThreadPoolExecutor(4) as pool:
+        list(
+            pool.map(
+                lambda lease: (etcd.grant(lease), etcd.put(b"k/%d" % lease, lease=lease)), range(1, 2_001)
+            )
+        )
+    ttl_s = etcd.lease_ttl_s
+    monkeypatch.setattr(etcd, "lease_ttl_s", lambda lease: min(5, ttl_s(lease)))
+    follow(etcd).complete()
+    assert (here.count("k/"), here.lease_time_to_live(1).ttl_ms) == (2_000, 5_000)
+
+
+def test_a_negative_lease_id_becomes_unsigned(start_etcd, transport):
+    etcd = start_etcd()
+    etcd.grant(-5)
+    etcd.put(b"k/a", lease=-5)
+    ((change,),) = etcd.pages()
+    assert (change.lease, etcd.leases(), etcd.lease_ttl_s(2**64 - 5)) == (2**64 - 5, {2**64 - 5}, 600)
+
+
+def test_client_certificates_with_users_need_grpc(start_etcd, node, here, monkeypatch):
+    etcd = start_etcd(tls=True)
+    etcd.put(b"k/a")
+    etcd.enable_users()
+    assert run_import(node, etcd)["keys"] == here.count("k/") == 1
+    assert not server_at(etcd.address, etcd.variables).tls.verify_flags & ssl.VERIFY_X509_STRICT
+    authority = {"ETCDCTL_CACERT": etcd.variables["ETCDCTL_CACERT"]}
+    for address, variables, cause in (
+        (etcd.address, {}, "cannot verify the certificate"),
+        (etcd.address, authority, "check ETCDCTL_CERT"),
+        (etcd.address.removeprefix("https://"), {}, "uses TLS"),
+        (etcd.address, etcd.variables | {"ETCDCTL_USER": "root:wrong"}, "invalid user ID or password"),
+    ):
+        with pytest.raises(EtcdFailed, match=cause):
+            EtcdSource(address, 30_000, variables).revision()
+    without_extra(monkeypatch)
+    with pytest.raises(EtcdFailed, match=r"rejects client certificates.*danube-raft\[etcd\]"):
+        EtcdSource(etcd.address, 30_000, etcd.variables).revision()
+
+
+def test_an_etcd_without_a_gateway_needs_grpc(start_etcd, node, here, monkeypatch):
+    etcd = start_etcd("--enable-grpc-gateway=false")
+    etcd.put(b"k/a")
+    assert run_import(node, etcd)["keys"] == here.count("k/") == 1
+    without_extra(monkeypatch)
+    with pytest.raises(EtcdFailed, match=r"no JSON gateway.*danube-raft\[etcd\]"):
+        EtcdSource(etcd.address, 30_000, {}).revision()
+
+
+def test_a_proxy_for_json_is_used_through_the_gateway(start_etcd):
+    etcd = start_etcd()
+
+    class Proxy(BaseHTTPRequestHandler):
+        def do_POST(self):
+            request = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
+            response = ask(etcd.address.removeprefix("http://"), self.path.removeprefix("/v3/"), **request)
+            self.send_response(200)
+            self.end_headers()
+            self.wfile.write(json.dumps(response).encode())
+
+    with ThreadingHTTPServer(("127.0.0.1", 0), Proxy) as proxy:
+        threading.Thread(target=proxy.serve_forever, args=(0.01,), daemon=True).start()
+        try:
+            assert EtcdSource(f"127.0.0.1:{proxy.server_port}", 30_000, {}).cluster_id() == etcd.cluster_id()
+        finally:
+            proxy.shutdown()
+
+
+@pytest.mark.parametrize("token", ["simple", "jwt,sign-method=HS256,priv-key=secret"])
+def test_a_stale_token_is_renewed(start_etcd, transport, here, follow, tmp_path, token):
+    (tmp_path / "secret").write_text("s" * 32)
+    etcd = start_etcd(f"--auth-token={token}")
+    etcd.enable_users()
+    with pytest.raises(EtcdFailed, match="set ETCDCTL_USER"):
+        etcd.revision()
+    follower = follow(EtcdSource(etcd.address, 30_000, {"ETCDCTL_USER": "root:secret"}))
+    follower.complete()
+    follower.close()
+    # A password change invalidates simple tokens, and makes the revision in a JWT stale.
+    command = [
+        etcd.etcdctl,
+        "--endpoints",
+        etcd.address,
+        "--user=root:secret",
+        "user",
+        "passwd",
+        "root",
+        "--interactive=false",
+    ]
+    subprocess.run(command, input=b"secret\n", check=True, capture_output=True, timeout=60)
+    etcd.ctl("--user=root:secret", "put", "k/a", "1")
+    follower.complete()
+    assert here.keys("k/") == ["k/a"]
