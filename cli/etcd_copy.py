@@ -58,8 +58,8 @@ class Copy:
         """Copy the keys that existed at this revision of etcd, and delete stale keys. The changes after the revision must follow."""
         self._started_at = self._store.revision(consistency="linearizable")
         self.keys, self.refused, self.leases.has_lost = set(), {}, False
-        self._progress.begin("copying leases")
-        self.leases.synchronize()
+        self._progress.begin("copying", unit="leases")
+        self.leases.synchronize(self._progress.reach)
         self._progress.begin("copying", unit="keys")
         ranked: list[Change] = []
         for page in self._source.pages():

@@ -7,7 +7,7 @@ revoked, because its owner could otherwise renew it here and assume that it stil
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from threading import Event, Thread
@@ -55,10 +55,12 @@ class LeaseCopy:
         self._pool.shutdown(cancel_futures=True)
         self._renewer.join()
 
-    def grant(self, leases: Iterable[int]) -> None:
+    def grant(self, leases: Iterable[int], progress: Callable[[int], None] | None = None) -> None:
         """Copy the leases that are not here yet, unless they have expired in etcd."""
         new = {each for each in leases if each and each not in self.ttl_ms and each not in self.refused}
-        list(self._pool.map(self._grant, new))
+        for _ in self._pool.map(self._grant, new):
+            if progress:
+                progress(len(self.ttl_ms))
 
     def _grant(self, lease: int) -> None:
         if not (ttl_ms := 1_000 * self._source.lease_ttl_s(lease)):
@@ -77,10 +79,10 @@ class LeaseCopy:
         else:
             self.ttl_ms[lease] = ttl_ms
 
-    def synchronize(self) -> None:
+    def synchronize(self, progress: Callable[[int], None] | None = None) -> None:
         """Copy all leases of etcd, also those without keys, and revoke the copies of expired leases."""
         present = self._source.leases()
-        self.grant(present)
+        self.grant(present, progress)
         missing = (set(self.ttl_ms) | self.obsolete) - present
         self.obsolete = set()
         list(self._pool.map(self._revoke, missing))

@@ -247,21 +247,6 @@ def test_pages_and_events_may_exceed_4_mib(start_etcd, transport, here, follow):
         assert [record.raw == value * 1_000_000 for record in here.get_prefix("k/")] == [True] * 6
 
 
-def test_many_short_leases_are_copied(start_etcd, here, follow, monkeypatch):
-    """etcd holds the leases for longer than it reports, so that the test needs no owners who renew them."""
-    etcd = start_etcd()
-    with ThreadPoolExecutor(4) as pool:
-        list(
-            pool.map(
-                lambda lease: (etcd.grant(lease), etcd.put(b"k/%d" % lease, lease=lease)), range(1, 2_001)
-            )
-        )
-    ttl_s = etcd.lease_ttl_s
-    monkeypatch.setattr(etcd, "lease_ttl_s", lambda lease: min(5, ttl_s(lease)))
-    follow(etcd).complete()
-    assert (here.count("k/"), here.lease_time_to_live(1).ttl_ms) == (2_000, 5_000)
-
-
 def test_a_negative_lease_id_becomes_unsigned(start_etcd, transport):
     etcd = start_etcd()
     etcd.grant(-5)
@@ -343,3 +328,17 @@ def test_a_stale_token_is_renewed(start_etcd, transport, here, follow, tmp_path,
     etcd.ctl("--user=root:secret", "put", "k/a", "1")
     follower.complete()
     assert here.keys("k/") == ["k/a"]
+
+
+def test_many_short_leases_are_copied(start_etcd, here, follow, monkeypatch):
+    """etcd holds the leases for longer than it reports, so that the test needs no owners who renew them."""
+    etcd = start_etcd()
+    with ThreadPoolExecutor(4) as pool:
+        list(pool.map(etcd.grant, range(1, 2_001)))
+    for lease in range(1, 2_001, 20):
+        etcd.put(b"k/%d" % lease, lease=lease)
+    ttl_s = etcd.lease_ttl_s
+    monkeypatch.setattr(etcd, "lease_ttl_s", lambda lease: min(5, ttl_s(lease)))
+    follow(etcd).complete()
+    assert [lease.ttl_ms for lease in here.lease_list()] == [5_000] * 2_000
+    assert here.count("k/") == 100
