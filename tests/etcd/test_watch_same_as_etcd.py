@@ -97,12 +97,15 @@ def script(address, lose_quorum):
         yield watch(2, key=b"a", start_revision=1)
         yield watch(2, key=b"a", start_revision=2)
         for _ in range(4):
-            put(b"large", bytes(200_000))
+            put(b"large", bytes(100_000))
         yield watch(2, key=b"large", start_revision=2, fragment=True)
+        assert ask(address, "kv/compaction", revision=8)["header"]
+        yield watch(2, key=b"large", start_revision=8, prev_kv=True)
+        put(b"a")
         lose_quorum()
         until(lambda: not leader_of(address), "the node to lose its leader", START_S)
         yield watch(1, progress=1, key=b"a")
-        yield watch(2, progress=1, key=b"a", start_revision=3)
+        yield watch(2, progress=1, key=b"a", start_revision=8)
 
 
 def test_watches_get_the_same_responses(cluster, program, tmp_path):

@@ -74,6 +74,9 @@ class RangeWatch:
         """The first revision that has not arrived completely; 0: the node chooses it. No store exceeds MAX_INTEGER."""
         self._opened_at = 0
         """The store's revision in the first frame; 0: that frame has not arrived."""
+        self._oldest = 0
+        """The oldest revision that the store had when the watch was opened. As in etcd, its events have no previous records, because
+        those count as compacted. Kubernetes depends on that."""
         self._is_replaying = False
         """Whether events up to `_opened_at` may still arrive."""
         self._is_closed = False
@@ -172,12 +175,14 @@ class RangeWatch:
         if reply[R_STATUS]:
             self._fail(reply)
         elif reply[R_RESULT] == FRAME_PROGRESS:
-            self._take_mark(reply[R_RESULT + 1], reply[R_REVISION])
+            self._take_mark(reply[R_REVISION], *reply[R_RESULT + 1 :])
         else:
             self._take_events(*reply[R_RESULT + 1 :])
 
-    def _take_mark(self, revision: int, store_revision: int) -> None:
-        self._opened_at = self._opened_at or store_revision
+    def _take_mark(self, store_revision: int, revision: int, compacted: int = 0) -> None:
+        if not self._opened_at:
+            self._opened_at = store_revision
+            self._oldest = compacted + 1 if compacted < store_revision else 0
         self._is_replaying = revision < self._opened_at
         self._next = max(self._next, revision + 1)
         self._send(revision)
@@ -214,7 +219,8 @@ class RangeWatch:
         count = bisect_right(self._events, revision, key=revision_of)
         if not count:
             return
-        events, self._events = list(map(_event, self._events[:count])), self._events[count:]
+        events = [_event(event, revision_of(event) != self._oldest) for event in self._events[:count]]
+        del self._events[:count]
         self.floor, self.is_idle = revision, False
         *fragments, last = _fragments(events) if self._request.fragment else (events,)
         for fragment in fragments:
@@ -264,13 +270,13 @@ def _fragments(events: list[Any]) -> list[list[Any]]:
     return fragments
 
 
-def _event(event: Any) -> Any:
+def _event(event: Any, with_previous: bool) -> Any:
     kind, record, previous = event
     made = messages.Event(type=kind)
     if kind == DELETE_EVENT:
         made.kv.key, made.kv.mod_revision = bytes_of(record[0]), record[3]
     else:
         fill(made.kv, record)
-    if previous is not None:
+    if with_previous and previous is not None:
         fill(made.prev_kv, previous)
     return made

@@ -9,7 +9,8 @@ The bytes that one turn sends and the past events that it looks at are limited. 
 
 A node without a leader may lag behind for as long as that lasts. So it sends no progress marks until it has one. A client that receives
 nothing continues at another node. The etcd port is an exception, because etcd serves watches without a leader. Its watches get their
-marks regardless, and one more mark when they have caught up with the revision at which they were opened.
+marks regardless, and one more mark when they have caught up with the revision at which they were opened. These marks also
+carry the compaction revision.
 
 If the queue of a connection is full, a frame is lost and the watch has a gap. The node then ends all watches of that connection, and
 repeats the error until it can be sent. The client watches again from its cursor, and the history has the events.
@@ -343,7 +344,8 @@ class WatchService(Service):
         watch.owed = not (self._replica.role.leader_id or watch.is_relayed)
         if not watch.owed:
             watch.marked = max(self._watches.progress(key) or 0, watch.marked)
-            self._replies.add(*key, STATUS_OK, self._revision, (FRAME_PROGRESS, watch.marked))
+            extra = (self._replica.machine.history.compaction_revision,) if watch.is_relayed else ()
+            self._replies.add(*key, STATUS_OK, self._revision, (FRAME_PROGRESS, watch.marked, *extra))
 
     def report(self) -> dict[str, Any]:
         return {

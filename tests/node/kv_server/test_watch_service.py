@@ -83,6 +83,6 @@ def test_the_etcd_port_gets_marks_and_positions_without_a_leader(tmp_path):
     for request in (("watch", 1, "/"), ("watch", 2, "/", 1), ("watch_positions", 3, (1, 2, 9))):
         node.kv.receive(CLIENTS, FromClient(envelope, pack_request(*request)), node.now)
     node.turn()
-    assert node.replies(1) == [(0, 1, 1, 1)]
-    assert node.replies(2) == [(0, 1, 1, 0), (0, 1, 1, 1)]
+    assert node.replies(1) == [(0, 1, 1, 1, 0)]
+    assert node.replies(2) == [(0, 1, 1, 0, 0), (0, 1, 1, 1, 0)]
     assert node.replies(3) == [(0, 1, (1, 1, None))]
