@@ -2,13 +2,17 @@
 
 import base64
 import json
+import shutil
 import ssl
 from contextlib import closing
 from http.client import HTTPSConnection
 
 import pytest
-from certificates import as_documented, client_context, settings
-from real_node import RealNode, free_ports
+from certificates import as_documented, client_context, issue, settings
+from real_node import RealNode, free_ports, until
+
+from danube_raft_cli import checks
+from danube_raft_cli.survey import Surveyor
 
 pytestmark = pytest.mark.process
 
@@ -62,3 +66,42 @@ def test_a_certificate_names_a_user_whose_rights_count(tmp_path):
         ):
             connection.request("GET", "/version")
             connection.getresponse()
+
+
+def test_admin_certificates_metrics_and_a_rotation_on_a_running_node(tmp_path):
+    issue(tmp_path, "ca", is_ca=True)
+    issue(tmp_path, "broker", "ca")
+    issue(tmp_path, "host1", "ca", days=3)
+    (port,) = free_ports(1)
+    node = RealNode(
+        tmp_path / "data",
+        cluster_key_file=tmp_path / "cluster.key",
+        etcd_listen=f"127.0.0.1:{port}",
+        etcd_certificates_admin=True,
+        progress_ms=100,
+        **settings(tmp_path),
+    )
+    assert node.run("key", "new", cwd=tmp_path).returncode == 0
+
+    def get(path):
+        """The name in the node's certificate, and the body."""
+        context = client_context(tmp_path, "broker")
+        with closing(HTTPSConnection("localhost", port, context=context, timeout=20)) as connection:
+            connection.request("GET", path)
+            return connection.sock.getpeercert()["subject"][0][0][1], connection.getresponse().read()
+
+    def verdicts():
+        survey = Surveyor(store, node.endpoint).take()
+        return [each.level for each in checks.certificates(survey)]
+
+    with node, node.store(key_file=tmp_path / "admin.key") as store:
+        status, put = ask(port, tmp_path, "kv/put", key=text64("/a"), value=text64("1"))
+        assert status == 200
+        assert ask(port, tmp_path, "kv/compaction", revision=put["header"]["revision"])[0] == 200
+        until(lambda: b"\ndanube_raft_etcd_certificate_expiry_seconds " in get("/metrics")[1], "the metrics")
+        until(lambda: verdicts() == ["warning"], "the warning of doctor")
+        issue(tmp_path, "host2", "ca")
+        for name in ("host2.pem", "host2-key.pem"):
+            shutil.copy(tmp_path / name, tmp_path / name.replace("2", "1"))
+        until(lambda: get("/version")[0] == "host2", "the new certificate")
+        until(lambda: verdicts() == ["ok"], "the end of the warning")
