@@ -1,6 +1,7 @@
 """A server for gRPC and plain HTTP on one port, on asyncio. It knows nothing of what it serves.
 
-    port.py         accepts connections, and tells HTTP/2 from HTTP/1.1 by the first bytes
+    listener.py     accepts connections, and performs their TLS handshakes
+    port.py         serves the connections, and tells HTTP/2 from HTTP/1.1 by the first bytes
     http2.py        one connection of HTTP/2: frames and limits                     ─┐ both make an `Exchange`
     http1.py        one connection of HTTP/1.1, on h11                              ─┘ for each request
     streams.py      the answers on such a connection, and their flow control

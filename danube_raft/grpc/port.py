@@ -1,4 +1,4 @@
-"""The port: accepts connections, and tells HTTP/2 from HTTP/1.1 by what the client sends first."""
+"""The port: serves connections, and tells HTTP/2 from HTTP/1.1 by what the client sends first."""
 
 from __future__ import annotations
 

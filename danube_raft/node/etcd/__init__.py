@@ -12,7 +12,9 @@
     pages.py      the limit for what reads keep
     gateway.py    the same calls as JSON
     front.py      takes each request, and finds what serves it; tracks whether there is a leader
-    process.py    the life of the process, and TLS
+    tls.py        loads and reloads the certificates
+    scrapes.py    fetches the node's metrics from the supervisor
+    process.py    the life of the process
 
 A service is a generator. It yields requests for the node, gets the answers, and returns the answer to its client. So it reads like a plain function,
 and costs next to nothing more than callbacks.
