@@ -13,6 +13,7 @@ from danube_raft.config import MIB
 from danube_raft.kv.limits import FEATURE_LEVEL, MAX_STATE_BYTES
 from danube_raft.node.troubles import NOT_CAUGHT_UP, missing, unsound
 
+from .election_log import election_lines
 from .output import shown_bytes, shown_time
 from .survey import HANGS, REFUSES, UNREACHABLE, UNRESOLVED, SeenNode, Survey
 
@@ -407,37 +408,6 @@ def versions(survey: Survey) -> list[Remark]:
 
 
 # ---------------------------------------------------------------- what has happened
-
-
-class ElectionLine(NamedTuple):
-    """What a node has logged about leadership."""
-
-    age_ms: int
-    node: str
-    term: int
-    event: str
-    text: str
-
-
-def _renamed(text: str, node: SeenNode, survey: Survey) -> str:
-    """A line of a node's log with the names that nodes have everywhere else here."""
-    for each in survey.nodes:
-        if each.member:
-            text = text.replace(f"{each.member['raft_addr']} (node {each.member['node_id']})", each.name)
-    return text.replace("this node", node.name)
-
-
-def election_lines(survey: Survey) -> list[ElectionLine]:
-    """Those of all nodes, the newest first. Of several about one election: that of the winner, or else of the first node that noticed it."""
-    found: dict[tuple[int, str, str], tuple[bool, ElectionLine]] = {}
-    for node in _diagnosed(survey):
-        for age_ms, term, event, text in node.diagnostics["elections"]:
-            if event != "found":
-                line = ElectionLine(age_ms, node.name, term, event, _renamed(text, node, survey))
-                key = term, event, f"{node.name} {age_ms}" if event == "kept" else ""
-                ranked = text.startswith("this node"), line
-                found[key] = max(ranked, found.get(key, ranked))
-    return sorted(line for _, line in found.values())
 
 
 def elections(survey: Survey) -> list[Remark]:

@@ -27,7 +27,8 @@ from danube_raft.kv.users import Rights, User
 from danube_raft.wire import needs
 from danube_raft.wire.byte_key import bytes_of, key_of, prefix_end
 
-from ..checks import HANGS_MS, election_lines, run_all
+from ..checks import HANGS_MS, run_all
+from ..election_log import election_lines
 from ..json_text import value_of
 from ..output import shown_key
 from ..survey import SeenNode, Survey, Surveyor

@@ -1,0 +1,38 @@
+"""Merges what the nodes of a survey have logged about leadership into one history, for `doctor` and the web UI."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from .survey import SeenNode, Survey
+
+
+class ElectionLine(NamedTuple):
+    """What a node has logged about leadership."""
+
+    age_ms: int
+    node: str
+    term: int
+    event: str
+    text: str
+
+
+def _renamed(text: str, node: SeenNode, survey: Survey) -> str:
+    """A line of a node's log with the names that nodes have everywhere else here."""
+    for each in survey.nodes:
+        if each.member:
+            text = text.replace(f"{each.member['raft_addr']} (node {each.member['node_id']})", each.name)
+    return text.replace("this node", node.name)
+
+
+def election_lines(survey: Survey) -> list[ElectionLine]:
+    """Those of all nodes, the newest first. Of several about one election: that of the winner, or else of the first node that noticed it."""
+    found: dict[tuple[int, str, str], tuple[bool, ElectionLine]] = {}
+    for node in survey.nodes:
+        for age_ms, term, event, text in node.diagnostics.get("elections", ()):
+            if event != "found":
+                line = ElectionLine(age_ms, node.name, term, event, _renamed(text, node, survey))
+                key = term, event, f"{node.name} {age_ms}" if event == "kept" else ""
+                ranked = text.startswith("this node"), line
+                found[key] = max(ranked, found.get(key, ranked))
+    return sorted(line for _, line in found.values())
