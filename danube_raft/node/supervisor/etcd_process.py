@@ -14,13 +14,12 @@ import signal
 import subprocess
 from collections.abc import Callable
 
-import zmq
-
 from danube_raft import errors
 from danube_raft.node.boot import Boot
 from danube_raft.node.handler import ETCD, ETCD_LEVEL
 from danube_raft.node.supervisor.child import Child
 from danube_raft.node.supervisor.view import ProcessView
+from danube_raft.node.transport.local_edge import LocalEdge
 from danube_raft.node.transport.loop import drained
 from danube_raft.wire.local import (
     FailureReport,
@@ -61,9 +60,9 @@ class EtcdProcess:
         return () if self._child is None else (self._child.view,)
 
     @property
-    def sockets(self) -> tuple[zmq.Socket[bytes], ...]:
-        """The sockets that `watch` reads."""
-        return () if self._child is None else (self._child.edge.socket,)
+    def edges(self) -> tuple[LocalEdge, ...]:
+        """The edges that `watch` reads."""
+        return () if self._child is None else (self._child.edge,)
 
     def unready(self, feature_level: int, serving_ms: int) -> str:
         """Why the port keeps the node from being ready; empty if it does not. `serving_ms`: time since the node first served."""

@@ -199,7 +199,7 @@ class Supervisor:
         """Wait until the node is told to stop (None) or something goes wrong: what it was."""
         last = monotonic_ms()
         while True:
-            stopped = self._await_event(self._config.progress_ms, self._stop_descriptors, self._etcd.sockets)
+            stopped = self._await_event(self._config.progress_ms, self._stop_descriptors, self._etcd.edges)
             now = monotonic_ms()
             for child in self._children:
                 self._receive(child, now)
@@ -241,14 +241,14 @@ class Supervisor:
         self,
         wait_ms: int,
         stop_descriptors: tuple[int, ...] = (),
-        sockets: tuple[zmq.Socket[bytes], ...] = (),
+        edges: tuple[LocalEdge, ...] = (),
     ) -> bool:
         """Wait until a message arrives, one more process ends, or one of `stop_descriptors` is readable (True)."""
         self._systemd.alive(monotonic_ms())
         poller = zmq.Poller()
         for child in self._children:
             poller.register(child.edge.socket, zmq.POLLIN)
-        for source in (*stop_descriptors, *sockets):
+        for source in (*stop_descriptors, *(edge.socket for edge in edges)):
             poller.register(source, zmq.POLLIN)
         # Not `ended()`: the caller has yet to see one that ended since it last looked.
         running = {
