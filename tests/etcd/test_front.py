@@ -13,7 +13,7 @@ from h2.settings import SettingCodes
 from http2_client import REQUEST, Client
 from real_node import free_ports, until
 
-from danube_raft.errors import Unauthenticated
+from danube_raft.errors import NoLeader, Overloaded, Unauthenticated, Uncertain
 from danube_raft.grpc.exchange import Caller
 from danube_raft.node.etcd import front, health
 from danube_raft.node.handler import EVERYBODY, on_behalf
@@ -75,6 +75,24 @@ def test_a_node_without_a_quorum_is_alive_but_not_ready(cluster):
             assert (status, json.loads(text)["message"]) == (503, "etcdserver: no leader")
     finally:
         cluster.start(*cluster.nodes[1:])
+
+
+@pytest.mark.parametrize(
+    ("path", "error", "status"),
+    [
+        ("/livez", NoLeader, "200"),
+        ("/livez", Overloaded, "200"),
+        ("/livez", Uncertain, "503"),
+        ("/readyz/serializable_read", NoLeader, "503"),
+    ],
+)
+async def test_a_node_that_rejects_a_read_is_alive_and_a_silent_node_is_not(path, error, status):
+    link = FakeLink()
+    client = Client(front.Front(link, has_keys=False).serve)
+    number = request(client, path, **{":method": "GET"})
+    play(SimpleNamespace(link=link), failure(error))
+    client.step()
+    assert client.answer(number)[0][":status"] == status
 
 
 async def test_a_json_stream_that_needs_a_leader_ends_without_one():

@@ -101,7 +101,7 @@ class Front:
         self._metrics = metrics
         self._has_keys = has_keys
         self._health = Health()
-        self._served = {
+        self._served: Mapping[str, Callable[[Rpc, Client], None]] = {
             **SERVED,
             "/grpc.health.v1.Health/Check": partial(serve_once, self._health.check),
             "/grpc.health.v1.Health/Watch": self._health.watch,

@@ -9,11 +9,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator, Iterable, Mapping
+from collections.abc import Callable, Generator, Mapping
 from typing import Final, TypeAlias
 from urllib.parse import parse_qs
 
-from danube_raft.errors import Overloaded
+from danube_raft.errors import NoLeader, Overloaded
 from danube_raft.grpc.exchange import Exchange
 from danube_raft.node.etcd.gateway import answer, respond
 from danube_raft.node.etcd.maintenance import alarms_of, is_learner
@@ -31,11 +31,16 @@ _KEY: Final = b"health"
 
 
 def _serializable_read(has_leader: bool) -> Check:  # noqa: ARG001
+    yield Ask("get", (_KEY,), STALE)
+    return ""
+
+
+def _alive(has_leader: bool) -> Check:
+    """The read of a liveness probe. It passes on a node that is overloaded or has yet to catch up, because a restart would not help."""
     try:
-        yield Ask("get", (_KEY,), STALE)
+        yield from _serializable_read(has_leader)
     except EtcdError as refusal:
-        # An overloaded node is alive, and a restart would only move its load to the others.
-        if refusal.code != Overloaded.code:
+        if refusal.code not in (Overloaded.code, NoLeader.code):
             raise
     return ""
 
@@ -56,14 +61,19 @@ def _non_learner(has_leader: bool) -> Check:  # noqa: ARG001
     return "not supported for learner" if is_learner((yield Ask("status"))) else ""
 
 
-_CHECKS: Final[Mapping[str, Callable[[bool], Check]]] = {
-    "data_corruption": _data_corruption,
-    "serializable_read": _serializable_read,
-    "linearizable_read": _linearizable_read,
-    "non_learner": _non_learner,
+Checks: TypeAlias = Mapping[str, Callable[[bool], Check]]
+_GROUPS: Final[Mapping[str, Checks]] = {
+    "/livez": {"serializable_read": _alive},
+    "/readyz": {
+        "data_corruption": _data_corruption,
+        "serializable_read": _serializable_read,
+        "linearizable_read": _linearizable_read,
+        "non_learner": _non_learner,
+    },
 }
-_GROUPS: Final = {"/livez": ("serializable_read",), "/readyz": tuple(_CHECKS)}
-_SINGLE: Final = {f"{group}/{name}": name for group, names in _GROUPS.items() for name in names}
+_SINGLE: Final = {
+    f"{group}/{name}": {name: check} for group, checks in _GROUPS.items() for name, check in checks.items()
+}
 PATHS: Final = frozenset(("/health", *_GROUPS, *_SINGLE))
 
 
@@ -102,10 +112,10 @@ def serve(exchange: Exchange, path: str, client: Client, has_leader: bool) -> No
         is_serializable = query.get("serializable", [""])[0] == "true"
         client.run(_health(excluded, is_serializable, has_leader), report_health, failed)
     else:
-        names = (
-            [_SINGLE[path]] if path in _SINGLE else [name for name in _GROUPS[path] if name not in excluded]
-        )
-        client.run(_run_checks(names, has_leader), report_checks, failed)
+        checks = _SINGLE.get(path) or {
+            name: check for name, check in _GROUPS[path].items() if name not in excluded
+        }
+        client.run(_run_checks(checks, has_leader), report_checks, failed)
 
 
 def _health(excluded: list[str], is_serializable: bool, has_leader: bool) -> Check:
@@ -113,16 +123,16 @@ def _health(excluded: list[str], is_serializable: bool, has_leader: bool) -> Che
         if kind.upper() not in excluded:
             return f"ALARM {kind.upper()}"
     if is_serializable:
-        return (yield from _serializable_read(has_leader))
+        return (yield from _alive(has_leader))
     return (yield from _linearizable_read(has_leader)) if has_leader else "RAFT NO LEADER"
 
 
-def _run_checks(names: Iterable[str], has_leader: bool) -> Generator[Ask, Reply, dict[str, str]]:
+def _run_checks(checks: Checks, has_leader: bool) -> Generator[Ask, Reply, dict[str, str]]:
     """By check: why it failed, or an empty string."""
     failures = {}
-    for name in names:
+    for name, check in checks.items():
         try:
-            failures[name] = yield from _CHECKS[name](has_leader)
+            failures[name] = yield from check(has_leader)
         except EtcdError as refusal:
             failures[name] = refusal.text
     return failures
