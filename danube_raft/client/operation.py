@@ -28,7 +28,7 @@ from danube_raft.client.value import JSON, Codec
 from danube_raft.errors import InvalidArgument, LeaseNotFound, Uncertain
 from danube_raft.wire import arguments
 from danube_raft.wire.client import READ_NOTHING
-from danube_raft.wire.limits import MAX_INTEGER, MAX_LEASE
+from danube_raft.wire.limits import MAX_INTEGER, NEGATIVE_LEASES
 
 T = TypeVar("T")
 Result = tuple[Any, ...]
@@ -157,9 +157,11 @@ def leases(first: int) -> Request[list[LeaseInfo]]:
 
 
 def next_lease(first: int, page: list[LeaseInfo]) -> int | None:
-    """Where the list of leases goes on after the page from `first` on; None: that was all. Ids from 2^53 on have pages of their own."""
+    """Where the list of leases continues after the page from `first` on; None: it is complete. IDs from 2^53 on have their own pages.
+
+    The list leaves out the negative IDs of etcd's clients, because a node of release 0.2.0 would reject a request for them."""
     if page:
-        return page[-1].lease + 1 if page[-1].lease < MAX_LEASE else None
+        return page[-1].lease + 1 if page[-1].lease < NEGATIVE_LEASES - 1 else None
     return MAX_INTEGER if first < MAX_INTEGER else None
 
 

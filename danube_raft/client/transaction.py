@@ -275,7 +275,7 @@ class Keys(_Comparable):
         """Read the records, as they are after the earlier steps, or at a past `revision`.
 
         `order` is "key", "value", "version", "create_revision" or "mod_revision". `total` also returns the number of keys, whatever the limit
-        and the revisions. A transaction looks at 1,000 records at most; sorted by anything but the key, those beyond the limit count, too.
+        and the revisions. A transaction visits 100,000 records at most; sorted by anything but the key, those beyond the limit count, too.
         """
         revisions = min_mod_revision, max_mod_revision, min_create_revision, max_create_revision
         prefix, start, end = self._where()

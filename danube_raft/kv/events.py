@@ -17,6 +17,7 @@ from typing import NamedTuple, TypeAlias
 from danube_raft.errors import Compacted
 from danube_raft.kv.history import History
 from danube_raft.kv.record import KEY, MOD_REVISION, VALUE, Record, wire_bytes, without_value
+from danube_raft.kv.reserved import readable
 from danube_raft.wire import codec
 from danube_raft.wire.byte_key import AnyKey, begins
 from danube_raft.wire.client import DELETE_EVENT, FRAME_EVENTS, PUT_EVENT
@@ -86,6 +87,8 @@ class Selection:
         if self.options.keys_only:
             event = without_value(event)
             previous = None if previous is None else without_value(previous)
+        elif not event[VALUE]:
+            event = readable(history, event)
         return kind, event, previous
 
 

@@ -14,7 +14,7 @@ from danube_raft.wire.commands import ARGUMENTS, NAME, Command
 from danube_raft.wire.transactions import TXN, Step
 
 _SMALL = (
-    "delete", "delete_prefix", "compact", "digest", "user_set", "user_remove", "user_key_remove",
+    "delete", "delete_prefix", "compact", "alarm", "digest", "user_set", "user_remove", "user_key_remove",
     "lease_keep_alive", "lease_revoke", "lease_time_to_live", "lease_list",
 )  # fmt: skip
 """A new operation counts as one that needs room until it is listed here."""

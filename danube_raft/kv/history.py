@@ -260,9 +260,11 @@ class History:
 
     # ---------------------------------------------------------------- reading
 
-    def check_revision(self, revision: int) -> None:
-        """Raise Compacted or FutureRevision if `revision` cannot be read."""
-        if revision < self.compaction_revision:
+    def check_revision(self, revision: int, watchable: bool = False) -> None:
+        """Raise Compacted or FutureRevision if `revision` cannot be read. With `watchable`, a past revision also needs its events."""
+        if revision < self.compaction_revision or (
+            watchable and revision == self.compaction_revision < self.revision
+        ):
             raise Compacted(
                 f"revision {revision} is compacted; the oldest readable revision is {self.compaction_revision}",
                 self.compaction_revision,

@@ -15,11 +15,12 @@ from __future__ import annotations
 
 from danube_raft.errors import NewerFormat
 
-FEATURE_LEVEL = 2
+FEATURE_LEVEL = 3
 """The highest feature level that this version can apply.
 
 The cluster's own level is `Machine.feature_level`. Apply depends on that one alone, because nodes of two versions apply
-the same entries during a rolling upgrade. Release 0.1.0 has level 1, and `wire/level_1.py` says what that lacks. Every new command, argument or limit needs a new level."""
+the same entries during a rolling upgrade. Release 0.1.0 has level 1 and release 0.2.0 has level 2; `wire/level_1.py` and
+`wire/level_2.py` list what they lack. Every new command, argument or limit needs a new level."""
 
 MAX_STATE_BYTES = 2 << 30
 """Limit of the state: records, history, leases and kept results together.
@@ -53,6 +54,8 @@ MAX_LOCK_KEYS = 1_000
 
 LEASES_PAGE = 250
 """Leases in one answer to `lease_list`."""
+
+MAX_ALARMS = 100
 
 MAX_USERS = 1_000
 MAX_KEYS = 1_000

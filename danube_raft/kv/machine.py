@@ -24,6 +24,7 @@ from itertools import accumulate, islice
 from typing import Any, ClassVar
 
 from danube_raft.errors import (
+    Compacted,
     InvalidArgument,
     LeaseExists,
     LeaseNotFound,
@@ -34,6 +35,7 @@ from danube_raft.errors import (
     Timeout,
 )
 from danube_raft.kv import limits
+from danube_raft.kv.alarms import Alarms
 from danube_raft.kv.digests import Digests, Report
 from danube_raft.kv.growth import renewed_by, steps_grow
 from danube_raft.kv.history import History
@@ -50,9 +52,9 @@ from danube_raft.kv.record import (
     successor,
 )
 from danube_raft.kv.reserved import reserved_at
-from danube_raft.kv.results import RESERVED_KEY, Result, records_in, refusal, without_records
+from danube_raft.kv.results import ALARM, RESERVED_KEY, Result, records_in, refusal, without_records
 from danube_raft.kv.sessions import Sessions
-from danube_raft.kv.transaction import Draft, next_block
+from danube_raft.kv.transaction import Draft, next_block, read_limits
 from danube_raft.kv.users import User, Users
 from danube_raft.wire import arguments
 from danube_raft.wire.byte_key import AnyKey, below, size_of
@@ -66,7 +68,7 @@ from danube_raft.wire.commands import (
     unpack_batch,
 )
 from danube_raft.wire.entry import KIND_BATCH, KIND_CONFIGURATION, NO_ORIGIN, Entry, unpack_configuration
-from danube_raft.wire.limits import MAX_KEY_BYTES, MAX_READ_BYTES
+from danube_raft.wire.limits import MAX_KEY_BYTES
 from danube_raft.wire.transactions import Step
 
 
@@ -80,6 +82,7 @@ class Machine:
         """Derived from their records."""
         self.leases = Leases()
         self.sessions = Sessions()
+        self.alarms = Alarms()
         self.origins: dict[int, tuple[int, int]] = {}
         """By node id: the highest applied (boot epoch, batch seq)."""
         self.etcd_urls: dict[int, str] = {}
@@ -153,6 +156,8 @@ class Machine:
         try:
             if type(session) is tuple:
                 self.users.check(session[0], name, command[ARGUMENTS:])
+            if self.alarms.active:
+                self.alarms.check(name)
             fields = self._handlers[name](self, command)
             result = (STATUS_OK, self.history.revision, fields)
         except Rejected as error:
@@ -262,7 +267,7 @@ class Machine:
         then: tuple[Step, ...],
         otherwise: tuple[Step, ...],
     ) -> tuple[bool, tuple[Any, ...]]:
-        draft = Draft(self.history, self.reserved, self._wall_ms)
+        draft = Draft(self.history, self.feature_level, self._wall_ms)
         held = draft.hold(conditions)
         steps = then if held else otherwise
         if steps_grow(steps):
@@ -303,10 +308,15 @@ class Machine:
         return (self.history.records[key][CREATE_REVISION],)
 
     def _compact(self, command: Command) -> tuple[Any, ...]:
-        revision = command[ARGUMENTS]
+        revision, *strict = command[ARGUMENTS:]
         self.history.check_revision(revision)
+        if any(strict) and revision == self.history.compaction_revision:
+            raise Compacted(details=revision)
         self.history.compact(revision)
         return (revision,)
+
+    def _alarm(self, command: Command) -> tuple[Any, ...]:
+        return (self.alarms.change(*command[ARGUMENTS:]),)
 
     def _user_set(self, command: Command) -> tuple[Any, ...]:
         name, read, write, admin = command[ARGUMENTS:]
@@ -377,7 +387,8 @@ class Machine:
         fields = self._lease_fields(lease)
         if not any(with_keys):
             return fields
-        if any(size > MAX_READ_BYTES for size in accumulate(map(size_of, lease.keys))):
+        _, max_bytes = read_limits(self.feature_level)
+        if any(size > max_bytes for size in accumulate(map(size_of, lease.keys))):
             raise RequestTooLarge
         return *fields, tuple(sorted(lease.keys))
 
@@ -460,6 +471,8 @@ class Machine:
     def _check_space(self) -> None:
         if self._full:
             raise NoSpace
+        if self.alarms.lack_space:
+            raise NoSpace(details=ALARM)
 
     def _write(self, key: str, old: Record | None, value: bytes, lease: int) -> tuple[int, int]:
         """Write `value` at the next revision; returns (revision, version)."""
@@ -499,6 +512,7 @@ class Machine:
         "lease_list": _lease_list,
         "lock": _lock,
         "compact": _compact,
+        "alarm": _alarm,
         "user_set": _user_set,
         "user_remove": _user_remove,
         "user_key_add": _user_key_add,

@@ -1,4 +1,4 @@
-"""Reads: one key, a range in pages, children, or bulk; at the present or at a kept revision.
+"""Reads: one key, a range in pages, children, bulk, or a read-only transaction; at the present or at a kept revision.
 
 A page is limited in records and in bytes, but holds at least one record. If more follows, the page has a continue
 token: the pinned revision, the next key and the direction. All pages of one read show the store at the revision of
@@ -21,8 +21,11 @@ from typing import Any, NamedTuple
 
 from danube_raft.errors import InvalidArgument
 from danube_raft.kv.history import History
+from danube_raft.kv.limits import FEATURE_LEVEL
 from danube_raft.kv.record import KEY, VALUE, VERSION, Record, wire_bytes, without_value
+from danube_raft.kv.reserved import readable
 from danube_raft.kv.spans import contains, span_of_prefix
+from danube_raft.kv.transaction import Draft
 from danube_raft.wire import codec
 from danube_raft.wire.byte_key import AnyKey, key_of, next_key
 from danube_raft.wire.client import ARGS, OP, Request
@@ -94,6 +97,8 @@ def read_page(history: History, span: Wanted, bounds: Bounds, keys_only: bool = 
             continue
         if keys_only:
             record = without_value(record)
+        elif not record[VALUE]:
+            record = readable(history, record)
         more = size + wire_bytes(record)
         if records and (more > bounds.max_bytes or len(records) >= max_records):
             return ReadPage(
@@ -193,13 +198,27 @@ def _answer(page: ReadPage, fields: tuple[Any, ...]) -> Answer:
 
 
 def _get(history: History, arguments: tuple[Any, ...], bounds: Bounds) -> Answer:  # noqa: ARG001 -- one shape for all
-    key, revision = arguments
+    key, revision, watchable = arguments
+    if watchable and revision is not None:
+        history.check_revision(revision, watchable)
     record = get(history, key, revision)
-    return (record,), 1, 0 if record is None else len(record[VALUE] or b""), None
+    if record is None:
+        return (None,), 1, 0, None
+    value = record[VALUE]
+    return (record if value else readable(history, record),), 1, len(value or b""), None
+
+
+def _read_txn(history: History, arguments: tuple[Any, ...], bounds: Bounds) -> Answer:  # noqa: ARG001 -- one shape for all
+    # No replica repeats this work, so the limits do not depend on the cluster's feature level.
+    draft = Draft(history, FEATURE_LEVEL, 0)
+    fields = draft.nested(*arguments)
+    return fields, draft.records_spent, draft.bytes_spent, None
 
 
 def _range(history: History, arguments: tuple[Any, ...], bounds: Bounds) -> Answer:
-    prefix, limit, token, revision, keys_only, count_only, reverse, start, end, total = arguments
+    prefix, limit, token, revision, keys_only, count_only, reverse, start, end, total, watchable = arguments
+    if watchable and revision is not None:
+        history.check_revision(revision, watchable)
     span = Wanted(*span_of_prefix(prefix, start, end), limit, token, revision, reverse)
     page = count_page(history, span, bounds) if count_only else read_page(history, span, bounds, keys_only)
     fields = page.records, page.token, page.revision, page.count
@@ -225,6 +244,7 @@ def _bulk(history: History, arguments: tuple[Any, ...], bounds: Bounds) -> Answe
 
 _ANSWERS: dict[str, Callable[[History, tuple[Any, ...], Bounds], Answer]] = {
     "get": _get,
+    "read_txn": _read_txn,
     "range": _range,
     "get_children": _children,
     "get_bulk": _bulk,

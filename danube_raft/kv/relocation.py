@@ -11,7 +11,7 @@ anything of the old cluster for something of the new one:
 - Cluster time continues from this state. So every lease has the time left that it had then.
 - Sessions are kept, because they make a write happen once. If a client repeats a write that this state contains, it
   gets the first result. If the write came later, the new cluster applies it, for the first time here.
-- Nodes are not kept. Their proposals can never reach another cluster, so their origins are dropped. The caller
+- Nodes are not kept. Their proposals can never reach another cluster, so their origins and alarms are dropped. The caller
   provides the new configuration.
 
 Index and term are kept: the log of the new cluster continues after the last entry.
@@ -22,6 +22,7 @@ from __future__ import annotations
 from typing import Final
 
 from danube_raft.errors import InvalidArgument
+from danube_raft.kv.alarms import Alarms
 from danube_raft.kv.history import History
 from danube_raft.kv.machine import Machine
 from danube_raft.kv.record import Record
@@ -51,6 +52,7 @@ def relocate(machine: Machine, configuration: bytes) -> None:
     machine.leases.next_id = next_lease_id
     machine.configuration = configuration
     machine.origins = {}
+    machine.alarms = Alarms()
     machine.etcd_urls = {}
 
 

@@ -8,6 +8,8 @@ From feature level 2 on:
 
 In a cluster of feature level 1 everything below /counters/ and /users/ is reserved, and the users are there. When the level rises, they get
 new records. Those below /users/ stay as copies, since programs of 0.1.0 read them there; nobody's rights depend on a copy.
+
+A mark is stored with an empty value, and clients see it as `{}` (`readable`), because they decode every value as JSON by default.
 """
 
 from __future__ import annotations
@@ -16,7 +18,7 @@ from typing import Final
 
 from danube_raft.errors import InvalidArgument
 from danube_raft.kv.history import History
-from danube_raft.kv.record import LEASE, VALUE, successor
+from danube_raft.kv.record import KEY, LEASE, VALUE, Record, successor
 from danube_raft.kv.results import RESERVED_KEY
 from danube_raft.wire.arguments import COUNTERS, MARKS, OWN, USER_COPIES, USERS
 from danube_raft.wire.byte_key import AnyKey, begins, below, bytes_of, key_of, prefix_end
@@ -105,6 +107,16 @@ class Reserved:
         revision = history.revision + 1
         for new, value in made.items():
             history.put(None, successor(None, new, value or b"", revision, 0, wall_ms))
+
+
+def readable(history: History, record: Record) -> Record:
+    """The record as clients see it: the mark of a counter has a JSON value.
+
+    The value is replaced on reading, because the marks in stored histories and on nodes of release 0.2.0 cannot be changed."""
+    key = record[KEY]
+    if record[VALUE] != b"" or not isinstance(key, str) or not key.startswith(MARKS):
+        return record
+    return (key, b"{}", *record[2:]) if COUNTERS + key.removeprefix(MARKS) in history.records else record
 
 
 def own_count(history: History) -> int:

@@ -18,6 +18,7 @@ from itertools import chain, count, islice
 from typing import Any
 
 from danube_raft.errors import Corrupt, NewerFormat
+from danube_raft.kv.alarms import Alarms
 from danube_raft.kv.history import History
 from danube_raft.kv.leases import Leases, LeaseState
 from danube_raft.kv.limits import check_feature_level
@@ -25,7 +26,14 @@ from danube_raft.kv.machine import Machine
 from danube_raft.kv.record import KEY, Record, tombstone
 from danube_raft.kv.reserved import reserved_at
 from danube_raft.kv.sessions import Sessions
-from danube_raft.kv.snapshot import BLOCK_ITEMS, FORMAT, MAX_ITEM_BYTES, SECTIONS, SnapshotHeader
+from danube_raft.kv.snapshot import (
+    BLOCK_ITEMS,
+    FORMAT,
+    MAX_ITEM_BYTES,
+    SECTIONS,
+    SnapshotHeader,
+    section_count,
+)
 from danube_raft.kv.users import Users
 from danube_raft.wire import codec
 from danube_raft.wire.byte_key import AnyKey, unpacked_key
@@ -74,7 +82,8 @@ def _machine(objects: list[Any], report: Callable[[int], None]) -> Machine:
     sections: list[list[_Block]] = [[] for _ in SECTIONS]
     for section, block in blocks:
         sections[section].append(block)
-    for name, found, size in zip(SECTIONS, sections, header.counts, strict=True):
+    absent = (0,) * (len(SECTIONS) - section_count(header.feature_level))
+    for name, found, size in zip(SECTIONS, sections, (*header.counts, *absent), strict=True):
         items = sum(map(len, found))
         expect(items == size, f"section '{name}' has {items} items, not {size}")
     built = count()
@@ -84,7 +93,7 @@ def _machine(objects: list[Any], report: Callable[[int], None]) -> Machine:
             report(100 * next(built) // len(blocks))
             yield block
 
-    present, past, events, leases, lease_keys, origins, sessions, results = (
+    present, past, events, leases, lease_keys, origins, sessions, results, alarms = (
         chain.from_iterable(reported(found)) for found in sections
     )
     records = {record[KEY]: record for record in map(_record, present)}
@@ -99,6 +108,7 @@ def _machine(objects: list[Any], report: Callable[[int], None]) -> Machine:
     machine.users = Users.of(machine.history, machine.reserved.users)
     machine.leases = _leases(header.next_lease_id, leases, lease_keys, records)
     machine.sessions = _sessions(sessions, results)
+    machine.alarms = Alarms(alarms)
     machine.origins = {node: (boot, seq) for node, boot, seq in origins}
     sizes = (machine.history.state_bytes, machine.history.event_bytes, machine.sessions.kept_bytes)
     expected = (header.state_bytes, header.event_bytes, header.kept_bytes)

@@ -16,6 +16,7 @@ from typing import Any, TypeAlias
 from danube_raft import errors
 from danube_raft.kv import limits, users
 from danube_raft.kv.record import Record
+from danube_raft.wire import level_2
 from danube_raft.wire.byte_key import ByteKey
 from danube_raft.wire.limits import MAX_READ_BYTES, MAX_READ_RECORDS
 
@@ -32,7 +33,14 @@ TOO_MANY_KEYS = "too many keys below the lock"
 NO_SUCH_KEY = "no such key"
 NO_COUNTER = "no counter"
 RESERVED_KEY = "reserved key"
+ALARM = "alarm"
+TOO_MANY_ALARMS = "too many alarms"
 """Details of refusals. They are part of the state, so their wording stays."""
+
+TOO_MUCH_READ = (
+    f"a transaction may visit {MAX_READ_RECORDS} records and return {MAX_READ_BYTES} bytes ({level_2.MAX_READ_RECORDS} and "
+    f"{level_2.MAX_READ_BYTES} below feature level 3): read less, or read outside of the transaction"
+)
 
 _PROBLEMS = {
     TOO_MANY_KEYS: f"there are more than {limits.MAX_LOCK_KEYS} keys below the name of the lock: choose a name with nothing else "
@@ -40,6 +48,7 @@ _PROBLEMS = {
     NO_SUCH_KEY: "a put keeps the value or the lease of a key that does not exist",
     NO_COUNTER: "there is a key with the name of this counter, which is none: choose another name for the counter, or delete the key",
     RESERVED_KEY: "the key is reserved: it is a counter, which only allocate_id writes, or below /danube-raft/, where the store has its own",
+    TOO_MANY_ALARMS: f"{limits.MAX_ALARMS} alarms are active, which is the limit",
     users.NO_USER: "there is no such user",
     users.HOLDER_HAS_KEY: "this holder has a key already: remove that one first, or choose another name",
     users.KEY_IN_USE: "another holder has this key: make a new one for each",
@@ -83,10 +92,7 @@ def _value_bytes(value: Any) -> int:
 
 _TEXTS = {
     errors.NoSpace.code: "the store is full: delete keys or compact the history",
-    errors.RequestTooLarge.code: (
-        f"the steps of a transaction return at most {MAX_READ_RECORDS} records and {MAX_READ_BYTES} bytes together: "
-        "read less, or read outside of it"
-    ),
+    errors.RequestTooLarge.code: TOO_MUCH_READ,
     errors.PermissionDenied.code: (
         "the rights of the user have changed meanwhile and do not cover the write any more"
     ),
@@ -111,6 +117,14 @@ def explain(code: int, details: Any) -> str:
             return f"the counter has {left} ids left"
         case errors.InvalidArgument.code, str(problem):
             return _PROBLEMS[problem]
+        case errors.NoSpace.code, "alarm":
+            return (
+                "the write was rejected because the alarm NOSPACE is active; `etcdctl alarm disarm` clears it"
+            )
+        case errors.Rejected.code, "alarm":
+            return (
+                "the write was rejected because the alarm CORRUPT is active; `etcdctl alarm disarm` clears it"
+            )
         case errors.LeaseExists.code, lease:
             return f"lease {lease} exists already"
         case errors.LeaseNotFound.code, lease:

@@ -15,6 +15,9 @@ Sections come in the order of their numbers. The header contains the number of i
     ORIGINS      [node id, boot epoch, batch seq], by node
     SESSIONS     [client id or [public key, client id], used_ms, floor, number of results], ordered by the last write, the oldest first
     RESULTS      [serial, status, revision, fields]: those of the first session by serial, then those of the second, …
+    ALARMS       [member id, kind], sorted. Only from feature level 3 on
+
+The header gains no more fields: an older release must be able to read the feature level in it, and reject the snapshot for that reason.
 
 The bytes do not depend on how a replica reached its state. Where an order has a meaning (events, sessions), the
 snapshot keeps it; everything else is sorted. Data that the reader can derive (chains, indexes, the size of each
@@ -46,7 +49,8 @@ LEASE_KEYS: Final = 4
 ORIGINS: Final = 5
 SESSIONS: Final = 6
 RESULTS: Final = 7
-SECTIONS = ("present", "past", "events", "leases", "lease keys", "origins", "sessions", "results")
+ALARMS: Final = 8
+SECTIONS = ("present", "past", "events", "leases", "lease keys", "origins", "sessions", "results", "alarms")
 
 BLOCK_ITEMS = 4096
 BLOCK_BYTES = 512 << 10
@@ -112,7 +116,7 @@ def _sections(machine: Machine) -> list[list[Any]]:
     history, leases, sessions = machine.history, machine.leases.all(), list(machine.sessions.each())
     records, compaction_revision = history.records, history.compaction_revision
     oldest = [(key, chain[0]) for key, chain in history.chains.items()]
-    return [
+    sections: list[list[Any]] = [
         [records[key] for key in history.keys("", None)],
         [first for _, first in sorted(oldest) if first[MOD_REVISION] <= compaction_revision],
         [_event(event, records) for event in history.events],
@@ -121,7 +125,14 @@ def _sections(machine: Machine) -> list[list[Any]]:
         [(node, boot, seq) for node, (boot, seq) in sorted(machine.origins.items())],
         [(client_id, used_ms, floor, len(results)) for client_id, used_ms, floor, results in sessions],
         [(serial, *result) for *_, results in sessions for serial, result in sorted(results.items())],
+        list(machine.alarms.active),
     ]
+    return sections[: section_count(machine.feature_level)]
+
+
+def section_count(feature_level: int) -> int:
+    """The number of sections in a snapshot of this feature level."""
+    return ALARMS if feature_level < 3 else len(SECTIONS)
 
 
 def _event(event: Record, records: dict[AnyKey, Record]) -> AnyKey | tuple[Any, ...]:

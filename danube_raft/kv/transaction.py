@@ -6,6 +6,7 @@ step refuses the whole transaction. Afterwards the machine takes all noted chang
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from heapq import merge
 from operator import itemgetter
@@ -25,13 +26,14 @@ from danube_raft.kv.record import (
     wire_bytes,
     without_value,
 )
-from danube_raft.kv.reserved import Reserved
-from danube_raft.kv.results import NO_COUNTER, NO_SUCH_KEY, RESERVED_KEY
+from danube_raft.kv.reserved import readable, reserved_at
+from danube_raft.kv.results import NO_COUNTER, NO_SUCH_KEY, RESERVED_KEY, TOO_MUCH_READ
 from danube_raft.kv.spans import Span, contains, overlap, span_of_prefix
+from danube_raft.wire import level_2
 from danube_raft.wire.arguments import COUNTERS
-from danube_raft.wire.byte_key import AnyKey, below
-from danube_raft.wire.limits import MAX_INTEGER, MAX_READ_BYTES, MAX_READ_RECORDS
-from danube_raft.wire.transactions import EMPTY, EQUAL, EXISTS, RELATIONS, SHORT, TXN, Step, full
+from danube_raft.wire.byte_key import AnyKey, below, next_key
+from danube_raft.wire.limits import MAX_INTEGER, MAX_READ_BYTES, MAX_READ_RECORDS, MAX_STEPS, NEGATIVE_LEASES
+from danube_raft.wire.transactions import EMPTY, EQUAL, EXISTS, RELATIONS, SHORT, TXN, Step, flattened, full
 
 _PLACES = {
     "key": KEY,
@@ -41,6 +43,35 @@ _PLACES = {
     "create_revision": CREATE_REVISION,
     "lease": LEASE,
 }
+
+_FREE_CHANGES = 2 * MAX_STEPS
+"""A step that reads or deletes a range visits all earlier changes. So many are free, which covers every transaction below feature level 3."""
+_CHANGES_PER_RECORD = 16
+"""Beyond those, so many changes count as one visited record."""
+
+
+def read_limits(feature_level: int) -> tuple[int, int]:
+    """The records that one command may visit, and the bytes that it may return."""
+    if feature_level < 3:
+        return level_2.MAX_READ_RECORDS, level_2.MAX_READ_BYTES
+    return MAX_READ_RECORDS, MAX_READ_BYTES
+
+
+def visits(history: History, conditions: tuple[Step, ...], *branches: tuple[Step, ...]) -> int | None:
+    """Estimate the records that the ranges of a transaction would visit now. None: it reads single keys only."""
+    steps = list(flattened(*branches))
+    compared = [*conditions, *(condition for step in steps if step[0] == TXN for condition in step[1])]
+    spans = [(each[2], each[3] or None) for each in compared if len(each) > SHORT and each[3] is not None]
+    past = 0
+    for step in steps:
+        if step[0] == "delete_range" and full(step)[3]:
+            spans.append(step[1:3])
+        elif step[0] == "range":
+            _, prefix, _, _, start, end, revision, *_ = full(step)
+            if start is None or end != next_key(start):
+                spans.append(span_of_prefix(prefix, start, end))
+                past += 0 if revision is None else len(history.events) - history.position(revision)
+    return min(past + sum([history.count(*span) for span in spans]), MAX_READ_RECORDS) if spans else None
 
 
 def next_block(counter: Record | None, count: int) -> tuple[int, bytes]:
@@ -56,31 +87,36 @@ def next_block(counter: Record | None, count: int) -> tuple[int, bytes]:
 
 def _holds(record: Record | None, field: str, relation: str, expected: Any) -> bool:
     """Whether a record fulfils a condition. A key that does not exist has no value, and zeros for the rest."""
-    if record is None:
-        return field != "value" and RELATIONS[relation](0, expected)
-    return RELATIONS[relation](record[_PLACES[field]], expected)
+    if record is None and field == "value":
+        return False
+    found: Any = 0 if record is None else record[_PLACES[field]]
+    if field == "lease":
+        # Flipping the sign bit orders the IDs as etcd's signed ones.
+        found, expected = found ^ NEGATIVE_LEASES, expected ^ NEGATIVE_LEASES
+    return RELATIONS[relation](found, expected)
 
 
 class Draft:
     """The changes and the results of the steps that are done, one by one."""
 
-    def __init__(self, history: History, reserved: Reserved, wall_ms: int) -> None:
+    def __init__(self, history: History, feature_level: int, wall_ms: int) -> None:
         self.changes: dict[AnyKey | Span, Record | None] = {}
         """In the order of the steps. By key: the new record, or None if the key is deleted. By span: None, since its keys are deleted."""
         self.leases: list[int] = []
         """Those that the steps put keys under."""
         self._spans: list[Span] = []
-        """Those among them. Their keys are looked up at the end: a transaction that is refused must not cost more than its reads may,
+        """The deleted spans, sorted and disjoint. Their keys are looked up at the end: a transaction that is refused must not cost more than its reads may,
         however many there are."""
         self._new: list[AnyKey] = []
         """The keys among them that the store does not have."""
         self._history = history
         self._records = history.records
-        self._reserved = reserved
+        self._feature_level = feature_level
+        self._reserved = reserved_at(feature_level)
         self._revision = history.revision + 1
         self._wall_ms = wall_ms
-        self._records_left = MAX_READ_RECORDS
-        self._bytes_left = MAX_READ_BYTES
+        self._max_records, self._max_bytes = read_limits(feature_level)
+        self.records_spent = self.bytes_spent = 0
 
     def hold(self, conditions: Iterable[Step]) -> bool:
         """Whether the state before the transaction fulfils all conditions."""
@@ -115,9 +151,10 @@ class Draft:
         """Note what these steps change; returns the result of each. An error refuses the whole transaction."""
         return tuple([self._STEPS[step[0]](self, *full(step)[1:]) for step in steps])
 
-    def _txn(
+    def nested(
         self, conditions: tuple[Step, ...], then: tuple[Step, ...], otherwise: tuple[Step, ...]
     ) -> tuple[Any, ...]:
+        """Take one of two branches. Returns whether the conditions held, and the results of the steps."""
         held = self.hold(conditions)
         return held, self.take(then if held else otherwise)
 
@@ -170,9 +207,10 @@ class Draft:
 
     def _delete_span(self, span: Span) -> int:
         """Note that these keys are deleted. Returns their number."""
+        self._spend_on_changes()
         count = self._reserved.other_count(self._history, *span) - self._deleted_in(span)
         self.changes[span] = None
-        self._spans.append(span)
+        self._spans = overlap([*self._spans, span], ("", None))
         return count
 
     def _deleted_in(self, span: Span) -> int:
@@ -183,7 +221,7 @@ class Draft:
         count = sum([self._reserved.other_count(self._history, *part) for part in parts])
         for key, record in self.changes.items():
             if record is None and not isinstance(key, tuple) and contains(span, key):
-                count += not any(contains(part, key) for part in parts)
+                count += not self._in_deleted_span(key)
         return count
 
     def _allocate_id(self, counter: str, count: int) -> tuple[Any, ...]:
@@ -225,7 +263,11 @@ class Draft:
     def _range(
         self, prefix: AnyKey, limit: int | None, keys_only: bool, start: AnyKey | None, end: AnyKey | None, revision: int | None,
         order: str, descending: bool, min_mod: int, max_mod: int | None, min_create: int, max_create: int | None, total: bool,
+        watchable: bool,
     ) -> tuple[Any, ...]:  # fmt: skip
+        if revision is not None:
+            self._history.check_revision(revision, watchable)
+        self._spend_on_changes()
         span = span_of_prefix(prefix, start, end)
         by_key, more = order == "key", False
         found: list[Record] = []
@@ -246,7 +288,9 @@ class Draft:
         if not by_key:
             found.sort(key=itemgetter(_PLACES[order]), reverse=descending)
             more = limit is not None and len(found) > limit
-            found = [without_value(record) if keys_only else record for record in found[:limit]]
+            found = [
+                without_value(record) if keys_only else self._readable(record) for record in found[:limit]
+            ]
             self._spend(sum(map(wire_bytes, found)), 0)
         return (tuple(found), more, self._count(span, revision)) if total else (tuple(found), more)
 
@@ -265,10 +309,13 @@ class Draft:
         """The record after the earlier steps."""
         if key in self.changes:
             return self.changes[key]
-        is_deleted = any(contains(span, key) for span in self._spans) and not self._reserved.covers(
-            self._history, key
-        )
-        return None if is_deleted else self._records.get(key)
+        if self._spans and self._in_deleted_span(key) and not self._reserved.covers(self._history, key):
+            return None
+        return self._records.get(key)
+
+    def _in_deleted_span(self, key: AnyKey) -> bool:
+        after = bisect_right(self._spans, key, key=itemgetter(0))
+        return after > 0 and contains(self._spans[after - 1], key)
 
     def _records_in(self, span: Span, revision: int | None = None, reverse: bool = False) -> Iterator[Record]:
         """The records of these keys after the earlier steps, or at a past revision, in the order of the keys."""
@@ -279,7 +326,6 @@ class Draft:
             new = sorted([key for key in self._new if contains(span, key)], reverse=reverse)
             found = map(self._present, merge(keys, new, reverse=reverse) if new else keys)
         else:
-            history.check_revision(revision)
             found = (history.at(key, revision) for key in history.past_keys(*span, reverse))
         for record in found:
             if record is None:
@@ -291,14 +337,21 @@ class Draft:
     def _returned(self, record: Record) -> Record:
         """The record, for a result."""
         self._spend(wire_bytes(record))
-        return record
+        return self._readable(record)
+
+    def _readable(self, record: Record) -> Record:
+        """Sessions keep results, so a mark's value stays empty while a replica may run release 0.2.0."""
+        return record if record[VALUE] or self._feature_level < 3 else readable(self._history, record)
+
+    def _spend_on_changes(self) -> None:
+        self._spend(0, max(0, len(self.changes) - _FREE_CHANGES) // _CHANGES_PER_RECORD)
 
     def _spend(self, size: int, records: int = 1) -> None:
         """Count what a read has found. Raises RequestTooLarge if that is too much for one transaction."""
-        self._records_left -= records
-        self._bytes_left -= size
-        if self._records_left < 0 or self._bytes_left < 0:
-            raise RequestTooLarge
+        self.records_spent += records
+        self.bytes_spent += size
+        if self.records_spent > self._max_records or self.bytes_spent > self._max_bytes:
+            raise RequestTooLarge(TOO_MUCH_READ)
 
     _STEPS: ClassVar[dict[str, Callable[..., tuple[Any, ...]]]] = {
         "put": _put,
@@ -308,6 +361,6 @@ class Draft:
         "allocate_id": _allocate_id,
         "get": _get,
         "range": _range,
-        TXN: _txn,
+        TXN: nested,
     }
     """By name: what takes the step. With bound methods each draft would refer to itself, and wait for the garbage collector."""

@@ -14,6 +14,7 @@ from typing import Any, TypeAlias
 from danube_raft.errors import InvalidArgument, KeyEmpty, RequestTooLarge
 from danube_raft.wire.byte_key import AnyKey, ByteKey, key_of
 from danube_raft.wire.limits import (
+    MAX_BOUND_BYTES,
     MAX_EXPIRED_LEASES,
     MAX_IDS,
     MAX_INTEGER,
@@ -37,6 +38,9 @@ USER_COPIES = "/users/"
 MAX_TEXT = 300
 """More than the longest address has."""
 ACTIONS = ("add", "promote", "demote", "remove", "transfer")
+
+NO_SPACE_ALARM = "nospace"
+CORRUPT_ALARM = "corrupt"
 
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,99}")
 _Z85 = re.compile(r"[0-9A-Za-z.:+=^!/*?&<>()\[\]{}@%$#-]{40}")
@@ -84,6 +88,11 @@ def prefix(name: str, value: Any, max_bytes: int = MAX_KEY_BYTES) -> AnyKey | No
     if size > max_bytes:
         raise RequestTooLarge(f"{name} is longer than {max_bytes} bytes")
     return None
+
+
+def bound(name: str, value: Any) -> AnyKey | None:
+    """The start or the end of a range."""
+    return prefix(name, value, MAX_BOUND_BYTES)
 
 
 def _bytes(name: str, value: Any, max_bytes: int) -> AnyKey | None:
@@ -152,9 +161,15 @@ def positive(name: str, value: Any) -> None:
 
 
 def lease(name: str, value: Any) -> None:
-    """The id of a lease, from 1 to 2^63 - 1."""
+    """The id of a lease, from 1 to 2^64 - 1."""
     if type(value) is not int or not 1 <= value <= MAX_LEASE:
-        raise InvalidArgument(f"{name} must be an integer from 1 to 2^63 - 1")
+        raise InvalidArgument(f"{name} must be an integer from 1 to 2^64 - 1")
+
+
+def member(name: str, value: Any) -> None:
+    """A member ID as etcd's clients name it, which need not be that of an existing member."""
+    if type(value) is not int or not 0 <= value < 2**64:
+        raise InvalidArgument(f"{name} must be an integer from 0 to 2^64 - 1")
 
 
 def lease_or_none(name: str, value: Any) -> None:

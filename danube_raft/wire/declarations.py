@@ -32,7 +32,7 @@ class Operation:
 
     `needs` has no default, so that no operation is declared without a decision about rights. `repeatable`: a write that
     does no harm when it is applied twice, so clients send it without a serial. `added`: so many of the last arguments are unknown to nodes
-    of feature level 1, and a command leaves them out where it has their defaults.
+    of an earlier feature level, and a command leaves them out where it has their defaults.
     """
 
     __slots__ = (
@@ -74,5 +74,9 @@ VALUE = Argument("value", arguments.binary)
 PREV = Argument("prev", arguments.flag, False)
 KEYS_ONLY = Argument("keys_only", arguments.flag, False)
 LIMIT = Argument("limit", arguments.optional_positive, None)
+WATCHABLE = Argument("watchable", arguments.flag, False)
+"""Treat a past revision as compacted unless a watch can start at it. etcd's reads and watches share one compaction revision."""
+START = Argument("start", arguments.optional(arguments.bound), None)
+END = Argument("end", arguments.optional(arguments.bound), None)
 LEASE = Argument("lease", arguments.lease_or_none, 0)
 """0: none."""

@@ -9,9 +9,13 @@ from __future__ import annotations
 MAX_INTEGER = 2**53
 """The numbers of every language hold integers up to this exactly. Revisions, counters and the ids that the store gives never exceed it."""
 
-MAX_LEASE = 2**63 - 1
-"""The highest id of a lease: etcd's clients bring ids of 63 bits."""
+MAX_LEASE = 2**64 - 1
+"""The highest lease ID. etcd's clients choose signed 64-bit IDs, and the store holds them as unsigned numbers."""
+NEGATIVE_LEASES = 2**63
+"""The first of the lease IDs that are negative for etcd's clients."""
 MAX_KEY_BYTES = 4_096
+MAX_BOUND_BYTES = MAX_KEY_BYTES + 1
+"""The longest start or end of a range. The successor of a key is that key followed by a zero byte."""
 MAX_PREFIXES = 64
 """Prefixes of one watch."""
 MAX_POSITIONS = 1_000
@@ -23,12 +27,14 @@ MAX_IDS = 1_000_000
 MAX_EXPIRED_LEASES = 1_000
 """Leases in one `expire` command, and in one `lease_keep_alive`."""
 MAX_STEPS = 128
-"""Conditions of a transaction, and steps in each of its branches, with all that the transactions among them have."""
-MAX_NESTED = 10
-"""How deep transactions may be in each other."""
-MAX_READ_RECORDS = 1_000
-MAX_READ_BYTES = 1 << 20
-"""How much all steps of a transaction return together. Records that an earlier step has deleted count where a range passes them."""
+"""Conditions of a transaction, and steps in each of its branches."""
+MAX_NESTED_STEPS = 10_000
+"""Steps in a branch, including the conditions and steps of its nested transactions."""
+MAX_NESTED = 40
+"""The nesting depth of transactions."""
+MAX_READ_RECORDS = 100_000
+MAX_READ_BYTES = 32 << 20
+"""The records that one transaction may visit, and the bytes that it may return. Every replica does this work while other writes wait."""
 
 # A setting of a node may be more generous than the next four, but not stricter.
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 from danube_raft.wire import arguments, needs, transactions
 from danube_raft.wire.declarations import (
     ADMIN,
+    END,
     INTERNAL,
     KEY,
     KEYS_ONLY,
@@ -16,8 +17,10 @@ from danube_raft.wire.declarations import (
     LIMIT,
     PREV,
     READ,
+    START,
     VALUE,
     WATCH,
+    WATCHABLE,
     WRITE,
     Argument,
     Operation,
@@ -134,7 +137,21 @@ OPERATIONS: dict[str, Operation] = {
         repeatable=True,
     ),
     "compact": Operation(
-        WRITE, (Argument("revision", arguments.positive),), "compaction revision", needs.admin
+        WRITE,
+        (Argument("revision", arguments.positive), Argument("strict", arguments.flag, False)),
+        "compaction revision. With `strict`, the present compaction revision is rejected as `Compacted`",
+        needs.admin,
+        added=1,
+    ),
+    "alarm": Operation(
+        WRITE,
+        (
+            Argument("member", arguments.member),
+            Argument("kind", arguments.one_of(arguments.NO_SPACE_ALARM, arguments.CORRUPT_ALARM)),
+            Argument("active", arguments.flag),
+        ),
+        "whether the alarm has changed. `nospace` blocks writes that need space, and `corrupt` blocks all writes of keys and leases",
+        needs.admin,
     ),
     "digest": Operation(
         WRITE,
@@ -184,7 +201,19 @@ OPERATIONS: dict[str, Operation] = {
     "raise_feature_level": Operation(
         INTERNAL, (Argument("level", arguments.positive),), "nothing", needs.node
     ),
-    "get": Operation(READ, (Argument("key", arguments.key), _REVISION), "record or nil", needs.read_key),
+    "get": Operation(
+        READ, (Argument("key", arguments.key), _REVISION, WATCHABLE), "record or nil", needs.read_key
+    ),
+    "read_txn": Operation(
+        READ,
+        (
+            Argument("compare", transactions.conditions),
+            Argument("then", transactions.reads),
+            Argument("else", transactions.reads, ()),
+        ),
+        "as txn, for steps that only read. It is served like any other read",
+        transactions.needed_to_read,
+    ),
     "range": Operation(
         READ,
         (
@@ -193,9 +222,10 @@ OPERATIONS: dict[str, Operation] = {
             KEYS_ONLY,
             Argument("count_only", arguments.flag, False),
             Argument("reverse", arguments.flag, False),
-            Argument("start", arguments.optional(arguments.prefix), None),
-            Argument("end", arguments.optional(arguments.prefix), None),
+            START,
+            END,
             Argument("total", arguments.flag, False),
+            WATCHABLE,
         ),
         "records, continue token or nil, revision of the page, number of keys in the page; with `total` also the number of keys in the "
         "whole range, or nil for a past revision",

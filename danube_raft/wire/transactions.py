@@ -33,18 +33,21 @@ from danube_raft.errors import DuplicateKey, InvalidArgument, TooManyOperations
 from danube_raft.wire import arguments, needs
 from danube_raft.wire.byte_key import AnyKey, below
 from danube_raft.wire.declarations import (
+    END,
     KEY,
     KEYS_ONLY,
     LEASE,
     LIMIT,
     PREV,
     READ,
+    START,
     VALUE,
+    WATCHABLE,
     WRITE,
     Argument,
     Operation,
 )
-from danube_raft.wire.limits import MAX_NESTED, MAX_STEPS
+from danube_raft.wire.limits import MAX_NESTED, MAX_NESTED_STEPS, MAX_STEPS
 from danube_raft.wire.needs import Need
 
 EXISTS: Final = "exists"
@@ -69,9 +72,6 @@ RELATIONS: dict[str, Callable[[Any, Any], bool]] = {
 ORDERS = ("key", "value", "version", "create_revision", "mod_revision")
 """What a range can be sorted by."""
 
-_START = Argument("start", arguments.optional(arguments.prefix), None)
-_END = Argument("end", arguments.optional(arguments.prefix), None)
-
 STEPS: dict[str, Operation] = {
     "put": Operation(
         WRITE,
@@ -92,7 +92,7 @@ STEPS: dict[str, Operation] = {
     ),
     "delete_range": Operation(
         WRITE,
-        (Argument("start", arguments.prefix), _END, PREV),
+        (Argument("start", arguments.bound), END, PREV),
         "number removed, their previous records or nil",
         needs.write_span,
     ),
@@ -109,8 +109,8 @@ STEPS: dict[str, Operation] = {
             Argument("prefix", arguments.prefix),
             LIMIT,
             KEYS_ONLY,
-            _START,
-            _END,
+            START,
+            END,
             Argument("revision", arguments.optional_positive, None),
             Argument("order", arguments.one_of(*ORDERS), "key"),
             Argument("descending", arguments.flag, False),
@@ -119,6 +119,7 @@ STEPS: dict[str, Operation] = {
             Argument("min_create_revision", arguments.natural, 0),
             Argument("max_create_revision", arguments.optional_positive, None),
             Argument("total", arguments.flag, False),
+            WATCHABLE,
         ),
         "records, whether more follow; with `total` also the number of keys in the range, whatever the limit and the revisions",
         needs.read_step,
@@ -169,9 +170,9 @@ def _condition(name: str, condition: Any) -> Any:
         raise InvalidArgument(
             f"{name} has a relation other than {', '.join(RELATIONS)}, or one that {field} does not have"
         )
-    check_key = arguments.prefix if field == EMPTY or end is not None else arguments.key
+    check_key = arguments.bound if end is not None else arguments.prefix if field == EMPTY else arguments.key
     made = check_key(f"a key in {name}", key)
-    made_end = None if end is None else arguments.prefix(f"an end in {name}", end)
+    made_end = None if end is None else arguments.bound(f"an end in {name}", end)
     check(f"the expected {field}", expected)
     if made is None and made_end is None:
         return None
@@ -183,10 +184,26 @@ def steps(name: str, value: Any) -> Any:
     """The steps of a branch. Raises DuplicateKey if two of them write the same key."""
     made = _branch(name, value, 0)
     checked = value if made is None else made
-    if any(step[0] == TXN for step in checked) and _size(checked) > MAX_STEPS:
-        raise TooManyOperations(f"{name} has more than {MAX_STEPS} items, with those of its transactions")
+    if any(step[0] == TXN for step in checked) and size(checked) > MAX_NESTED_STEPS:
+        raise TooManyOperations(f"{name} has more than {MAX_NESTED_STEPS} items, including nested ones")
     _written(name, checked)
     return made
+
+
+def reads(name: str, value: Any) -> Any:
+    """The steps of a branch that writes nothing."""
+    made = steps(name, value)
+    if any(step[0] != TXN and STEPS[step[0]].kind != READ for step in flattened(value)):
+        raise InvalidArgument(f"{name} must not contain a write")
+    return made
+
+
+def flattened(*branches: tuple[Step, ...]) -> Iterator[Step]:
+    """All steps of the branches, including those in both branches of nested transactions."""
+    for step in chain.from_iterable(branches):
+        yield step
+        if step[0] == TXN:
+            yield from flattened(*step[2:])
 
 
 def _branch(name: str, value: Any, depth: int) -> Any:
@@ -230,9 +247,9 @@ def _items(name: str, value: Any) -> tuple[Any, ...]:
     return value
 
 
-def _size(branch: tuple[Step, ...]) -> int:
+def size(branch: tuple[Step, ...]) -> int:
     """The number of steps, with the conditions and steps of the transactions among them."""
-    return len(branch) + sum([len(step[1]) + sum(map(_size, step[2:])) for step in branch if step[0] == TXN])
+    return len(branch) + sum([len(step[1]) + sum(map(size, step[2:])) for step in branch if step[0] == TXN])
 
 
 class _Written(NamedTuple):
@@ -300,6 +317,11 @@ def needed(given: needs.Arguments) -> tuple[Need, ...]:
     And the right to write anything: a transaction goes through the log, also if it only reads.
     """
     return *_needs(given), Need(needs.ANY_WRITE)
+
+
+def needed_to_read(given: needs.Arguments) -> tuple[Need, ...]:
+    """The needs of a read-only transaction, which does not go through the log."""
+    return tuple(_needs(given))
 
 
 def _needs(given: needs.Arguments) -> Iterator[Need]:

@@ -31,7 +31,7 @@ def raised(level):
 
 @pytest.mark.usefixtures("later_version")
 def test_the_level_is_part_of_the_state_and_never_falls():
-    driver = Driver()
+    driver = Driver(level=2)
     before = whole(driver.machine)
     assert driver.machine.feature_level == 2
     for proposed, level in ((3, 3), (4, 4), (3, 4)):
@@ -45,8 +45,8 @@ def test_the_level_is_part_of_the_state_and_never_falls():
 
 
 def test_a_version_that_does_not_know_the_level_stops_before_it_applies_anything_of_it():
-    with pytest.raises(NewerFormat, match="feature level 3, this version supports up to 2"):
-        raised(3)
+    with pytest.raises(NewerFormat, match="feature level 4, this version supports up to 3"):
+        raised(4)
 
 
 def test_a_version_that_does_not_know_the_level_loads_no_snapshot_of_it(monkeypatch, later_version):

@@ -4,7 +4,7 @@ import pytest
 from kv_driver import Driver, request
 
 from danube_raft import errors
-from danube_raft.kv import limits, machine
+from danube_raft.kv import limits, machine, transaction
 from danube_raft.kv.leases import Leases
 from danube_raft.kv.locks import queue
 from danube_raft.kv.record import KEY
@@ -178,13 +178,13 @@ def test_the_place_of_a_long_lease_id_is_no_longer_than_other_keys(store):
     store.do("lease_grant", 10_000, MAX_LEASE)
     with pytest.raises(errors.RequestTooLarge):
         store.do("lock", name, MAX_LEASE)
-    store.do("lock", name[3:], MAX_LEASE)
+    store.do("lock", name[4:], MAX_LEASE)
 
 
 def test_a_lease_with_too_many_keys_to_list_is_not_walked_to_its_end(store, monkeypatch):
     store.batch([request("put", f"/{number:03}", b"", False, 1) for number in range(100)])
     measured = []
-    monkeypatch.setattr(machine, "MAX_READ_BYTES", 10)
+    monkeypatch.setattr(transaction, "MAX_READ_BYTES", 10)
     monkeypatch.setattr(machine, "size_of", lambda key: measured.append(key) or len(key))
     with pytest.raises(errors.RequestTooLarge):
         store.do("lease_time_to_live", 1, True)

@@ -22,6 +22,7 @@ from danube_raft.errors import (
 from danube_raft.kv import reads
 from danube_raft.kv.events import EventOptions
 from danube_raft.kv.locks import queue
+from danube_raft.kv.reserved import readable
 from danube_raft.kv.restorer import restore
 from danube_raft.kv.results import NO_SUCH_KEY
 from danube_raft.kv.snapshot import encode
@@ -253,7 +254,7 @@ class Model:
         counter = self.live.get("/counters/" + name)
         last = 0 if counter is None else int(counter[0])
         if counter is None:
-            self.write("/danube-raft/counters/" + name, b"")
+            self.write("/danube-raft/counters/" + name, b"{}")
         self.write("/counters/" + name, b"%d" % (last + count))
         return (last + 1,)
 
@@ -605,7 +606,9 @@ class Comparison(RuleBasedStateMachine):
             return
         machine, model = self.driver.machine, self.model
         assert machine.revision == model.revision
-        assert {key: [*r[1:]] for key, r in machine.history.records.items()} == model.live
+        assert {
+            key: [*readable(machine.history, r)[1:]] for key, r in machine.history.records.items()
+        } == model.live
         assert {x.id: ([x.ttl_ms, x.deadline_ms, x.private], set(x.keys)) for x in machine.leases.all()} == {
             lease: (fields, set(model.keys_of(lease))) for lease, fields in model.leases.items()
         }

@@ -10,6 +10,7 @@ from kv_snapshots import grown, whole
 
 from danube_raft.errors import Corrupt, NewerFormat
 from danube_raft.kv import restorer, snapshot
+from danube_raft.kv.alarms import Alarms
 from danube_raft.kv.restorer import restore
 from danube_raft.wire import codec
 
@@ -17,7 +18,9 @@ from danube_raft.wire import codec
 @pytest.fixture(scope="module")
 def rich():
     """A snapshot that has items in every section."""
-    data = whole(grown())
+    machine = grown()
+    machine.feature_level, machine.alarms = 3, Alarms((member, "nospace") for member in range(3))
+    data = whole(machine)
     assert min(next(codec.unpack_stream(data[1:]))[-1]) > 2
     return data
 

@@ -120,8 +120,9 @@ def test_an_error_in_the_last_step_changes_nothing(store, last, error):
     assert (store.machine.revision, store.value("/a"), store.value("/b")) == (revision, b"1", b"2")
 
 
-def test_previous_records_count_towards_what_a_transaction_returns(store):
-    large = b"x" * 700_000
+@pytest.mark.parametrize(("level", "size"), [(2, 700_000), (3, 17 << 20)])
+def test_previous_records_count_towards_what_a_transaction_returns(level, size):
+    store, large = Driver(level), b"x" * size
     store.do("put", "/l1", large)
     store.do("put", "/l2", large)
     with pytest.raises(errors.RequestTooLarge):

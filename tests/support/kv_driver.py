@@ -7,6 +7,7 @@ payload, as everywhere else. Every result and, on request, the whole state of th
 from danube_raft.errors import from_wire
 from danube_raft.kv import reads
 from danube_raft.kv.events import ALL, EventOptions, Selection, poll
+from danube_raft.kv.limits import FEATURE_LEVEL
 from danube_raft.kv.machine import Machine
 from danube_raft.kv.reserved import reserved_at
 from danube_raft.kv.results import explain
@@ -53,6 +54,7 @@ def dump(machine):
             (x.id, x.ttl_ms, x.deadline_ms, x.generation, x.private, x.owner, sorted(x.keys))
             for x in leases.all()
         ],
+        "alarms": machine.alarms.active,
         "next_lease": leases.next_id,
         "feature_level": machine.feature_level,
         "sessions": [
@@ -71,7 +73,7 @@ def kept_serials(machine):
 class Driver:
     """Two replicas, cluster time in `now`, and the watches of the first."""
 
-    def __init__(self, level=2):
+    def __init__(self, level=FEATURE_LEVEL):
         self.machine = Machine()
         self.twin = Machine()
         for machine in (self.machine, self.twin):

@@ -72,7 +72,7 @@ def _request(op, *arguments):
         ("put_with_ttl", ("/a", b"", 1.5), InvalidArgument), ("put_with_ttl", ("/a", b"", True), InvalidArgument),
         ("put_with_ttl", ("/a", b"", 2**53 + 1), InvalidArgument), ("delete_prefix", ("",), KeyEmpty),
         ("lock", (b"\xff", 1), InvalidArgument), ("allocate_id", (b"\xff",), InvalidArgument), ("put", (7, b""), InvalidArgument),
-        ("lease_grant", (5, 2**63), InvalidArgument), ("lease_revoke", (0,), InvalidArgument),
+        ("lease_grant", (5, -1), InvalidArgument), ("lease_revoke", (0,), InvalidArgument),
         ("user_set", ("", (), ()), InvalidArgument), ("user_set", ("a/b", (), ()), InvalidArgument),
         ("user_set", ("a\n", (), ()), InvalidArgument), ("user_set", (".a", (), ()), InvalidArgument),
         ("user_set", ("u", ("/a",) * 65, ()), InvalidArgument), ("user_set", ("u", "/a", ()), InvalidArgument),
@@ -149,7 +149,13 @@ def test_kinds_say_which_way_a_request_goes():
     assert [op for op, kind in kinds.items() if kind == INTERNAL] == [
         "expire", "digest_report", "announce", "raise_feature_level",
     ]  # fmt: skip
-    assert {op for op, kind in kinds.items() if kind == READ} == {"get", "range", "get_children", "get_bulk"}
+    assert {op for op, kind in kinds.items() if kind == READ} == {
+        "get",
+        "read_txn",
+        "range",
+        "get_children",
+        "get_bulk",
+    }
     assert set(kinds.values()) == {WRITE, INTERNAL, READ, WATCH, ADMIN}
     assert client.kind_of("nonsense") is client.kind_of(5) is client.kind_of(("put",)) is None
 

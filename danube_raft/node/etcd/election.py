@@ -10,7 +10,7 @@ from danube_raft.grpc.exchange import ignore
 from danube_raft.kv.record import MOD_REVISION
 from danube_raft.node.etcd import messages
 from danube_raft.node.etcd.locks import LOOK_MS, Record, await_change, await_turn, places
-from danube_raft.node.etcd.records import EtcdError, answered, fill
+from danube_raft.node.etcd.records import EtcdError, answered, clamped, fill, unsigned
 from danube_raft.node.etcd.service import Ask, Client, Plan
 from danube_raft.node.transport.node_link import Reply
 from danube_raft.wire.byte_key import bytes_of
@@ -30,7 +30,12 @@ def proclaim(request: Any) -> Plan:
     """Serve Proclaim: the leader announces another value."""
     return (
         yield from _as_leader(
-            request.leader, "put", messages.ProclaimResponse(), request.value, False, request.leader.lease
+            request.leader,
+            "put",
+            messages.ProclaimResponse(),
+            request.value,
+            False,
+            unsigned(request.leader.lease),
         )
     )
 
@@ -45,7 +50,7 @@ def _as_leader(leader: Any, step: str, answer: Any, *arguments: Any) -> Plan:
     if not leader.key:
         raise EtcdError(Status.INVALID_ARGUMENT, '"leader" field must be provided')
     reply = yield Ask(
-        "txn", ((("create_revision", leader.key, leader.rev),), ((step, leader.key, *arguments),))
+        "txn", ((("create_revision", leader.key, clamped(leader.rev)),), ((step, leader.key, *arguments),))
     )
     if not reply[R_RESULT] and step == "put":
         raise EtcdError(Status.FAILED_PRECONDITION, "election: not leader")

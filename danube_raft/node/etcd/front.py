@@ -21,6 +21,7 @@ from danube_raft.node.etcd import (
     maintenance,
     probes,
     range_stream,
+    txn,
     unsupported,
     watch,
 )
@@ -49,7 +50,7 @@ ONCE: Final[Mapping[str, Service]] = {
     "/etcdserverpb.KV/Range": kv.find,
     "/etcdserverpb.KV/Put": kv.put,
     "/etcdserverpb.KV/DeleteRange": kv.delete,
-    "/etcdserverpb.KV/Txn": kv.txn,
+    "/etcdserverpb.KV/Txn": txn.txn,
     "/etcdserverpb.KV/Compact": kv.compact,
     "/etcdserverpb.Lease/LeaseGrant": lease.grant,
     "/etcdserverpb.Lease/LeaseRevoke": lease.revoke,

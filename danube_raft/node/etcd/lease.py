@@ -3,23 +3,31 @@
 from __future__ import annotations
 
 import asyncio
+import secrets
+from collections.abc import Generator
+from functools import partial
 from operator import itemgetter
+from time import monotonic
 from typing import Any, Final
 
-from danube_raft.errors import LeaseNotFound, NoLeader, Overloaded, Timeout, Uncertain
+from danube_raft.errors import LeaseExists, LeaseNotFound, NoLeader, Overloaded, Timeout, Uncertain
 from danube_raft.grpc.call import Rpc, Status
 from danube_raft.node.etcd import messages
-from danube_raft.node.etcd.records import EtcdError, answered, refused
-from danube_raft.node.etcd.service import Ask, Client, Plan
+from danube_raft.node.etcd.records import EtcdError, answered, refused, signed, unsigned
+from danube_raft.node.etcd.service import TIMEOUT_MS, Ask, Client, Plan
+from danube_raft.node.transport.node_link import Reply
 from danube_raft.wire.byte_key import bytes_of
 from danube_raft.wire.client import R_RESULT
-from danube_raft.wire.limits import MAX_LEASE
+from danube_raft.wire.limits import MAX_INTEGER, MAX_LEASE
 
 TTL_MIN_S: Final = 2
 """As with etcd: a shorter lease could end during an election."""
 TTL_MAX_S: Final = 9_000_000_000
 AGAIN_S: Final = 0.1
 """Pause before a keep-alive is repeated."""
+ELECTION_MS: Final = 1_000
+"""How long an overdue keep-alive still waits for a leader."""
+_TRANSIENT: Final = (NoLeader.code, Timeout.code, Overloaded.code, Uncertain.code)
 NONE: Final = -1
 """The time to live of a lease that does not exist."""
 RENEWALS_MAX: Final = 100_000
@@ -32,32 +40,41 @@ def grant(request: Any) -> Plan:
     """Serve LeaseGrant."""
     if request.TTL > TTL_MAX_S:
         raise refused(Status.OUT_OF_RANGE, "too large lease TTL")
-    if request.ID < 0:
-        raise refused(Status.FAILED_PRECONDITION, "lease already exists")
     ttl = max(request.TTL, TTL_MIN_S)
-    reply = yield Ask("lease_grant", (ttl * 1_000, request.ID))
-    return answered(messages.LeaseGrantResponse(ID=reply[R_RESULT], TTL=ttl), reply)
+    reply = yield from new_lease(ttl * 1_000, request.ID)
+    return answered(messages.LeaseGrantResponse(ID=signed(reply[R_RESULT]), TTL=ttl), reply)
 
 
-def _check(lease: int) -> None:
-    if lease <= 0:
-        raise refused(Status.NOT_FOUND, "requested lease not found")
+def new_lease(ttl_ms: int, wanted: int = 0) -> Generator[Ask, Reply, Reply]:
+    """Grant a lease with the wanted ID, or with a random one.
+
+    etcd's clients do not notice when the cluster is replaced or restored. If a new lease got the ID of an old one, the old owner would
+    renew it and share its locks. The random IDs are below 2^53, so every native client can use them.
+    """
+    while True:
+        chosen = unsigned(wanted) or MAX_INTEGER // 2 + secrets.randbelow(MAX_INTEGER // 2)
+        try:
+            return (yield Ask("lease_grant", (ttl_ms, chosen)))
+        except EtcdError as refusal:
+            if wanted or refusal.code != LeaseExists.code:
+                raise
 
 
 def revoke(request: Any) -> Plan:
     """Serve LeaseRevoke."""
-    _check(request.ID)
-    reply = yield Ask("lease_revoke", (request.ID,))
+    if not request.ID:
+        raise refused(Status.NOT_FOUND, "requested lease not found")
+    reply = yield Ask("lease_revoke", (unsigned(request.ID),))
     return answered(messages.LeaseRevokeResponse(), reply)
 
 
 def time_to_live(request: Any) -> Plan:
     """Serve LeaseTimeToLive."""
     answer = messages.LeaseTimeToLiveResponse(ID=request.ID, TTL=NONE)
-    if request.ID <= 0:
+    if not request.ID:
         return answered(answer, (yield _HEADER))
     try:
-        reply = yield Ask("lease_time_to_live", (request.ID, request.keys))
+        reply = yield Ask("lease_time_to_live", (unsigned(request.ID), request.keys))
     except EtcdError as refusal:
         if refusal.code != LeaseNotFound.code:
             raise
@@ -79,7 +96,7 @@ def leases(request: Any) -> Plan:  # noqa: ARG001 -- it is empty
             break
     answer = messages.LeaseLeasesResponse()
     for lease, *_ in sorted(found, key=itemgetter(2)):
-        answer.leases.add(ID=lease)
+        answer.leases.add(ID=signed(lease))
     return answered(answer, reply)
 
 
@@ -91,7 +108,11 @@ def keep_alive(call: Rpc, client: Client) -> None:
 
 
 class KeepAlive:
-    """The renewals of one call. Brokers of Danube take a failed one for the end, so they are repeated until the client gives up."""
+    """The renewals of one call.
+
+    Danube's brokers up to 0.7.3 never reopen the call, so a renewal is retried through elections and pauses of the node. The call fails only
+    if the node still has no leader after `TIMEOUT_MS`.
+    """
 
     def __init__(self, call: Rpc, client: Client) -> None:
         self._call = call
@@ -111,16 +132,16 @@ class KeepAlive:
         lease = request.ID
         self._waiting[lease] = self._waiting.get(lease, 0) + 1
         if self._waiting[lease] == 1:
-            self._renew(lease)
+            self._renew(lease, monotonic())
 
     def end(self) -> None:
         """The client sends no more."""
         self._has_ended = True
         self._finish_if_done()
 
-    def _renew(self, lease: int) -> None:
+    def _renew(self, lease: int, since: float) -> None:
         if not self._call.exchange.is_over:
-            self._client.run(_renewed(lease), self._answer, lambda refusal: self._fail(lease, refusal))
+            self._client.run(_renewed(lease, since), self._answer, partial(self._fail, lease, since))
 
     def _answer(self, answer: Any) -> None:
         packed = answer.SerializeToString()
@@ -133,17 +154,30 @@ class KeepAlive:
         if self._has_ended and not self._waiting:
             self._call.finish()
 
-    def _fail(self, lease: int, refusal: EtcdError) -> None:
-        if refusal.code in (NoLeader.code, Timeout.code, Overloaded.code, Uncertain.code):
-            asyncio.get_running_loop().call_later(AGAIN_S, self._renew, lease)
+    def _fail(self, lease: int, since: float, refusal: EtcdError) -> None:
+        if refusal.code in _TRANSIENT:
+            asyncio.get_running_loop().call_later(AGAIN_S, self._renew, lease, since)
         else:
             self._call.finish(status=refusal.status, text=refusal.text)
 
 
-def _renewed(lease: int) -> Plan:
+def _renewed(lease: int, since: float) -> Plan:
+    """One attempt at a renewal that the client requested at the time `since`."""
     answer = messages.LeaseKeepAliveResponse(ID=lease)
-    if lease <= 0:
+    if not lease:
         return answered(answer, (yield _HEADER))
-    reply = yield Ask("lease_keep_alive", ((lease,),))
+    try:
+        reply = yield Ask("lease_keep_alive", ((unsigned(lease),),), None, TIMEOUT_MS - ELECTION_MS)
+    except EtcdError as refusal:
+        if refusal.code in _TRANSIENT and 1_000 * (monotonic() - since) >= TIMEOUT_MS - ELECTION_MS:
+            yield from _require_leader()
+        raise
     answer.TTL = reply[R_RESULT][0] // 1_000
     return answered(answer, reply)
+
+
+def _require_leader() -> Generator[Ask, Reply, None]:
+    """Raise a final error if the node has no leader for `ELECTION_MS`. Elapsed time alone proves nothing, because the node may have been paused."""
+    leader, term, _ = (yield Ask("leadership_poll"))[R_RESULT:]
+    if not leader and not (yield Ask("leadership_poll", (term, 0, ELECTION_MS)))[R_RESULT]:
+        raise refused(Status.UNAVAILABLE, "no leader")

@@ -16,8 +16,9 @@ from typing import Any, NamedTuple
 from danube_raft.errors import Compacted
 from danube_raft.grpc.call import Status
 from danube_raft.node.etcd import messages
+from danube_raft.node.etcd.lease import new_lease
 from danube_raft.node.etcd.pages import Pages
-from danube_raft.node.etcd.records import EtcdError, answered, refused
+from danube_raft.node.etcd.records import EtcdError, answered, refused, unsigned
 from danube_raft.node.etcd.service import WAIT, Ask, Plan
 from danube_raft.node.transport.node_link import Reply
 from danube_raft.wire.byte_key import bytes_of
@@ -63,12 +64,10 @@ def places(name: bytes) -> Generator[Ask, Reply, tuple[list[Record], Reply]]:
 
 def await_turn(name: bytes, lease: int, value: bytes | None) -> Generator[Ask, Reply, FirstPlace]:
     """Take the place of this lease, and wait until it is the first one. With the `value` None, a place keeps the value that it has."""
-    if lease < 0:
-        raise refused(Status.NOT_FOUND, "requested lease not found")
     if not lease:
-        lease = (yield Ask("lease_grant", (TTL_MS,)))[R_RESULT]
+        lease = (yield from new_lease(TTL_MS))[R_RESULT]
     key = place_of(name, lease)
-    put = "put", key, value or b"", False, lease
+    put = "put", key, value or b"", False, unsigned(lease)
     reply = yield Ask("txn", ((("create_revision", key, 0),), (put,), ((*put, value is None),)))
     is_new, ((written, *_),) = reply[R_RESULT:]
     try:

@@ -9,10 +9,11 @@ from typing import Any, Final, TypeVar
 
 from danube_raft import errors
 from danube_raft.grpc.call import Status
-from danube_raft.kv.results import NO_SUCH_KEY, RESERVED_KEY
+from danube_raft.kv.results import ALARM, NO_SUCH_KEY, RESERVED_KEY
 from danube_raft.node.etcd import messages
 from danube_raft.node.transport.node_link import Reply
 from danube_raft.wire.client import R_CLUSTER_ID, R_NODE_ID, R_RESULT, R_REVISION, R_STATUS, R_TERM
+from danube_raft.wire.limits import MAX_INTEGER, MAX_KEY_BYTES, MAX_LEASE, NEGATIVE_LEASES
 
 M = TypeVar("M")
 _HEADER_ONLY: Final = messages.PutResponse()
@@ -76,6 +77,8 @@ def refusal_of(reply: Reply) -> EtcdError:
     known = _KNOWN.get(code)
     if code == errors.InvalidArgument.code and isinstance(details, str):
         known = _INVALID.get(details)
+    elif code == errors.Rejected.code and details == ALARM:
+        known = Status.DATA_LOSS, "corrupt cluster"
     status, text = known or (Status.INVALID_ARGUMENT, str(message))
     return EtcdError(status, f"etcdserver: {text}", code, details)
 
@@ -101,12 +104,42 @@ def fill(into: Any, record: tuple[Any, ...]) -> None:
     if value:
         into.value = value
     if lease:
-        into.lease = lease
+        into.lease = signed(lease)
 
 
 def end_of(range_end: bytes) -> bytes | None:
     """The end of a range; None: no bound."""
-    return None if range_end == b"\0" else range_end
+    return None if range_end == b"\0" else bound_of(range_end)
+
+
+def bound_of(key: bytes) -> bytes:
+    """A range bound that the node accepts and that selects the same keys. No stored key is longer than `MAX_KEY_BYTES`."""
+    return key if len(key) <= MAX_KEY_BYTES else key[:MAX_KEY_BYTES] + b"\0"
+
+
+def span_of(request: Any) -> tuple[bytes, bytes | None]:
+    """The start and the end of the range that a request's `key` and `range_end` select."""
+    return bound_of(request.key), end_of(request.range_end or request.key + b"\0")
+
+
+def is_one_key(request: Any) -> bool:
+    """Whether a request selects a single key that is short enough to exist."""
+    return not request.range_end and len(request.key) <= MAX_KEY_BYTES
+
+
+def clamped(number: int) -> int:
+    """The nearest number that the node accepts. No revision, version or count is outside of that interval."""
+    return min(max(number, 0), MAX_INTEGER)
+
+
+def unsigned(lease: int) -> int:
+    """The node's ID for a lease ID of an etcd client."""
+    return lease & MAX_LEASE
+
+
+def signed(lease: int) -> int:
+    """The ID under which etcd's clients know a lease of the node."""
+    return lease if lease < NEGATIVE_LEASES else lease - MAX_LEASE - 1
 
 
 def check_key(key: bytes) -> None:

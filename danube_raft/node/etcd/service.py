@@ -16,9 +16,12 @@ from danube_raft.grpc.exchange import ignore
 from danube_raft.node.etcd.records import EtcdError, refusal_of
 from danube_raft.node.transport.node_link import LOST, NodeLink, Reply
 from danube_raft.wire.client import R_STATUS
+from danube_raft.wire.limits import REQUEST_MS
 
-TIMEOUT_MS = 5_000
-"""Of a client that does not say how long it waits."""
+TIMEOUT_MS = 7_000
+"""The longest wait for one request to the node, as in etcd. After it the call fails with UNAVAILABLE, so that its client tries another node."""
+PATIENT = -1
+"""In place of a timeout: wait until the client's deadline. For work that may take long although the cluster has a quorum."""
 
 WAIT = "watch_poll"
 """The operation with which a plan waits for others."""
@@ -33,7 +36,7 @@ class Ask(NamedTuple):
     arguments: tuple[Any, ...] = ()
     consistency: str | None = None
     timeout_ms: int | None = None
-    """None: as long as the client waits."""
+    """None: until the client's deadline, but no longer than `TIMEOUT_MS`."""
 
 
 Plan: TypeAlias = Generator[Ask, Reply, Any]
@@ -112,10 +115,12 @@ class Execution:
             self._failed(EtcdError(Status.INTERNAL, "etcdserver: internal error"))
         else:
             op, arguments, consistency, timeout_ms = ask
+            if timeout_ms is None:
+                timeout_ms = min(self._timeout_ms, TIMEOUT_MS)
+            elif timeout_ms == PATIENT:
+                timeout_ms = self._timeout_ms
             link = self._client.link
-            number = link.ask(
-                self._client.user, op, arguments, self.step, consistency, timeout_ms or self._timeout_ms
-            )
+            number = link.ask(self._client.user, op, arguments, self.step, consistency, timeout_ms)
             self._op, self._number = op, number
             if self._is_alone and op in (WAIT, "range"):
                 link.abandon(number)
@@ -130,7 +135,7 @@ def serve_once(service: Service, call: Rpc, client: Client) -> None:
         exchange = call.exchange
         exchange.is_working = True
         try:
-            run = Execution(client, service(request), done, failed, exchange.headers.timeout_ms or TIMEOUT_MS)
+            run = Execution(client, service(request), done, failed, exchange.headers.timeout_ms or REQUEST_MS)
         except EtcdError as refusal:
             failed(refusal)
             return

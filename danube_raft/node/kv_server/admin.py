@@ -42,6 +42,7 @@ FOR_USERS = (
     "applied_index",
     "version",
     "feature_level",
+    "alarms",
 )
 """The fields of `status` for users who are no admins: they show which node leads, and how far this one lags."""
 

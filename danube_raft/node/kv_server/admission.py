@@ -23,7 +23,7 @@ from danube_raft.node.handler import CLIENTS, OpenPort
 from danube_raft.node.kv_server.reads import READ_RETRY_MS
 from danube_raft.node.kv_server.service import ClientRequest, Replica, Service
 from danube_raft.node.troubles import NOT_CAUGHT_UP
-from danube_raft.wire import level_1
+from danube_raft.wire import level_1, level_2
 from danube_raft.wire.client import CONSISTENCY, MIN_REVISION, OP, STALE
 from danube_raft.wire.commands import command_of
 from danube_raft.wire.declarations import READ, WATCH, WRITE
@@ -86,8 +86,11 @@ class Admission(Service):
                 raise RequestTooLarge(
                     f"the request has {request.size} bytes, over the limit of {REQUEST_BYTES}"
                 )
-            if self._replica.machine.feature_level == 1:
-                level_1.check(request.fields)
+            level = self._replica.machine.feature_level
+            if level < 3:
+                if level == 1:
+                    level_1.check(request.fields)
+                level_2.check(request.fields)
         if self.caught_up or kind not in (READ, WATCH, WRITE):
             return
         knows = UNKNOWN < self._committed <= self._replica.machine.applied_index

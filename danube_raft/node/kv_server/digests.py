@@ -43,6 +43,9 @@ DIGEST = "digest"
 REPORT = "digest_report"
 DIGEST_CHILD = b"dr-digest"
 
+HOLD = "/danube-raft/hold-feature-level"
+"""While this key exists, the leader does not raise the feature level. So an operator can still return to the older release."""
+
 NEW_MS = 60_000
 """In its first minute, a cluster is new. Until it has the feature level that this version supports, it makes a digest every RAISE_MS."""
 RAISE_MS = 200
@@ -213,6 +216,9 @@ class DigestService(Service):
         members = {member.node_id for member in configuration.members}.union(configuration.outgoing)
         level = machine.digests.supported_level(index, members)
         if level <= machine.feature_level:
+            return
+        if HOLD in machine.history.records:
+            log.debug("the feature level stays %d because the key %s exists", machine.feature_level, HOLD)
             return
         others = own_count(machine.history)
         if machine.feature_level == 1 and others:

@@ -348,6 +348,7 @@ class KvServer(Handler):
             "state_bytes": machine.state_bytes,
             "feature_level": machine.feature_level,
             "full": machine.state_bytes >= limits.MAX_STATE_BYTES,
+            "alarms": machine.alarms.active,
             "leases": len(machine.leases),
             "sessions": len(machine.sessions),
             "proposals_applied": self._applied_entries,

@@ -31,6 +31,7 @@ from danube_raft.errors import (
 )
 from danube_raft.kv.machine import Machine
 from danube_raft.kv.results import Result, explain, nested_bytes
+from danube_raft.kv.transaction import visits
 from danube_raft.node.handler import behalf_of
 from danube_raft.node.histogram import Histogram
 from danube_raft.node.kv_server.access import Access
@@ -41,7 +42,7 @@ from danube_raft.wire import codec
 from danube_raft.wire.client import ARGS, OP, REQUEST_ID, STATUS_OK
 from danube_raft.wire.commands import NAME, NO_SESSION, Command, command_of, pack_batch
 from danube_raft.wire.entry import Entry
-from danube_raft.wire.limits import MAX_INTEGER, REQUEST_MS
+from danube_raft.wire.limits import MAX_INTEGER, NEGATIVE_LEASES, REQUEST_MS
 from danube_raft.wire.local import Propose, ProposeRejected
 
 Done = Callable[[], None]
@@ -49,9 +50,11 @@ Done = Callable[[], None]
 
 Expired = tuple[ClientRequest, DanubeRaftError]
 
-SLOW_BYTES = 32 << 10
-"""Added to the size of a write that reads: with up to 1,000 records it takes up to 3 ms on every replica, as long as hundreds of puts.
-So few of them share an entry, and fewer may wait."""
+RECORD_BYTES = 16
+"""Added to the size of a write for each record that it is expected to visit, on every replica. So few expensive writes share an entry, and
+fewer of them may wait."""
+RECORDS_MIN = 256
+"""The smallest such estimate, because a range may grow before the write is applied."""
 
 LARGE_BYTES = 4 << 10
 """The answer to a write that is larger than this may have to wait for the next turn."""
@@ -327,13 +330,14 @@ class BatchQueue:
 
 
 def _page_of_leases(request: ClientRequest, rows: tuple[Any, ...]) -> tuple[Any, ...]:
-    """A list of leases that begins below 2^53 ends there, unless it is for the etcd process.
+    """Limit a page of leases to the IDs below 2^53 or 2^63 if it starts there, unless it is for the etcd process.
 
-    A client of 0.1.0 requests the next page from the last id plus one, and fails if that is above 2^53. It could not use such a lease anyway.
+    Clients of releases 0.1.0 and 0.2.0 request the next page from the last ID plus one, and fail beyond those limits.
     """
-    if request.fields[ARGS] >= MAX_INTEGER or any(behalf_of(request.envelope)):
+    if any(behalf_of(request.envelope)):
         return rows
-    return tuple([row for row in rows if row[0] < MAX_INTEGER])
+    end = next((end for end in (MAX_INTEGER, NEGATIVE_LEASES) if request.fields[ARGS] < end), None)
+    return rows if end is None else tuple([row for row in rows if row[0] < end])
 
 
 class WriteService(Service):
@@ -364,11 +368,10 @@ class WriteService(Service):
         Raises Overloaded, also if too many answers wait already: this one may have to wait with them.
         """
         self._queue.quota.check(request, joins=False)
-        op, branches = request.fields[OP], request.fields[ARGS + 1 :]
-        if op == "lease_list" or (
-            op == "txn" and any(step[0] == "range" for branch in branches for step in branch)
-        ):
-            request = request._replace(size=request.size + SLOW_BYTES)
+        op, fields = request.fields[OP], request.fields
+        records = visits(self._replica.machine.history, *fields[ARGS:]) if op == "txn" else None
+        if records is not None or op == "lease_list":
+            request = request._replace(size=request.size + RECORD_BYTES * max(records or 0, RECORDS_MIN))
         self.write(request._replace(then=self._answer_in_turn), now)
 
     def _answer_in_turn(self, request: ClientRequest, revision: int, result: tuple[Any, ...]) -> None:

@@ -46,13 +46,13 @@ LEAST = {
          "lease_grant", "lease_keep_alive", "lease_revoke", "lease_time_to_live", "lease_list"),
         WRITER,
     ),
-    **dict.fromkeys(("get", "range", "get_children", "get_bulk", "watch", "watch_key", "watch_poll", "lock_list"), READ),
+    **dict.fromkeys(("get", "read_txn", "range", "get_children", "get_bulk", "watch", "watch_key", "watch_poll", "lock_list"), READ),
     **dict.fromkeys(
         ("watch_credit", "watch_cancel", "watch_progress", "watch_positions", "leadership_poll", "members", "member_history", "status", "whoami"),
         ANY,
     ),
     **dict.fromkeys(
-        ("compact", "digest", "digest_reports", "snapshot_take", "snapshot_chunk", "change_members",
+        ("compact", "alarm", "digest", "digest_reports", "snapshot_take", "snapshot_chunk", "change_members",
          "diagnostics", "usage", "user_set", "user_remove", "user_key_add", "user_key_remove"),
         ADMINS,
     ),
@@ -348,7 +348,7 @@ def test_whoami_and_status_tell_a_user_what_concerns_it(node):
         node.hear(local.StatusReply(asked.id, told))
     assert set(node.replies(3)[0][2]) == {
         "node_id", "cluster_id", "role", "leader_id", "term", "revision", "commit_index", "applied_index",
-        "version", "feature_level",
+        "version", "feature_level", "alarms",
     }  # fmt: skip
     assert node.replies(4)[0][2]["pids"] == {KV: 3}
 

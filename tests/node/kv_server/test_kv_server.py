@@ -13,7 +13,7 @@ from danube_raft.kv import history
 from danube_raft.node.handler import FromClient, OpenPort
 from danube_raft.node.kv_server.admission import FIRST_ROUND
 from danube_raft.node.kv_server.handler import PROGRESS_NS
-from danube_raft.node.kv_server.writes import SLOW_BYTES
+from danube_raft.node.kv_server.writes import RECORD_BYTES, RECORDS_MIN
 from danube_raft.wire import local
 from danube_raft.wire.client import pack_request
 from danube_raft.wire.entry import KIND_NOOP, NO_ORIGIN, Entry
@@ -138,7 +138,7 @@ def test_few_writes_that_read_much_share_an_entry(node):
     node.hear(FOLLOWER, local.ReadReady(FIRST_ROUND, 0))
     room = node.kv.replica.config.batch_max_bytes
     for steps, fit in (((("get", "/a"),), True), ((("range", "/"),), False)):
-        for number in range(2 * room // SLOW_BYTES):
+        for number in range(2 * room // (RECORD_BYTES * RECORDS_MIN)):
             node.send("txn", number + 1, (), steps)
         node.turn()
         assert (len(node.take(local.Propose)) == 1) is fit

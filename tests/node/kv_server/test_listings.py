@@ -90,12 +90,12 @@ def test_a_node_that_has_not_caught_up_lists_no_locks(tmp_path):
 def test_a_list_of_leases_that_begins_below_2_to_the_53_ends_there():
     """A client of 0.1.0 refuses to request a page above that. Backups have the lease 2^53, and etcd's clients choose higher ones."""
     node = with_leases(1)
-    node.machine.feature_level = 2
-    for lease in (MAX_INTEGER, MAX_LEASE):
+    node.machine.feature_level = 3
+    for lease in (MAX_INTEGER, 2**63 - 1, MAX_LEASE):
         assert node.ask("lease_grant", 60_000, lease)[0] == 0
-    pages = [[row[0] for row in node.ask("lease_list", first)[2]] for first in (0, 2, MAX_INTEGER)]
-    assert pages == [[1], [], [MAX_INTEGER, MAX_LEASE]]
+    pages = [[row[0] for row in node.ask("lease_list", first)[2]] for first in (0, 2, MAX_INTEGER, 2**63)]
+    assert pages == [[1], [], [MAX_INTEGER, 2**63 - 1], [MAX_LEASE]]
     etcd = b"etcd", on_behalf(b"", b"host"), b""
     number = node.send("lease_list", envelope=etcd)
     node.settle()
-    assert len(node.take(number, etcd)[0][7]) == 3
+    assert len(node.take(number, etcd)[0][7]) == 4

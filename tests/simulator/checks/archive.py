@@ -13,6 +13,12 @@ from danube_raft.wire.byte_key import begins, bytes_of
 _mod_revision = itemgetter(MOD_REVISION)
 
 
+def _as_clients_see(event):
+    """The mark of a counter is stored empty, and must be served as JSON."""
+    is_mark = event[VALUE] == b"" and begins(event[KEY], "/danube-raft/counters/")
+    return (event[KEY], b"{}", *event[2:]) if is_mark else event
+
+
 class Archive:
     """All events in order of revision, and all compactions. To be attached to a history before its first change."""
 
@@ -35,7 +41,7 @@ class Archive:
     def collect(self, _compacted=0):
         """Take what is new in the history."""
         upto = self.events[-1][MOD_REVISION] if self.events else 0
-        new = self._history.events[self._history.position(upto + 1) :]
+        new = list(map(_as_clients_see, self._history.events[self._history.position(upto + 1) :]))
         self.events += new
         for event in new:
             self._chains.setdefault(event[KEY], []).append(event)

@@ -1,0 +1,55 @@
+"""Alarms: switches that an operator sets through the etcd API to stop writes in the whole cluster.
+
+An alarm names a member and a kind. The member is only a label: any active alarm affects every node, until it is disarmed.
+
+    nospace   rejects the writes that a full store rejects
+    corrupt   rejects all writes of keys and leases by clients. Leases are still renewed and still expire
+
+The nodes never activate an alarm. A full store recovers when keys are deleted, and a diverged replica reloads the leader's state.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from danube_raft.errors import InvalidArgument, Rejected
+from danube_raft.kv.limits import MAX_ALARMS
+from danube_raft.kv.results import ALARM, TOO_MANY_ALARMS
+from danube_raft.wire.arguments import CORRUPT_ALARM, NO_SPACE_ALARM
+
+Alarm = tuple[int, str]
+"""(member ID, kind)"""
+
+_WRITES = frozenset((
+    "put", "put_with_ttl", "delete", "delete_prefix", "compare_and_swap", "allocate_id", "txn", "lock", "lease_grant", "lease_revoke",
+))  # fmt: skip
+
+
+class Alarms:
+    """The active alarms."""
+
+    __slots__ = ("_is_corrupt", "active", "lack_space")
+
+    def __init__(self, active: Iterable[Alarm] = ()) -> None:
+        self._keep(set(active))
+
+    def _keep(self, active: set[Alarm]) -> None:
+        self.active = tuple(sorted(active))
+        kinds = {kind for _, kind in active}
+        self.lack_space = NO_SPACE_ALARM in kinds
+        self._is_corrupt = CORRUPT_ALARM in kinds
+
+    def change(self, member: int, kind: str, is_active: bool) -> bool:
+        """Activate or disarm an alarm. Returns whether its state has changed. Raises InvalidArgument if too many are active."""
+        alarm = member, kind
+        if (alarm in self.active) == is_active:
+            return False
+        if is_active and len(self.active) >= MAX_ALARMS:
+            raise InvalidArgument(details=TOO_MANY_ALARMS)
+        self._keep(set(self.active) ^ {alarm})
+        return True
+
+    def check(self, operation: str) -> None:
+        """Raise Rejected if the alarm `corrupt` blocks this operation."""
+        if self._is_corrupt and operation in _WRITES:
+            raise Rejected(details=ALARM)
