@@ -47,7 +47,7 @@ PATHS: Final = {
 HTTP_STATUS: Final = {
     Status.INVALID_ARGUMENT: 400, Status.DEADLINE_EXCEEDED: 504, Status.NOT_FOUND: 404, Status.PERMISSION_DENIED: 403,
     Status.RESOURCE_EXHAUSTED: 429, Status.FAILED_PRECONDITION: 400, Status.OUT_OF_RANGE: 400, Status.UNIMPLEMENTED: 501,
-    Status.INTERNAL: 500, Status.UNAVAILABLE: 503, Status.UNAUTHENTICATED: 401, Status.CANCELLED: 408,
+    Status.INTERNAL: 500, Status.UNAVAILABLE: 503, Status.UNAUTHENTICATED: 401, Status.CANCELLED: 408, Status.DATA_LOSS: 500,
 }  # fmt: skip
 _JSON: Final = {"content-type": "application/json"}
 _SPACE: Final = re.compile(r"\s*")

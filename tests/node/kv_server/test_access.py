@@ -18,6 +18,8 @@ from wire_samples import REQUESTS
 
 from danube_raft import errors
 from danube_raft.errors import PermissionDenied, Unauthenticated
+from danube_raft.kv.limits import FEATURE_LEVEL
+from danube_raft.kv.reserved import reserved_at
 from danube_raft.kv.users import Paths
 from danube_raft.node.handler import KV
 from danube_raft.node.logs import LINES_MAX, WINDOW_MS
@@ -62,7 +64,9 @@ LEAST = {
 
 @pytest.fixture
 def node(tmp_path):
-    return KeyedKv(tmp_path)
+    node = KeyedKv(tmp_path)
+    node.machine.feature_level, node.machine.reserved = FEATURE_LEVEL, reserved_at(FEATURE_LEVEL)
+    return node
 
 
 def add_all(node):
