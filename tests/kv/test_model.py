@@ -479,6 +479,7 @@ class Comparison(RuleBasedStateMachine):
             keys_only=st.booleans(),
             puts=st.booleans(),
             latest=st.booleans(),
+            exact=st.just(False),
         ),
     )
     def watch(self, prefixes, back, credit, options):
