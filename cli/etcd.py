@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from danube_raft.client.store import MetadataStore
 
     from .listing import Export
-    from .revision_order import Change
+    from .revision_order import KeyChange
 
 RENEWALS = 3
 """Renewals per TTL while a file is imported."""
@@ -162,7 +162,7 @@ async def _count_on(settings: Settings, counters: dict[str, int]) -> None:
                 reached = together
 
 
-def _write(store: MetadataStore, entries: list[Change], ttl_ms: int, progress: ProgressBar) -> None:
+def _write(store: MetadataStore, entries: list[KeyChange], ttl_ms: int, progress: ProgressBar) -> None:
     """Put all keys. The new leases are renewed until the last key is written."""
     from danube_raft.client.transaction import Key, when
     from danube_raft.wire.byte_key import key_of

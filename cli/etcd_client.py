@@ -14,12 +14,21 @@ from threading import Lock
 from typing import TYPE_CHECKING, Any
 
 from .etcd_gateway import Gateway
-from .etcd_server import UNAUTHENTICATED, UNAVAILABLE, EtcdFailed, Message, Method, NoGrpc, Opened, server_at
+from .etcd_server import (
+    UNAUTHENTICATED,
+    UNAVAILABLE,
+    EtcdFailed,
+    EtcdMethod,
+    Message,
+    NoGrpc,
+    Opened,
+    server_at,
+)
 
 if TYPE_CHECKING:
     from .etcd_grpc import Grpc
 
-AUTHENTICATE = Method("/etcdserverpb.Auth/Authenticate", "auth/authenticate")
+AUTHENTICATE = EtcdMethod("/etcdserverpb.Auth/Authenticate", "auth/authenticate")
 LOGINS = 3
 """Logins for one call. A new token is already stale if a user or role changes right after the login."""
 _TOKEN_ERRORS = ("invalid auth token", "user name is empty", "revision of auth store is old")
@@ -46,7 +55,7 @@ class EtcdClient:
         """None: the next call logs in first."""
         self._logging_in = Lock()
 
-    def call(self, method: Method, **fields: Any) -> Message:
+    def call(self, method: EtcdMethod, **fields: Any) -> Message:
         """Send a unary request and return its response. Raises EtcdFailed."""
         failovers, logins = len(self.servers), LOGINS
         while True:
@@ -67,7 +76,7 @@ class EtcdClient:
                 else:
                     raise
 
-    def stream(self, method: Method, request: Message, opened: Opened) -> Generator[Message]:
+    def stream(self, method: EtcdMethod, request: Message, opened: Opened) -> Generator[Message]:
         """Yield the responses to a request. It uses the server, transport and token of the last `call`, and is not retried."""
         at = self._current
         transport = self._grpc.get(at) or Gateway(self.servers[at], self._timeout_s)
@@ -91,7 +100,7 @@ class EtcdClient:
                 self._token = token
             return token
 
-    def _call(self, at: int, method: Method, request: Message, token: str) -> Message:
+    def _call(self, at: int, method: EtcdMethod, request: Message, token: str) -> Message:
         if grpc := self._grpc.get(at):
             try:
                 return self._only(at, list(grpc.exchange(method, request, token)))

@@ -16,7 +16,7 @@ from danube_raft.wire.limits import MAX_STEPS
 from .import_record import RECORDS, ImportRecord
 from .listing import refusal
 from .output import shown_key
-from .revision_order import Change, batches, rank, replay
+from .revision_order import KeyChange, batches, rank, replay
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -61,7 +61,7 @@ class Copy:
         self._progress.begin("copying", unit="leases")
         self.leases.synchronize(self._progress.reach)
         self._progress.begin("copying", unit="keys")
-        ranked: list[Change] = []
+        ranked: list[KeyChange] = []
         for page in self._source.pages():
             # The watch creates newer keys, in order.
             older = [change for change in page if change.create_revision <= revision]
@@ -72,7 +72,7 @@ class Copy:
         self._write_all(replay(ranked))
         self.revision = revision
 
-    def apply(self, changes: list[Change]) -> None:
+    def apply(self, changes: list[KeyChange]) -> None:
         """Write the changes that a watch has delivered."""
         expanded = []
         for change in changes:
@@ -81,7 +81,7 @@ class Copy:
                 if rank(change):
                     # The existing key would keep its create_revision, and with it a position in the queue.
                     self.keys.add(change.key)
-                    expanded.append(Change(change.key, None))
+                    expanded.append(KeyChange(change.key, None))
             expanded.append(change)
         self._write_all(expanded)
 
@@ -124,14 +124,14 @@ class Copy:
         for at in range(0, len(stale), MAX_STEPS - 1):
             self._record.commit([Key(key).delete() for key in stale[at : at + MAX_STEPS - 1]])
 
-    def _write_all(self, changes: list[Change]) -> None:
+    def _write_all(self, changes: list[KeyChange]) -> None:
         self.leases.grant(change.lease for change in changes)
         # The import record takes one step of each transaction.
         for batch in batches(changes, MAX_STEPS - 1):
             self._write(batch)
             self._progress.done = len(self.keys)
 
-    def _write(self, batch: list[Change]) -> None:
+    def _write(self, batch: list[KeyChange]) -> None:
         writable = [each for change in batch if (each := self._writable(change))]
         if not writable:
             return
@@ -149,13 +149,13 @@ class Copy:
             if change.value is None:
                 self.keys.discard(change.key)
             else:
-                self._write([Change(change.key, None)])
+                self._write([KeyChange(change.key, None)])
             self.refused[shown_key(change.key)] = error.message or type(error).__name__
         else:
             for change in writable:
                 (self.keys.discard if change.value is None else self.keys.add)(change.key)
 
-    def _writable(self, change: Change) -> Change | None:
+    def _writable(self, change: KeyChange) -> KeyChange | None:
         """What to write for a change. A put that is impossible deletes the older value, which clients would take for the current value."""
         key, value, lease, *_ = change
         if key.startswith(_RECORDS):
@@ -168,9 +168,9 @@ class Copy:
                 self.refused[shown_key(key)] = reason
             elif not lease or lease in self.leases.ttl_ms:
                 return change
-        return Change(key, None) if key in self.keys else None
+        return KeyChange(key, None) if key in self.keys else None
 
 
-def _step(change: Change) -> Step[Any]:
+def _step(change: KeyChange) -> Step[Any]:
     key = Key(key_of(change.key))
     return key.delete() if change.value is None else key.put(change.value, lease=change.lease)

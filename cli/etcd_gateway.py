@@ -11,7 +11,7 @@ from contextlib import closing
 from http import HTTPStatus
 from http.client import HTTPConnection, HTTPException, HTTPSConnection
 
-from .etcd_server import UNAVAILABLE, EtcdFailed, Message, Method, Opened, Server
+from .etcd_server import UNAVAILABLE, EtcdFailed, EtcdMethod, Message, Opened, Server
 
 SHOWN = 200
 """Characters of a response that is not JSON, in an error."""
@@ -26,7 +26,7 @@ class Gateway:
         self._timeout_s = timeout_s
 
     def exchange(
-        self, method: Method, request: Message, token: str, opened: Opened | None = None
+        self, method: EtcdMethod, request: Message, token: str, opened: Opened | None = None
     ) -> Generator[Message]:
         """Send a request and yield its responses. With `opened`, they are a stream without a timeout."""
         host, port, tls = self._server

@@ -24,7 +24,7 @@ from h2.settings import SettingCodes
 
 from danube_raft.node.etcd.messages import METHODS
 
-from .etcd_server import UNAVAILABLE, EtcdFailed, Message, Method, NoGrpc, Opened, Server
+from .etcd_server import UNAVAILABLE, EtcdFailed, EtcdMethod, Message, NoGrpc, Opened, Server
 
 WINDOW_BYTES = 16 << 20
 """How much etcd may send before the client reads it."""
@@ -43,7 +43,7 @@ class Grpc:
         """At most one connection per calling thread."""
 
     def exchange(
-        self, method: Method, request: Message, token: str, opened: Opened | None = None
+        self, method: EtcdMethod, request: Message, token: str, opened: Opened | None = None
     ) -> Generator[Message]:
         """Send a request and yield its responses. With `opened`, they are a stream without a timeout."""
         types = METHODS[method.grpc]

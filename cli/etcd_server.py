@@ -41,7 +41,7 @@ class NoGrpc(EtcdFailed):
     """The server accepted the connection but does not speak gRPC, as with a proxy for JSON."""
 
 
-class Method(NamedTuple):
+class EtcdMethod(NamedTuple):
     """A call of the etcd API: its gRPC path, and its path below /v3/ in the gateway."""
 
     grpc: str

@@ -11,13 +11,13 @@ from contextlib import closing
 from typing import NamedTuple
 
 from .etcd_client import EtcdClient
-from .etcd_server import COMPACTED, EXHAUSTED, UNAVAILABLE, EtcdFailed, Message, Method, Opened, binary
-from .revision_order import Change
+from .etcd_server import COMPACTED, EXHAUSTED, UNAVAILABLE, EtcdFailed, EtcdMethod, Message, Opened, binary
+from .revision_order import KeyChange
 
-RANGE = Method("/etcdserverpb.KV/Range", "kv/range")
-WATCH = Method("/etcdserverpb.Watch/Watch", "watch")
-LEASES = Method("/etcdserverpb.Lease/LeaseLeases", "lease/leases")
-TIME_TO_LIVE = Method("/etcdserverpb.Lease/LeaseTimeToLive", "lease/timetolive")
+RANGE = EtcdMethod("/etcdserverpb.KV/Range", "kv/range")
+WATCH = EtcdMethod("/etcdserverpb.Watch/Watch", "watch")
+LEASES = EtcdMethod("/etcdserverpb.Lease/LeaseLeases", "lease/leases")
+TIME_TO_LIVE = EtcdMethod("/etcdserverpb.Lease/LeaseTimeToLive", "lease/timetolive")
 
 FIRST_PAGE_KEYS = 64
 MAX_PAGE_KEYS = 10_000
@@ -32,13 +32,13 @@ class EtcdEvents(NamedTuple):
     """Changes that a watch delivered together. They are complete up to this revision."""
 
     revision: int
-    changes: list[Change]
+    changes: list[KeyChange]
 
 
 class EtcdSource(EtcdClient):
     """An etcd cluster as the source of an import."""
 
-    def pages(self) -> Iterator[list[Change]]:
+    def pages(self) -> Iterator[list[KeyChange]]:
         """All keys. Each page shows the latest revision, so a compaction does not affect the listing."""
         start, limit = b"\0", FIRST_PAGE_KEYS
         while True:
@@ -82,7 +82,7 @@ class EtcdSource(EtcdClient):
         # This call renews a stale token and selects a server that is available.
         self.revision()
         request = {"create_request": {**EVERYTHING, "start_revision": str(revision), "fragment": True}}
-        changes: list[Change] = []
+        changes: list[KeyChange] = []
         with closing(self.stream(WATCH, request, opened)) as messages:
             for message in messages:
                 if int(message.get("compact_revision", 0)):
@@ -98,13 +98,13 @@ class EtcdSource(EtcdClient):
         raise EtcdFailed("the server closed the watch", UNAVAILABLE)
 
 
-def size_of(changes: list[Change]) -> int:
+def size_of(changes: list[KeyChange]) -> int:
     """The bytes of all keys and values."""
     return sum(len(change.key) + len(change.value or b"") for change in changes)
 
 
-def _change(kv: Message, is_deleted: bool = False) -> Change:
-    return Change(
+def _change(kv: Message, is_deleted: bool = False) -> KeyChange:
+    return KeyChange(
         binary(kv["key"]),
         None if is_deleted else binary(kv.get("value", b"")),
         int(kv.get("lease", 0)) % LEASE_IDS,

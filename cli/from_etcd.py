@@ -190,7 +190,7 @@ class Follower:
             self._watch = None
 
 
-class Report:
+class ImportReport:
     """Prints the state of a copy, and each refused key once."""
 
     def __init__(self, copy: Copy, how: Format) -> None:
@@ -229,7 +229,7 @@ def import_from(settings: Settings, addresses: str, follow: bool) -> int:
             raise EtcdFailed("it is this cluster itself, or a copy of it")
         progress = ProgressBar("copying")
         copy = Copy(source, store, leases, progress)
-        report = Report(copy, settings.format())
+        report = ImportReport(copy, settings.format())
         with closing(Follower(source, copy)) as follower:
             with progress:
                 follower.complete()
@@ -246,7 +246,7 @@ def import_from(settings: Settings, addresses: str, follow: bool) -> int:
     return FAILED if missing else 0
 
 
-def _follow(follower: Follower, copy: Copy, report: Report, pressed: list[int]) -> None:
+def _follow(follower: Follower, copy: Copy, report: ImportReport, pressed: list[int]) -> None:
     """Apply changes until Ctrl-C. Outages of either cluster are reported and retried."""
     reported, reported_at, complaint = copy.revision, time.monotonic(), ""
     while not pressed:

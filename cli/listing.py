@@ -18,7 +18,7 @@ from typing import Any
 
 import typer
 
-from .revision_order import Change
+from .revision_order import KeyChange
 
 RECORD_BYTES = 1_500_000
 """The longest key with its value: a request may have little more."""
@@ -36,7 +36,7 @@ _AROUND = {"header", "kvs", "count", "more"}
 class Export:
     """What a file holds."""
 
-    entries: dict[str | bytes, Change] = field(default_factory=dict)
+    entries: dict[str | bytes, KeyChange] = field(default_factory=dict)
     counters: dict[str, int] = field(default_factory=dict)
     """By name: the last id that was given out."""
     refused: dict[str | bytes, str] = field(default_factory=dict)
@@ -48,7 +48,7 @@ class Export:
     missing: int = 0
     """Keys that were counted, and left out by --limit."""
 
-    def take(self, entry: Change) -> None:
+    def take(self, entry: KeyChange) -> None:
         """Sort out one key."""
         from danube_raft.wire.arguments import COUNTERS, OWN, USER_COPIES
         from danube_raft.wire.byte_key import key_of
@@ -65,7 +65,7 @@ class Export:
         else:
             self._take_entry(key, entry)
 
-    def _take_entry(self, key: str | bytes, entry: Change) -> None:
+    def _take_entry(self, key: str | bytes, entry: KeyChange) -> None:
         """Sort out one key that is nothing special."""
         if reason := refusal(key, len(entry.key) + len(entry.value or b"")):
             self.refused[key] = reason
@@ -115,11 +115,11 @@ def read(data: bytes, file: str, empty_values: bool) -> Export:
     return listing
 
 
-def _decoded(item: Any, number: int) -> Change:
+def _decoded(item: Any, number: int) -> KeyChange:
     try:
         key = base64.b64decode(item["key"], validate=True)
         numbers = (int(item.get(name, 0)) for name in ("lease", "create_revision", "mod_revision"))
-        return Change(key, base64.b64decode(item.get("value", ""), validate=True), *numbers)
+        return KeyChange(key, base64.b64decode(item.get("value", ""), validate=True), *numbers)
     except (AttributeError, KeyError, TypeError, ValueError, OverflowError):
         raise typer.BadParameter(f"kvs[{number}]: expected a key and a value, both in base64") from None
 

@@ -22,7 +22,7 @@ BATCH_BYTES = 1 << 19
 _QUEUE_ITEM = re.compile(rb"/[12][0-9]{18}\Z")
 
 
-class Change(NamedTuple):
+class KeyChange(NamedTuple):
     """A put, or a delete if `value` is None. `lease` is 0 if the key has none. The revisions are those of the source."""
 
     key: bytes
@@ -32,7 +32,7 @@ class Change(NamedTuple):
     mod_revision: int = 0
 
 
-def rank(change: Change) -> tuple[str, int] | None:
+def rank(change: KeyChange) -> tuple[str, int] | None:
     """Ranked puts may share a transaction only if this is equal. None: the change may share any transaction."""
     if change.value is None:
         return None
@@ -41,7 +41,7 @@ def rank(change: Change) -> tuple[str, int] | None:
     return ("lease", change.lease) if change.lease else None
 
 
-def replay(ranked: Iterable[Change]) -> list[Change]:
+def replay(ranked: Iterable[KeyChange]) -> list[KeyChange]:
     """The changes that recreate these keys in the order of both their revisions.
 
     An existing key would keep its `create_revision`, so all keys are deleted first. The newest go first, so that no waiter is ever at the
@@ -50,12 +50,15 @@ def replay(ranked: Iterable[Change]) -> list[Change]:
     keys = sorted(ranked, key=attrgetter("create_revision"))
     puts = [key._replace(mod_revision=key.create_revision) for key in keys]
     puts += [key for key in keys if key.mod_revision > key.create_revision]
-    return [*(Change(key.key, None) for key in reversed(keys)), *sorted(puts, key=attrgetter("mod_revision"))]
+    return [
+        *(KeyChange(key.key, None) for key in reversed(keys)),
+        *sorted(puts, key=attrgetter("mod_revision")),
+    ]
 
 
-def batches(changes: Iterable[Change], steps: int = MAX_STEPS) -> Iterator[list[Change]]:
+def batches(changes: Iterable[KeyChange], steps: int = MAX_STEPS) -> Iterator[list[KeyChange]]:
     """Split changes into transactions, in order. Of consecutive puts of a key in one transaction, only the last is kept."""
-    batch: dict[bytes, Change] = {}
+    batch: dict[bytes, KeyChange] = {}
     size, batch_rank = 0, None
     for change in changes:
         more, own_rank = len(change.key) + len(change.value or b""), rank(change)

@@ -58,6 +58,7 @@ CONTEXT_OWNERS = {
 ROOM_FILES_MAX = 25
 SMALL_LINES = 60
 SMALL_WITH_ONE_USER = {
+    "node/etcd/metrics.py",  # an endpoint with its own access rule
     "raft/cluster_clock.py",  # how the leader's time passes: a rule that is easier to check alone
     "raft/uncommitted.py",  # a limit with its own arithmetic
     "storage/log_options.py",  # every RocksDB option, with its reason

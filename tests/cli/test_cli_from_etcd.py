@@ -14,7 +14,7 @@ from danube_raft_cli.etcd_server import EtcdFailed
 from danube_raft_cli.etcd_source import EtcdSource
 from danube_raft_cli.lease_copy import LeaseCopy
 from danube_raft_cli.progress import ProgressBar
-from danube_raft_cli.revision_order import Change
+from danube_raft_cli.revision_order import KeyChange
 
 
 @pytest.fixture(scope="module")
@@ -139,10 +139,10 @@ def test_a_refused_update_removes_the_old_value(parts, monkeypatch, who):
     _, here, copy = parts
     if who == "cluster":
         monkeypatch.setattr(etcd_copy, "refusal", lambda *_: None)
-    copy.apply([Change(b"/ir/a", b"old")])
-    copy.apply([Change(b"/ir/a", bytes(3 << 20))])
+    copy.apply([KeyChange(b"/ir/a", b"old")])
+    copy.apply([KeyChange(b"/ir/a", bytes(3 << 20))])
     assert (here.count("/ir/"), list(copy.refused), copy.keys) == (0, ["/ir/a"], set())
-    copy.apply([Change(b"/ir/a", None)])
+    copy.apply([KeyChange(b"/ir/a", None)])
     assert copy.refused == {}
 
 

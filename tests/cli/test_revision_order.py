@@ -4,23 +4,27 @@ import base64
 import json
 
 from danube_raft import MetadataStore
-from danube_raft_cli.revision_order import Change, batches, replay
+from danube_raft_cli.revision_order import KeyChange, batches, replay
 
 ITEM = b"/order/queue/17000000000000000%02d"
 
 
 def test_ordinary_keys_and_the_keys_of_one_lease_fill_transactions():
-    changes = [Change(b"/%d" % number, b"", number % 2 * 7, number, number) for number in range(256)]
+    changes = [KeyChange(b"/%d" % number, b"", number % 2 * 7, number, number) for number in range(256)]
     assert [len(batch) for batch in batches(changes)] == [128, 128]
 
 
 def test_waiters_and_recreated_keys_start_a_new_transaction():
-    holder, waiter, gone = Change(b"job/20", b"", 0x20), Change(b"job/10", b"", 0x10), Change(b"job/20", None)
+    holder, waiter, gone = (
+        KeyChange(b"job/20", b"", 0x20),
+        KeyChange(b"job/10", b"", 0x10),
+        KeyChange(b"job/20", None),
+    )
     assert list(batches([holder, waiter, gone, holder])) == [[holder], [waiter, gone], [holder]]
 
 
 def test_waiters_are_deleted_before_the_holder():
-    changes = replay([Change(b"job/10", b"", 0x10, 3, 3), Change(b"job/20", b"", 0x20, 2, 2)])
+    changes = replay([KeyChange(b"job/10", b"", 0x10, 3, 3), KeyChange(b"job/20", b"", 0x20, 2, 2)])
     assert [change.key for change in changes if change.value is None] == [b"job/10", b"job/20"]
 
 

@@ -20,17 +20,17 @@ from danube_raft import MetadataStore
 from danube_raft.errors import LeaseNotFound
 from danube_raft_cli import from_etcd
 from danube_raft_cli.etcd_copy import Copy
-from danube_raft_cli.etcd_server import EtcdFailed, Method, server_at
+from danube_raft_cli.etcd_server import EtcdFailed, EtcdMethod, server_at
 from danube_raft_cli.etcd_source import EtcdSource
 from danube_raft_cli.lease_copy import LeaseCopy
 from danube_raft_cli.progress import ProgressBar
 from tests.etcd.gateway import ask
 
-PUT = Method("/etcdserverpb.KV/Put", "kv/put")
-DELETE = Method("/etcdserverpb.KV/DeleteRange", "kv/deleterange")
-COMPACT = Method("/etcdserverpb.KV/Compact", "kv/compaction")
-GRANT = Method("/etcdserverpb.Lease/LeaseGrant", "lease/grant")
-REVOKE = Method("/etcdserverpb.Lease/LeaseRevoke", "lease/revoke")
+PUT = EtcdMethod("/etcdserverpb.KV/Put", "kv/put")
+DELETE = EtcdMethod("/etcdserverpb.KV/DeleteRange", "kv/deleterange")
+COMPACT = EtcdMethod("/etcdserverpb.KV/Compact", "kv/compaction")
+GRANT = EtcdMethod("/etcdserverpb.Lease/LeaseGrant", "lease/grant")
+REVOKE = EtcdMethod("/etcdserverpb.Lease/LeaseRevoke", "lease/revoke")
 
 CERTIFICATES = """
 new() { openssl req -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=$1 -keyout $1.key "${@:2}"; }
@@ -247,12 +247,14 @@ def test_pages_and_events_may_exceed_4_mib(start_etcd, transport, here, follow):
         assert [record.raw == value * 1_000_000 for record in here.get_prefix("k/")] == [True] * 6
 
 
-def test_a_negative_lease_id_becomes_unsigned(start_etcd, transport):
+def test_a_negative_lease_id_is_kept(start_etcd, transport, here, follow):
     etcd = start_etcd()
     etcd.grant(-5)
     etcd.put(b"k/a", lease=-5)
     ((change,),) = etcd.pages()
     assert (change.lease, etcd.leases(), etcd.lease_ttl_s(2**64 - 5)) == (2**64 - 5, {2**64 - 5}, 600)
+    follow(etcd).complete()
+    assert [record.lease for record in here.get_prefix("k/")] == [2**64 - 5]
 
 
 def test_client_certificates_with_users_need_grpc(start_etcd, node, here, monkeypatch):

@@ -14,21 +14,19 @@ from __future__ import annotations
 
 import asyncio
 from bisect import bisect_right
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final, Protocol
 
 from danube_raft.errors import Compacted
 from danube_raft.grpc.call import Status
 from danube_raft.kv.events import event_bytes, revision_of
 from danube_raft.node.etcd import messages
 from danube_raft.node.etcd.records import fill, refusal_of
+from danube_raft.node.etcd.service import Client
 from danube_raft.node.transport.node_link import Reply
 from danube_raft.wire.byte_key import bytes_of, key_of
 from danube_raft.wire.client import DELETE_EVENT, FRAME_PROGRESS, R_RESULT, R_REVISION, R_STATUS
 from danube_raft.wire.limits import MAX_INTEGER, MAX_KEY_BYTES, WATCH_CREDIT_BYTES
 from danube_raft.wire.needs import shared_prefix
-
-if TYPE_CHECKING:
-    from danube_raft.node.etcd.watch import WatchStream
 
 RETRY_S = 0.2
 """Pause before a watch restarts."""
@@ -49,10 +47,25 @@ def refusal(reason: str) -> dict[str, Any]:
     return {"watch_id": NO_WATCH, "created": True, "canceled": True, "cancel_reason": reason}
 
 
+class WatchOwner(Protocol):
+    """The Watch call that a watch belongs to. `WatchStream` implements and documents these members."""
+
+    client: Client
+    by_id: dict[int, RangeWatch]
+    owing: set[RangeWatch]
+    is_behind: bool
+
+    def response(self, revision: int | None = None, watch_id: int = NO_WATCH, **fields: Any) -> Any: ...
+    def send(self, revision: int | None = None, **fields: Any) -> None: ...
+    def write(self, message: bytes) -> None: ...
+    def respond(self) -> None: ...
+    def remove(self, watch: RangeWatch) -> None: ...
+
+
 class RangeWatch:
     """Turns the frames of a watch at the node into responses."""
 
-    def __init__(self, stream: WatchStream, watch_id: int, request: Any) -> None:
+    def __init__(self, stream: WatchOwner, watch_id: int, request: Any) -> None:
         self.id = watch_id
         self.link = stream.client.link
         """The connection that carries its frames."""

@@ -16,16 +16,13 @@ import asyncio
 from collections import defaultdict
 from collections.abc import Callable, Iterable
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from danube_raft.node.etcd import messages
-from danube_raft.node.etcd.range_watch import RangeWatch
+from danube_raft.node.etcd.range_watch import RangeWatch, WatchOwner
 from danube_raft.node.transport.node_link import NodeLink, Reply
 from danube_raft.wire.client import R_RESULT, R_REVISION, R_STATUS
 from danube_raft.wire.limits import MAX_POSITIONS
-
-if TYPE_CHECKING:
-    from danube_raft.node.etcd.watch import WatchStream
 
 REQUESTS_MAX: Final = 1_000
 """Progress requests of one call that wait for a query. Further requests share their responses."""
@@ -76,7 +73,7 @@ class _Query:
 class Progress:
     """Sends the progress responses of one call."""
 
-    def __init__(self, stream: WatchStream) -> None:
+    def __init__(self, stream: WatchOwner) -> None:
         self._stream = stream
         self._requested = _Query(self._collect, self._respond)
         self._waiting = self._serving = 0
