@@ -317,7 +317,9 @@ async def test_the_merged_responses_of_a_range_stream_equal_the_range(address):
         assert ([part.range_response for part in parts[:1]], status) == (whole, expected), options
 
 
-@pytest.mark.parametrize("options", [{"sort_order": 2}, {"sort_target": 3}, {"min_mod_revision": 1}])
+@pytest.mark.parametrize(
+    "options", [{"sort_order": 2}, {"sort_order": 1, "sort_target": 3}, {"min_mod_revision": 1}]
+)
 async def test_a_range_stream_neither_sorts_nor_filters(options):
     call = Call("/etcdserverpb.KV/RangeStream")
     call.send(key=b"a", range_end=b"b", end=True, **options)

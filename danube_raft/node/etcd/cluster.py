@@ -13,7 +13,7 @@ from danube_raft.node.etcd import messages
 from danube_raft.node.etcd.records import EtcdError, answered, refused
 from danube_raft.node.etcd.service import Ask, Plan
 from danube_raft.node.transport.node_link import Reply
-from danube_raft.wire.client import R_RESULT
+from danube_raft.wire.client import LINEARIZABLE, R_RESULT, READ_NOTHING
 
 ATTEMPTS = 30
 PAUSE_MS = 100
@@ -51,8 +51,10 @@ def _listed(answer: Any, reply: Reply) -> Any:
     return answer
 
 
-def members(request: Any) -> Plan:  # noqa: ARG001 -- every answer is that of the leader
-    """Serve MemberList."""
+def members(request: Any) -> Plan:
+    """Serve MemberList. Only a linearizable request needs a quorum."""
+    if request.linearizable:
+        yield Ask(*READ_NOTHING, LINEARIZABLE)
     return _listed(messages.MemberListResponse(), (yield from _of_leader(Ask("members"))))
 
 

@@ -1,7 +1,9 @@
 """gRPC's health service, `grpc.health.v1.Health`.
 
-As in etcd, the only service name is the empty one, which stands for the whole server. It is SERVING while the node has a leader, so that a
-client that balances by health avoids a partitioned node. The HTTP probes are in `probes.py`.
+As in etcd, the only service name is the empty one, which stands for the whole server. The HTTP probes are in `probes.py`.
+
+Check always returns SERVING, as in etcd, because liveness probes call it and a restart does not restore a quorum. Watch reports NOT_SERVING while
+the node has no leader, because clients that balance by health call it and should avoid a partitioned node.
 """
 
 from __future__ import annotations
@@ -43,7 +45,7 @@ class Health:
         yield from ()
         if request.service:
             raise EtcdError(Status.NOT_FOUND, "unknown service")
-        return messages.HealthCheckResponse(status=self._status)
+        return messages.HealthCheckResponse(status=SERVING)
 
     def watch(self, call: Rpc, client: Client) -> None:  # noqa: ARG002
         """Serve Watch: send the current status, and then each change."""

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 
 from danube_raft.errors import Compacted
 from danube_raft.grpc.call import Status
-from danube_raft.node.etcd import messages
+from danube_raft.node.etcd import kv, messages
 from danube_raft.node.etcd.lease import new_lease
 from danube_raft.node.etcd.pages import Pages
 from danube_raft.node.etcd.records import EtcdError, answered, refused, unsigned
@@ -126,5 +126,5 @@ def lock(request: Any) -> Plan:
 
 def unlock(request: Any) -> Plan:
     """Serve Unlock."""
-    reply = yield Ask("delete", (request.key,))
-    return answered(messages.UnlockResponse(), reply)
+    deleted = yield from kv.delete(messages.DeleteRangeRequest(key=request.key))
+    return messages.UnlockResponse(header=deleted.header)

@@ -9,6 +9,7 @@ from zlib import crc32
 from danube_raft.grpc.call import Status
 from danube_raft.kv.limits import MAX_STATE_BYTES
 from danube_raft.node.etcd import messages
+from danube_raft.node.etcd.kv import positive
 from danube_raft.node.etcd.records import answered, refused
 from danube_raft.node.etcd.service import Ask, Plan
 from danube_raft.node.transport.node_link import Reply
@@ -91,7 +92,7 @@ def hash_all(request: Any) -> Plan:  # noqa: ARG001
 
 def hash_kv(request: Any) -> Plan:
     """Serve HashKV: a hash of all keys at a revision, the same on each member."""
-    found, token, revision = EMPTY_HASH, None, request.revision or None
+    found, token, revision = EMPTY_HASH, None, positive(request.revision)
     while True:
         reply = yield Ask("range", (b"", None, token, revision), None if token is None else STALE)
         records, token, revision, *_ = reply[R_RESULT:]

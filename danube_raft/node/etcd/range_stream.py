@@ -3,7 +3,7 @@
 Rules:
 - The next page is read only after the client has taken the previous page. So a call holds one page, however large the range is.
 - Only the last response has the header, `more` and `count`.
-- As in etcd, the keys come in ascending order and without revision filters.
+- As in etcd, sort orders other than by ascending key and revision filters are rejected. A sort target without an order is served in one response.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from typing import Any
 from danube_raft.grpc.call import Rpc, Status
 from danube_raft.grpc.exchange import ignore
 from danube_raft.node.etcd import kv, messages
-from danube_raft.node.etcd.records import EtcdError, check_key, end_of, fill
+from danube_raft.node.etcd.records import EtcdError, check_key, fill, span_of
 from danube_raft.node.etcd.service import Ask, Client, Execution, Plan
 from danube_raft.wire.client import R_RESULT, STALE
 
@@ -25,10 +25,11 @@ def serve(call: Rpc, client: Client) -> None:
 
 
 def _check(request: Any) -> None:
-    """Raise EtcdError if the request needs the whole range at once. `kv.find` rejects sort options that do not exist."""
+    """Raise EtcdError if the request is invalid, or has an option that etcd does not stream."""
     check_key(request.key)
+    kv.check_order(request)
     order, target = request.sort_order, request.sort_target
-    if order == kv.DESCEND or (0 <= order < kv.DESCEND and 0 < target < len(kv.TARGETS)):
+    if order == kv.DESCEND or (order and target):
         raise EtcdError(Status.UNIMPLEMENTED, "RangeStream does not support custom sort orders")
     if (
         request.min_mod_revision or request.max_mod_revision or request.min_create_revision or request.max_create_revision
@@ -64,7 +65,7 @@ class RangeStream:
     def _first(self) -> Plan:
         request = self._request
         _check(request)
-        if request.count_only or not request.range_end:
+        if request.count_only or request.sort_target or not request.range_end:
             return messages.RangeStreamResponse(range_response=(yield from kv.find(request)))
         # A Range for one key checks the request, meets its consistency level, and counts the keys.
         probe = messages.RangeRequest()
@@ -82,7 +83,7 @@ class RangeStream:
         found = answer.range_response
         if wanted:
             page = b"", wanted - self._sent, self._token, request.revision, request.keys_only, False, False
-            reply = yield Ask("range", (*page, request.key, end_of(request.range_end)), STALE)
+            reply = yield Ask("range", (*page, *span_of(request)), STALE)
             records, self._token, *_ = reply[R_RESULT:]
             self._sent += len(records)
             for record in records:
