@@ -10,6 +10,7 @@ from functools import partial
 
 import pytest
 
+from tests.etcd import differences
 from tests.etcd.gateway import ask
 from tests.etcd.real_etcd import RealEtcd
 
@@ -162,16 +163,6 @@ auth enable
 downgrade validate 3.6
 """
 """One a line. Behind `<` is what the command reads, with `|` for the end of a line."""
-DIFFERENT = {
-    "endpoint status": "version, size and index are those of another program",
-    "member update": "a member keeps its address for good",
-    "user": "this port has no passwords and no roles",
-    "role": "the same",
-    "auth enable": "the same",
-    "snapshot save": "danube-raft has its own snapshots",
-    "downgrade": "danube-raft has its own feature levels",
-}
-"""What differs, by the beginning of the command, and why."""
 ENDLESS = {"watch": 1, "elect": 2}
 """Commands that go on for ever, and how many lines of their answer are enough."""
 TIMEOUT_S = 20
@@ -260,8 +251,8 @@ def test_commands_print_the_same(program, cluster, etcd, tmp_path):
         ours, theirs = both.map(partial(outputs, program("bin/etcdctl"), tmp_path), (cluster, etcd))
     explained = set()
     for (command, output), (_, expected) in zip(ours, theirs, strict=True):
-        reasons = {beginning for beginning in DIFFERENT if command.startswith(beginning)}
+        reasons = {beginning for beginning in differences.COMMANDS if command.startswith(beginning)}
         assert reasons or output == expected, command
         if output != expected:
             explained |= reasons
-    assert explained == set(DIFFERENT)
+    assert explained == set(differences.COMMANDS)

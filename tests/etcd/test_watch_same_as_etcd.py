@@ -1,15 +1,12 @@
 """One script of watch requests gets the same responses from a node as from a real etcd, also after the quorum is lost."""
 
-import socket
 from base64 import b64encode
 from contextlib import closing
 
 import pytest
-from h2.connection import H2Connection
-from h2.events import DataReceived
 from real_node import START_S, until
 
-from danube_raft.node.etcd import messages
+from tests.etcd.calls import GrpcCall
 from tests.etcd.conftest import NODES
 from tests.etcd.gateway import ask, leader_of
 from tests.etcd.real_etcd import RealEtcd
@@ -19,50 +16,6 @@ LONG = b"k" * 4_096
 LARGEST = 2**63 - 1
 
 
-class WatchCall:
-    """A Watch call over gRPC."""
-
-    def __init__(self, address):
-        host, port = address.split(":")
-        self._socket = socket.create_connection((host, int(port)), START_S)
-        self._h2, self._data = H2Connection(), b""
-        self._h2.initiate_connection()
-        headers = {":method": "POST", ":scheme": "http", ":authority": address}
-        headers |= {
-            ":path": "/etcdserverpb.Watch/Watch",
-            "content-type": "application/grpc",
-            "te": "trailers",
-        }
-        self._h2.send_headers(1, list(headers.items()))
-
-    def close(self):
-        self._socket.close()
-
-    def send(self, **fields):
-        data = messages.WatchRequest(**fields).SerializeToString()
-        while self._h2.local_flow_control_window(1) < len(data) + 5:
-            self._read()
-        self._h2.send_data(1, b"\0" + len(data).to_bytes(4) + data)
-        self._socket.sendall(self._h2.data_to_send())
-
-    def _read(self):
-        data = self._socket.recv(1 << 16)
-        assert data
-        for event in self._h2.receive_data(data):
-            if isinstance(event, DataReceived):
-                self._data += event.data
-                self._h2.acknowledge_received_data(event.flow_controlled_length, 1)
-        self._socket.sendall(self._h2.data_to_send())
-
-    def receive(self):
-        """The next response, without the ids and the term, which differ between clusters."""
-        while len(self._data) < (end := 5 + int.from_bytes(self._data[1:5])):
-            self._read()
-        response, self._data = messages.WatchResponse.FromString(self._data[5:end]), self._data[end:]
-        response.header.cluster_id = response.header.member_id = response.header.raft_term = 0
-        return response
-
-
 def script(address, lose_quorum):
     """Yields the responses. A response that should be absent would appear in the place of a later one."""
 
@@ -70,19 +23,19 @@ def script(address, lose_quorum):
         assert ask(address, "kv/put", key=b64encode(key).decode(), value=b64encode(value).decode())["header"]
 
     def watch(responses, progress=0, **create):
-        call.send(create_request=create)
+        call.send({"create_request": create})
         found = [call.receive() for _ in range(responses)]
         if progress:
-            call.send(progress_request={})
+            call.send({"progress_request": {}})
             found.append(call.receive())
-        if found[0].watch_id != -1:
-            call.send(cancel_request={"watch_id": found[0].watch_id})
+        if found[0].get("watch_id") != "-1":
+            call.send({"cancel_request": {"watch_id": found[0].get("watch_id", 0)}})
             found.append(call.receive())
         return found
 
     for key in (b"a", b"a", b"\0", LONG, b"z"):
         put(key)
-    with closing(WatchCall(address)) as call:
+    with closing(GrpcCall(address, "Watch/Watch")) as call:
         yield watch(1, progress=1, key=b"a")
         yield watch(2, progress=1, key=b"a", start_revision=1, prev_kv=True, filters=[7, 1])
         yield watch(2, key=b"", start_revision=1, watch_id=LARGEST)

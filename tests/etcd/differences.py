@@ -1,0 +1,155 @@
+"""The differences from etcd that the comparisons tolerate. Each name is that of a row of "What differs" in docs/etcd.md."""
+
+from copy import deepcopy
+
+from danube_raft.wire.limits import MAX_KEY_BYTES
+
+UNKNOWN, INVALID_ARGUMENT, UNAVAILABLE = 2, 3, 14
+SORTED_BY = ("key", "version", "create_revision", "mod_revision", "value")
+
+
+def operations(kind, request):
+    """The kind and the request of every operation in all branches."""
+    yield kind, request
+    for operation in (*request.get("success", ()), *request.get("failure", ())):
+        for nested in operation.items():
+            yield from operations(*nested)
+
+
+def _has_long_key(request):
+    return any(
+        kind in ("KV/Put", "request_put") and len(each["key"]) > MAX_KEY_BYTES
+        for kind, each in operations("KV/Put" if "key" in request else "", request)
+    )
+
+
+def _has_unknown_comparison(request):
+    return any(
+        compare.get("target", 0) not in range(5) or compare.get("result", 0) not in range(4)
+        for _, each in operations("", request)
+        for compare in each.get("compare", ())
+    )
+
+
+def _has_hidden_duplicate(request):
+    """etcd overlooks a put that is also deleted if the delete has no upper bound, or is in a later nested transaction."""
+    found = list(operations("", request))
+    puts = [each["key"] for kind, each in found if kind == "request_put"]
+    deletes = [each for kind, each in found if kind == "request_delete_range"]
+    is_nested = sum(kind == "request_txn" for kind, _ in found) > 1
+    return any(
+        each["key"] <= key and (end == b"\0" or (is_nested and key < end))
+        for each in deletes
+        for end in [each.get("range_end") or each["key"] + b"\0"]
+        for key in puts
+    )
+
+
+REJECTIONS = {
+    "Key size": ("request is too large", _has_long_key),
+    "Unknown comparisons": ("invalid comparison", _has_unknown_comparison),
+    "Duplicate keys": ("duplicate key", _has_hidden_duplicate),
+}
+"""Writes that only the port rejects: a part of its error, and a test of the request. etcd must not get them, or the stores would diverge."""
+
+
+def is_rejected_only_here(method, request, ours):
+    return (
+        method in ("KV/Put", "KV/Txn")
+        and ours.get("code") == INVALID_ARGUMENT
+        and any(text in ours["message"] and applies(request) for text, applies in REJECTIONS.values())
+    )
+
+
+def for_etcd(request):
+    """The request with 0 for each negative revision in a transaction, which is how the port reads it."""
+    request = deepcopy(request)
+    for kind, each in operations("", request):
+        if kind == "request_range" and each.get("revision", 0) < 0:
+            each["revision"] = 0
+    return request
+
+
+def _ties(request, response):
+    if (target := request.get("sort_target")) and int(response["count"]) > 12:
+        response["kvs"] = [kv.get(SORTED_BY[target]) for kv in response["kvs"]]
+
+
+def _limit_without_order(request, response):
+    if request.get("sort_target") and not request.get("sort_order") and response.get("more"):
+        response["kvs"] = len(response["kvs"])
+
+
+def _lease_of_key(request, response):
+    if request.get("keys_only"):
+        for kv in response["kvs"]:
+            kv.pop("lease", None)
+
+
+RANGES = {"Keys only": _lease_of_key, "Ties": _ties, "Limit without an order": _limit_without_order}
+"""Each removes from the response to a range what may differ."""
+
+
+def _ranges(request, response):
+    """The request and the response of every range that was executed."""
+    if "kvs" in response:
+        yield request, response
+    branch = request.get("success" if response.get("succeeded") else "failure", ())
+    for operation, result in zip(branch, response.get("responses", ()), strict=False):
+        yield from _ranges(*operation.values(), *result.values())
+
+
+def _blurred(request, response):
+    """A copy of the response without what may differ."""
+    response = deepcopy(response)
+    for asked, found in _ranges(request, response):
+        for blur in RANGES.values():
+            blur(asked, found)
+    return response
+
+
+def _is_lock_error(method, ours, theirs):
+    is_lock = method.startswith(("Lock/", "Election/"))
+    return is_lock and theirs.get("code") == UNKNOWN and ours.get("message") == theirs["message"]
+
+
+def is_tolerated(method, request, ours, theirs):
+    """Whether two responses of a cluster with a quorum differ only as documented."""
+    if method == "KV/RangeStream" and request.get("sort_target"):
+        # This is "Limit without an order" too: etcd limits and sorts each response of the stream.
+        ours, theirs = (each | {"kvs": [], "more": False, "count": 0} for each in (ours, theirs))
+    return _is_lock_error(method, ours, theirs) or _blurred(request, ours) == _blurred(request, theirs)
+
+
+def _is_no_leader(response):
+    return (response.get("code"), response.get("message")) == (UNAVAILABLE, "etcdserver: no leader")
+
+
+def _has_timed_out(response):
+    return response.get("message") in ("etcdserver: request timed out", "context deadline exceeded")
+
+
+NO_QUORUM = {
+    "Errors without a quorum": lambda _, ours, theirs: _is_no_leader(ours) and _has_timed_out(theirs),
+    "Errors in JSON streams": lambda _, ours, theirs: (
+        _is_no_leader(ours.get("error", ours)) and _is_no_leader(theirs.get("error", {}))
+    ),
+    "Lease list": lambda name, ours, _: name == "leases" and _is_no_leader(ours),
+    "Alarm list": lambda name, ours, theirs: name == "alarms" and "header" in ours and _has_timed_out(theirs),
+    "gRPC health": lambda name, ours, _: name == "health watch" and ours == {"status": "NOT_SERVING"},
+    "Readiness": lambda name, ours, theirs: (
+        name == "/readyz" and str(ours) == str(theirs).replace("request timed out", "no leader")
+    ),
+}
+"""Each tests the name of a call and its two responses."""
+COMMANDS = {
+    "endpoint status": "Version and sizes",
+    "member update": "Membership",
+    "user": "Users",
+    "role": "Users",
+    "auth enable": "Users",
+    "snapshot save": "Snapshots",
+    "downgrade": "Downgrade",
+}
+"""By the start of an etcdctl command."""
+NAMES = {*REJECTIONS, *RANGES, *NO_QUORUM, *COMMANDS.values(), "Lock errors", "Negative revisions"}

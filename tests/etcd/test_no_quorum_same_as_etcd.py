@@ -1,0 +1,106 @@
+"""Without a quorum, a node serves and fails the same calls as a real etcd. All calls run concurrently, because many take 7 s."""
+
+import http.client
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from functools import partial
+
+import pytest
+from real_node import START_S, until
+
+from tests.etcd import differences
+from tests.etcd.calls import call
+from tests.etcd.conftest import NODES
+from tests.etcd.gateway import leader_of
+from tests.etcd.real_etcd import RealEtcd
+
+pytestmark = pytest.mark.process
+KEY = {"key": b"a"}
+LOCAL = KEY | {"serializable": True}
+CALLS = {
+    "get": ("KV/Range", KEY),
+    "serializable get": ("KV/Range", LOCAL),
+    "range": ("KV/Range", KEY | {"range_end": b"b"}),
+    "serializable range": ("KV/Range", LOCAL | {"range_end": b"b"}),
+    "put": ("KV/Put", KEY),
+    "delete": ("KV/DeleteRange", KEY),
+    "delete prefix": ("KV/DeleteRange", KEY | {"range_end": b"b"}),
+    "txn": ("KV/Txn", {"success": [{"request_put": KEY}]}),
+    "read-only txn": ("KV/Txn", {"success": [{"request_range": KEY}]}),
+    "serializable txn": ("KV/Txn", {"compare": [KEY], "failure": [{"request_range": LOCAL}]}),
+    "compact": ("KV/Compact", {"revision": 2}),
+    "grant": ("Lease/LeaseGrant", {"TTL": 100}),
+    "revoke": ("Lease/LeaseRevoke", {"ID": 1}),
+    "keep-alive": ("Lease/LeaseKeepAlive", {"ID": 1}),
+    "time to live": ("Lease/LeaseTimeToLive", {"ID": 1}),
+    "leases": ("Lease/LeaseLeases", {}),
+    "watch": ("Watch/Watch", {"create_request": KEY}),
+    "status": ("Maintenance/Status", {}),
+    "alarms": ("Maintenance/Alarm", {}),
+    "members": ("Cluster/MemberList", {}),
+    "linearizable members": ("Cluster/MemberList", {"linearizable": True}),
+    "health": ("Health/Check", {}),
+    "health watch": ("Health/Watch", {}),
+}
+PROBES = (
+    "/health",
+    "/health?serializable=true",
+    "/livez",
+    "/livez?verbose",
+    "/readyz",
+    "/readyz?exclude=linearizable_read",
+    "/readyz/serializable_read",
+)
+
+
+def probe(address, path):
+    with closing(http.client.HTTPConnection(address, timeout=START_S)) as connection:
+        connection.request("GET", path)
+        response = connection.getresponse()
+        return {"http": response.status, "lines": sorted(response.read().decode().strip().splitlines())}
+
+
+def summary(address, method, *arguments):
+    """The response without the addresses and sizes of this cluster."""
+    response = call(address, method, *arguments)
+    if "members" in response:
+        response["members"] = len(response["members"])
+    if "version" in response:
+        return {name: response.get(name) for name in ("header", "leader", "errors")}
+    return response
+
+
+def script(address):
+    """By name, transport and metadata: a function that makes the call."""
+    calls = {(path, "http", ""): partial(probe, address, path) for path in PROBES}
+    for name, (method, request) in CALLS.items():
+        for transport in ("grpc",) if method.startswith("Health") else ("grpc", "json"):
+            send = partial(summary, address, method, request, transport)
+            calls[name, transport, ""] = send
+            calls[name, transport, "hasleader"] = partial(send, {"hasleader": "true"})
+    return calls
+
+
+def test_calls_without_a_quorum(cluster, program, tmp_path):
+    with RealEtcd(program("bin/server"), tmp_path, NODES) as etcd:
+        addresses = cluster.addresses[0], etcd.addresses[0]
+        for address in addresses:
+            call(address, "Lease/LeaseGrant", {"ID": 1, "TTL": 1_000})
+            assert "header" in call(address, "KV/Put", KEY | {"lease": 1})
+        etcd.lose_quorum()
+        for node in cluster.nodes[1:]:
+            cluster.kill(node)
+        until(lambda: not any(map(leader_of, addresses)), "both to lose their leaders", START_S)
+        scripts = [script(address) for address in addresses]
+        with ThreadPoolExecutor(sum(map(len, scripts))) as pool:
+            ours, theirs = [{name: pool.submit(send) for name, send in each.items()} for each in scripts]
+    explained = set()
+    for name, future in ours.items():
+        found, expected = future.result(), theirs[name].result()
+        if found != expected:
+            rows = {
+                row for row, applies in differences.NO_QUORUM.items() if applies(name[0], found, expected)
+            }
+            assert rows, f"{name}\nnode: {found}\netcd: {expected}"
+            explained |= rows
+    assert explained == set(differences.NO_QUORUM)
