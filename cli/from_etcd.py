@@ -139,15 +139,18 @@ class Follower:
             copy.leases.renew()
             if is_intact and not copy.leases.has_lost:
                 return
-            self._must_read = True
-            cause = (
-                "copied leases expired in this cluster before the import could renew them"
-                if copy.leases.has_lost
-                else "another client changed copied keys in this cluster"
-            )
+            # Only lost leases cause a second copy. It would overwrite what clients have written here.
             if not attempts_left:
-                raise EtcdFailed(f"the copy is incomplete after {ATTEMPTS} attempts: {cause}")
-            warn(f"{cause}; copying all keys again")
+                raise EtcdFailed(
+                    f"the copy is incomplete after {ATTEMPTS} attempts: copied leases expired here before the import could renew them"
+                    if copy.leases.has_lost
+                    else "the copy differs from etcd because another client changed copied keys in this cluster. Those changes were "
+                    "kept; running the import again would overwrite them"
+                )
+            if copy.leases.has_lost:
+                warn(
+                    "copied leases expired in this cluster before the import could renew them; copying all keys again"
+                )
 
     def catch_up(self, at_least_s: float) -> bool:
         """Apply all changes up to now, and keep applying changes for this long. Returns False if a lease was lost."""

@@ -267,6 +267,8 @@ class Machine:
         then: tuple[Step, ...],
         otherwise: tuple[Step, ...],
     ) -> tuple[bool, tuple[Any, ...]]:
+        # One entry may hold many expensive transactions.
+        self.history.progress()
         draft = Draft(self.history, self.feature_level, self._wall_ms)
         held = draft.hold(conditions)
         steps = then if held else otherwise

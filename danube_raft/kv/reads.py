@@ -26,7 +26,7 @@ from danube_raft.kv.record import KEY, VALUE, VERSION, Record, wire_bytes, witho
 from danube_raft.kv.reserved import readable
 from danube_raft.kv.spans import contains, span_of_prefix
 from danube_raft.kv.transaction import Draft
-from danube_raft.wire import codec
+from danube_raft.wire import codec, transactions
 from danube_raft.wire.byte_key import AnyKey, key_of, next_key
 from danube_raft.wire.client import ARGS, OP, Request
 from danube_raft.wire.needs import children_prefix
@@ -212,7 +212,7 @@ def _read_txn(history: History, arguments: tuple[Any, ...], bounds: Bounds) -> A
     # No replica repeats this work, so the limits do not depend on the cluster's feature level.
     draft = Draft(history, FEATURE_LEVEL, 0)
     fields = draft.nested(*arguments)
-    return fields, draft.records_spent, draft.bytes_spent, None
+    return fields, draft.records_spent + sum(map(transactions.size, arguments[1:])), draft.bytes_spent, None
 
 
 def _range(history: History, arguments: tuple[Any, ...], bounds: Bounds) -> Answer:

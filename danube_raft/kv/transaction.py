@@ -44,10 +44,10 @@ _PLACES = {
     "lease": LEASE,
 }
 
-_FREE_CHANGES = 2 * MAX_STEPS
-"""A step that reads or deletes a range visits all earlier changes. So many are free, which covers every transaction below feature level 3."""
 _CHANGES_PER_RECORD = 16
-"""Beyond those, so many changes count as one visited record."""
+"""A step that reads or deletes a range visits all earlier changes. From feature level 3 on, so many of them count as one visited record."""
+_RECORDS_PER_SPAN = 4
+"""The cost, in visited records, of counting the keys in one span that an earlier step has deleted."""
 
 
 def read_limits(feature_level: int) -> tuple[int, int]:
@@ -62,16 +62,26 @@ def visits(history: History, conditions: tuple[Step, ...], *branches: tuple[Step
     steps = list(flattened(*branches))
     compared = [*conditions, *(condition for step in steps if step[0] == TXN for condition in step[1])]
     spans = [(each[2], each[3] or None) for each in compared if len(each) > SHORT and each[3] is not None]
-    past = 0
+    counts = [history.count(*span) for span in spans]
     for step in steps:
+        if step[0] in ("delete_range", "delete_prefix") and len(steps) > 1:
+            # Each later range has to count the keys that this step deletes.
+            counts.append(_RECORDS_PER_SPAN * len(steps))
         if step[0] == "delete_range" and full(step)[3]:
-            spans.append(step[1:3])
+            counts.append(history.count(*step[1:3]))
         elif step[0] == "range":
-            _, prefix, _, _, start, end, revision, *_ = full(step)
-            if start is None or end != next_key(start):
-                spans.append(span_of_prefix(prefix, start, end))
-                past += 0 if revision is None else len(history.events) - history.position(revision)
-    return min(past + sum([history.count(*span) for span in spans]), MAX_READ_RECORDS) if spans else None
+            _, prefix, limit, _, start, end, revision, order, _, *filters = full(step)[:13]
+            if start is not None and end == next_key(start):
+                continue
+            count = history.count(*span_of_prefix(prefix, start, end))
+            if revision is not None:
+                count += len(history.events) - history.position(revision)
+            elif limit is not None and order == "key" and not any(filters):
+                count = min(count, limit + 1)
+            counts.append(count)
+    if len(steps) > MAX_STEPS:
+        counts.append(len(steps) ** 2 // _CHANGES_PER_RECORD)
+    return min(sum(counts), MAX_READ_RECORDS) if counts else None
 
 
 def next_block(counter: Record | None, count: int) -> tuple[int, bytes]:
@@ -218,6 +228,8 @@ class Draft:
         if not self.changes:
             return 0
         parts = overlap(self._spans, span)
+        if self._feature_level >= 3:
+            self._spend(0, _RECORDS_PER_SPAN * len(parts) + len(self._spans) // _RECORDS_PER_SPAN)
         count = sum([self._reserved.other_count(self._history, *part) for part in parts])
         for key, record in self.changes.items():
             if record is None and not isinstance(key, tuple) and contains(span, key):
@@ -344,7 +356,8 @@ class Draft:
         return record if record[VALUE] or self._feature_level < 3 else readable(self._history, record)
 
     def _spend_on_changes(self) -> None:
-        self._spend(0, max(0, len(self.changes) - _FREE_CHANGES) // _CHANGES_PER_RECORD)
+        if self._feature_level >= 3:
+            self._spend(0, len(self.changes) // _CHANGES_PER_RECORD)
 
     def _spend(self, size: int, records: int = 1) -> None:
         """Count what a read has found. Raises RequestTooLarge if that is too much for one transaction."""

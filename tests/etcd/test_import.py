@@ -236,6 +236,17 @@ def test_a_compaction_during_the_first_copy_is_survived(start_etcd, transport, h
     assert here.keys("k/") == ["k/new"]
 
 
+def test_a_write_of_a_client_here_fails_the_import_and_is_kept(start_etcd, here, follow):
+    etcd = start_etcd()
+    etcd.put(b"k/a")
+    follower = follow(etcd)
+    follower.complete()
+    here.put("k/a", b"newer")
+    with pytest.raises(EtcdFailed, match="another client changed copied keys"):
+        follower.complete()
+    assert here.get("k/a").raw == b"newer"
+
+
 def test_pages_and_events_may_exceed_4_mib(start_etcd, transport, here, follow):
     etcd = start_etcd()
     follower = follow(etcd)

@@ -12,13 +12,14 @@ from typing import Any, Final
 
 from danube_raft.errors import LeaseExists, LeaseNotFound, NoLeader, Overloaded, Timeout, Uncertain
 from danube_raft.grpc.call import Rpc, Status
+from danube_raft.kv.limits import LEASES_PAGE
 from danube_raft.node.etcd import messages
 from danube_raft.node.etcd.records import EtcdError, answered, refused, signed, unsigned
 from danube_raft.node.etcd.service import TIMEOUT_MS, Ask, Client, Plan
 from danube_raft.node.transport.node_link import Reply
 from danube_raft.wire.byte_key import bytes_of
 from danube_raft.wire.client import R_RESULT
-from danube_raft.wire.limits import MAX_INTEGER, MAX_LEASE
+from danube_raft.wire.limits import MAX_INTEGER
 
 TTL_MIN_S: Final = 2
 """As with etcd: a shorter lease could end during an election."""
@@ -90,9 +91,10 @@ def leases(request: Any) -> Plan:  # noqa: ARG001 -- it is empty
     """Serve LeaseLeases: all of them, the one that ends first at the beginning."""
     found: list[tuple[int, ...]] = []
     while True:
-        reply = yield Ask("lease_list", (found[-1][0] + 1 if found else 0,))
+        # The last ID is requested again, because its successor may need a higher feature level.
+        reply = yield Ask("lease_list", (found.pop()[0] if found else 0,))
         found += reply[R_RESULT]
-        if not reply[R_RESULT] or found[-1][0] == MAX_LEASE:
+        if len(reply[R_RESULT]) < LEASES_PAGE:
             break
     answer = messages.LeaseLeasesResponse()
     for lease, *_ in sorted(found, key=itemgetter(2)):

@@ -20,7 +20,7 @@ from danube_raft.errors import Compacted
 from danube_raft.grpc.call import Status
 from danube_raft.kv.events import event_bytes, revision_of
 from danube_raft.node.etcd import messages
-from danube_raft.node.etcd.records import fill, refusal_of
+from danube_raft.node.etcd.records import bound_of, fill, refusal_of
 from danube_raft.node.etcd.service import Client
 from danube_raft.node.transport.node_link import Reply
 from danube_raft.wire.byte_key import bytes_of, key_of
@@ -79,9 +79,12 @@ class RangeWatch:
         self.floor: int = request.start_revision
         """No progress response may be below this revision, because the client would resume too early."""
         self._stream = stream
-        self._request = request
-        self._start = request.key or b"\0"
-        self._end = b"" if request.range_end == self._start + b"\0" else request.range_end
+        # The request is not kept, because its keys may have megabytes.
+        self._with_previous, self._is_fragmented = request.prev_kv, request.fragment
+        self._kinds = [kind not in request.filters for kind in (NO_PUT, NO_DELETE)]
+        start = request.key or b"\0"
+        self._start = bound_of(start)
+        self._end = b"" if request.range_end == start + b"\0" else bound_of(request.range_end)
         """Empty: it watches one key."""
         self._next = min(request.start_revision, MAX_INTEGER)
         """The first revision that has not arrived completely; 0: the node chooses it. No store exceeds MAX_INTEGER."""
@@ -105,12 +108,12 @@ class RangeWatch:
 
     def start(self) -> None:
         """Start the watch at the node, or restart it."""
-        request, client = self._request, self._stream.client
+        client = self._stream.client
         # No stored key is that long. The watch gets no events, but it still reports progress and compaction.
         prefix = self._prefix()
         can_match = len(prefix) <= MAX_KEY_BYTES
-        puts, deletes = (can_match and kind not in request.filters for kind in (NO_PUT, NO_DELETE))
-        options = request.prev_kv, False, puts, deletes
+        puts, deletes = (can_match and is_wanted for is_wanted in self._kinds)
+        options = self._with_previous, False, puts, deletes
         arguments = prefix[:MAX_KEY_BYTES], self._next or None, WATCH_CREDIT_BYTES, *options
         self._owed = self._opened_at = 0
         self.link = client.link.with_room()
@@ -120,7 +123,7 @@ class RangeWatch:
 
     def _prefix(self) -> bytes:
         """The longest prefix of all its keys."""
-        if not self._end:
+        if self._end in (b"", self._start) and self._end != b"\0":
             return bytes(self._start)
         if self._end == b"\0":
             return b""
@@ -235,7 +238,7 @@ class RangeWatch:
         events = [_event(event, revision_of(event) != self._oldest) for event in self._events[:count]]
         del self._events[:count]
         self.floor, self.is_idle = revision, False
-        *fragments, last = _fragments(events) if self._request.fragment else (events,)
+        *fragments, last = _fragments(events) if self._is_fragmented else (events,)
         for fragment in fragments:
             self._stream.send(revision, watch_id=self.id, events=fragment, fragment=True)
         self._stream.send(revision, watch_id=self.id, events=last)

@@ -39,7 +39,10 @@ def txn(request: Any) -> Plan:
     steps = [step for step in flattened(*arguments[1:]) if step[0] != TXN]
     if all(step[0] == "range" for step in steps):
         operations = (*request.success, *request.failure)
-        is_serializable = all(operation.request_range.serializable for operation in operations)
+        # etcd serves a transaction without operations as a serializable read. Here it is linearizable, because it may check a lock.
+        is_serializable = bool(operations) and all(
+            operation.request_range.serializable for operation in operations
+        )
         reply = yield Ask("read_txn", _watchable(*arguments), STALE if is_serializable else LINEARIZABLE)
     else:
         reads_past = any(step[0] == "range" and step[_REVISION] for step in steps)

@@ -24,8 +24,9 @@ from danube_raft.errors import DanubeRaftError, NoLeader, Timeout
 from danube_raft.kv import reads as pages
 from danube_raft.node.kv_server.requests import APPLY, READ_INDEX, REVISION
 from danube_raft.node.kv_server.service import ClientRequest, Quota, Replica, Service, Waiting
-from danube_raft.wire.client import CONSISTENCY, LINEARIZABLE, MIN_REVISION, STALE
+from danube_raft.wire.client import CONSISTENCY, LINEARIZABLE, MIN_REVISION, OP, STALE
 from danube_raft.wire.declarations import READ
+from danube_raft.wire.limits import MAX_READ_RECORDS
 from danube_raft.wire.local import ReadIndex, ReadReady
 from danube_raft.wire.operations import OPERATIONS
 
@@ -245,7 +246,15 @@ class ReadService(Service):
         """Answer from the state as it is now. Raises Timeout, and the errors of the read."""
         if now >= request.deadline:
             raise Timeout("other reads kept this node busy until the deadline; try again shortly")
-        fields, keys, size, rest = pages.answer(self._replica.machine.history, request.fields, self._bounds)
+        try:
+            fields, keys, size, rest = pages.answer(
+                self._replica.machine.history, request.fields, self._bounds
+            )
+        except DanubeRaftError:
+            if request.fields[OP] == "read_txn":
+                # Its last step may have failed after the others did all the permitted work.
+                self._queue.spend(MAX_READ_RECORDS, 0)
+            raise
         self._queue.spend(keys, size)
         if rest is None:
             self._replica.answer(request, fields)

@@ -4,6 +4,7 @@ from dataclasses import replace
 
 import pytest
 from stepped import ENVELOPE, SteppedNode
+from stepped_kv import SteppedKv
 
 from danube_raft.config import Config
 from danube_raft.errors import Overloaded, Timeout
@@ -28,6 +29,14 @@ def turns_until_quiet(node):
     before = node.kv.replica.turns
     node.settle()
     return node.kv.replica.turns - before
+
+
+def test_rejected_transactions_use_up_the_budget_of_an_iteration(tmp_path):
+    node = SteppedKv(tmp_path)
+    node.serve()
+    for number in (1, 2):
+        node.send("read_txn", number, (), (("range", "/", None, False, None, None, 99),))
+    assert node.kv.reads.report()["reads_pending"] == 1
 
 
 def test_answers_that_do_not_fit_a_turn_follow_in_the_next_ones():
