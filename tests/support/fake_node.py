@@ -346,7 +346,7 @@ class FakeNode:
     def _compact(self, revision):
         return (revision,)
 
-    def _get(self, key, revision):
+    def _get(self, key, revision, watchable):
         return (self.records.get(key),)
 
     def _matches(self, prefix, token, limit, start="", end=None):
@@ -361,7 +361,7 @@ class FakeNode:
         return rest[:size], following
 
     def _range(self, prefix, limit, token, revision, *more):
-        keys_only, count_only, _, start, end, _ = more
+        keys_only, count_only, _, start, end, *_ = more
         found, following = self._matches(prefix, token, limit, start or "", end)
         records = [self.records[key] for key in found]
         if keys_only:
