@@ -103,7 +103,7 @@ def bench(
     with contextlib.closing(_load(settings, endpoints, connections)) as load:
         cost = ProcessorTime(processes)
         benchmark = Benchmark(
-            load, cost, _draws(clients, total, keys), path, keys, b"v" * value_size, settings.timeout_ms
+            load, cost, _draws(clients, total, keys), path, keys, _value(value_size), settings.timeout_ms
         )
         with contextlib.nullcontext() if keep else deleted_at_the_end(settings, load, path):
             measured, events = benchmark.run(mode, read_at, watchers or WATCHERS)
@@ -147,6 +147,11 @@ def _draws(clients: int, total: int, keys: int) -> list[list[int]]:
         random.Random(seed).choices(range(keys), k=total // clients)  # noqa: S311 -- repeatable, not secret
         for seed in range(clients)
     ]
+
+
+def _value(size: int) -> bytes:
+    """A value of `size` bytes. It is JSON unless it is empty, because other clients may read or watch all keys during the run."""
+    return b'"%b"' % (b"v" * (size - 2)) if size >= 2 else b"0" * size
 
 
 def _check_size(value_size: int, key: str, timeout_ms: int, per_connection: int) -> None:

@@ -80,7 +80,7 @@ def test_puts_carry_sessions_and_the_workload_of_the_baseline(ask, node):
     assert 0 < shown["p50_ms"] <= shown["p99_ms"] <= shown["max_ms"]
     puts = node.of("put")
     assert len(puts) == 96
-    assert {put[wire.ARGS + 1] for put in puts} == {b"v" * 10}
+    assert {put[wire.ARGS + 1] for put in puts} == {b'"vvvvvvvv"'}
     paths, names = zip(*[put[wire.ARGS].rsplit("/", 1) for put in puts], strict=True)
     assert len(set(paths)) == 1
     assert set(names) <= {f"t{number}" for number in range(20)}
