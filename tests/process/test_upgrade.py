@@ -1,31 +1,48 @@
-"""Release 0.1.0 and this checkout work together: programs of one with nodes of the other, nodes of both in one cluster, and a cluster with
-users that is updated while clients work. `scripts/bench upgrade` replaces more nodes."""
+"""Each release and this checkout work together: programs of one with nodes of the other, nodes of both in one cluster, and a cluster with
+users that is upgraded while clients work. `scripts/bench upgrade` replaces more nodes."""
 
+import json
 import os
 import re
+import shutil
 import signal
 import subprocess
 import sys
 from contextlib import ExitStack, contextmanager, suppress
 from doctest import ELLIPSIS, OutputChecker
+from functools import cache
 from pathlib import Path
 from threading import Event
+from types import SimpleNamespace
 
 import pytest
 from cluster_keys import ClusterKeys
 from real_cluster import RealCluster, quiet_ports
-from real_node import PROCESSES, START_S, RealNode, until
-from release import NoRelease, take_out
+from real_node import PROCESSES, START_S, RealNode, at_newest_level, until
+from recording import RECORDINGS
+from release import RELEASES, TODAY, NoRelease, take_out
 
-from danube_raft import Key, MetadataStore, when
-from danube_raft.errors import InvalidArgument, NewerFormat, PermissionDenied, Rejected, Uncertain
-from danube_raft.kv.limits import FEATURE_LEVEL
+from danube_raft import Key, MetadataStore, Prefix, when
+from danube_raft.client.operation import Request
+from danube_raft.errors import (
+    InvalidArgument,
+    NewerFormat,
+    PermissionDenied,
+    Rejected,
+    RequestTooLarge,
+    Uncertain,
+)
+from danube_raft.wire import level_2
+from danube_raft.wire.limits import NEGATIVE_LEASES
+from danube_raft_cli.import_record import ImportRecord
 from tests.process.bench.upgrade import (
     check_digests,
     check_ids,
     check_refused,
+    hold_level,
     levels,
     raise_level,
+    reach_level,
     released_cluster,
     replace_node,
     while_clients_work,
@@ -35,7 +52,6 @@ from tests.test_readme import Shell, run_page
 pytestmark = [pytest.mark.process, pytest.mark.timeout(300, method="signal")]
 
 ROOT = Path(__file__).parents[2]
-TODAY = {}
 HOSTS = "host1:7750,host2:7750,host3:7750"
 """The endpoints in the pages."""
 SESSION = """
@@ -108,7 +124,7 @@ $ digest
 ...
 index ...: all states agree
 """.lstrip()
-"""What release 0.1.0 prints with a new node of its own; `...` stands for what differs each time. `<<<` comes before standard input."""
+"""What every release prints with a new node of its own; `...` stands for what differs each time. `<<<` comes before standard input."""
 USERS = """
 $ user add broker --write /größe --write /locks --write /counters
 broker.key is the key of user broker...
@@ -149,7 +165,7 @@ $ digest
 ...
 index ...: all states agree
 """.lstrip()
-"""What the command line of 0.1.0 prints at each stage; `...` stands for what differs."""
+"""What the command line of every release prints at each stage; `...` stands for what differs."""
 POWER = {"admin": True, "keys": {}, "read": ["*"], "write": ["*"]}
 FORBIDDEN = (
     lambda store: store.get("/größe/STAGE"),
@@ -159,6 +175,9 @@ FORBIDDEN = (
     lambda store: store.allocate_monotonic_id("zähler"),
     lambda store: store.set_user("guest", write=["*"]),
 )
+LARGE_READ = when().then(Key("/visited").put(True), Prefix("/many/").get())
+ALARM = Request("alarm", (1, "nospace", False), tuple)
+"""Only the etcd port sends this operation, so the client has no method for it."""
 WAY_OUT = "use the version that the other nodes run"
 CHANGE_MS = 60_000
 PAUSE_S = 0.5
@@ -179,15 +198,64 @@ for line in sys.stdin.read().splitlines():
             print("exit code", end.code)
 """
 """Runs the command line once for each line of standard input. A process for each would take half a second."""
+WRITING_COMMANDS = (
+    "snapshot save backup.snap",
+    "bench put --total 1 --keep",
+    "lock /locks/command -- true",
+    "elect /leaders/command -- true",
+)
+READ_EVERYTHING = """
+import json, os, sys
+from danube_raft import Key, MetadataStore, when
+
+def watched(watch, last):
+    values = {}
+    while last not in values:
+        # The sample requests of the recording wrote raw values to these two keys.
+        events = [event for event in watch.changes(20_000) if event.record and event.key not in ("/a", "/locks/a/3")]
+        values.update({event.key: event.record.value for event in events})
+    return values
+
+with MetadataStore(os.environ["DANUBE_RAFT_ENDPOINTS"]) as store, store.watch("/") as from_now, store.mirror("/") as early:
+    name = sys.argv[1]
+    store.allocate_monotonic_id(name)
+    store.set_user(name, read="/")
+    with store.lock(f"/locks/{name}"), store.election(f"/leaders/{name}").campaign("host1"):
+        store.put(f"/last/{name}", 1)
+        early.wait(store.revision())
+        listed = store.get_prefix("/")
+        keys = [record.key for record in listed]
+        with store.watch("/", from_revision=1) as from_start, store.mirror("/") as late:
+            print(json.dumps({
+                "listed": {record.key: record.value for record in listed},
+                "one by one": {key: store.get(key).value for key in keys},
+                "in transactions": {key: store.txn(when().then(Key(key).get()))[0].value for key in keys},
+                "early mirror": {key: record.value for key, record in early.items()},
+                "late mirror": {key: record.value for key, record in late.items()},
+                "from start": watched(from_start, f"/last/{name}"),
+                "from now": watched(from_now, f"/last/{name}"),
+            }))
+"""
+"""Makes the store write its own records, and prints the decoded values of all keys for each way of reading them."""
 
 
 @pytest.fixture(scope="module")
-def old(tmp_path_factory):
-    """The variables that run the release."""
-    try:
-        return take_out(tmp_path_factory.mktemp("release"))
-    except NoRelease as why:
-        pytest.skip(str(why))
+def released(tmp_path_factory):
+    """A function that returns the release of a version."""
+
+    @cache
+    def release(version):
+        try:
+            return take_out(version, tmp_path_factory.mktemp("release"))
+        except NoRelease as why:
+            pytest.skip(str(why))
+
+    return release
+
+
+@pytest.fixture(params=RELEASES)
+def old(request, released):
+    return released(request.param)
 
 
 @contextmanager
@@ -195,9 +263,9 @@ def programs(directory, release, nodes):
     """A shell with the programs of one release, and a node of another, with keys that those programs have made."""
     client, raft = quiet_ports(2)
     node = RealNode(directory / "node", cluster_key_file=directory / "cluster.key")
-    node.release = nodes
+    node.release = nodes.variables
     environment = {
-        **release,
+        **release.variables,
         "DANUBE_RAFT_ENDPOINTS": node.endpoint,
         "DANUBE_RAFT_KEY_FILE": "admin.key",
         # For a node that a program starts.
@@ -208,6 +276,8 @@ def programs(directory, release, nodes):
     shell = Shell(directory, {HOSTS: node.endpoint}, environment)
     shell.run("the keys", "danube-raft", "key", "new")
     with node:
+        with node.store(key_file=directory / "admin.key") as store:
+            until(lambda: store.status().get("feature_level", 1) == nodes.feature_level, "the feature level")
         yield shell, node
 
 
@@ -232,11 +302,9 @@ def sources(node):
 def test_programs_of_the_release_work_with_a_node_of_today(old, tmp_path):
     with programs(tmp_path, old, TODAY) as (shell, node):
         modules = "import danube_raft, danube_raft_cli; print(danube_raft.__path__, danube_raft_cli.__path__)"
-        assert shell.run("Python", "python", "-c", modules).count(old["PYTHONPATH"]) == 2
+        assert shell.run("Python", "python", "-c", modules).count(old.variables["PYTHONPATH"]) == 2
         assert sources(node) == {str(ROOT)}
-        with node.store(key_file=tmp_path / "admin.key") as store:
-            until(lambda: store.status()["feature_level"] == FEATURE_LEVEL, "the feature level")
-        check_programs(shell, Path(old["PYTHONPATH"]) / "docs/python.md")
+        check_programs(shell, Path(old.variables["PYTHONPATH"]) / "docs/python.md")
         # The file of a later version is the only thing that they cannot use.
         read = 'danube_raft_cli.main.main(["snapshot", "status", "backup.snap"])'
         told = shell.run(
@@ -247,23 +315,58 @@ def test_programs_of_the_release_work_with_a_node_of_today(old, tmp_path):
 
 def test_programs_of_today_work_with_a_node_of_the_release(old, tmp_path):
     with programs(tmp_path, TODAY, old) as (shell, node):
-        assert sources(node) == {old["PYTHONPATH"]}
+        assert sources(node) == {old.variables["PYTHONPATH"]}
         page = tmp_path / "python.md"
         text = (ROOT / "docs/python.md").read_text()
-        page.write_text(
-            text.replace("```python with feature level 2", "```python not run: the node has level 1")
-        )
+        for level in range(old.feature_level + 1, TODAY.feature_level + 1):
+            text = text.replace(
+                f"```python with feature level {level}", "```python not run: needs a later node"
+            )
+        page.write_text(text)
         check_programs(shell, page)
-        assert "keys: 4" in shell.run("the snapshot", "danube-raft", "snapshot", "status", "backup.snap")
+        # Feature level 2 adds the mark of the counter and a second record of the user.
+        keys = 4 if old.feature_level == 1 else 6
+        assert f"keys: {keys}" in shell.run(
+            "the snapshot", "danube-raft", "snapshot", "status", "backup.snap"
+        )
+
+
+@pytest.mark.parametrize("data", ["new", "0.2.0"])
+def test_released_clients_read_watch_and_mirror_everything(data, released, tmp_path):
+    """Every record that the store or its commands write is JSON. The data of 0.2.0 already has the empty mark of a counter."""
+    keys = ClusterKeys(tmp_path / "cluster.key")
+    admin = str(keys.write_admin(tmp_path / "admin.key"))
+    node = RealNode(tmp_path / "node", cluster_key_file=keys.path, backup_dir=tmp_path / "backups")
+    if data != "new":
+        shutil.copytree(RECORDINGS / data / "node", node.data_dir)
+    client = {"DANUBE_RAFT_ENDPOINTS": node.endpoint, "DANUBE_RAFT_KEY_FILE": admin}
+    with node, node.store(key_file=admin, raw=True) as store:
+        at_newest_level(store)
+        if data == "new":
+            store.allocate_monotonic_id("recorded")
+        else:
+            assert store.delete("/a"), "the recording has a raw value there"
+        ImportRecord(SimpleNamespace(cluster_id=lambda: 1, revision=lambda: 1, servers=["etcd:2379"]), store)
+        for command in WRITING_COMMANDS:
+            node.run(*command.split(), check=True, env=os.environ | client, cwd=tmp_path)
+        for version in RELEASES:
+            name = "v" + version.replace(".", "")
+            found = json.loads(run_program(released(version), tmp_path, READ_EVERYTHING, name, **client))
+            listed, from_now, from_start = found["listed"], found.pop("from now"), found.pop("from start")
+            assert found == dict.fromkeys(found, listed)
+            assert listed.items() <= from_start.items()
+            assert from_now.items() <= listed.items()
+            assert {f"/danube-raft/counters/{name}", f"/danube-raft/users/{name}"} <= from_now.keys()
+            assert {"/danube-raft/counters/recorded", "/danube-raft/imports/1"} <= listed.keys()
 
 
 def test_nodes_of_both_versions_form_one_cluster(old, tmp_path, monkeypatch):
     """Each of them leads once, and answers what the others pass on to it. Then the release runs on data that began with today's."""
     keys = ClusterKeys(tmp_path / "cluster.key")
     monkeypatch.setenv("DANUBE_RAFT_KEY_FILE", str(keys.write_admin(tmp_path / "admin.key")))
-    # The release lacks the second setting, and deletes all at once.
+    # Release 0.1.0 lacks the second setting, and deletes all at once.
     cluster = RealCluster(tmp_path, cluster_key_file=keys.path, delete_max_keys=50, digest_ms=0)
-    cluster.nodes[0].release = old
+    cluster.nodes[0].release = old.variables
     with cluster, cluster.store(consistency="linearizable") as store:
         for leader in cluster.nodes:
             store.transfer_leadership(leader.raft_endpoint)
@@ -279,6 +382,68 @@ def test_nodes_of_both_versions_form_one_cluster(old, tmp_path, monkeypatch):
         assert store.count("/") == len(cluster.nodes) ** 2
 
 
+def check_level_3_is_rejected(node):
+    """The write in the transaction would show in the digest of a replica that applied it."""
+    with node.store() as store:
+        with pytest.raises(RequestTooLarge):
+            store.txn(LARGE_READ)
+        with pytest.raises(Rejected):
+            store.lease_grant(CHANGE_MS, lease=NEGATIVE_LEASES)
+        with pytest.raises(Rejected):
+            store._send(ALARM)
+
+
+def purge_log(node):
+    """Take snapshots until all present entries have left the log of the node."""
+    with node.store() as store:
+        applied = store.status()["applied_index"]
+
+        def is_purged():
+            store.put("/filler", 0)
+            store.snapshot_take()
+            return store.status()["purged_index"] >= applied
+
+        until(is_purged, "a purged log")
+
+
+def test_level_3_waits_for_the_last_node_and_for_the_operator(released, tmp_path):
+    """Before the level rises, all nodes reject what needs it. Afterwards, release 0.2.0 rejects both the log and the snapshots."""
+    old = released("0.2.0")
+    cluster = RealCluster(tmp_path, digest_ms=0, snapshot_tail_entries=10)
+    first, second, third = cluster.nodes
+    first.release = old.variables
+    with cluster, cluster.store(1, consistency="linearizable") as store:
+        reach_level(cluster, 2)
+        for start in range(0, level_2.MAX_READ_RECORDS + 1, 100):
+            store.txn(when().then(*(Key(f"/many/{number}").put(0) for number in range(start, start + 100))))
+        for leader in (first, second):
+            store.transfer_leadership(leader.raft_endpoint)
+            for node in (first, third):
+                check_level_3_is_rejected(node)
+            check_digests(cluster)
+        hold_level(cluster, old)
+        replace_node(first, TODAY)
+        # A rise that the first digest had caused would precede the second one in the log.
+        check_digests(cluster)
+        check_digests(cluster)
+        assert levels(cluster) == {2}
+        check_level_3_is_rejected(first)
+
+        raise_level(cluster)
+        assert store.txn(LARGE_READ)
+        assert store.lease_grant(CHANGE_MS, lease=NEGATIVE_LEASES) == NEGATIVE_LEASES
+        store._send(ALARM)
+        check_digests(cluster)
+
+        assert not list(first.data_dir.glob("snapshots/*.snap"))
+        assert check_refused(first, old).endswith(WAY_OUT)
+        first.release = TODAY.variables
+        first.start()
+        check_digests(cluster)
+        purge_log(first)
+        assert re.search(r"a newer version wrote \S+\.snap", check_refused(first, old))
+
+
 def check_commands(old, directory, stage, number):
     """The session of this stage. `number` is how often it has run."""
     check_session(old, directory, STAGE_SESSION.replace("STAGE", stage).replace("NUMBER", str(number)))
@@ -287,17 +452,24 @@ def check_commands(old, directory, stage, number):
 def check_session(old, directory, session):
     """The command line of the release prints this."""
     commands = "".join(line[2:] for line in session.splitlines(keepends=True) if line.startswith("$ "))
+    printed = run_program(old, directory, COMMAND_LINE, given=commands)
+    assert OutputChecker().check_output(session, printed, ELLIPSIS), printed
+
+
+def run_program(release, directory, program, *arguments, given="", **variables):
+    """Run Python source with a release, and return its output. `given` is its standard input."""
     done = subprocess.run(
-        [sys.executable, "-c", COMMAND_LINE],
-        input=commands,
-        env={**os.environ, **old},
+        [sys.executable, "-c", program, *arguments],
+        input=given,
+        env=os.environ | release.variables | variables,
         cwd=directory,
         capture_output=True,
         text=True,
         timeout=60,
-        check=True,
+        check=False,
     )
-    assert OutputChecker().check_output(session, done.stdout, ELLIPSIS), done.stdout
+    assert done.returncode == 0, done.stderr
+    return done.stdout
 
 
 def intrude(endpoints, key_file, ended):
@@ -319,7 +491,7 @@ def intrude(endpoints, key_file, ended):
 
 def check_new_node(cluster, node, old, threads):
     """With the release, a node cannot join any more. Both sides name the way out, and it joins as soon as that is done."""
-    node.release = old
+    node.release = old.variables
     node.spawn()
     until(lambda: node.logged("members add"), "the command that adds the node")
     answers = []
@@ -332,7 +504,7 @@ def check_new_node(cluster, node, old, threads):
             "the leader's answer",
         )
         assert len(store.members()) == len(cluster.nodes)
-        node.release = {}
+        node.release = TODAY.variables
         node.start()
         assert added.result(START_S)["kind"] == "voter"
 
@@ -359,13 +531,14 @@ def test_a_cluster_with_users_is_updated(old, tmp_path, monkeypatch, threads):
             replace_node(node, TODAY)
         check_commands(old, tmp_path, "mixed", 2)
         replace_node(first, TODAY)
-        assert levels(cluster) == {1}
+        assert levels(cluster) == {old.feature_level}
         raise_level(cluster)
         check_commands(old, tmp_path, "raised", 3)
 
     with ExitStack() as stack:
         stack.push(late)
         stack.enter_context(cluster)
+        hold_level(cluster, old)
         check_session(old, tmp_path, USERS)
         ended = Event()
         stack.callback(ended.set)

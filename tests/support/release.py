@@ -1,42 +1,74 @@
-"""Release 0.1.0, taken out of git history: its programs and nodes run beside those of this checkout.
+"""Earlier releases, extracted from git history: their programs and nodes run beside those of this checkout.
 
-Nothing is installed. The variables that `take_out` returns make Python find the release's packages first, also in the processes that a
-node starts, which inherit them. Its libraries are those of the tests.
+Nothing is installed. The environment variables of a `Release` make Python find its packages first, also in the processes that a
+node starts, which inherit them. A release uses the libraries of the tests.
 """
 
 import importlib.util
 import subprocess
 from pathlib import Path
+from typing import NamedTuple
+
+from danube_raft import __version__
+from danube_raft.kv.limits import FEATURE_LEVEL
 
 ROOT = Path(__file__).parents[2]
-VERSION = "0.1.0"
-COMMIT = "a07a2de20d7bdec62c6b1b5f33f17336e6e32bdc"
-"""No tag names the release."""
-LIBRARY = "pydantic_settings"
-"""What the release needs, and this checkout does not."""
+
+
+class Source(NamedTuple):
+    """Where a release is in git history, and what it supports."""
+
+    commit: str
+    feature_level: int
+    library: str = ""
+    """A library that the release needs and this checkout does not."""
+
+
+RELEASES = {
+    "0.1.0": Source("a07a2de20d7bdec62c6b1b5f33f17336e6e32bdc", 1, "pydantic_settings"),
+    "0.2.0": Source("279c4735622e61de7a4be4f39eb843660553861e", 2),
+}
+"""Oldest first."""
+
+
+class Release(NamedTuple):
+    """A version that can run here."""
+
+    version: str
+    feature_level: int
+    variables: dict[str, str]
+    """The environment variables that make a process run this version."""
+
+
+TODAY = Release(__version__, FEATURE_LEVEL, {})
 
 
 class NoRelease(Exception):
     """The release cannot run here. The message says why."""
 
 
-def take_out(directory):
-    """Put the packages and pages of the release into a directory. Returns the variables for programs that are to run it."""
-    if importlib.util.find_spec(LIBRARY) is None:
-        raise NoRelease(f"release {VERSION} needs {LIBRARY}, which is not installed")
+def take_out(version, directory):
+    """Extract the packages and documentation of a release into a directory. Raises NoRelease."""
+    commit, feature_level, library = RELEASES[version]
+    if library and importlib.util.find_spec(library) is None:
+        raise NoRelease(f"release {version} needs {library}, which is not installed")
     try:
         packed = subprocess.run(
-            ["git", "archive", COMMIT, "danube_raft", "cli", "docs"],
+            ["git", "archive", commit, "danube_raft", "cli", "docs"],
             cwd=ROOT,
             capture_output=True,
             check=True,
         )
     except (OSError, subprocess.CalledProcessError):
         raise NoRelease(
-            f"release {VERSION} is commit {COMMIT[:7]}, which git does not find here: clone the whole history"
+            f"release {version} is commit {commit[:7]}, which git does not find here: clone the whole history"
         ) from None
     directory.mkdir(parents=True, exist_ok=True)
     subprocess.run(["tar", "-x", "-C", str(directory)], input=packed.stdout, check=True)
     (directory / "cli").rename(directory / "danube_raft_cli")
-    # Without the second one, `python -m` would look in the current directory first, which may be this checkout.
-    return {"PYTHONPATH": str(directory), "PYTHONSAFEPATH": "1"}
+    # Without its own metadata, the release would report the version of this checkout.
+    metadata = directory / f"danube_raft-{version}.dist-info"
+    metadata.mkdir()
+    (metadata / "METADATA").write_text(f"Metadata-Version: 2.1\nName: danube-raft\nVersion: {version}\n")
+    # Without PYTHONSAFEPATH, `python -m` would look in the current directory first, which may be this checkout.
+    return Release(version, feature_level, {"PYTHONPATH": str(directory), "PYTHONSAFEPATH": "1"})

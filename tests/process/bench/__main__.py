@@ -7,7 +7,7 @@
     scripts/bench exactly-once             clients that count together, while leaders are killed
     scripts/bench mirror                   a mirror of 100,000 keys beside `get`
     scripts/bench slow-watcher             a watcher that takes one event per second, beside many puts
-    scripts/bench upgrade                  nodes are updated from release 0.1.0 and go back, while clients of both versions work
+    scripts/bench upgrade [--release R]    nodes are upgraded from a release and back, while clients of both versions work
     scripts/bench --compare                danube-raft and etcd in turn: the table of docs/performance.md
     scripts/bench --curves FILE            speed by number of clients, keys and watchers, and by size of values
     scripts/bench --draw FILE DIR          pictures of these curves
@@ -24,7 +24,10 @@ import tempfile
 import textwrap
 import time
 from collections.abc import Callable, Collection, Iterator
+from functools import partial
 from pathlib import Path
+
+from release import RELEASES
 
 from tests.process.bench import comparison, curves
 from tests.process.bench.big_delete import big_delete
@@ -39,7 +42,7 @@ from tests.process.bench.record import Record
 from tests.process.bench.scenarios import SCENARIOS, Measure
 from tests.process.bench.slow_watcher import slow_watcher
 from tests.process.bench.systems import Scale, System
-from tests.process.bench.upgrade import upgrade
+from tests.process.bench.upgrade import LATEST, upgrade
 
 ROUNDS = 3
 PROMISES: dict[str, Callable[[Path, Scale], Iterator[Measure | str]]] = {
@@ -85,6 +88,9 @@ def _parser() -> argparse.ArgumentParser:
         metavar="S",
         help="share of the keys and requests, for a short trial (default: 1.0)",
     )
+    parser.add_argument(
+        "--release", choices=RELEASES, help=f"with upgrade: the release to start from (default: {LATEST})"
+    )
     return parser
 
 
@@ -102,6 +108,8 @@ def main() -> int:
         parser.error("--share must be above 0 and at most 1, and --rounds at least 1")
     if given.record and not given.compare:
         parser.error("--record works only with --compare")
+    if given.release and "upgrade" not in given.names:
+        parser.error("--release works only with upgrade")
     names, scale = given.names or [name for name in known if name not in PROMISES], Scale(given.share)
     if given.show:
         return _show(Record.read(given.show))
@@ -111,7 +119,7 @@ def main() -> int:
         return 0
     if given.compare or given.curves:
         return _measure(given, names, scale)
-    return _scenarios(names, scale)
+    return _scenarios(names, scale, given.release)
 
 
 def _measure(given: argparse.Namespace, names: Collection[str], scale: Scale) -> int:
@@ -137,11 +145,13 @@ def _show(record: Record) -> int:
     return 1 if comparison.missed(record) else 0
 
 
-def _scenarios(names: Collection[str], scale: Scale) -> int:
+def _scenarios(names: Collection[str], scale: Scale, release: str | None = None) -> int:
     missed = 0
     for name in names:
         scenario = (SCENARIOS | PROMISES)[name]
         print(f"{name}: {scenario.__doc__}", flush=True)
+        if scenario is upgrade and release:
+            scenario = partial(upgrade, version=release)
         began = time.monotonic()
         directory = Path(tempfile.mkdtemp())
         try:

@@ -2,7 +2,7 @@
 
     python travellers.py PREFIX ENDPOINTS
 
-They use nothing that release 0.1.0 lacks, and no other module of the tests. So this program also runs with the client of that release.
+They use nothing that release 0.1.0 lacks, and no other module of the tests. So this program also runs with the client of every release.
 
 - Some writers put 1, 2, 3… under keys of their own, read each back, and take an id.
 - One client holds a lock, and makes each change on the condition that it still has it.

@@ -1,6 +1,6 @@
-"""Three nodes are updated one after the other, from release 0.1.0 to this checkout and back, while clients of both versions work.
+"""A rolling upgrade of three nodes from an earlier release to this checkout and back, while clients of both versions work.
 
-At last they stay with this checkout, and the feature level rises. From then on, 0.1.0 refuses to run on their data.
+At last they stay with this checkout, and the feature level rises. From then on, the release rejects their data.
 
 What must hold:
 
@@ -15,16 +15,16 @@ import json
 import os
 import subprocess
 import sys
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any, NamedTuple, Self
 
 from real_cluster import ClusterNode, RealCluster
 from real_node import START_S
-from release import VERSION, NoRelease, take_out
+from release import RELEASES, TODAY, NoRelease, Release, take_out
 
-from danube_raft import MetadataStore, __version__
+from danube_raft import MetadataStore
 from danube_raft.errors import NewerFormat
 from danube_raft.kv.limits import FEATURE_LEVEL
 from tests.process.bench import travellers
@@ -33,13 +33,14 @@ from tests.process.bench.systems import Scale
 from tests.process.bench.table import markdown
 
 ROUNDS = 10
-OBSTACLE = "/danube-raft/counters/wait"
-"""While this key is there, the feature level does not rise, so the nodes can go back."""
+HOLD = "/danube-raft/hold-feature-level"
+"""While this key exists, the feature level does not rise, so the nodes can be downgraded."""
+LATEST = list(RELEASES)[-1]
 LONG_S = 60.0
 """How long the clients may take to end, or a command."""
 
 
-def released_cluster(directory: Path, old: Mapping[str, str], **settings: object) -> RealCluster:
+def released_cluster(directory: Path, old: Release, **settings: object) -> RealCluster:
     """Three nodes that will run the release `old`. They make so many snapshots that each version starts from those of the other.
 
     They make digests only on request. In its first minute, a cluster makes so many that it skips some.
@@ -53,19 +54,19 @@ def released_cluster(directory: Path, old: Mapping[str, str], **settings: object
         **settings,
     )
     for node in cluster.nodes:
-        node.release = old
+        node.release = old.variables
     return cluster
 
 
 class Travel:
     """The clients of one version, in a process of their own."""
 
-    def __init__(self, prefix: str, endpoints: list[str], release: Mapping[str, str]) -> None:
+    def __init__(self, prefix: str, endpoints: list[str], variables: dict[str, str]) -> None:
         self._process = subprocess.Popen(
             [sys.executable, travellers.__file__, prefix, ",".join(endpoints)],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
-            env={**os.environ, "PYTHONSAFEPATH": "1", **release},
+            env={**os.environ, "PYTHONSAFEPATH": "1", **variables},
             text=True,
         )
 
@@ -96,20 +97,18 @@ class Done(NamedTuple):
     ids: list[int]
 
 
-def replace_node(node: ClusterNode, release: Mapping[str, str]) -> None:
+def replace_node(node: ClusterNode, release: Release) -> None:
     """Stop a node, and start that release on its data."""
     code, _ = node.stop()
     assert code == 0, f"{node.name} has ended with exit code {code}"
-    node.release = release
+    node.release = release.variables
     node.start()
     with node.store() as store:
-        # Release 0.1.0 does not tell its version.
-        assert store.status().get("version") == (None if release else __version__)
+        # Release 0.1.0 does not report its version.
+        assert store.status().get("version", "0.1.0") == release.version
 
 
-def replace_nodes(
-    cluster: RealCluster, release: Mapping[str, str], old: Mapping[str, str], prefix: str
-) -> Done:
+def replace_nodes(cluster: RealCluster, release: Release, old: Release, prefix: str) -> Done:
     """Replace each node while clients work. Raises BrokenPromise."""
 
     def replace_each() -> None:
@@ -122,7 +121,7 @@ def replace_nodes(
 
 def while_clients_work(
     cluster: RealCluster,
-    old: Mapping[str, str],
+    old: Release,
     prefix: str,
     change: Callable[[], None],
     **variables: str,
@@ -133,8 +132,8 @@ def while_clients_work(
     """
     with cluster.store() as store, ExitStack() as stack:
         travels = [
-            stack.enter_context(Travel(f"{prefix}{name}/", cluster.endpoints, {**version, **variables}))
-            for name, version in {"old": old, "new": {}}.items()
+            stack.enter_context(Travel(f"{prefix}{name}/", cluster.endpoints, release.variables | variables))
+            for name, release in {"old": old, "new": TODAY}.items()
         ]
         keys = travellers.KEYS * len(travels)
         cluster.until(lambda: store.count(prefix) == keys, "all clients to write")
@@ -155,23 +154,35 @@ def while_clients_work(
 
 
 def raise_level(cluster: RealCluster) -> None:
-    """Delete the obstacle, if it is there. Then a digest raises the feature level, since all nodes run this checkout."""
+    """Delete the key that holds the feature level. Then the level rises, because all nodes run this checkout."""
     with cluster.store() as store:
-        store.delete(OBSTACLE)
+        store.delete(HOLD)
+    reach_level(cluster, FEATURE_LEVEL)
     check_digests(cluster)
-    cluster.until(lambda: levels(cluster) == {FEATURE_LEVEL}, "the feature level of all nodes")
+
+
+def hold_level(cluster: RealCluster, old: Release) -> None:
+    """Bring a new cluster to the feature level of the release `old`, and keep it there."""
+    reach_level(cluster, old.feature_level)
+    with cluster.store() as store:
+        store.put(HOLD, True)
+
+
+def reach_level(cluster: RealCluster, level: int) -> None:
+    """Request a digest, which raises the feature level to the highest that all nodes support, and wait for `level`."""
     check_digests(cluster)
+    cluster.until(lambda: levels(cluster) == {level}, f"feature level {level} on all nodes")
 
 
 def levels(cluster: RealCluster) -> set[int]:
-    """The feature levels that the nodes report; 0: one does not answer."""
-    return {(cluster.status(node) or {}).get("feature_level", 0) for node in cluster.nodes}
+    """The feature levels that the nodes report; 0: a node does not respond. Release 0.1.0 reports none, and has level 1."""
+    return {status.get("feature_level", 1) if status else 0 for status in map(cluster.status, cluster.nodes)}
 
 
-def check_refused(node: ClusterNode, old: Mapping[str, str]) -> str:
+def check_refused(node: ClusterNode, old: Release) -> str:
     """The release `old` does not start on the data of this node any more. Returns what it prints."""
     node.stop()
-    node.release = old
+    node.release = old.variables
     code = node.spawn().wait(START_S)
     told = node.log_path.read_text().splitlines()[-1]
     assert code == NewerFormat.exit_code, f"{node.name} has ended with exit code {code}: {told}"
@@ -199,30 +210,29 @@ def check_ids(ids: list[int]) -> None:
         raise BrokenPromise(f"the {len(ids)} ids that were given out are not those from 1 to {len(ids)}")
 
 
-def upgrade(directory: Path, scale: Scale) -> Iterator[str]:
-    """three nodes are updated from 0.1.0 to this checkout and go back, ten times, while clients of both versions work"""
+def upgrade(directory: Path, scale: Scale, version: str = LATEST) -> Iterator[str]:
+    """three nodes are upgraded from a release (--release) to this checkout and back, ten times, while clients of both versions work"""
     try:
-        old = take_out(directory / "release")
+        old = take_out(version, directory / "release")
     except NoRelease as why:
         sys.exit(f"error: {why}")
     rounds = scale.of(ROUNDS)
     there, back = [], []
     with released_cluster(directory, old) as cluster:
-        with cluster.store() as store:
-            store.put(OBSTACLE, "")
+        hold_level(cluster, old)
         for number in range(rounds):
-            there.append(replace_nodes(cluster, {}, old, f"/there/{number}/"))
+            there.append(replace_nodes(cluster, TODAY, old, f"/there/{number}/"))
             back.append(replace_nodes(cluster, old, old, f"/back/{number}/"))
-        last = replace_nodes(cluster, {}, old, "/last/")
+        last = replace_nodes(cluster, TODAY, old, "/last/")
         rise = while_clients_work(cluster, old, "/rise/", lambda: raise_level(cluster))
         told = check_refused(cluster.nodes[0], old)
     check_ids([one for done in (*there, *back, last, rise) for one in done.ids])
     rows = [["", "nodes replaced", "operations", "of them writes", "p50 ms", "p99.9 ms", "max ms"]]
-    for way, all_done in {f"from {VERSION} to this checkout": there, f"back to {VERSION}": back}.items():
+    for way, all_done in {f"from {version} to this checkout": there, f"back to {version}": back}.items():
         waits_ms = sorted(wait for done in all_done for wait in done.waits_ms)
         counts = rounds * len(cluster.nodes), len(waits_ms), sum(done.writes for done in all_done)
         shown = [f"{waits_ms[int(share * (len(waits_ms) - 1))]:.1f}" for share in (0.5, 0.999, 1)]
         rows.append([way, *(f"{count:,}" for count in counts), *shown])
     yield markdown(rows)
     yield "No operation failed. No write is missing or counts twice, and all nodes had the same state after each step."
-    yield f"Then the feature level rose to {FEATURE_LEVEL}, while clients worked. Since then, {VERSION} ends with: {told}"
+    yield f"Then the feature level rose to {FEATURE_LEVEL}, while clients worked. Since then, {version} ends with: {told}"
