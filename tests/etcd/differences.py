@@ -113,12 +113,25 @@ def _is_lock_error(method, ours, theirs):
     return is_lock and theirs.get("code") == UNKNOWN and ours.get("message") == theirs["message"]
 
 
+def _reports_another_error(ours, theirs):
+    """The node checks leases last, so it may report another fault of the same request."""
+    return theirs.get("message") == "etcdserver: requested lease not found" and any(
+        text in ours.get("message", "") for text in ("key not found", "required revision")
+    )
+
+
 def is_tolerated(method, request, ours, theirs):
     """Whether two responses of a cluster with a quorum differ only as documented."""
+    if method == "KV/Compact" and request["revision"] in (0, 1):
+        return "header" in ours and "compacted" in theirs.get("message", "")
     if method == "KV/RangeStream" and request.get("sort_target"):
         # This is "Limit without an order" too: etcd limits and sorts each response of the stream.
         ours, theirs = (each | {"kvs": [], "more": False, "count": 0} for each in (ours, theirs))
-    return _is_lock_error(method, ours, theirs) or _blurred(request, ours) == _blurred(request, theirs)
+    return (
+        _is_lock_error(method, ours, theirs)
+        or _reports_another_error(ours, theirs)
+        or _blurred(request, ours) == _blurred(request, theirs)
+    )
 
 
 def _is_no_leader(response):
@@ -126,7 +139,9 @@ def _is_no_leader(response):
 
 
 def _has_timed_out(response):
-    return response.get("message") in ("etcdserver: request timed out", "context deadline exceeded")
+    return response.get("message", "").startswith(
+        ("etcdserver: request timed out", "context deadline exceeded")
+    )
 
 
 NO_QUORUM = {
@@ -152,4 +167,13 @@ COMMANDS = {
     "downgrade": "Downgrade",
 }
 """By the start of an etcdctl command."""
-NAMES = {*REJECTIONS, *RANGES, *NO_QUORUM, *COMMANDS.values(), "Lock errors", "Negative revisions"}
+NAMES = {
+    *REJECTIONS,
+    *RANGES,
+    *NO_QUORUM,
+    *COMMANDS.values(),
+    "Lock errors",
+    "Negative revisions",
+    "Several errors",
+    "Compaction at 0 or 1",
+}

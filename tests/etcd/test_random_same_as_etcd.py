@@ -153,7 +153,7 @@ def test_requests_at_the_limits(pair, transport):
 
     large = {"key": b"large", "value": bytes(1_100_000), "prev_kv": True}
     served("KV/Put", **large)
-    for revision in (0, 1, 2, 2):
+    for revision in (0, 0, 1, 1, 2, 2, 1):
         pair.same("KV/Compact", {"revision": revision}, transport)
     assert "compacted" in pair.same("KV/Range", {"key": b"large", "revision": 1}, transport)["message"]
     for revision in (1, 2):
