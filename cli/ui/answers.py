@@ -23,7 +23,8 @@ from danube_raft.errors import (
     DanubeRaftError,
     InvalidArgument,
 )
-from danube_raft.kv.users import Rights, User
+from danube_raft.kv.accounts import Permission
+from danube_raft.kv.permissions import Rights
 from danube_raft.wire import needs
 from danube_raft.wire.byte_key import bytes_of, key_of, prefix_end
 
@@ -146,7 +147,8 @@ class Answers:
 
     def _rights(self) -> tuple[dict[str, Any], Rights]:
         me = self._store.whoami()
-        return me, Rights(User(admin=me["admin"], read=tuple(me["read"]), write=tuple(me["write"])))
+        roles = {role: [Permission(*each) for each in found] for role, found in me.pop("roles", {}).items()}
+        return me, Rights(me["admin"], tuple(me["read"]), tuple(me["write"]), roles)
 
     def _readable(self, prefix: bytes) -> list[bytes] | None:
         """What the user may read below a prefix, where that is not all of it: beginnings of keys."""
@@ -258,7 +260,7 @@ class Answers:
         record = self._store.get(key)
         found: dict[str, Any] = {
             "key": _named(key),
-            "may_write": self._rights()[1].lacks(needs.write_key((key,))) is None,
+            "may_write": self._rights()[1].lacks((needs.Need(needs.WRITE, key),)) is None,
             "record": None if record is None else _record(record, None),
             "history": [],
             "history_ends": "",

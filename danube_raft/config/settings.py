@@ -13,6 +13,7 @@ import json
 from dataclasses import asdict, dataclass, field, fields
 from typing import Any
 
+from danube_raft.config.addresses import is_loopback, split_address
 from danube_raft.wire.limits import (
     FRAME_BYTES,
     FRAME_REQUESTS,
@@ -233,6 +234,12 @@ class Config:
         """Where etcd's clients find this node; empty: nowhere."""
         address = self.etcd_advertise or self.etcd_listen
         return address and f"{'https' if self.etcd_cert_file else 'http'}://{address}"
+
+    @property
+    def is_exposed(self) -> bool:
+        """Whether other hosts can reach the client port or the peer port without an access key."""
+        hosts = [split_address(name, getattr(self, name))[0] for name in ("raft_listen", "client_listen")]
+        return not self.cluster_key_file and not all(map(is_loopback, hosts))
 
     def to_json(self) -> str:
         """Encode the settings for a child process."""

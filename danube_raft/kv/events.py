@@ -18,6 +18,7 @@ from danube_raft.errors import Compacted
 from danube_raft.kv.history import History
 from danube_raft.kv.record import KEY, MOD_REVISION, VALUE, Record, wire_bytes, without_value
 from danube_raft.kv.reserved import readable
+from danube_raft.kv.spans import Span, contains
 from danube_raft.wire import codec
 from danube_raft.wire.byte_key import AnyKey, begins
 from danube_raft.wire.client import DELETE_EVENT, FRAME_EVENTS, PUT_EVENT
@@ -42,6 +43,8 @@ class EventOptions(NamedTuple):
     """Of several changes of a key only the last one. How many are left out depends on how far the reader is behind."""
     exact: bool = False
     """The selection has one prefix, and only the key that equals it matches."""
+    span: Span | None = None
+    """Only the keys in this span match."""
 
 
 ALL = EventOptions()
@@ -65,6 +68,8 @@ class Selection:
     def includes(self, history: History, event: Record) -> bool:
         """Whether the options include this event."""
         if self.options.exact and event[KEY] not in self.prefixes:
+            return False
+        if self.options.span is not None and not contains(self.options.span, event[KEY]):
             return False
         if self.options.latest and not history.is_newest(event):
             return False

@@ -6,6 +6,7 @@ that free space or keep leases alive: otherwise nobody could make room, and prog
 
 from __future__ import annotations
 
+from danube_raft.kv.accounts import Accounts
 from danube_raft.kv.history import History
 from danube_raft.kv.leases import Leases, LeaseState
 from danube_raft.kv.locks import place_of
@@ -15,7 +16,7 @@ from danube_raft.wire.transactions import TXN, Step
 
 _SMALL = (
     "delete", "delete_prefix", "compact", "alarm", "digest", "user_set", "user_remove", "user_key_remove",
-    "lease_keep_alive", "lease_revoke", "lease_time_to_live", "lease_list",
+    "lease_keep_alive", "lease_revoke", "lease_time_to_live", "lease_list", *Accounts.COMMANDS,
 )  # fmt: skip
 """A new operation counts as one that needs room until it is listed here."""
 _GROWING_STEPS = ("put", "allocate_id")

@@ -33,7 +33,17 @@ from danube_raft.wire.limits import MAX_INTEGER
 class LeaseState:
     """One lease. `keys` is an ordered set: the values of the dict have no meaning."""
 
-    __slots__ = ("deadline_ms", "generation", "id", "indexed_ms", "keys", "owner", "private", "ttl_ms")
+    __slots__ = (
+        "deadline_ms",
+        "generation",
+        "id",
+        "indexed_ms",
+        "keys",
+        "owner",
+        "private",
+        "ttl_ms",
+        "writable_with",
+    )
 
     def __init__(
         self,
@@ -53,6 +63,8 @@ class LeaseState:
         """The user who granted it; empty: an admin."""
         self.keys: dict[AnyKey, None] = {}
         self.indexed_ms = deadline_ms
+        self.writable_with: object = None
+        """A cache of `lease_access.py`, and no part of the state: permissions that cover all keys."""
 
 
 class Leases:

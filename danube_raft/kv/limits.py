@@ -61,6 +61,13 @@ MAX_USERS = 1_000
 MAX_KEYS = 1_000
 """Keys of one user. They share a record, which is written anew for each change."""
 
+MAX_ACCOUNTS = 10_000
+"""Users with a password or with roles."""
+MAX_ROLES = 10_000
+MAX_USER_ROLES = 1_000
+MAX_PERMISSIONS = 4_000
+"""Permissions of one role. An array in a snapshot has at most 4,096 items."""
+
 
 def check_feature_level(level: int) -> None:
     """Raise NewerFormat if this version cannot apply the entries of a cluster with feature level `level`."""

@@ -20,14 +20,13 @@ only.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from itertools import accumulate, islice
+from itertools import accumulate
 from typing import Any, ClassVar
 
 from danube_raft.errors import (
     Compacted,
     InvalidArgument,
     LeaseExists,
-    LeaseNotFound,
     NoSpace,
     Rejected,
     RequestTooLarge,
@@ -35,10 +34,12 @@ from danube_raft.errors import (
     Timeout,
 )
 from danube_raft.kv import limits
+from danube_raft.kv.accounts import Accounts
 from danube_raft.kv.alarms import Alarms
 from danube_raft.kv.digests import Digests, Report
 from danube_raft.kv.growth import renewed_by, steps_grow
 from danube_raft.kv.history import History
+from danube_raft.kv.lease_access import LeaseAccess
 from danube_raft.kv.leases import Leases, LeaseState
 from danube_raft.kv.locks import check_room, place_of
 from danube_raft.kv.record import (
@@ -69,6 +70,7 @@ from danube_raft.wire.commands import (
 )
 from danube_raft.wire.entry import KIND_BATCH, KIND_CONFIGURATION, NO_ORIGIN, Entry, unpack_configuration
 from danube_raft.wire.limits import MAX_KEY_BYTES
+from danube_raft.wire.needs import READ
 from danube_raft.wire.transactions import Step
 
 
@@ -79,7 +81,7 @@ class Machine:
         self.history = History()
         self.reserved = reserved_at(1)
         self.users = Users()
-        """Derived from their records."""
+        """Derived from their records, and the owner of the accounts."""
         self.leases = Leases()
         self.sessions = Sessions()
         self.alarms = Alarms()
@@ -139,6 +141,7 @@ class Machine:
             members = {member.node_id for member in unpack_configuration(entry.payload).members}
             self.origins = {node: last for node, last in self.origins.items() if node in members}
             self.etcd_urls = {node: url for node, url in self.etcd_urls.items() if node in members}
+            self.users.accounts.exposed &= members
         return []
 
     def _command(self, command: Command | None) -> Result:
@@ -188,7 +191,7 @@ class Machine:
         self._check_free(key)
         self._check_space()
         if lease:
-            self._joinable(command, lease)
+            self._leases_of(command).check_joinable(lease)
         old = self.history.records.get(key)
         if lease or (old is not None and old[LEASE]):
             self.leases.move(key, 0 if old is None else old[LEASE], lease)
@@ -276,7 +279,7 @@ class Machine:
             self._check_space()
         results = draft.take(steps)
         for lease in draft.leases:
-            self._joinable(command, lease)
+            self._leases_of(command).check_joinable(lease)
         # Nothing is refused from here on.
         revision = self.history.revision + 1
         for change, record in draft.changes.items():
@@ -291,7 +294,7 @@ class Machine:
     def _lock(self, command: Command) -> tuple[Any, ...]:
         """Put the key of this lease into the queue, unless it is there already. The node that answers looks at the queue."""
         name, lease, _, value, seen = command[ARGUMENTS:]
-        self._joinable(command, lease)
+        self._leases_of(command).check_joinable(lease)
         key = place_of(name, lease)
         if size_of(key) > MAX_KEY_BYTES:
             # The limit of the name leaves room only for the ids that the store chooses.
@@ -326,11 +329,17 @@ class Machine:
 
     def _user_remove(self, command: Command) -> tuple[Any, ...]:
         name = command[ARGUMENTS]
-        if name not in self.users.by_name:
+        had_account = self.users.accounts.remove(name)
+        if name in self.users.by_name:
+            self._remove(self.reserved.keys_of_user(self.history, name), self.history.revision + 1)
+        elif not had_account:
             return (0,)
-        self._remove(self.reserved.keys_of_user(self.history, name), self.history.revision + 1)
         self.users.replace(name, None)
         return (1,)
+
+    def _change_accounts(self, command: Command) -> tuple[Any, ...]:
+        self.users.change_accounts(command[NAME], command[ARGUMENTS:])
+        return ()
 
     def _user_key_add(self, command: Command) -> tuple[Any, ...]:
         name, holder, key = command[ARGUMENTS:]
@@ -365,19 +374,16 @@ class Machine:
         lease_id = wanted[0] if wanted else 0
         if lease_id and self.leases.get(lease_id) is not None:
             raise LeaseExists(details=lease_id)
-        return (self.leases.grant(ttl_ms, self.cluster_ms, self._user(command), lease_id),)
+        return (self.leases.grant(ttl_ms, self.cluster_ms, self._leases_of(command).owner, lease_id),)
 
     def _lease_keep_alive(self, command: Command) -> tuple[Any, ...]:
-        renewed = []
-        for lease_id in command[ARGUMENTS]:
-            lease = self._find_lease(command, lease_id)
-            if lease is not None:
-                self.leases.renew(lease, lease.ttl_ms, self.cluster_ms)
-            renewed.append(0 if lease is None else lease.ttl_ms)
-        return (tuple(renewed),)
+        found = list(map(self._leases_of(command).find, command[ARGUMENTS]))
+        for lease in filter(None, found):
+            self.leases.renew(lease, lease.ttl_ms, self.cluster_ms)
+        return (tuple([0 if lease is None else lease.ttl_ms for lease in found]),)
 
     def _lease_revoke(self, command: Command) -> tuple[Any, ...]:
-        lease = self._own_lease(command, command[ARGUMENTS])
+        lease = self._leases_of(command).get(command[ARGUMENTS])
         removed = len(lease.keys)
         self._end_lease(lease)
         return (removed,)
@@ -385,7 +391,7 @@ class Machine:
     def _lease_time_to_live(self, command: Command) -> tuple[Any, ...]:
         """A read, but through the log: only an entry tells what time it is in the cluster."""
         lease_id, *with_keys = command[ARGUMENTS:]
-        lease = self._own_lease(command, lease_id)
+        lease = self._leases_of(command).get(lease_id, READ if any(with_keys) else None)
         fields = self._lease_fields(lease)
         if not any(with_keys):
             return fields
@@ -395,37 +401,14 @@ class Machine:
         return *fields, tuple(sorted(lease.keys))
 
     def _lease_list(self, command: Command) -> tuple[Any, ...]:
-        found = self.leases.since(command[ARGUMENTS], self._user(command))
-        return (
-            tuple([(lease.id, *self._lease_fields(lease)) for lease in islice(found, limits.LEASES_PAGE)]),
-        )
+        found = self._leases_of(command).page(command[ARGUMENTS])
+        return (tuple([(lease.id, *self._lease_fields(lease)) for lease in found]),)
 
     def _lease_fields(self, lease: LeaseState) -> tuple[int, int, int]:
         return lease.ttl_ms, max(0, lease.deadline_ms - self.cluster_ms), len(lease.keys)
 
-    def _user(self, command: Command) -> str:
-        """The name of the user who sent the command; empty: an admin."""
-        session = command[SESSION]
-        if type(session) is int:
-            return ""
-        holder = self.users.by_key[session[0]]
-        return "" if holder.rights.admin else holder.user
-
-    def _find_lease(self, command: Command, lease_id: int) -> LeaseState | None:
-        """The lease, if there is one that the sender may use. To others it looks as if it did not exist."""
-        lease = self.leases.get(lease_id)
-        return lease if lease is not None and self._user(command) in ("", lease.owner) else None
-
-    def _own_lease(self, command: Command, lease_id: int) -> LeaseState:
-        lease = self._find_lease(command, lease_id)
-        if lease is None:
-            raise LeaseNotFound(details=lease_id)
-        return lease
-
-    def _joinable(self, command: Command, lease_id: int) -> None:
-        """Raise LeaseNotFound unless the sender may put keys under this lease."""
-        if self._own_lease(command, lease_id).private:
-            raise LeaseNotFound(details=lease_id)
+    def _leases_of(self, command: Command) -> LeaseAccess:
+        return LeaseAccess(self.leases, self.users, command[SESSION])
 
     def _end_lease(self, lease: LeaseState) -> None:
         """Delete all keys of a lease, in one revision, and the lease."""
@@ -445,10 +428,14 @@ class Machine:
         return ()
 
     def _announce(self, command: Command) -> tuple[Any, ...]:
-        """Record where etcd's clients find the node that has made the batch."""
+        """Record where etcd's clients find the node that has made the batch, and whether it is exposed."""
+        url, *is_exposed = command[ARGUMENTS:]
         self.etcd_urls.pop(self._origin_node, None)
-        if command[ARGUMENTS]:
-            self.etcd_urls[self._origin_node] = command[ARGUMENTS]
+        if url:
+            self.etcd_urls[self._origin_node] = url
+        self.users.accounts.exposed.discard(self._origin_node)
+        if any(is_exposed):
+            self.users.accounts.exposed.add(self._origin_node)
         return ()
 
     def _raise_feature_level(self, command: Command) -> tuple[Any, ...]:
@@ -459,10 +446,17 @@ class Machine:
         level = command[ARGUMENTS]
         limits.check_feature_level(level)
         if level > self.feature_level:
-            reserved = reserved_at(level)
-            reserved.take_over(self.history, self.reserved, sorted(self.users.by_name), self._wall_ms)
-            self.reserved, self.feature_level = reserved, level
+            reserved_at(level).take_over(
+                self.history, self.reserved, sorted(self.users.by_name), self._wall_ms
+            )
+            self.use_level(level)
         return ()
+
+    def use_level(self, level: int) -> None:
+        """Apply the rules of a feature level from now on. The records that it needs must exist."""
+        self.reserved, self.feature_level = reserved_at(level), level
+        if level >= 3:
+            self.users.use_accounts(self.users.accounts)
 
     # ---------------------------------------------------------------- shared by commands
 
@@ -519,6 +513,7 @@ class Machine:
         "user_remove": _user_remove,
         "user_key_add": _user_key_add,
         "user_key_remove": _user_key_remove,
+        **dict.fromkeys(Accounts.COMMANDS, _change_accounts),
         "expire": _expire,
         "digest": _digest,
         "digest_report": _digest_report,

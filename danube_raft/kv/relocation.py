@@ -53,6 +53,7 @@ def relocate(machine: Machine, configuration: bytes) -> None:
     machine.configuration = configuration
     machine.origins = {}
     machine.alarms = Alarms()
+    machine.users.accounts.exposed = set()
     machine.etcd_urls = {}
 
 

@@ -14,10 +14,11 @@ the event that wrote it are one object again, and all versions of a key share on
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
-from itertools import chain, count, islice
+from itertools import chain, count, islice, starmap
 from typing import Any
 
 from danube_raft.errors import Corrupt, NewerFormat
+from danube_raft.kv.accounts import Account, Accounts, Permission
 from danube_raft.kv.alarms import Alarms
 from danube_raft.kv.history import History
 from danube_raft.kv.leases import Leases, LeaseState
@@ -93,7 +94,7 @@ def _machine(objects: list[Any], report: Callable[[int], None]) -> Machine:
             report(100 * next(built) // len(blocks))
             yield block
 
-    present, past, events, leases, lease_keys, origins, sessions, results, alarms = (
+    present, past, events, leases, lease_keys, origins, sessions, results, alarms, accounts, roles, auth = (
         chain.from_iterable(reported(found)) for found in sections
     )
     records = {record[KEY]: record for record in map(_record, present)}
@@ -106,6 +107,8 @@ def _machine(objects: list[Any], report: Callable[[int], None]) -> Machine:
     machine.history = _history(header, records, past, events)
     machine.reserved = reserved_at(header.feature_level)
     machine.users = Users.of(machine.history, machine.reserved.users)
+    if header.feature_level >= 3:
+        machine.users.use_accounts(_accounts(accounts, roles, auth))
     machine.leases = _leases(header.next_lease_id, leases, lease_keys, records)
     machine.sessions = _sessions(sessions, results)
     machine.alarms = Alarms(alarms)
@@ -156,6 +159,15 @@ def _leases(next_id: int, items: Iterable[Any], keys: Iterator[Any], records: di
         lease.keys = {records[key][KEY]: None for key in islice(keys, size)}
         leases.append(lease)
     return Leases.restore(next_id, leases)
+
+
+def _accounts(items: Iterable[Any], roles: Iterable[Any], auth: Iterable[Any]) -> Accounts:
+    accounts = Accounts()
+    accounts.by_name = {name: Account(*fields) for name, *fields in items}
+    accounts.roles = {name: tuple(starmap(Permission, permissions)) for name, permissions in roles}
+    accounts.is_enabled, accounts.revision, exposed = auth
+    accounts.exposed = set(exposed)
+    return accounts
 
 
 def _sessions(items: Iterable[Any], results: Iterator[Any]) -> Sessions:

@@ -14,7 +14,7 @@ from collections.abc import Iterator
 from typing import Any, TypeAlias
 
 from danube_raft import errors
-from danube_raft.kv import limits, users
+from danube_raft.kv import accounts, limits, users
 from danube_raft.kv.record import Record
 from danube_raft.wire import level_2
 from danube_raft.wire.byte_key import ByteKey
@@ -41,6 +41,10 @@ TOO_MUCH_READ = (
     f"a transaction may visit {MAX_READ_RECORDS} records and return {MAX_READ_BYTES} bytes ({level_2.MAX_READ_RECORDS} and "
     f"{level_2.MAX_READ_BYTES} below feature level 3): read less, or read outside of the transaction"
 )
+EXPOSED_NODE = (
+    "authentication cannot be enabled because other hosts can reach the client port or the peer port of a node without a credential. "
+    "Run `danube-raft key new`, set cluster_key_file on all nodes, remove `insecure`, and restart them; or let these ports listen on loopback only"
+)
 
 _PROBLEMS = {
     TOO_MANY_KEYS: f"there are more than {limits.MAX_LOCK_KEYS} keys below the name of the lock: choose a name with nothing else "
@@ -49,7 +53,19 @@ _PROBLEMS = {
     NO_COUNTER: "there is a key with the name of this counter, which is none: choose another name for the counter, or delete the key",
     RESERVED_KEY: "the key is reserved: it is a counter, which only allocate_id writes, or below /danube-raft/, where the store has its own",
     TOO_MANY_ALARMS: f"{limits.MAX_ALARMS} alarms are active, which is the limit",
-    users.NO_USER: "there is no such user",
+    accounts.NO_USER: "there is no such user",
+    accounts.USER_EXISTS: "the user already exists",
+    accounts.NO_ROLE: "there is no such role",
+    accounts.ROLE_EXISTS: "the role already exists",
+    accounts.ROLE_NOT_GRANTED: "the user does not have that role",
+    accounts.NOT_PERMITTED: "the role has no permission for exactly that range",
+    accounts.EMPTY_RANGE: "the range of a permission needs a key, and an end that is above it",
+    accounts.NO_ROOT_USER: "enabling authentication needs the user root: add it first",
+    accounts.NO_ROOT_ROLE: "enabling authentication needs the user root to have the role root: grant it first",
+    accounts.ROOT_NEEDED: "the user root and its role root must exist while authentication is enabled",
+    accounts.EXPOSED: EXPOSED_NODE,
+    accounts.TOO_MANY: f"the limits are {limits.MAX_ACCOUNTS} users with a password or roles, {limits.MAX_ROLES} roles, "
+    f"{limits.MAX_USER_ROLES} roles per user and {limits.MAX_PERMISSIONS} permissions per role",
     users.HOLDER_HAS_KEY: "this holder has a key already: remove that one first, or choose another name",
     users.KEY_IN_USE: "another holder has this key: make a new one for each",
     users.TOO_MANY_USERS: f"there are {limits.MAX_USERS} users, which is the limit",

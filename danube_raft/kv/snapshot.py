@@ -15,7 +15,13 @@ Sections come in the order of their numbers. The header contains the number of i
     ORIGINS      [node id, boot epoch, batch seq], by node
     SESSIONS     [client id or [public key, client id], used_ms, floor, number of results], ordered by the last write, the oldest first
     RESULTS      [serial, status, revision, fields]: those of the first session by serial, then those of the second, …
-    ALARMS       [member id, kind], sorted. Only from feature level 3 on
+
+From feature level 3 on, these follow:
+
+    ALARMS       [member id, kind], sorted
+    ACCOUNTS     [user, password hash or nil, secret, roles], by user
+    ROLES        [role, [key, range end, access] of each permission], by role
+    AUTH         three items: whether authentication is enabled, its revision, and the sorted ids of the exposed members
 
 The header gains no more fields: an older release must be able to read the feature level in it, and reject the snapshot for that reason.
 
@@ -50,7 +56,23 @@ ORIGINS: Final = 5
 SESSIONS: Final = 6
 RESULTS: Final = 7
 ALARMS: Final = 8
-SECTIONS = ("present", "past", "events", "leases", "lease keys", "origins", "sessions", "results", "alarms")
+ACCOUNTS: Final = 9
+ROLES: Final = 10
+AUTH: Final = 11
+SECTIONS = (
+    "present",
+    "past",
+    "events",
+    "leases",
+    "lease keys",
+    "origins",
+    "sessions",
+    "results",
+    "alarms",
+    "accounts",
+    "roles",
+    "auth",
+)
 
 BLOCK_ITEMS = 4096
 BLOCK_BYTES = 512 << 10
@@ -115,6 +137,7 @@ def _sections(machine: Machine) -> list[list[Any]]:
     """The items of each section, in the order of the section numbers."""
     history, leases, sessions = machine.history, machine.leases.all(), list(machine.sessions.each())
     records, compaction_revision = history.records, history.compaction_revision
+    accounts = machine.users.accounts
     oldest = [(key, chain[0]) for key, chain in history.chains.items()]
     sections: list[list[Any]] = [
         [records[key] for key in history.keys("", None)],
@@ -126,6 +149,9 @@ def _sections(machine: Machine) -> list[list[Any]]:
         [(client_id, used_ms, floor, len(results)) for client_id, used_ms, floor, results in sessions],
         [(serial, *result) for *_, results in sessions for serial, result in sorted(results.items())],
         list(machine.alarms.active),
+        [(name, *account) for name, account in sorted(accounts.by_name.items())],
+        sorted(accounts.roles.items()),
+        [accounts.is_enabled, accounts.revision, sorted(accounts.exposed)],
     ]
     return sections[: section_count(machine.feature_level)]
 

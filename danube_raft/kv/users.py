@@ -1,19 +1,14 @@
-"""Users: names with rights and keys, as their records describe them (`reserved.py` says where these are).
+"""Users: names with credentials and permissions. Both ports share one set of users.
+
+A user's access keys and paths are in its record (`reserved.py` says where), because clients of earlier releases read them there:
 
     broker   {"admin": false, "keys": {"host7": "<public key>"}, "read": ["/topics"], "write": ["/cluster*"]}
 
-A user has one key for each *holder*: a person, a broker, a host. Commands name the public key of their sender
-(`wire/commands.py`). The replicas believe the node that took the request: it holds all data, so it is trusted with this, too.
+Its password and roles are in its account, outside the key space (`accounts.py`). A user may have either or both.
 
-The records are the truth, so history, watches, snapshots, digests and backups cover users like any other keys. This module
-keeps what a check needs, derived from them.
-
-    /a      the key /a, and every key that begins with /a/
-    /a/     every key that begins with /a/
-    /a*     every key that begins with /a
-    *       every key
-
-The right to write includes the right to read the same keys: a transaction that writes can compare, and so find out a value.
+A command names the credential of its sender (`wire/commands.py`): the public key of an access key, or a stand-in for a certificate or a
+token. The replicas trust the node that received the request, because it holds all data anyway. This module derives the index of those
+credentials from the records and the accounts. `permissions.py` decides what they permit.
 """
 
 from __future__ import annotations
@@ -25,25 +20,45 @@ from typing import Any, NamedTuple
 
 from danube_raft.errors import InvalidArgument, PermissionDenied, Unauthenticated
 from danube_raft.kv import limits
+from danube_raft.kv.accounts import NO_USER, Account, Accounts
 from danube_raft.kv.history import History
+from danube_raft.kv.permissions import Rights
 from danube_raft.kv.record import VALUE
 from danube_raft.wire import needs
-from danube_raft.wire.byte_key import AnyKey, begins, below
+from danube_raft.wire.byte_key import AnyKey, below
+from danube_raft.wire.commands import ANONYMOUS
+from danube_raft.wire.declarations import INTERNAL
 from danube_raft.wire.needs import Need
 from danube_raft.wire.operations import OPERATIONS
 
-NO_USER = "no user"
 HOLDER_HAS_KEY = "holder has key"
 KEY_IN_USE = "key in use"
 TOO_MANY_USERS = "too many users"
 TOO_MANY_KEYS = "too many keys"
+NO_CREDENTIALS = "no credentials"
+INVALID_TOKEN = "invalid token"  # noqa: S105 -- the details of an error
 """Details of refusals. They are part of the state, so their wording stays; `results.py` has the messages."""
+
+LOGIN = "~t"
+"""The prefix of `key_of_login`."""
 
 
 def key_of_user(name: str) -> str:
     """What stands in place of a public key where a node names the user itself, whose certificate it has checked. It is as long as one, but
     Z85 has no tilde: so no client can prove to have it, and no admin can give it to another user."""
     return "~" + hashlib.blake2b(name.encode(), digest_size=20).hexdigest()[1:]
+
+
+def key_of_login(name: str, account: Account) -> str:
+    """The stand-in for a public key of a user who has logged in. It changes with each password, which invalidates the tokens and the writes still in flight."""
+    return LOGIN + hashlib.blake2b(name.encode(), key=account.secret, digest_size=19).hexdigest()
+
+
+def why_unknown(key: str) -> str | None:
+    """The details of the error Unauthenticated for a credential that is not in the index."""
+    if key == ANONYMOUS:
+        return NO_CREDENTIALS
+    return INVALID_TOKEN if key.startswith(LOGIN) else None
 
 
 class User(NamedTuple):
@@ -66,77 +81,39 @@ class User(NamedTuple):
         return cls(found["admin"], found["keys"], tuple(found["read"]), tuple(found["write"]))
 
 
-class Paths:
-    """The keys that some paths cover."""
-
-    __slots__ = ("_keys", "_prefixes")
-
-    def __init__(self, paths: Iterable[str]) -> None:
-        prefixes, keys = [], []
-        for path in paths:
-            if path.endswith("*"):
-                prefixes.append(path[:-1])
-            elif path.endswith("/"):
-                prefixes.append(path)
-            else:
-                prefixes.append(path + "/")
-                keys.append(path)
-        self._prefixes = tuple(prefixes)
-        self._keys = frozenset(keys)
-
-    def cover(self, need: Need) -> bool:
-        """Whether they cover the key of this need, or all keys below it."""
-        key = need.key
-        is_below = key.startswith(self._prefixes) if isinstance(key, str) else begins(key, self._prefixes)
-        return is_below or (not need.below and key in self._keys)
-
-
-class Rights:
-    """What a user may do."""
-
-    __slots__ = ("admin", "read", "write", "writes")
-
-    def __init__(self, user: User) -> None:
-        self.admin = user.admin
-        self.writes = bool(user.write)
-        """Whether there is any key that the user may write."""
-        self.read = Paths(user.read + user.write)
-        self.write = Paths(user.write)
-
-    def lacks(self, wanted: Iterable[Need]) -> Need | None:
-        """The first need that these rights do not cover."""
-        for need in wanted:
-            if not self._cover(need):
-                return need
-        return None
-
-    def _cover(self, need: Need) -> bool:
-        if self.admin:
-            return need.right != needs.NODE
-        if need.right == needs.READ:
-            return self.read.cover(need)
-        if need.right == needs.ANY_WRITE:
-            return self.writes
-        return need.right == needs.WRITE and self.write.cover(need)
-
-
 class Holder(NamedTuple):
-    """One key of a user, and what its holder may do."""
+    """One credential of a user, and what it permits."""
 
     user: str
     name: str
+    """The owner of an access key; empty for a certificate or a token."""
     rights: Rights
+    follows_etcd: bool = False
+    """Whether etcd's rules for leases apply (`lease_access.py`): a certificate or a token, from feature level 3 on."""
+
+    def lacks(self, op: str, arguments: tuple[Any, ...]) -> Need | None:
+        """The first need of a client's operation that this holder's permissions do not cover."""
+        operation = OPERATIONS[op]
+        if self.rights.admin and operation.kind != INTERNAL:
+            return None
+        return self.rights.lacks(operation.needs(arguments), self.follows_etcd)
 
 
 class Users:
-    """All users, by name, and their keys."""
+    """All users, and the index of their credentials."""
 
     def __init__(self) -> None:
         self.by_name: dict[str, User] = {}
+        """The users that have a record."""
+        self.accounts = Accounts(self.by_name)
         self.by_key: dict[str, Holder] = {}
-        """By public key, and by `key_of_user`."""
+        """By public key, `key_of_user`, `key_of_login` and ANONYMOUS."""
         self.changes = 0
-        """Number of changes that were applied here. While it stays the same, nobody has lost a right."""
+        """Number of changes that were applied here. While it stays the same, no user has lost a permission."""
+        self._has_roles = False
+        self._keys_of: dict[str, list[str]] = {}
+        """By user: its entries in `by_key`."""
+        self._index(())
 
     @classmethod
     def of(cls, history: History, prefix: str) -> Users:
@@ -148,20 +125,51 @@ class Users:
             users.replace(str(key).removeprefix(prefix), User.from_json(value))
         return users
 
+    def use_accounts(self, accounts: Accounts) -> None:
+        """Add accounts and roles, when the state reaches feature level 3 or is loaded at that level."""
+        accounts.recorded = self.by_name
+        self.accounts, self._has_roles = accounts, True
+        self._index(self.names())
+
+    def names(self) -> list[str]:
+        """The names of all users, sorted."""
+        return sorted(self.by_name.keys() | self.accounts.by_name.keys())
+
     def replace(self, name: str, user: User | None) -> None:
-        """The record of a user has changed; None: it was deleted."""
-        self.changes += 1
-        before = self.by_name.pop(name, None)
-        if before is not None:
-            for key in (*before.keys.values(), key_of_user(name)):
-                del self.by_key[key]
+        """The record of a user has changed; None: it was deleted, or never existed."""
         if user is None:
-            return
-        self.by_name[name] = user
-        rights = Rights(user)
-        for holder, key in user.keys.items():
-            self.by_key[key] = Holder(name, holder, rights)
-        self.by_key[key_of_user(name)] = Holder(name, "", rights)
+            self.by_name.pop(name, None)
+        else:
+            self.by_name[name] = user
+        self._index((name,))
+
+    def change_accounts(self, op: str, arguments: tuple[Any, ...]) -> None:
+        """Apply one of `Accounts.COMMANDS`. Raises InvalidArgument."""
+        self._index(Accounts.COMMANDS[op](self.accounts, *arguments))
+
+    def _index(self, names: Iterable[str]) -> None:
+        self.changes += 1
+        if self.accounts.is_enabled:
+            self.by_key.pop(ANONYMOUS, None)
+        else:
+            self.by_key[ANONYMOUS] = Holder("", "", Rights(admin=True))
+        for name in names:
+            for key in self._keys_of.pop(name, ()):
+                del self.by_key[key]
+            if name in self.by_name or name in self.accounts.by_name:
+                holders = self._holders(name)
+                self.by_key.update(holders)
+                self._keys_of[name] = list(holders)
+
+    def _holders(self, name: str) -> dict[str, Holder]:
+        user, account = self.by_name.get(name, User()), self.accounts.by_name.get(name, Account())
+        roles = {role: self.accounts.roles.get(role, ()) for role in account.roles}
+        rights = Rights(user.admin, user.read, user.write, roles if self._has_roles else None)
+        holders = {key: Holder(name, holder, rights) for holder, key in user.keys.items()}
+        holders[key_of_user(name)] = Holder(name, "", rights, self._has_roles)
+        if account.password_hash:
+            holders[key_of_login(name, account)] = holders[key_of_user(name)]
+        return holders
 
     # ---------------------------------------------------------------- changes
 
@@ -178,7 +186,9 @@ class Users:
         """The user with one more key. Raises InvalidArgument."""
         user = self.by_name.get(name)
         if user is None:
-            raise InvalidArgument(details=NO_USER)
+            if name not in self.accounts.by_name:
+                raise InvalidArgument(details=NO_USER)
+            user = self.with_rights(name, (), (), admin=False)
         if holder in user.keys:
             raise InvalidArgument(details=HOLDER_HAS_KEY)
         if key in self.by_key:
@@ -200,8 +210,8 @@ class Users:
         """Raise an error unless the holder of this key may do that now: Unauthenticated if the key was removed."""
         holder = self.by_key.get(key)
         if holder is None:
-            raise Unauthenticated
-        if holder.rights.lacks(OPERATIONS[op].needs(arguments)) is not None:
+            raise Unauthenticated(details=why_unknown(key))
+        if holder.lacks(op, arguments) is not None:
             raise PermissionDenied
 
     def may_read(self, reader: str, key: AnyKey) -> bool:

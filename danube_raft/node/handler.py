@@ -93,8 +93,30 @@ Envelope = tuple[bytes, ...]
 
 
 EVERYBODY = b"*"
-"""In place of the name of a user: a client that may do everything."""
+"""In place of a caller's credentials: a process of the node itself, which may do everything."""
 _BEHALF = b"\0for "
+
+
+class Credentials(NamedTuple):
+    """What a client of the etcd port has presented. The kv-server decides which user that is (`kv_server/access.py`)."""
+
+    is_open: bool
+    """Whether the client may do everything while authentication is disabled."""
+    token: bytes = b""
+    """Contains no space."""
+    name: bytes = b""
+    """The common name in its verified certificate."""
+
+    def pack(self) -> bytes:
+        """The argument `user` of `on_behalf`."""
+        assert b" " not in self.token, "the rest of the token would be taken for a verified name"
+        return b"%d %b %b" % self
+
+    @classmethod
+    def unpack(cls, packed: bytes) -> Credentials:
+        """The reverse of `pack`. Any other bytes give no credentials."""
+        is_open, token, name = (*packed.split(b" ", 2), b"", b"")[:3]
+        return cls(is_open == b"1", token, name)
 
 
 def on_behalf(user: bytes, host: bytes = b"") -> bytes:

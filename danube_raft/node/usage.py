@@ -68,9 +68,11 @@ def key_of(request: Request) -> str:
     elif op in ("watch", "watch_poll"):
         key = next(iter(request[ARGS]), "") if type(request[ARGS]) is tuple else request[ARGS]
         key = key or ALL_KEYS
+    elif op == "watch_range":
+        key = request[ARGS] or ALL_KEYS
     elif op == "allocate_id":
         key = COUNTERS + request[ARGS]
-    elif op == "txn":
+    elif op in ("txn", "read_txn"):
         firsts = (first for step in (*request[ARGS + 1], *request[ARGS + 2]) for first in step[1:2])
         keys = (first for first in firsts if isinstance(first, str | bytes))
         key = next(keys, "")

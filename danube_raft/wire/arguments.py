@@ -42,6 +42,12 @@ ACTIONS = ("add", "promote", "demote", "remove", "transfer")
 NO_SPACE_ALARM = "nospace"
 CORRUPT_ALARM = "corrupt"
 
+READ_ACCESS, WRITE_ACCESS, FULL_ACCESS = ACCESSES = ("read", "write", "readwrite")
+"""What a role may permit on a range of keys, in the order of etcd's permission types."""
+MAX_NAME_BYTES = 512
+MAX_PASSWORD_HASH_BYTES = 256
+SECRET_BYTES = 32
+
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,99}")
 _Z85 = re.compile(r"[0-9A-Za-z.:+=^!/*?&<>()\[\]{}@%$#-]{40}")
 
@@ -220,6 +226,45 @@ def user_name(name: str, value: Any) -> None:
         raise InvalidArgument(
             f"{name} must have 1 to 100 letters, digits or any of . _ - and begin with none of these"
         )
+
+
+def is_user_name(value: str) -> bool:
+    """Whether a user with this name can have access keys and paths."""
+    return _NAME.fullmatch(value) is not None
+
+
+def name_or_empty(name: str, value: Any) -> None:
+    """The name of a user or role as etcd allows it, or an empty string."""
+    if type(value) is not str:
+        raise InvalidArgument(f"{name} must be a string")
+    prefix(name, value, MAX_NAME_BYTES)
+
+
+def any_name(name: str, value: Any) -> None:
+    """The name of a user or role as etcd allows it: any text."""
+    name_or_empty(name, value)
+    if not value:
+        raise InvalidArgument(f"{name} must not be empty")
+
+
+def password_hash(name: str, value: Any) -> None:
+    """A bcrypt hash; nil: no password. An empty or malformed hash matches no password."""
+    if value is not None and (type(value) is not bytes or len(value) > MAX_PASSWORD_HASH_BYTES):
+        raise InvalidArgument(
+            f"{name} must be nil or a bcrypt hash of at most {MAX_PASSWORD_HASH_BYTES} bytes"
+        )
+
+
+def secret(name: str, value: Any) -> None:
+    """Random bytes from which tokens are derived."""
+    if type(value) is not bytes or len(value) != SECRET_BYTES:
+        raise InvalidArgument(f"{name} must be {SECRET_BYTES} random bytes")
+
+
+def permission_bound(name: str, value: Any) -> None:
+    """The key or the range end of a permission. It stays bytes, exactly as it was granted."""
+    binary(name, value)
+    _bytes(name, value, MAX_BOUND_BYTES)
 
 
 def public_key(name: str, value: Any) -> None:

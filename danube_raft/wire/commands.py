@@ -37,6 +37,8 @@ ARGUMENTS: Final = 4
 NO_SESSION: Final = 0
 PUBLIC_KEY_CHARS: Final = 40
 """Of a key in Z85."""
+ANONYMOUS: Final = "~"
+"""In place of a public key, from feature level 3 on: a client of the etcd port, which may do everything unless authentication is enabled."""
 
 _WRITES = {name: each for name, each in OPERATIONS.items() if each.kind in (WRITE, INTERNAL)}
 _EXTENDED = {name: each for name, each in _WRITES.items() if each.added}
@@ -115,4 +117,4 @@ def _checked(command: Any) -> Command | None:
 def _is_of_key(session: Any) -> bool:
     if type(session) is not tuple or tuple(map(type, session)) != (str, int):
         return False
-    return len(session[0]) == PUBLIC_KEY_CHARS
+    return len(session[0]) == PUBLIC_KEY_CHARS or session[0] == ANONYMOUS

@@ -10,6 +10,7 @@ from typing import Any
 
 from danube_raft.errors import ProtocolVersion
 from danube_raft.wire import transactions
+from danube_raft.wire.arguments import is_user_name
 from danube_raft.wire.byte_key import size_of
 from danube_raft.wire.client import ARGS, OP, Request
 from danube_raft.wire.limits import MAX_KEY_BYTES, MAX_STEPS, NEGATIVE_LEASES
@@ -19,7 +20,10 @@ MAX_NESTED = 10
 MAX_READ_RECORDS = 1_000
 MAX_READ_BYTES = 1 << 20
 """The limits of the same names in `limits.py`, below feature level 3."""
-OPERATIONS = frozenset(("alarm",))
+OPERATIONS = frozenset((
+    "alarm", "user_create", "user_password", "user_grant_role", "user_revoke_role", "role_add", "role_remove", "role_grant", "role_revoke",
+    "auth_enable", "auth_disable",
+))  # fmt: skip
 """The writes that feature level 3 adds."""
 _RANGE_ARGUMENTS = 13
 
@@ -31,6 +35,8 @@ def check(request: Request) -> None:
         raise _later(f"the operation {op}")
     if op == "compact" and arguments[1]:
         raise _later("a strict compaction")
+    if op == "user_remove" and not is_user_name(arguments[0]):
+        raise _later("a user with such a name")
     if _has_large_lease(arguments):
         raise _later("a lease ID from 2^63 on")
     if op == TXN:

@@ -4,8 +4,8 @@ Every operation declares a function from its checked arguments to its needs (`op
 arguments, so it gives the same answer at the node that receives a request and on every replica that applies the command.
 `kv/users.py` compares the needs with what a user may do.
 
-Where an operation reaches many keys, the need is the longest prefix that all of them share. So a right has to cover the whole
-span: nobody learns by a wide request what a narrow one would refuse.
+The permissions of a user must cover the whole range of an operation, so a wide request reveals nothing that a narrow one would not. A need
+names the range exactly, and also the longest prefix that its keys share: below feature level 3, only the prefix counts.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from danube_raft.wire.byte_key import AnyKey, bytes_of, key_of, next_key
 
 READ = "read"
 WRITE = "write"
-"""Includes the right to read the same keys."""
+"""A path that a user may write is also readable. A role may permit writing alone, so a write that reveals a value needs READ as well."""
 ANY_WRITE = "any write"
 """The right to write at least one key, whichever."""
 ADMIN = "admin"
@@ -27,11 +27,13 @@ NODE = "node"
 
 
 class Need(NamedTuple):
-    """A right, and the key for which it is needed; with `below`, every key that begins so."""
+    """A permission, and the key for which it is needed; with `below`, every key with that prefix."""
 
     right: str
     key: AnyKey = ""
     below: bool = False
+    span: tuple[AnyKey, AnyKey | None] | None = None
+    """The start and the end of the keys, if the operation reaches only a part of the prefix."""
 
 
 Arguments: TypeAlias = tuple[Any, ...]
@@ -54,12 +56,33 @@ node = _always(Need(NODE))
 write_anything = _always(Need(ANY_WRITE))
 """For users who may write at least one key. All that goes through the log needs this, since it costs every node time."""
 read_key, read_prefix = _first(READ), _first(READ, below=True)
-write_key, write_prefix = _first(WRITE), _first(WRITE, below=True)
+write_prefix = _first(WRITE, below=True)
+
+
+def write_key_with_prev(place: int) -> Needs:
+    """The first argument is a key. The flag at `place`, which a step may omit, requests the key's previous record."""
+
+    def needed(arguments: Arguments) -> tuple[Need, ...]:
+        if len(arguments) > place and arguments[place]:
+            return change_key(arguments)
+        return (Need(WRITE, arguments[0]),)
+
+    return needed
+
+
+def change_key(arguments: Arguments) -> tuple[Need, ...]:
+    """The first argument is a key, and the result depends on its value."""
+    return Need(WRITE, arguments[0]), Need(READ, arguments[0])
+
+
+def admin_unless_named(arguments: Arguments) -> tuple[Need, ...]:
+    """The first argument is the name of a user or role; empty: all. The node checks whether a named one is the sender's own."""
+    return () if arguments[0] else admin(arguments)
 
 
 def write_lock(arguments: Arguments) -> tuple[Need, ...]:
     """The first argument is the name of a lock, whose keys are below it."""
-    return (Need(WRITE, arguments[0] + "/", below=True),)
+    return Need(WRITE, arguments[0] + "/", below=True), Need(READ, arguments[0] + "/", below=True)
 
 
 def write_counter(arguments: Arguments) -> tuple[Need, ...]:
@@ -81,7 +104,12 @@ def span(right: str, start: AnyKey, end: AnyKey | None, prefix: AnyKey = "") -> 
             # This is how etcd's transactions read one key.
             return (Need(right, start),)
         prefix = max(prefix, shared_prefix(start, end), key=len)
-    return (Need(right, prefix, below=True),)
+    return (Need(right, prefix, below=True, span=(start, end)),)
+
+
+def read_span(arguments: Arguments) -> tuple[Need, ...]:
+    """The first argument is the first key, the second one the end."""
+    return span(READ, *arguments[:2])
 
 
 def read_range(arguments: Arguments) -> tuple[Need, ...]:
@@ -96,8 +124,9 @@ def read_step(arguments: Arguments) -> tuple[Need, ...]:
 
 
 def write_span(arguments: Arguments) -> tuple[Need, ...]:
-    """The first argument is the first key, the second one the end."""
-    return span(WRITE, arguments[0], arguments[1] if arguments[1:] else None)
+    """The arguments of the step `delete_range`, some of which may be left out."""
+    start, end, prev = (*arguments, None, None)[:3]
+    return span(WRITE, start, end) + (span(READ, start, end) if prev else ())
 
 
 def read_prefixes(arguments: Arguments) -> tuple[Need, ...]:

@@ -53,6 +53,11 @@ _TTL = Argument("ttl_ms", arguments.positive)
 _LEASE = Argument("lease", arguments.lease)
 _USER = Argument("name", arguments.user_name)
 _HOLDER = Argument("holder", arguments.user_name)
+_NAME = Argument("name", arguments.any_name)
+_ANY_NAME = Argument("name", arguments.name_or_empty, "")
+_ROLE = Argument("role", arguments.any_name)
+_PASSWORD = (Argument("password_hash", arguments.password_hash), Argument("secret", arguments.secret))
+_PERMITTED = (Argument("key", arguments.permission_bound), Argument("range_end", arguments.permission_bound))
 _INDEX = Argument("index", arguments.natural, 0)
 
 POLLS = frozenset(("watch_poll", "leadership_poll"))
@@ -60,13 +65,16 @@ POLLS = frozenset(("watch_poll", "leadership_poll"))
 
 OPERATIONS: dict[str, Operation] = {
     "put": Operation(
-        WRITE, (KEY, VALUE, PREV, LEASE), "mod_revision, version, previous record or nil", needs.write_key
+        WRITE,
+        (KEY, VALUE, PREV, LEASE),
+        "mod_revision, version, previous record or nil",
+        needs.write_key_with_prev(2),
     ),
     "put_with_ttl": Operation(
         WRITE,
         (KEY, VALUE, _TTL, PREV),
         "mod_revision, version, previous record or nil, whether it was only renewed",
-        needs.write_key,
+        needs.change_key,
     ),
     "delete": STEPS["delete"],
     "delete_prefix": STEPS["delete_prefix"],
@@ -79,7 +87,7 @@ OPERATIONS: dict[str, Operation] = {
             Argument("ttl_ms", arguments.optional_positive, None),
         ),
         "whether it was swapped, mod_revision, version, current record where it was not swapped or nil",
-        needs.write_key,
+        needs.change_key,
     ),
     "allocate_id": STEPS["allocate_id"],
     "txn": Operation(
@@ -170,7 +178,7 @@ OPERATIONS: dict[str, Operation] = {
         "mod_revision of the user's record",
         needs.admin,
     ),
-    "user_remove": Operation(WRITE, (_USER,), "number removed", needs.admin),
+    "user_remove": Operation(WRITE, (_NAME,), "number removed", needs.admin),
     "user_key_add": Operation(
         WRITE,
         (_USER, _HOLDER, Argument("key", arguments.public_key)),
@@ -178,6 +186,25 @@ OPERATIONS: dict[str, Operation] = {
         needs.admin,
     ),
     "user_key_remove": Operation(WRITE, (_USER, _HOLDER), "number removed", needs.admin),
+    "user_create": Operation(WRITE, (_NAME, *_PASSWORD), "nothing. Fails if the user exists", needs.admin),
+    "user_password": Operation(
+        WRITE, (_NAME, *_PASSWORD), "nothing. The user's tokens become invalid", needs.admin
+    ),
+    "user_grant_role": Operation(WRITE, (_NAME, _ROLE), "nothing", needs.admin),
+    "user_revoke_role": Operation(WRITE, (_NAME, _ROLE), "nothing", needs.admin),
+    "role_add": Operation(WRITE, (_ROLE,), "nothing", needs.admin),
+    "role_remove": Operation(WRITE, (_ROLE,), "nothing. Its users lose the role", needs.admin),
+    "role_grant": Operation(
+        WRITE,
+        (_ROLE, *_PERMITTED, Argument("access", arguments.one_of(*arguments.ACCESSES))),
+        "nothing. As in etcd, an empty `range_end` means the one key, and a zero byte means no end",
+        needs.admin,
+    ),
+    "role_revoke": Operation(WRITE, (_ROLE, *_PERMITTED), "nothing", needs.admin),
+    "auth_enable": Operation(
+        WRITE, (), "nothing. The etcd port requires credentials from now on", needs.admin
+    ),
+    "auth_disable": Operation(WRITE, (), "nothing", needs.admin),
     "expire": Operation(
         INTERNAL, (Argument("leases", arguments.pairs),), "number of leases that had expired", needs.node
     ),
@@ -194,9 +221,10 @@ OPERATIONS: dict[str, Operation] = {
     ),
     "announce": Operation(
         INTERNAL,
-        (Argument("etcd_url", arguments.text),),
-        "nothing. Where etcd's clients find the node that sends this; empty: nowhere",
+        (Argument("etcd_url", arguments.text), Argument("exposed", arguments.flag, False)),
+        "nothing. Where etcd's clients find the node that sends this (empty: nowhere), and whether other hosts reach it without an access key",
         needs.node,
+        added=1,
     ),
     "raise_feature_level": Operation(
         INTERNAL, (Argument("level", arguments.positive),), "nothing", needs.node
@@ -243,6 +271,24 @@ OPERATIONS: dict[str, Operation] = {
         "[key, value, version] of each match, continue token or nil, revision of the page",
         needs.read_prefix,
     ),
+    "user_list": Operation(
+        READ,
+        (_ANY_NAME,),
+        "map by name, of all users or of the named one: admin, keys, read, write, roles, has_password. Any user may name itself",
+        needs.admin_unless_named,
+    ),
+    "role_list": Operation(
+        READ,
+        (_ANY_NAME,),
+        "map by name, of all roles or of the named one: [key, range_end, access] of each permission. Any user may name its own roles",
+        needs.admin_unless_named,
+    ),
+    "user_login": Operation(
+        READ,
+        (_ANY_NAME,),
+        "whether authentication is enabled, password hash or nil, token or nil. Only for the node's etcd port, which verifies the password",
+        needs.admin,
+    ),
     "watch": Operation(
         WATCH,
         (_PREFIXES, *_STREAM),
@@ -252,6 +298,12 @@ OPERATIONS: dict[str, Operation] = {
     ),
     "watch_key": Operation(
         WATCH, (KEY, *_STREAM), "as watch, for this key and none that begins with it", needs.read_key
+    ),
+    "watch_range": Operation(
+        WATCH,
+        (Argument("start", arguments.bound), Argument("end", arguments.optional(arguments.bound)), *_STREAM),
+        "as watch, for the keys from `start` on and below `end`; nil: no end",
+        needs.read_span,
     ),
     "watch_credit": Operation(
         WATCH,
@@ -295,7 +347,7 @@ OPERATIONS: dict[str, Operation] = {
     "whoami": Operation(
         ADMIN,
         (),
-        "map: user, holder, admin, the paths that it may read and write, and client_port: the public keys of these ports",
+        "map: user, holder, admin, the paths that it may read and write, roles with their permissions if it has any, and client_port: the public keys of these ports",
         needs.nothing,
     ),
     "members": Operation(

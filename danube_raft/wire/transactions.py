@@ -84,9 +84,11 @@ STEPS: dict[str, Operation] = {
             Argument("keep_lease", arguments.flag, False),
         ),
         "mod_revision, version, previous record or nil",
-        needs.write_key,
+        needs.write_key_with_prev(2),
     ),
-    "delete": Operation(WRITE, (KEY, PREV), "number removed, previous record or nil", needs.write_key),
+    "delete": Operation(
+        WRITE, (KEY, PREV), "number removed, previous record or nil", needs.write_key_with_prev(1)
+    ),
     "delete_prefix": Operation(
         WRITE, (Argument("prefix", arguments.key),), "number removed", needs.write_prefix
     ),

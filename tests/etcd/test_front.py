@@ -16,7 +16,7 @@ from real_node import free_ports, until
 from danube_raft.errors import NoLeader, Overloaded, Unauthenticated, Uncertain
 from danube_raft.grpc.exchange import Caller
 from danube_raft.node.etcd import front, health
-from danube_raft.node.handler import EVERYBODY, on_behalf
+from danube_raft.node.handler import Credentials, on_behalf
 from tests.etcd.gateway import ask, leader_of
 from tests.etcd.test_guards import failure, play
 from tests.etcd.test_port import Call, FakeLink, record, reply
@@ -197,13 +197,12 @@ def port_for(user, is_admin=False, text=b"up 1\n"):
     return link, served, client
 
 
-@pytest.mark.parametrize(
-    ("user", "is_admin", "name"),
-    [("app", False, b"app"), ("*", False, b""), ("app", True, EVERYBODY), ("", True, EVERYBODY)],
-)
-def test_a_certificate_names_a_user_unless_all_are_admins(user, is_admin, name):
+@pytest.mark.parametrize(("user", "is_admin"), [("app", False), ("*", False), ("app", True), ("", True)])
+def test_a_certificate_names_a_user_unless_all_are_admins(user, is_admin):
     _, served, client = port_for(user, is_admin)
-    assert served._client(client.server.caller).user == on_behalf(name, b"host")
+    assert served._client(client.server.caller).user == on_behalf(
+        Credentials(is_admin, name=user.encode()).pack(), b"host"
+    )
 
 
 @pytest.mark.parametrize(

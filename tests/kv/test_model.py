@@ -480,6 +480,7 @@ class Comparison(RuleBasedStateMachine):
             puts=st.booleans(),
             latest=st.booleans(),
             exact=st.just(False),
+            span=st.none(),
         ),
     )
     def watch(self, prefixes, back, credit, options):

@@ -19,7 +19,11 @@ from danube_raft.wire import codec
 def rich():
     """A snapshot that has items in every section."""
     machine = grown()
-    machine.feature_level, machine.alarms = 3, Alarms((member, "nospace") for member in range(3))
+    machine.use_level(3)
+    machine.alarms = Alarms((member, "nospace") for member in range(3))
+    for name in "abc":
+        machine.users.change_accounts("user_create", (name, b"hash", b"s" * 32))
+        machine.users.change_accounts("role_add", (name,))
     data = whole(machine)
     assert min(next(codec.unpack_stream(data[1:]))[-1]) > 2
     return data

@@ -15,9 +15,10 @@ from danube_raft.errors import (
     Unauthenticated,
 )
 from danube_raft.kv import limits
+from danube_raft.kv.permissions import Paths, Rights
 from danube_raft.kv.relocation import relocate
 from danube_raft.kv.restorer import restore
-from danube_raft.kv.users import Paths, Rights, User, Users, key_of_user
+from danube_raft.kv.users import Users, key_of_user
 from danube_raft.wire import needs
 from danube_raft.wire.arguments import USERS
 from danube_raft.wire.entry import Configuration, pack_configuration
@@ -71,7 +72,7 @@ TEXT = st.text("/ab0\U0010ffff", max_size=5)
 
 @given(path=TEXT.filter(bool), key=TEXT, start=st.none() | TEXT, end=st.none() | TEXT, prefix=TEXT)
 def test_a_range_is_granted_only_if_every_key_in_it_is(path, key, start, end, prefix):
-    rights = Rights(User(read=(path,)))
+    rights = Rights(read=(path,))
     arguments = (prefix, None, None, None, False, False, False, start, end, False)
     inside = key.startswith(prefix) and (start is None or start <= key) and (end is None or key < end)
     if inside and rights.lacks(needs.read_range(arguments)) is None:
@@ -80,7 +81,7 @@ def test_a_range_is_granted_only_if_every_key_in_it_is(path, key, start, end, pr
 
 def test_a_range_over_what_is_below_a_path_is_granted():
     """And none that reaches further, as one in etcd did (GHSA-xg4h-6gfc-h4m8)."""
-    rights = Rights(User(read=("/t",)))
+    rights = Rights(read=("/t",))
     for prefix, start, end in (
         ("", "/t/", "/t0"),
         ("/t/", None, None),

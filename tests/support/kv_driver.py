@@ -9,7 +9,6 @@ from danube_raft.kv import reads
 from danube_raft.kv.events import ALL, EventOptions, Selection, poll
 from danube_raft.kv.limits import FEATURE_LEVEL
 from danube_raft.kv.machine import Machine
-from danube_raft.kv.reserved import reserved_at
 from danube_raft.kv.results import explain
 from danube_raft.kv.watches import Watches
 from danube_raft.wire import client, codec
@@ -20,6 +19,7 @@ from danube_raft.wire.entry import KIND_BATCH, KIND_NOOP, NO_ORIGIN, Entry
 NODE = 7
 WALL_MS = 1_700_000_000_000
 BOUNDS = reads.Bounds(5_000, 1 << 20)
+ACCOUNTS = ("by_name", "roles", "is_enabled", "revision", "exposed")
 CREDIT = 1 << 30
 
 
@@ -55,6 +55,7 @@ def dump(machine):
             for x in leases.all()
         ],
         "alarms": machine.alarms.active,
+        "accounts": [getattr(machine.users.accounts, name) for name in ACCOUNTS],
         "next_lease": leases.next_id,
         "feature_level": machine.feature_level,
         "sessions": [
@@ -77,7 +78,7 @@ class Driver:
         self.machine = Machine()
         self.twin = Machine()
         for machine in (self.machine, self.twin):
-            machine.feature_level, machine.reserved = level, reserved_at(level)
+            machine.use_level(level)
         self.watches = Watches(self.machine.history)
         self.now = 1_000
         self.seq = 0

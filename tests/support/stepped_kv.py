@@ -129,10 +129,10 @@ class SteppedKv(SteppedHandler):
 
     # ---------------------------------------------------------------- clients
 
-    def send(self, op, number, *args, key="", **header):
+    def send(self, op, number, *args, key="", envelope=ENVELOPE, **header):
         """A client's request arrives; the next turn takes it. `key` is the public key of its connection."""
         body = pack_request(op, number, *args, **header)
-        self.kv.receive(CLIENTS, FromClient(ENVELOPE, body, key), self.now)
+        self.kv.receive(CLIENTS, FromClient(envelope, body, key), self.now)
 
     def ask(self, op, number, *args, **header):
         self.send(op, number, *args, **header)

@@ -155,6 +155,9 @@ def test_kinds_say_which_way_a_request_goes():
         "range",
         "get_children",
         "get_bulk",
+        "user_list",
+        "role_list",
+        "user_login",
     }
     assert set(kinds.values()) == {WRITE, INTERNAL, READ, WATCH, ADMIN}
     assert client.kind_of("nonsense") is client.kind_of(5) is client.kind_of(("put",)) is None

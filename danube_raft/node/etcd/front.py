@@ -30,7 +30,7 @@ from danube_raft.node.etcd.health import Health
 from danube_raft.node.etcd.messages import METHODS, Method
 from danube_raft.node.etcd.metrics import Metrics, serve_metrics
 from danube_raft.node.etcd.service import Client, Service, serve_once
-from danube_raft.node.handler import EVERYBODY, on_behalf
+from danube_raft.node.handler import EVERYBODY, Credentials, on_behalf
 from danube_raft.node.transport.node_link import NodeLink, Reply
 from danube_raft.wire.client import R_RESULT, R_STATUS
 
@@ -107,7 +107,7 @@ class Front:
             "/grpc.health.v1.Health/Check": partial(serve_once, self._health.check),
             "/grpc.health.v1.Health/Watch": self._health.watch,
         }
-        self._prober = Client(link, on_behalf(EVERYBODY if has_keys else b""))
+        self._prober = Client(link, on_behalf(EVERYBODY))
         """Runs the health checks, which reveal no data and so need no permission of the caller."""
         self.has_leader = True
         self._clients: dict[Caller, Client] = {}
@@ -190,9 +190,14 @@ class Front:
         if client is None:
             if len(self._clients) >= CLIENTS_KEPT:
                 self._clients.clear()
-            client = Client(self._link, on_behalf(self._name(caller.user), caller.host.encode()))
+            client = Client(self._link, on_behalf(self._credentials(caller).pack(), caller.host.encode()))
             self._clients[caller] = client
         return client
+
+    def _credentials(self, caller: Caller) -> Credentials:
+        # With a cluster key and without certificates, the port listens on loopback only.
+        is_open = not self._has_keys or caller.user is None or self._link.config.etcd_certificates_admin
+        return Credentials(is_open, name=(caller.user or "").encode())
 
     def _name(self, user: str | None) -> bytes:
         """For whom the node serves a client with this name in its certificate."""

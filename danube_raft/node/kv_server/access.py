@@ -1,4 +1,6 @@
-"""What the sender of a request may do on a node that runs with keys. On a node without keys, nothing here is used.
+"""Who sends a request, and what that sender may do.
+
+On a node with a cluster key, every request is checked. Without one, only the requests of the etcd port's clients are.
 
 A connection proves its key once, but rights change while it lives. So each request is checked twice against the present state:
 
@@ -18,27 +20,35 @@ import logging
 from collections.abc import Callable
 
 from danube_raft.errors import DanubeRaftError, NoLeader, PermissionDenied, Unauthenticated
-from danube_raft.kv.users import Holder, Rights, User, key_of_user
-from danube_raft.node.handler import EVERYBODY, Envelope, behalf_of
+from danube_raft.kv.permissions import Rights
+from danube_raft.kv.users import INVALID_TOKEN, NO_CREDENTIALS, Holder, User, key_of_user, why_unknown
+from danube_raft.node.handler import EVERYBODY, Credentials, Envelope, behalf_of
 from danube_raft.node.kv_server.service import ClientRequest, Replica, Service
+from danube_raft.node.kv_server.tokens import Tokens
 from danube_raft.node.logs import LINES_MAX, LineLimit
 from danube_raft.node.troubles import NOT_CAUGHT_UP
 from danube_raft.wire import needs
 from danube_raft.wire.client import ARGS, CLIENT_ID, OP, SERIAL, needs_serial
-from danube_raft.wire.commands import Command, command_of, command_of_key
+from danube_raft.wire.commands import ANONYMOUS, Command, command_of, command_of_key
 from danube_raft.wire.entry import unpack_configuration
 from danube_raft.wire.keys import NodeKeys
 from danube_raft.wire.needs import Need
-from danube_raft.wire.operations import OPERATIONS
 
 PATHS_NAMED = 5
 """Paths of a user that the text of a refusal names."""
 
 EVERYTHING = User(admin=True, read=("*",), write=("*",))
-ADMIN = Holder("", "", Rights(EVERYTHING))
+ADMIN = Holder("", "", Rights(admin=True))
 """The holder of a key that every node knows as an admin's, or anybody where the cluster runs without keys."""
 NOTHING = User()
-MEMBER = Holder("", "", Rights(NOTHING))
+MEMBER = Holder("", "", Rights())
+NO_SENDER = "~none"
+"""The key of a client of the etcd port that needs credentials and has presented none. No user has it."""
+_UNKNOWN = {
+    None: "this key is unknown here: it was removed, or belongs to another cluster; or no user has the name in the certificate",
+    NO_CREDENTIALS: "the client has presented neither a token nor a certificate",
+    INVALID_TOKEN: "the token is not valid: its user was removed or has another password",
+}
 
 log = logging.getLogger("danube_raft.kv_server")
 
@@ -58,35 +68,46 @@ class Access(Service):
         self._more_refusals = 0
         """How many others there were."""
         self._lines = LineLimit(log, "refused %d more requests for lack of rights")
-        if self.has_keys:
-            replica.check = self.check
+        self.tokens = Tokens(replica.identity.cluster_id, keys)
+        replica.check = self.check
 
     # ---------------------------------------------------------------- who
 
     def sender(self, envelope: Envelope, key: str) -> str:
-        """The key whose rights count for a message. The etcd process has the key of this node, and names the user for whom it asks."""
-        user = behalf_of(envelope)[0] if key == self._replica.identity.key else b""
+        """The key whose permissions count for a message. The etcd process uses this node's key, and names its client's credentials."""
+        user = behalf_of(envelope)[0] if not self.has_keys or key == self._replica.identity.key else b""
+        if not user:
+            return key
         if user == EVERYBODY:
             return next(iter(self._admins), key)
-        return key_of_user(user.decode(errors="replace")) if user else key
+        is_open, token, name = Credentials.unpack(user)
+        users = self._replica.machine.users
+        is_enabled = users.accounts.is_enabled
+        if is_open and not is_enabled:
+            return ANONYMOUS
+        if token and (is_enabled or not name):
+            return self.tokens.login_of(token, users)
+        if name:
+            return key_of_user(name.decode(errors="replace"))
+        return NO_SENDER
 
     def name(self, key: str) -> str:
-        """The user with this key, for people; empty where the node runs without keys."""
-        holder = self.find(key) if self.has_keys else None
+        """The user with this key, for people; empty if the sender needs no credentials."""
+        holder = self.find(key) if self.has_keys or key not in ("", ANONYMOUS) else None
         if holder is None:
             return ""
         if holder.user:
             return holder.user if holder.name in ("", holder.user) else f"{holder.user} ({holder.name})"
-        return "admin" if holder is ADMIN else "node"
+        return "admin" if holder.rights.admin else "node"
 
     def may_name_host(self, key: str) -> bool:
         """Whether to believe the host that an envelope names. `key` is what `sender` has returned: no user may pass its load off as another's."""
-        holder = self.find(key) if self.has_keys else ADMIN
-        return holder is not None and (not holder.user or key == key_of_user(holder.user))
+        holder = self.find(key)
+        return holder is not None and not holder.name
 
     def find(self, key: str) -> Holder | None:
         """Who has this public key; None: nobody that this node knows."""
-        if key in self._admins:
+        if key in self._admins or not (key or self.has_keys):
             return ADMIN
         return self._replica.machine.users.by_key.get(key) or (MEMBER if self._is_member(key) else None)
 
@@ -109,35 +130,32 @@ class Access(Service):
         """Who has this public key. Raises Unauthenticated."""
         found = self.find(key)
         if found is None:
-            raise self._refused(
-                "unauthenticated",
-                Unauthenticated(
-                    "this key is unknown here: it was removed, or belongs to another cluster; or no user has the name in the certificate"
-                ),
-            )
+            details = NO_CREDENTIALS if key == NO_SENDER else why_unknown(key)
+            raise self._refused("unauthenticated", Unauthenticated(_UNKNOWN[details], details))
         return found
 
     def is_admin(self, request: ClientRequest) -> bool:
         """Whether the sender may do everything."""
-        holder = ADMIN if not self.has_keys else self.find(request.key)
+        holder = self.find(request.key)
         return holder is not None and holder.rights.admin
 
     def _whoami(self, request: ClientRequest, now: int) -> None:  # noqa: ARG002
-        holder = self.holder(request.key) if self.has_keys else ADMIN
+        holder = self.holder(request.key)
         user = self._user(holder)
         found = {
             "user": holder.user,
             "holder": holder.name,
-            "admin": user.admin,
+            "admin": holder.rights.admin,
             "read": user.read,
             "write": user.write,
             "client_port": self._client_ports,
         }
-        self._replica.answer(request, (found,))
+        roles = holder.rights.roles
+        self._replica.answer(request, ({**found, "roles": roles} if roles else found,))
 
     def _user(self, holder: Holder) -> User:
         if holder.user:
-            return self._replica.machine.users.by_name[holder.user]
+            return self._replica.machine.users.by_name.get(holder.user, NOTHING)
         return EVERYTHING if holder.rights.admin else NOTHING
 
     # ---------------------------------------------------------------- may it
@@ -146,7 +164,7 @@ class Access(Service):
         """Raise Unauthenticated or PermissionDenied if the sender may not do this now."""
         holder, fields = self.holder(request.key), request.fields
         op = fields[OP]
-        lacking = holder.rights.lacks(OPERATIONS[op].needs(fields[ARGS:]))
+        lacking = holder.lacks(op, fields[ARGS:])
         if lacking is None:
             return
         # A write that was applied before the rights changed gets its result, which the state machine knows. Any other request
@@ -163,8 +181,9 @@ class Access(Service):
         )
 
     def command(self, request: ClientRequest) -> Command:
-        """The command of a write. Only that of the cluster's admin names no key."""
-        if self.holder(request.key) is ADMIN:
+        """The command of a write. Only that of the cluster's admin names no key, and below feature level 3 that of an anonymous client."""
+        is_plain = request.key == ANONYMOUS and self._replica.machine.feature_level < 3
+        if is_plain or self.holder(request.key) is ADMIN:
             return command_of(request.fields)
         return command_of_key(request.fields, request.key)
 
@@ -197,12 +216,17 @@ class Access(Service):
 def _denial(holder: Holder, user: User, op: str, lacking: Need) -> str:
     """What the user may not do, and what it may do instead."""
     who = f"user {holder.user}" if holder.user else "a node"
-    right, needed, below = lacking
+    right, needed, below, span = lacking
     key = needed if isinstance(needed, str) else repr(bytes(needed))
     if right == needs.ANY_WRITE:
         return f"{who} may not use {op}: it may write no key"
     if right not in (needs.READ, needs.WRITE):
         return f"{who} may not use {op}: only admins may"
+    if holder.rights.roles:
+        what = (
+            f"the keys from {span[0]!r} below {span[1]!r}" if span else f"the prefix {key}" if below else key
+        )
+        return f"{who} may not {right} {what}; its roles are {_listed(tuple(holder.rights.roles))}"
     if below and holder.rights.lacks((Need(right, key), Need(right, key + "/", below=True))) is None:
         return (
             f"{who} may {right} {key} and what is below; the prefix {key} also covers {key}2: ask for {key}/"

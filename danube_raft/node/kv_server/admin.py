@@ -43,6 +43,8 @@ FOR_USERS = (
     "version",
     "feature_level",
     "alarms",
+    "auth_enabled",
+    "auth_revision",
 )
 """The fields of `status` for users who are no admins: they show which node leads, and how far this one lags."""
 
@@ -267,7 +269,8 @@ class LeadershipService(Service):
 class Announcement(Service):
     """Tells the cluster where etcd's clients find this node, so that any node can list the addresses of all.
 
-    The address is part of the state. This node proposes its own whenever that is not what the configuration says.
+    It also announces whether this node is exposed, which prevents enabling authentication. Both are part of the state. This node proposes
+    its own values whenever the state differs from its configuration.
     """
 
     def __init__(self, replica: Replica, writes: WriteService) -> None:
@@ -284,9 +287,14 @@ class Announcement(Service):
     def turn(self, now: int) -> None:
         """See Service: compare the state with the configuration."""
         machine, role = self._replica.machine, self._replica.role
-        if machine.etcd_urls.get(self._replica.identity.node_id, "") == self._url:
+        node_id, is_exposed = self._replica.identity.node_id, self._replica.config.is_exposed
+        has_url = machine.etcd_urls.get(node_id, "") == self._url
+        if has_url and (node_id in machine.users.accounts.exposed) == is_exposed:
             self.wake(NEVER)
             return
-        if machine.feature_level > 1 and role.is_member and role.leader_id:
-            self._writes.propose("announce", self._url)
+        if role.is_member and role.leader_id:
+            if machine.feature_level > 2:
+                self._writes.propose("announce", self._url, is_exposed)
+            elif machine.feature_level == 2 and not has_url:
+                self._writes.propose("announce", self._url)
         self.wake(now + ANNOUNCE_MS)

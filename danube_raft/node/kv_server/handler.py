@@ -53,6 +53,7 @@ from danube_raft.node.kv_server.requests import Bodies
 from danube_raft.node.kv_server.service import ClientRequest, Replica, Service
 from danube_raft.node.kv_server.snapshot_files import SnapshotFiles
 from danube_raft.node.kv_server.snapshots import SnapshotService
+from danube_raft.node.kv_server.user_queries import UserQueries
 from danube_raft.node.kv_server.watches import WatchService
 from danube_raft.node.kv_server.writes import WriteService
 from danube_raft.wire import local
@@ -116,7 +117,7 @@ class KvServer(Handler):
         self.access = Access(replica, boot.keys, lambda: self.admission.caught_up)
         self.writes = WriteService(replica, self.access, queue)
         self.deletes = DeleteService(replica, self.writes)
-        self.reads = ReadService(replica, queue)
+        self.reads = ReadService(replica, queue, UserQueries(replica, self.access).answers)
         self._status = StatusService(replica, boot.pid, self.report, self.access, host)
         self._usage = UsageService(replica, queue, self.access, self.watches, host)
         self._services: tuple[Service, ...] = (
@@ -242,15 +243,16 @@ class KvServer(Handler):
 
     def _from_client(self, message: FromClient, now: int) -> None:
         envelope, body, key, descriptor = message
-        if self.access.has_keys:
+        if len(envelope) > 2:
             key = self.access.sender(envelope, key)
+        is_checked = self.access.has_keys or key != ""
         requests, trouble = self._bodies.split(body)
         replica = self.replica
         replica.requests += len(requests)
         replica.received_bytes += len(body)
         for raw, size in requests:
             try:
-                if self.access.has_keys:
+                if is_checked:
                     self.access.holder(key)
                 fields = check(raw)
                 if fields[OP] not in self._operations:
@@ -273,7 +275,7 @@ class KvServer(Handler):
         """Serve a request, let it wait, or refuse it."""
         try:
             self.admission.check(request)
-            if self.access.has_keys:
+            if request.key:
                 self.access.check(request)
             self.admission.check_space(request)
             self._operations[request.fields[OP]](request, now)
@@ -349,6 +351,8 @@ class KvServer(Handler):
             "feature_level": machine.feature_level,
             "full": machine.state_bytes >= limits.MAX_STATE_BYTES,
             "alarms": machine.alarms.active,
+            "auth_enabled": machine.users.accounts.is_enabled,
+            "auth_revision": machine.users.accounts.revision,
             "leases": len(machine.leases),
             "sessions": len(machine.sessions),
             "proposals_applied": self._applied_entries,

@@ -17,7 +17,7 @@ client, not for all that one of them has sent. Requests get half of the budget a
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any
 
 from danube_raft.errors import DanubeRaftError, NoLeader, Timeout
@@ -37,6 +37,9 @@ Need = tuple[int, int]
 
 Read = Callable[[ClientRequest, int], None]
 """Serves a request at this time, and reports to `spend` what it took. An error that it raises is the answer."""
+
+Query = Callable[[ClientRequest], tuple[tuple[Any, ...], int]]
+"""Serves a read of the state outside the key space. Returns the result, and the number of items that it has visited."""
 
 REQUEST_WORK = 20
 """What a request costs in addition, in keys."""
@@ -125,8 +128,9 @@ class ReadQueue(Service):
 class ReadService(Service):
     """Decides when a read may be answered, and answers it."""
 
-    def __init__(self, replica: Replica, queue: ReadQueue) -> None:
+    def __init__(self, replica: Replica, queue: ReadQueue, queries: Mapping[str, Query]) -> None:
         config = replica.config
+        self._queries = queries
         self.operations = {op: self.read for op, declared in OPERATIONS.items() if declared.kind == READ}
         self.messages = {ReadReady: self._confirmed}
         self._replica = replica
@@ -246,6 +250,11 @@ class ReadService(Service):
         """Answer from the state as it is now. Raises Timeout, and the errors of the read."""
         if now >= request.deadline:
             raise Timeout("other reads kept this node busy until the deadline; try again shortly")
+        if request.fields[OP] in self._queries:
+            fields, work = self._queries[request.fields[OP]](request)
+            self._queue.spend(work, 0)
+            self._replica.answer(request, fields)
+            return
         try:
             fields, keys, size, rest = pages.answer(
                 self._replica.machine.history, request.fields, self._bounds

@@ -148,8 +148,8 @@ class Replica:
         """When to call `turn` of each service next, in monotonic ms. In the order of the calls."""
         self.listeners: dict[Service, None] = {}
         """The services that listen, as an ordered set."""
-        self.check: Callable[[ClientRequest], None] | None = None
-        """Raises an error if the sender has lost the right to this (`access.py`). None: the node runs without keys."""
+        self.check: Callable[[ClientRequest], None] = lambda _: None
+        """Raises an error if the sender has lost the permission for a request (`access.py`)."""
 
     def send(self, *messages: local.Message) -> None:
         """Send messages to consensus at the end of this turn."""
@@ -158,7 +158,7 @@ class Replica:
 
     def answer(self, request: ClientRequest, result: tuple[Any, ...]) -> None:
         """Answer a request from the state as it is now, unless its sender has lost the right to it."""
-        if self.check is not None:
+        if request.key:
             try:
                 self.check(request)
             except DanubeRaftError as error:

@@ -34,6 +34,7 @@ from danube_raft.node.kv_server.reads import ReadQueue
 from danube_raft.node.kv_server.service import ClientRequest, Quota, Replica, Service, Waiting
 from danube_raft.wire.client import ARGS, FRAME_PROGRESS, OP, REQUEST_ID, STATUS_OK, Request
 from danube_raft.wire.limits import REQUEST_MS
+from danube_raft.wire.needs import shared_prefix
 
 REPORT_EVERY_MS = 100
 NOWHERE = -1
@@ -65,6 +66,7 @@ class WatchService(Service):
         self.operations = {
             "watch": self._watch,
             "watch_key": self._watch,
+            "watch_range": self._watch,
             "watch_poll": self._watch_poll,
             "watch_credit": self._credit,
             "watch_cancel": self._cancel,
@@ -130,14 +132,18 @@ class WatchService(Service):
     # ---------------------------------------------------------------- requests
 
     def _watch(self, request: ClientRequest, now: int) -> None:
-        prefixes, from_revision, credit, *options = request.fields[ARGS:]
+        arguments, span = request.fields[ARGS:], None
+        if request.fields[OP] == "watch_range":
+            start, end = span = arguments[:2]
+            arguments = shared_prefix(start, end) if end is not None and start < end else "", *arguments[2:]
+        prefixes, from_revision, credit, *options = arguments
         connection = request.envelope[0]
         key = (request.envelope, request.fields[REQUEST_ID])
         mine = self._by_connection.get(connection, set())
         if len(mine) >= self._config.watches_per_connection_max:
             raise Overloaded(f"this connection has {len(mine)} watches already, which is the limit")
         credit = min(credit, self._config.watch_credit_max_bytes)
-        chosen = EventOptions(*options)._replace(exact=request.fields[OP] == "watch_key")
+        chosen = EventOptions(*options)._replace(exact=request.fields[OP] == "watch_key", span=span)
         first = self._watches.add(key, prefixes, from_revision, credit, chosen)
         is_relayed = any(behalf_of(request.envelope))
         watch = self._open[key] = _OpenWatch(request, now, min(first - 1, self._revision), is_relayed)
@@ -245,8 +251,7 @@ class WatchService(Service):
         if events or more or now >= request.deadline:
             self._replica.answer(request, (events, after_revision, more))
             return
-        if self._replica.check is not None:
-            self._replica.check(request)
+        self._replica.check(request)
         self._polls.add(after_revision, request)
         self.listen()
         self.wake(request.deadline)
@@ -294,12 +299,9 @@ class WatchService(Service):
     def _check_rights(self) -> None:
         """Users have changed: end the watches and polls that the rights of their users no longer cover."""
         self._users_changes = self._replica.machine.users.changes
-        check = self._replica.check
-        if check is None:
-            return
         for key, watch in list(self._open.items()):
             try:
-                check(watch.request)
+                self._replica.check(watch.request)
             except DanubeRaftError as error:
                 self._replica.refuse(watch.request, error)
                 self._drop(key)

@@ -360,7 +360,7 @@ class WriteService(Service):
 
     def command(self, request: ClientRequest) -> Command:
         """The command of a request."""
-        return self._access.command(request) if self._access.has_keys else command_of(request.fields)
+        return self._access.command(request) if request.key else command_of(request.fields)
 
     def reading_write(self, request: ClientRequest, now: int) -> None:
         """Propose a write that may return much more than it takes to request it, and that may read as much as a listing.

@@ -19,8 +19,7 @@ from wire_samples import REQUESTS
 from danube_raft import errors
 from danube_raft.errors import PermissionDenied, Unauthenticated
 from danube_raft.kv.limits import FEATURE_LEVEL
-from danube_raft.kv.reserved import reserved_at
-from danube_raft.kv.users import Paths
+from danube_raft.kv.permissions import Paths
 from danube_raft.node.handler import KV
 from danube_raft.node.logs import LINES_MAX, WINDOW_MS
 from danube_raft.wire import local, needs
@@ -48,16 +47,19 @@ LEAST = {
          "lease_grant", "lease_keep_alive", "lease_revoke", "lease_time_to_live", "lease_list"),
         WRITER,
     ),
-    **dict.fromkeys(("get", "read_txn", "range", "get_children", "get_bulk", "watch", "watch_key", "watch_poll", "lock_list"), READ),
+    **dict.fromkeys(("get", "read_txn", "range", "get_children", "get_bulk", "watch", "watch_key", "watch_range", "watch_poll", "lock_list"), READ),
     **dict.fromkeys(
         ("watch_credit", "watch_cancel", "watch_progress", "watch_positions", "leadership_poll", "members", "member_history", "status", "whoami"),
         ANY,
     ),
     **dict.fromkeys(
         ("compact", "alarm", "digest", "digest_reports", "snapshot_take", "snapshot_chunk", "change_members",
-         "diagnostics", "usage", "user_set", "user_remove", "user_key_add", "user_key_remove"),
+         "diagnostics", "usage", "user_set", "user_remove", "user_key_add", "user_key_remove",
+         "user_create", "user_password", "user_grant_role", "user_revoke_role", "role_add", "role_remove", "role_grant", "role_revoke",
+         "auth_enable", "auth_disable", "user_list", "role_list"),
         ADMINS,
     ),
+    "user_login": ADMINS + 2,
 }  # fmt: skip
 """By operation, written down once more: a wrong entry in `wire/operations.py` must not pass."""
 
@@ -65,7 +67,7 @@ LEAST = {
 @pytest.fixture
 def node(tmp_path):
     node = KeyedKv(tmp_path)
-    node.machine.feature_level, node.machine.reserved = FEATURE_LEVEL, reserved_at(FEATURE_LEVEL)
+    node.machine.use_level(FEATURE_LEVEL)
     return node
 
 
@@ -352,7 +354,7 @@ def test_whoami_and_status_tell_a_user_what_concerns_it(node):
         node.hear(local.StatusReply(asked.id, told))
     assert set(node.replies(3)[0][2]) == {
         "node_id", "cluster_id", "role", "leader_id", "term", "revision", "commit_index", "applied_index",
-        "version", "feature_level", "alarms",
+        "version", "feature_level", "alarms", "auth_enabled", "auth_revision",
     }  # fmt: skip
     assert node.replies(4)[0][2]["pids"] == {KV: 3}
 

@@ -8,7 +8,7 @@ from stepped import SteppedNode
 
 from danube_raft.errors import PermissionDenied
 from danube_raft.node import usage
-from danube_raft.node.handler import CLIENTS, FromClient, on_behalf
+from danube_raft.node.handler import CLIENTS, Credentials, FromClient, on_behalf
 from danube_raft.node.kv_server.admin import LOOKING_MS
 from danube_raft.wire.client import pack_request
 
@@ -126,7 +126,7 @@ def test_only_admins_look_and_no_user_passes_for_another_host(tmp_path):
     node.ask("usage", 3, key=ADMIN)
     node.receive(CLIENTS, FromClient(host("innocent"), pack_request("get", 4, "/a"), key))
     own = node.kv.replica.identity.key
-    certified = b"etcd", on_behalf(b"billing", b"host7"), b""
+    certified = b"etcd", on_behalf(Credentials(False, name=b"billing").pack(), b"host7"), b""
     node.receive(CLIENTS, FromClient(certified, pack_request("get", 5, "/a"), own))
     node.ask("usage", 6, key=ADMIN)
     found = node.replies(6)[0][2]

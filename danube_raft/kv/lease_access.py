@@ -1,0 +1,83 @@
+"""Who may use a lease. Admins may use every lease.
+
+With an access key, a user may use the leases that it has granted. Other leases appear not to exist.
+
+On the etcd port, the keys of the lease decide, as in etcd: joining, renewing and revoking need the permission to write all of them, and
+listing needs the permission to read them. A user with paths to write also keeps the use of its own leases, as in earlier releases.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from itertools import islice
+
+from danube_raft.errors import LeaseNotFound, PermissionDenied
+from danube_raft.kv import limits
+from danube_raft.kv.leases import Leases, LeaseState
+from danube_raft.kv.sessions import Owner
+from danube_raft.kv.users import Holder, Users
+from danube_raft.wire.needs import READ, WRITE, Need
+
+
+class LeaseAccess:
+    """The leases as the sender of one command may use them."""
+
+    __slots__ = ("_holder", "_leases")
+
+    def __init__(self, leases: Leases, users: Users, session: Owner) -> None:
+        self._leases = leases
+        holder = users.by_key[session[0]] if isinstance(session, tuple) else None
+        self._holder: Holder | None = None if holder is None or holder.rights.admin else holder
+        """None: an admin."""
+
+    @property
+    def owner(self) -> str:
+        """The owner of a lease that the sender grants; empty: an admin."""
+        return "" if self._holder is None else self._holder.user
+
+    def find(self, lease_id: int, right: str | None = WRITE) -> LeaseState | None:
+        """The lease, if it exists for the sender. Raises PermissionDenied unless etcd's rule grants `right` (None: any) on its keys."""
+        lease, holder = self._leases.get(lease_id), self._holder
+        if lease is None or holder is None:
+            return lease
+        is_own = lease.owner == holder.user
+        if not holder.follows_etcd:
+            return lease if is_own else None
+        if right is not None and not (is_own and holder.rights.has_write_paths):
+            _check_keys(holder, lease, right)
+        return lease
+
+    def get(self, lease_id: int, right: str | None = WRITE) -> LeaseState:
+        """As `find`, but raises LeaseNotFound."""
+        lease = self.find(lease_id, right)
+        if lease is None:
+            raise LeaseNotFound(details=lease_id)
+        return lease
+
+    def check_joinable(self, lease_id: int) -> None:
+        """Raise an error unless the sender may put keys under this lease. Call this before each such put."""
+        lease = self.get(lease_id)
+        if lease.private:
+            raise LeaseNotFound(details=lease_id)
+        if self._holder is None or lease.writable_with is not self._holder.rights:
+            lease.writable_with = None
+
+    def page(self, first: int) -> Iterator[LeaseState]:
+        """The next leases that the sender may list, from the ID `first` on. Raises PermissionDenied."""
+        holder = self._holder
+        if holder is None or not holder.follows_etcd or holder.rights.has_write_paths:
+            yield from islice(self._leases.since(first, self.owner), limits.LEASES_PAGE)
+            return
+        for lease in islice(self._leases.since(first, ""), limits.LEASES_PAGE):
+            _check_keys(holder, lease, READ)
+            yield lease
+
+
+def _check_keys(holder: Holder, lease: LeaseState, right: str) -> None:
+    """The result for WRITE is cached. Otherwise putting n keys under one lease would take n² steps."""
+    if right == WRITE and lease.writable_with is holder.rights:
+        return
+    if holder.rights.lacks(Need(right, key) for key in lease.keys) is not None:
+        raise PermissionDenied
+    if right == WRITE:
+        lease.writable_with = holder.rights

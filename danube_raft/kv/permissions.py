@@ -1,0 +1,130 @@
+"""What a user may do: the union of its paths and of the permissions of its roles.
+
+    /a      the key /a, and every key with the prefix /a/
+    /a/     every key with the prefix /a/
+    /a*     every key with the prefix /a
+    *       every key
+
+A path that may be written may also be read. A role's permission is for reading, for writing, or for both.
+
+From feature level 3 on, a request may span adjacent or overlapping paths and permissions. Below that level, one path must cover the whole
+prefix of a need, because replicas of older releases decide in that way.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from functools import cached_property
+from operator import itemgetter
+
+from danube_raft.kv.accounts import NO_END, ROOT, Permission
+from danube_raft.kv.spans import Span, overlap, span_of_prefix
+from danube_raft.wire import needs
+from danube_raft.wire.arguments import READ_ACCESS, WRITE_ACCESS
+from danube_raft.wire.byte_key import AnyKey, begins, below, key_of, next_key
+from danube_raft.wire.needs import Need
+
+_FIRST_KEY = "\0"
+_start = itemgetter(0)
+
+
+class Paths:
+    """The keys that some paths cover."""
+
+    __slots__ = ("_keys", "_prefixes")
+
+    def __init__(self, paths: Iterable[str]) -> None:
+        prefixes, keys = [], []
+        for path in paths:
+            if path.endswith("*"):
+                prefixes.append(path[:-1])
+            elif path.endswith("/"):
+                prefixes.append(path)
+            else:
+                prefixes.append(path + "/")
+                keys.append(path)
+        self._prefixes = tuple(prefixes)
+        self._keys = frozenset(keys)
+
+    def cover(self, need: Need) -> bool:
+        """Whether one path covers the key of this need, or its whole prefix."""
+        key = need.key
+        is_below = key.startswith(self._prefixes) if isinstance(key, str) else begins(key, self._prefixes)
+        return is_below or (not need.below and key in self._keys)
+
+    def spans(self) -> Iterator[Span]:
+        """The same keys as spans."""
+        yield from map(below, self._prefixes)
+        yield from ((key, next_key(key)) for key in self._keys)
+
+
+def span_of(permission: Permission) -> Span:
+    """The keys of a role's permission."""
+    start = key_of(permission.key)
+    if not permission.range_end:
+        return start, next_key(start)
+    return start, None if permission.range_end == NO_END else key_of(permission.range_end)
+
+
+def _covers(spans: Sequence[Span], need: Need) -> bool:
+    """Whether sorted spans that neither touch nor overlap cover a need."""
+    start: AnyKey = need.key
+    if need.below:
+        start, end = span_of_prefix(start, *(need.span or ()))
+    after = bisect_right(spans, start or _FIRST_KEY, key=_start)
+    if not after:
+        return False
+    limit = spans[after - 1][1]
+    if limit is None:
+        return True
+    return end is not None and end <= limit if need.below else start < limit
+
+
+class Rights:
+    """The permissions of one user. `roles` is None below feature level 3."""
+
+    def __init__(
+        self,
+        admin: bool = False,
+        read: tuple[str, ...] = (),
+        write: tuple[str, ...] = (),
+        roles: Mapping[str, Sequence[Permission]] | None = None,
+    ) -> None:
+        self.admin = admin or (roles is not None and ROOT in roles)
+        self.roles = roles
+        self.has_write_paths = bool(write)
+        self.read = Paths(read + write)
+        self.write = Paths(write)
+
+    # The spans are merged on first use, because each change of a role replaces the permissions of all its users.
+
+    @cached_property
+    def _readable(self) -> list[Span]:
+        return self._merged(self.read, WRITE_ACCESS)
+
+    @cached_property
+    def _writable(self) -> list[Span]:
+        return self._merged(self.write, READ_ACCESS)
+
+    def _merged(self, paths: Paths, excluded: str) -> list[Span]:
+        if self.roles is None:
+            return []
+        granted = [span_of(each) for role in self.roles.values() for each in role if each.access != excluded]
+        return overlap([*paths.spans(), *granted], ("", None))
+
+    def lacks(self, wanted: Iterable[Need], may_lease: bool = False) -> Need | None:
+        """The first need that these permissions do not cover. With `may_lease`, leases need no permission to write."""
+        for need in wanted:
+            if not self._cover(need) and not (may_lease and need.right == needs.ANY_WRITE):
+                return need
+        return None
+
+    def _cover(self, need: Need) -> bool:
+        if self.admin:
+            return need.right != needs.NODE
+        if need.right == needs.READ:
+            return self.read.cover(need) or _covers(self._readable, need)
+        if need.right == needs.WRITE:
+            return self.write.cover(need) or _covers(self._writable, need)
+        return need.right == needs.ANY_WRITE and (self.has_write_paths or bool(self._writable))

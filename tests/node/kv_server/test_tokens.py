@@ -1,0 +1,120 @@
+"""Which user a client of the etcd port is, and what only that port may read."""
+
+import pytest
+from keyed_kv import ADMIN, KEYS, KeyedKv
+from stepped_kv import ENVELOPE
+
+from danube_raft.errors import PermissionDenied
+from danube_raft.kv.limits import FEATURE_LEVEL
+from danube_raft.kv.users import LOGIN, key_of_login, key_of_user
+from danube_raft.node.handler import EVERYBODY, Credentials, on_behalf
+from danube_raft.node.kv_server.access import NO_SENDER
+from danube_raft.node.kv_server.tokens import Tokens
+from danube_raft.wire.commands import ANONYMOUS
+from danube_raft.wire.keys import ClusterKey
+
+HASH = b"$2a$10$the-hash"
+NEXT_KEY = ClusterKey(b"d" * 32, b"a" * 32)
+
+
+@pytest.fixture
+def node(tmp_path):
+    node = KeyedKv(tmp_path)
+    node.machine.use_level(FEATURE_LEVEL)
+    node.write("user_create", "root", HASH, b"s" * 32)
+    node.write("user_grant_role", "root", "root")
+    return node
+
+
+def account(node):
+    return node.machine.users.accounts.by_name["root"]
+
+
+def sender(node, credentials, key=None):
+    envelope = ENVELOPE[0], on_behalf(credentials.pack()), b""
+    return node.kv.access.sender(envelope, node.kv.replica.identity.key if key is None else key)
+
+
+def test_a_token_comes_before_a_certificate_once_authentication_is_enabled(node):
+    token, login = node.kv.access.tokens.issue("root", account(node)), key_of_login("root", account(node))
+    presented = [
+        Credentials(True), Credentials(True, token, b"app"), Credentials(False), Credentials(False, token), Credentials(False, token, b"app"),
+        Credentials(True, b"", b"a b"), Credentials(True, b"wrong", b"root"),
+    ]  # fmt: skip
+    assert [sender(node, each) for each in presented] == [
+        ANONYMOUS, ANONYMOUS, NO_SENDER, login, key_of_user("app"), ANONYMOUS, ANONYMOUS
+    ]  # fmt: skip
+    node.write("auth_enable")
+    assert [sender(node, each) for each in presented] == [
+        NO_SENDER,
+        login,
+        NO_SENDER,
+        login,
+        login,
+        key_of_user("a b"),
+        LOGIN,
+    ]
+
+
+def test_only_the_node_itself_may_present_credentials_of_others(node):
+    key = node.add("user")
+    assert sender(node, Credentials(True, name=b"root"), key) == key
+
+
+def test_a_token_is_bound_to_the_cluster_and_survives_the_rotation_of_its_key(node):
+    token, users = Tokens(1, KEYS).issue("root", account(node)), node.machine.users
+    rotating = KEYS._replace(cluster=(NEXT_KEY, *KEYS.cluster))
+    assert Tokens(1, rotating).login_of(token, users) == key_of_login("root", account(node))
+    for tokens in (Tokens(2, KEYS), Tokens(1, None), Tokens(1, KEYS._replace(cluster=(NEXT_KEY,)))):
+        assert tokens.login_of(token, users) == LOGIN
+    for forged in (token[:-1], token.partition(b".")[0], b"", b"\xff.\xff"):
+        assert Tokens(1, KEYS).login_of(forged, users) == LOGIN
+
+
+def test_no_response_to_a_client_contains_a_hash(node):
+    for number, op in enumerate(("user_list", "role_list", "whoami", "range", "user_login"), 1):
+        node.ask(op, number, key=ADMIN)
+    assert node.replies(5)[0][0] == PermissionDenied.code
+    assert node.replies(1)[0][2]["root"]["has_password"]
+    assert not any(HASH in body for body in node.bodies())
+    node.ask(
+        "user_login",
+        6,
+        "root",
+        key=node.kv.replica.identity.key,
+        envelope=(ENVELOPE[0], on_behalf(EVERYBODY), b""),
+    )
+    assert any(HASH in body for body in node.bodies())
+
+
+def test_a_user_may_read_itself_and_its_roles_only(node):
+    key = node.add("app")
+    for role in ("own", "other"):
+        node.write("role_add", role)
+    node.write("user_grant_role", "app", "own")
+    asked = [
+        ("user_list", "app"),
+        ("role_list", "own"),
+        ("user_list", "root"),
+        ("role_list", "other"),
+        ("user_list", "none"),
+    ]
+    for number, (op, name) in enumerate(asked, 1):
+        node.ask(op, number, name, key=key)
+    assert [node.replies(number)[0][0] for number in range(1, 6)] == [0, 0, *[PermissionDenied.code] * 3]
+
+
+def test_a_range_watch_needs_only_its_range_and_ends_with_the_permission(node):
+    key = node.add("app")
+    node.write("role_add", "role")
+    node.write("user_grant_role", "app", "role")
+    node.write("role_grant", "role", b"b", b"d", "read")
+    node.ask("watch_range", 1, "b", "d", key=key)
+    node.ask("watch_range", 2, "b", None, key=key)
+    for each in "abcd":
+        node.write("put", each, b"")
+    node.write("role_revoke", "role", b"b", b"d")
+    node.write("put", "b", b"")
+    frames = node.replies(1)
+    assert [event[1][0] for frame in frames[:-1] if frame[2] == 0 for event in frame[3]] == ["b", "c"]
+    assert frames[-1][0] == node.replies(2)[0][0] == PermissionDenied.code
