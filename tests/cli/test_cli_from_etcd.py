@@ -92,22 +92,29 @@ def test_a_cluster_is_not_copied_into_itself(run, etcd):
     assert (done.code, "this cluster itself" in done.err) == (1, True)
 
 
-@pytest.mark.parametrize("harm", ["put", "delete", "revoke"])
-def test_what_is_changed_here_is_copied_again_before_success(parts, etcd, harm):
+def test_a_lease_that_is_lost_here_is_copied_again_before_success(parts, etcd):
     source, here, copy = parts
-    there, key = etcd[1], f"/ih/{harm}"
-    lease = there.lease_grant(60_000, lease=(1 << 59) + len(key) + ord(harm[0]))
-    there.put(key, b"etcd", lease=lease)
+    there = etcd[1]
+    lease = there.lease_grant(60_000, lease=1 << 59)
+    there.put("/ih/leased", b"etcd", lease=lease)
     with closing(from_etcd.Follower(source, copy)) as follower:
         follower.complete()
-        {
-            "put": lambda: here.put(key, b""),
-            "delete": lambda: here.delete(key),
-            "revoke": lambda: here.lease_revoke(lease),
-        }[harm]()
+        here.lease_revoke(lease)
         follower.complete()
-    assert (here.get(key).raw, here.get(key).lease) == (b"etcd", lease)
+    assert (here.get("/ih/leased").raw, here.get("/ih/leased").lease) == (b"etcd", lease)
     there.lease_revoke(lease)
+
+
+def test_a_key_that_a_client_deletes_here_fails_the_import_and_stays_deleted(parts, etcd):
+    source, here, copy = parts
+    etcd[1].put("/ih/deleted", b"etcd")
+    with closing(from_etcd.Follower(source, copy)) as follower:
+        follower.complete()
+        here.delete("/ih/deleted")
+        with pytest.raises(EtcdFailed, match="another client changed copied keys"):
+            follower.complete()
+    assert here.get("/ih/deleted") is None
+    etcd[1].delete("/ih/deleted")
 
 
 @pytest.mark.parametrize(
