@@ -1,6 +1,6 @@
 """How a node starts: from a data directory to running processes.
 
-1. `held_data_dir` locks the data directory and gives a new node its id.
+1. `held_data_dir` locks the data directory and gives a new node its id. It rejects an exposed node if authentication is enabled.
 2. `belongs` finds the node's cluster. Once the node belongs to one, the identity on disk decides, and the seeds are only
    addresses to ask. A new node without seeds becomes a cluster of its own: it takes a random cluster id, and consensus writes
    the first configuration into the empty log. A new node with seeds goes through the forming phase (`forming/handler.py`).
@@ -44,6 +44,7 @@ from danube_raft.node.transport.authenticator import check_library
 from danube_raft.node.transport.client_port import own_address
 from danube_raft.node.transport.loop import Loop
 from danube_raft.node.transport.peers import forming_endpoints
+from danube_raft.storage.auth_marker import AuthMarker
 from danube_raft.storage.data_dir import NODE_ID_LIMIT, DataDir
 from danube_raft.version import __version__, interpreter
 from danube_raft.wire.keys import ClusterKey
@@ -70,6 +71,9 @@ def held_data_dir(config: Config, inheritable: bool) -> Iterator[DataDir]:
         config.raft_address, config.client_address, wait_ms=ORPHANS_WAIT_MS, inheritable=inheritable
     )
     try:
+        marker = AuthMarker(data_dir.path)
+        if config.is_exposed and marker.read():
+            raise marker.exposure_error()
         identify(config, data_dir)
         yield data_dir
     finally:

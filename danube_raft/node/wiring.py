@@ -144,9 +144,11 @@ def _kv_server(
     from danube_raft.node.host import THIS_HOST  # noqa: PLC0415
     from danube_raft.node.kv_server.handler import KvServer  # noqa: PLC0415
     from danube_raft.node.kv_server.snapshot_files import SnapshotFiles  # noqa: PLC0415
+    from danube_raft.storage.auth_marker import AuthMarker  # noqa: PLC0415
     from danube_raft.storage.snapshots import SnapshotDir  # noqa: PLC0415
 
     snapshots = SnapshotDir(Path(boot.config.data_dir) / SNAPSHOTS_DIR, boot.identity.cluster_id)
     files = SnapshotFiles(snapshots, counters, progress, settled, boot.read_only)
     begin: background.Begin = background.Forked if own_process else background.Sliced
-    return KvServer(boot, counters, files, begin, time.perf_counter_ns, THIS_HOST)
+    marker = AuthMarker(Path(boot.config.data_dir))
+    return KvServer(boot, counters, files, begin, time.perf_counter_ns, THIS_HOST, marker)

@@ -21,6 +21,7 @@ from danube_raft.kv.relocation import relocate
 from danube_raft.kv.snapshot import encode
 from danube_raft.offline.saved_snapshot import load
 from danube_raft.storage import durable_mark, snapshot_file
+from danube_raft.storage.auth_marker import AuthMarker
 from danube_raft.storage.data_dir import NODE_ID_LIMIT, SNAPSHOTS_DIR, DataDir, SavedIdentity
 from danube_raft.storage.durable_mark import MarkFile
 from danube_raft.storage.files import guarded
@@ -132,6 +133,7 @@ def begin_cluster(
             relocate(left.machine, members)
             _write_snapshot(path, left, cluster_id)
             _write_log(path, left, identity)
+            AuthMarker(path).write(left.machine.users.accounts.is_enabled)
         finally:
             new.release()
 

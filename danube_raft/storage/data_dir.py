@@ -8,6 +8,7 @@
     founding.json   the cluster that this node promised to found with the others, if it was started with seeds
     log/            the RocksDB of the log (`log_store.py`)
     mark            what the log was known to hold (`durable_mark.py`); created before the identity
+    auth            whether authentication is enabled (`auth_marker.py`)
     snapshots/      snapshots of the state (`snapshots.py`)
     recovered/      `node recover` is not finished (`recovered_dir.py`); no node starts on the directory
     set-aside/      files that the node does not use any more (`set_aside.py`)
@@ -30,7 +31,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from danube_raft.errors import ConfigInvalid, Corrupt, DiskFailed
-from danube_raft.storage import durable_mark
+from danube_raft.storage import auth_marker, durable_mark
 from danube_raft.storage.durable_mark import Mark, MarkFile
 from danube_raft.storage.entry_format import newer_format
 from danube_raft.storage.files import DISK, make_private
@@ -64,6 +65,7 @@ _STATE = frozenset(
         "founding.json",
         "log",
         durable_mark.NAME,
+        auth_marker.NAME,
         SNAPSHOTS_DIR,
     )
     for ending in ("", ".tmp")

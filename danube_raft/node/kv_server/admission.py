@@ -12,17 +12,30 @@
 - A node that is no member yet serves nothing that depends on the state. It refuses at once, so that clients go elsewhere.
 - A node that stops refuses all new requests, so that clients go to another node. It ends when the writes that it had accepted are
   answered and another node leads. Without that, there would be no leader until the others miss this one.
+- An exposed node (`Config.is_exposed`) rejects `auth_enable`, and never responds from a state with authentication enabled (`AuthGuard`).
 """
 
 from __future__ import annotations
 
+import logging
+
 from danube_raft.config import NEVER
-from danube_raft.errors import ClusterIdMismatch, NoLeader, NoSpace, RequestTooLarge
+from danube_raft.errors import (
+    ClusterIdMismatch,
+    DiskFailed,
+    InvalidArgument,
+    NoLeader,
+    NoSpace,
+    RequestTooLarge,
+)
+from danube_raft.kv.accounts import EXPOSED
 from danube_raft.kv.growth import grows
+from danube_raft.kv.results import EXPOSED_NODE
 from danube_raft.node.handler import CLIENTS, OpenPort
 from danube_raft.node.kv_server.reads import READ_RETRY_MS
 from danube_raft.node.kv_server.service import ClientRequest, Replica, Service
 from danube_raft.node.troubles import NOT_CAUGHT_UP
+from danube_raft.storage.auth_marker import AuthMarker
 from danube_raft.wire import level_1, level_2
 from danube_raft.wire.client import CONSISTENCY, MIN_REVISION, OP, STALE
 from danube_raft.wire.commands import command_of
@@ -39,6 +52,8 @@ PLENTY = Space(low=False)
 UNKNOWN = -1
 FIRST_ROUND = 1 << 40
 """Its requests are numbered from here on. Those of `reads.py` begin with 1."""
+
+log = logging.getLogger("danube_raft.kv_server")
 
 
 class Admission(Service):
@@ -91,6 +106,9 @@ class Admission(Service):
                 if level == 1:
                     level_1.check(request.fields)
                 level_2.check(request.fields)
+            # The state machine rejects it too, but only after this node has announced that it is exposed.
+            if request.fields[OP] == "auth_enable" and self._replica.config.is_exposed:
+                raise InvalidArgument(EXPOSED_NODE, EXPOSED)
         if self.caught_up or kind not in (READ, WATCH, WRITE):
             return
         knows = UNKNOWN < self._committed <= self._replica.machine.applied_index
@@ -174,3 +192,32 @@ class Admission(Service):
 
     def _handing_over(self, reply: HandingOver, now: int) -> None:  # noqa: ARG002
         self._hand_over = reply
+
+
+class AuthGuard:
+    """Keeps the marker in the data directory up to date, and stops an exposed node when authentication is enabled.
+
+    Both wait until the node has caught up, because a later entry of the log may disable authentication again.
+    """
+
+    def __init__(self, replica: Replica, admission: Admission, marker: AuthMarker) -> None:
+        self._replica = replica
+        self._admission = admission
+        self._marker = marker
+        self._is_marked = marker.read()
+        self._is_exposed = replica.config.is_exposed
+
+    def may_respond(self) -> bool:
+        """Whether the responses of this turn may be sent. Raises ConfigInvalid if the node must exit."""
+        is_enabled = self._replica.machine.users.accounts.is_enabled
+        if is_enabled != self._is_marked and self._admission.caught_up:
+            self._is_marked = is_enabled
+            try:
+                self._marker.write(is_enabled)
+            except DiskFailed as error:
+                log.warning("cannot record whether authentication is enabled: %s", error.message)
+        if not (is_enabled and self._is_exposed):
+            return True
+        if self._admission.caught_up:
+            raise self._marker.exposure_error()
+        return False

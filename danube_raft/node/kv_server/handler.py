@@ -43,7 +43,7 @@ from danube_raft.node.kv_server.admin import (
     StatusService,
     UsageService,
 )
-from danube_raft.node.kv_server.admission import Admission
+from danube_raft.node.kv_server.admission import Admission, AuthGuard
 from danube_raft.node.kv_server.deletes import DeleteService
 from danube_raft.node.kv_server.digests import DigestService
 from danube_raft.node.kv_server.housekeeping import Housekeeping
@@ -56,6 +56,7 @@ from danube_raft.node.kv_server.snapshots import SnapshotService
 from danube_raft.node.kv_server.user_queries import UserQueries
 from danube_raft.node.kv_server.watches import WatchService
 from danube_raft.node.kv_server.writes import WriteService
+from danube_raft.storage.auth_marker import AuthMarker
 from danube_raft.wire import local
 from danube_raft.wire.client import OP, REQUEST_ID, TIMEOUT_MS, check
 from danube_raft.wire.declarations import WRITE
@@ -77,7 +78,10 @@ def _size_of(message: FromClient) -> int:
 
 
 class KvServer(Handler):
-    """Handler of the kv-server process. `begin` begins work in the background, `stopwatch` times the applying."""
+    """Handler of the kv-server process. `begin` begins work in the background, `stopwatch` times the applying.
+
+    `marker` is None if the node has no data directory.
+    """
 
     name = KV
 
@@ -89,6 +93,7 @@ class KvServer(Handler):
         begin: Begin = Sliced,
         stopwatch: Stopwatch = stopped,
         host: Host = NO_HOST,
+        marker: AuthMarker | None = None,
     ) -> None:
         config = boot.config
         replica = self.replica = Replica(config, boot.identity, counters)
@@ -114,6 +119,7 @@ class KvServer(Handler):
         )
         self.watches = WatchService(replica, queue)
         self.admission = Admission(replica)
+        self._guard = marker and AuthGuard(replica, self.admission, marker)
         self.access = Access(replica, boot.keys, lambda: self.admission.caught_up)
         self.writes = WriteService(replica, self.access, queue)
         self.deletes = DeleteService(replica, self.writes)
@@ -201,7 +207,8 @@ class KvServer(Handler):
             replica.slow.lines.tick(now)
         if replica.replies.usage is not None:
             self._usage.count_turn(now)
-        replica.replies.take(self.outbox)
+        may_respond = self._guard is None or self._guard.may_respond()
+        replica.replies.take(self.outbox if may_respond else [])
         replica.turns += 1
 
     def next_timer(self) -> int:
