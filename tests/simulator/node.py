@@ -289,7 +289,10 @@ class Node:
         if self.open:
             around, name = self._around, envelope[0].decode()
             around.trace.add(around.schedule.now, "request", self.node_id, name, crc32(body), seen=body)
-            self._processes[KV].deliver([(CLIENTS, FromClient(envelope, body, around.key_of(envelope)))])
+            # The etcd port, which names its clients in the envelope, connects with the node's own key.
+            is_port = around.keys is not None and len(envelope) > 2
+            key = self._kv.replica.identity.key if is_port else around.key_of(envelope)
+            self._processes[KV].deliver([(CLIENTS, FromClient(envelope, body, key))])
 
     def _emit(self, name, said):
         """Send everything; returns what links did not take."""

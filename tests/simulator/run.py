@@ -130,6 +130,7 @@ def _report(world):
     effects += world.brokers.counts
     effects += world.pioneers.counts
     effects += world.keepers.counts
+    effects += world.logins.counts
     effects["granted_leases_expired"] = world.leases_expired
     for watcher in world.watchers.values():
         effects += watcher.counts

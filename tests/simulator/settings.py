@@ -48,6 +48,7 @@ PIONEERS = 2
 UPDATE_SHARE = 1 / 4
 UPDATE_DIGESTS_MS = (200, 1_000, 4_000)
 """The level rises after a digest."""
+LOGINS_SHARE = 1 / 3
 CROWD = 10_000
 """Number of the first of the tasks that share a store."""
 CROWD_SHARE = 1 / 10
@@ -88,6 +89,8 @@ class Settings(NamedTuple):
     """How many programs have mirrors and locks that the store keeps for them."""
     update: bool = False
     """Whether some nodes begin with an older version, and are updated one by one."""
+    logins: bool = False
+    """Whether clients of the etcd port log in, and lose their passwords and permissions."""
 
     @property
     def client_numbers(self):
@@ -145,7 +148,7 @@ def choose(options):
     if random.Random(f"{options.seed}/keepers").random() < KEEPERS_SHARE:
         config = replace(chosen.config, delete_max_keys=DELETE_MAX_KEYS)
         chosen = chosen._replace(keepers=KEEPERS, config=config)
-    chosen = _with_update(options.seed, chosen)
+    chosen = _with_logins(options.seed, _with_update(options.seed, chosen))
     if random.Random(f"{options.seed}/keys").random() >= KEYS_SHARE:
         return chosen
     room = max(chosen.config.waiting_max_commands, KEY_ROOM * OWNERS_SHARE)
@@ -163,6 +166,15 @@ def _with_update(seed, settings):
         settings.config, digest_ms=source.choice(UPDATE_DIGESTS_MS), client_queue_max_messages=queue
     )
     return settings._replace(update=True, config=config)
+
+
+def _with_logins(seed, settings):
+    """In a third of all worlds: users with passwords. They need feature level 3, which the cluster reaches after a digest."""
+    source = random.Random(f"{seed}/logins")
+    if source.random() >= LOGINS_SHARE:
+        return settings
+    digest_ms = min(settings.config.digest_ms, source.choice(UPDATE_DIGESTS_MS[:2]))
+    return settings._replace(logins=True, config=replace(settings.config, digest_ms=digest_ms))
 
 
 def _with_crowd(seed, settings):

@@ -20,6 +20,8 @@ and gives them back, and no write may be applied behind that.
 In a quarter of all worlds some nodes begin with a version that supports only feature level 1, and are updated one by one. Some programs
 use what level 2 brings from the beginning on (`pioneers.py`).
 
+In some worlds, clients of the etcd port log in while an operator changes passwords and roles (`logins.py`).
+
 In a third of all worlds the members change: nodes join, move to other hosts and are removed, promoted and demoted; disks are
 lost, lose promises, or come back after others have taken their place (`member_changes.py`). In the end the nodes that still
 run must be the members.
@@ -51,6 +53,7 @@ from tests.simulator.checks.leadership_ends import Timings
 from tests.simulator.checks.leases import check_leases
 from tests.simulator.checks.levels import check_levels
 from tests.simulator.checks.locks import check_locks
+from tests.simulator.checks.logins import check_logins
 from tests.simulator.checks.mirrors import check_mirrors
 from tests.simulator.checks.once import check_once
 from tests.simulator.checks.prefixes import check_prefixes
@@ -70,6 +73,7 @@ from tests.simulator.fleet import SPARE_HOSTS, Fleet, member
 from tests.simulator.history import OK
 from tests.simulator.holders import KEYS, Holders, key_of
 from tests.simulator.keepers import Keepers
+from tests.simulator.logins import Logins
 from tests.simulator.member_changes import PREFIX, MemberChanges
 from tests.simulator.nemesis import Nemesis
 from tests.simulator.network import Network
@@ -231,6 +235,9 @@ class World:
         self.holders = Holders(
             self.schedule, self._source("holders"), [self._new_client(each) for each in numbers]
         )
+        self.logins = Logins(
+            self.schedule, self._source("logins"), self.fleet, self.checks.view, settings.keys_for_users
+        )
 
     def _source(self, name):
         """Each part has its own numbers, so that a change to one leaves the others' as they were."""
@@ -301,6 +308,8 @@ class World:
         self.brokers.begin()
         self.pioneers.begin()
         self.keepers.begin()
+        if self.settings.logins:
+            self.logins.begin()
         for watcher in self.watchers.values():
             self.schedule.after(self._client_source.randrange(3 * SECOND), watcher.start)
         self.nemesis.start(round(self.options.seconds * SECOND), min(delays) + FIRST_FAULT_MS * MS)
@@ -308,7 +317,8 @@ class World:
         self._heal()
         self._demand_progress()
         for node in self.members:
-            check_fed(node.node_id, node.watches, self.connections.known(node.node_id))
+            known = self.connections.known(node.node_id) + self.logins.watches(node.node_id)
+            check_fed(node.node_id, node.watches, known)
         self._check_history()
         self.trace.add(self.schedule.now, "state", digest(self.members[0].machine))
 
@@ -354,6 +364,8 @@ class World:
             self.pioneers.served.clear()
             self._wait("what the new feature level brings", WORK_MS, self.pioneers.are_served)
             self.pioneers.stop()
+        self.logins.stop()
+        self._wait("the last response to a user", 10_000, self.logins.are_over)
         self._wait(
             "every client's last answer", 10_000, lambda: not any(c.busy for c in self._clients.values())
         )
@@ -457,6 +469,7 @@ class World:
         check_once(operations, archive.events)
         check_removals(operations, archive)
         check_rights(committed, archive.events)
+        self.logins.counts += check_logins(self.logins.exchanges, committed, archive)
         check_levels(committed)
         check_lives(archive.events)
         check_revisions(archive, check_transactions(operations, archive))
@@ -529,6 +542,8 @@ class World:
     def _to_client(self, node_id, envelope, body, made_at):
         name = envelope[0].decode()
         self.trace.add(self.schedule.now, "answer", node_id, name, crc32(body), seen=body)
+        if envelope in self.logins:
+            return self.logins.answer(envelope, body)
         client = self._clients.get(envelope)
         if client is None:
             return self.connections.answer(envelope, body)

@@ -21,10 +21,11 @@ from tests.simulator.checks.facts import Violation
 from tests.simulator.history import OK, REJECTED
 from tests.simulator.holders import USER
 from tests.simulator.keepers import KEPT
+from tests.simulator.logins import GUARDED
 from tests.simulator.pioneers import INNER
 
-NOT_WRITTEN = (*OWN, COUNTERS, USER_COPIES + USER, KEPT, INNER)
-"""What clients do not write themselves, what the keepers write, and what transactions.py looks at alone."""
+NOT_WRITTEN = (*OWN, COUNTERS, USER_COPIES + USER, KEPT, INNER, GUARDED)
+"""What clients do not write themselves, what the keepers write, and what only transactions.py or logins.py checks."""
 _VALUE_AT = {"put": 1, "put_with_ttl": 1, "compare_and_swap": 2}
 
 

@@ -1,0 +1,182 @@
+"""Passwords and roles decide as a model of etcd's rules says. The model shares no code with the product.
+
+- A write is applied exactly if its sender has the permission at its place in the log. So is each change by the operator.
+- A linearizable read succeeds only if the token and the permission were valid at some time during the request.
+- After a linearizable barrier, a node rejects no token that is valid and has the permission.
+- A watch delivers an event only if the permission existed at some time between the event and its delivery.
+"""
+
+from collections import Counter
+from copy import deepcopy
+
+from danube_raft.kv.machine import Machine
+from danube_raft.kv.record import MOD_REVISION
+from danube_raft.wire.client import STATUS_OK
+from danube_raft.wire.commands import ANONYMOUS, ARGUMENTS, NAME, SESSION, unpack_batch
+from danube_raft.wire.entry import KIND_BATCH
+from tests.simulator.checks.facts import Violation
+from tests.simulator.logins import DENIED, KEYS
+
+PROBES = tuple(key + tail for key in KEYS for tail in ("", "\0"))
+"""One key from each interval between the bounds of permissions and watches."""
+
+
+class Model:
+    """Users and roles. Each method with the name of an operation returns whether that operation succeeds."""
+
+    def __init__(self):
+        self.enabled = False
+        self.passwords = {}
+        self.roles = {}
+        """By role and range: the access."""
+        self.grants = set()
+        """(user, role)"""
+
+    def user_create(self, user, password_hash, _secret):
+        is_new = user not in self.passwords
+        self.passwords.setdefault(user, password_hash)
+        return is_new
+
+    def user_password(self, user, password_hash, _secret):
+        if user in self.passwords:
+            self.passwords[user] = password_hash
+        return user in self.passwords
+
+    def user_remove(self, user):
+        self.passwords.pop(user, None)
+        self.grants = {grant for grant in self.grants if grant[0] != user}
+        return True
+
+    def user_grant_role(self, user, role):
+        exist = user in self.passwords and (role in self.roles or role == "root")
+        if exist:
+            self.grants.add((user, role))
+        return exist
+
+    def user_revoke_role(self, user, role):
+        was_granted = (user, role) in self.grants
+        self.grants.discard((user, role))
+        return was_granted
+
+    def role_add(self, role):
+        is_new = role not in self.roles
+        self.roles.setdefault(role, {})
+        return is_new
+
+    def role_remove(self, role):
+        self.grants = {grant for grant in self.grants if grant[1] != role}
+        return self.roles.pop(role, None) is not None
+
+    def role_grant(self, role, key, end, access):
+        if role in self.roles:
+            self.roles[role][key, end] = access
+        return role in self.roles
+
+    def role_revoke(self, role, key, end):
+        return self.roles.get(role, {}).pop((key, end), None) is not None
+
+    def auth_enable(self):
+        self.enabled = ("root", "root") in self.grants
+        return self.enabled
+
+    def auth_disable(self):
+        self.enabled = False
+        return True
+
+    def permits(self, login, access, keys):
+        """Whether the token of this login is valid, and has `access` to all keys."""
+        if not login.token or self.passwords.get(login.user) != login.password_hash:
+            return False
+        ranges = [
+            bounds
+            for user, role in self.grants
+            if user == login.user
+            for bounds, granted in self.roles[role].items()
+            if access in granted
+        ]
+        return all(any(_covers(key.encode(), *bounds) for bounds in ranges) for key in keys)
+
+    def is_open_to(self, exchange):
+        return exchange.is_open and not self.enabled
+
+    def may_read(self, exchange, keys):
+        return self.is_open_to(exchange) or self.permits(exchange.login, "read", keys)
+
+
+def _covers(key, start, end):
+    return start <= key and (end == b"\0" or key < end) if end else key == start
+
+
+def check_logins(exchanges, committed, archive):
+    """Returns how often each rule was put to the test."""
+    counts = Counter()
+    if not exchanges:
+        return counts
+    models, indexes = _check_writes(exchanges, committed, counts)
+    for exchange in exchanges:
+        if exchange.op in ("get", "read_txn") and exchange.replies:
+            _check_read(exchange, models, archive, counts)
+        elif exchange.op == "watch_range":
+            keys = [key for key in PROBES if exchange.args[0] <= key < exchange.args[1]]
+            for at, record in exchange.events:
+                counts["guarded_events"] += 1
+                if not any(
+                    each.may_read(exchange, keys) for each in models[indexes[record[MOD_REVISION]] : at + 1]
+                ):
+                    raise Violation(
+                        f"a watch delivers an event without the permission: {record} to {exchange}"
+                    )
+    return counts
+
+
+def _check_writes(exchanges, committed, counts):
+    """Returns the model at each index, and the index of each revision. The replay only shows what became of each command."""
+    puts = {exchange.args: exchange for exchange in exchanges if exchange.op == "put"}
+    machine, model = Machine(), Model()
+    models, indexes = [model], {}
+    for entry in committed:
+        results = machine.apply(entry)
+        commands = unpack_batch(entry.payload) if results and entry.kind == KIND_BATCH else ()
+        for command, (status, revision, _) in zip(commands, results or (), strict=True):
+            name, arguments = command[NAME], command[ARGUMENTS:]
+            indexes.setdefault(revision, entry.index)
+            if hasattr(Model, name):
+                model = deepcopy(model)
+                expected = getattr(model, name)(*arguments)
+            elif name == "put" and arguments[:2] in puts:
+                expected = _may_write(model, puts[arguments[:2]], command[SESSION])
+                counts["guarded_writes" if expected else "writes_denied_in_the_log"] += 1
+            else:
+                continue
+            if expected != (status == STATUS_OK):
+                raise Violation(
+                    f"permissions differ from the model: status {status} for {command} in entry {entry.index}"
+                )
+        models.append(model)
+    return models, indexes
+
+
+def _may_write(model, exchange, session):
+    if type(session) is not tuple:
+        raise Violation(f"a client's write is in the log as an admin's: {exchange}")
+    if session[0] == ANONYMOUS:
+        return model.is_open_to(exchange)
+    return model.permits(exchange.login, "write", exchange.args[:1])
+
+
+def _check_read(exchange, models, archive, counts):
+    at, status, revision, result = exchange.replies[0]
+    key = exchange.args[0] if exchange.op == "get" else exchange.args[1][0][1]
+    if status == STATUS_OK:
+        counts["guarded_reads"] += 1
+        if not any(model.may_read(exchange, (key,)) for model in models[exchange.sent : at + 1]):
+            raise Violation(f"a linearizable read succeeds without the permission: {exchange}")
+        found = result[0] if exchange.op == "get" else result[1][0][0]
+        if found != archive.at(key, revision):
+            raise Violation(f"a read shows another record than its revision had: {exchange}")
+    elif status in DENIED and exchange.barrier is not None:
+        during = models[exchange.barrier : at + 1]
+        # A request that arrives while authentication is disabled stays anonymous.
+        is_steady = len({model.enabled for model in during}) == 1
+        if is_steady and all(model.may_read(exchange, (key,)) for model in during):
+            raise Violation(f"a valid token is rejected after a barrier: {exchange}")

@@ -1,0 +1,246 @@
+"""Clients of the etcd port who log in, and an operator who changes their passwords and permissions meanwhile.
+
+They send what the etcd port sends to the kv-server of its own node: envelopes with credentials. So no network cut affects them. Each
+request is sent once, to a random node. A client keeps using an invalid token for a while. `checks/logins.py` judges the responses.
+"""
+
+from collections import Counter, deque
+from dataclasses import dataclass, field
+from functools import partial
+from typing import NamedTuple
+
+from danube_raft import errors
+from danube_raft.node.handler import EVERYBODY, ClientGone, Credentials, on_behalf
+from danube_raft.wire.client import (
+    FRAME_EVENTS,
+    LINEARIZABLE,
+    R_RESULT,
+    R_REVISION,
+    R_STATUS,
+    STATUS_OK,
+    pack_request,
+    unpack_replies,
+)
+from tests.simulator.checks.facts import Violation
+from tests.simulator.schedule import MS
+
+GUARDED = "/guarded/"
+KEYS = tuple(GUARDED + letter for letter in "abc")
+RANGES = (
+    (b"/guarded/a", b"/guarded/b"),
+    (b"/guarded/b", b"/guarded/d"),
+    (b"/guarded/c", b""),
+    (b"/guarded/a", b"\0"),
+)
+"""Of the permissions. The first two are adjacent."""
+WATCHED = (("/guarded/a", "/guarded/b"), ("/guarded/a", "/guarded/d"), ("/guarded/b", "/guarded/d"))
+USERS = ("ann", "bob")
+ROLES = ("red", "green")
+HASH = b"$2b$04$"
+"""The prefix of every password hash."""
+DENIED = (errors.Unauthenticated.code, errors.PermissionDenied.code)
+TIMEOUT_MS = 500
+WATCH_US = 1_500 * MS
+PAUSE_US = 60 * MS
+CHANGE_US = 120 * MS
+LATENCY_US = 100
+
+
+class Login(NamedTuple):
+    """A token, and the password for which it was issued."""
+
+    user: str = ""
+    password_hash: bytes | None = None
+    token: bytes = b""
+
+
+@dataclass
+class Exchange:
+    """One request and its responses. Times are lengths of the committed log."""
+
+    op: str
+    args: tuple
+    login: Login | None
+    """None: the etcd port or the operator, who may do everything."""
+    is_open: bool
+    node_id: int
+    sent: int
+    barrier: int | None = None
+    """The start of a linearizable read that the same node has answered before this request."""
+    replies: list = field(default_factory=list)
+    """(time, status, revision, result) of each response."""
+    is_over: bool = False
+
+    @property
+    def events(self):
+        """(time, record) of each event that a watch has delivered."""
+        frames = [(at, result) for at, status, _, result in self.replies if status == STATUS_OK]
+        return [(at, event[1]) for at, frame in frames if frame[0] == FRAME_EVENTS for event in frame[1]]
+
+
+class Logins:
+    """The operator and the clients. In a cluster without a cluster key, every client may do everything while authentication is disabled."""
+
+    def __init__(self, schedule, source, fleet, view, has_keys):
+        self.exchanges = []
+        self.counts = Counter()
+        self._schedule = schedule
+        self._random = source
+        self._fleet = fleet
+        self._view = view
+        self._has_keys = has_keys
+        self._by_envelope = {}
+        self._watching = {}
+        """By envelope: the node that may still have this watch."""
+        self._logins = {}
+        self._running = True
+        self._setup = deque(
+            [
+                *(("user_create", user, *self._password()) for user in ("root", *USERS)),
+                ("user_grant_role", "root", "root"),
+                *(("role_add", role) for role in ROLES),
+                *(("role_grant", role, *RANGES[place], "readwrite") for place, role in enumerate(ROLES)),
+                *(("user_grant_role", user, role) for user in USERS for role in ROLES),
+            ]
+        )
+
+    def __contains__(self, envelope):
+        return envelope in self._by_envelope
+
+    def begin(self):
+        self._later(CHANGE_US, self._operate)
+        # The client with the empty name never has a token.
+        for user in (*USERS, ""):
+            self._later(PAUSE_US, self._work, user)
+
+    def stop(self):
+        self._running = False
+
+    def are_over(self):
+        return all(exchange.is_over for exchange in self.exchanges)
+
+    def watches(self, node_id):
+        """How many of their watches this node may still have."""
+        return list(self._watching.values()).count(node_id)
+
+    def _later(self, mean_us, step, *arguments):
+        if self._running:
+            self._schedule.after(1 + round(self._random.expovariate(1 / mean_us)), step, *arguments)
+
+    def _node(self):
+        """A running node at feature level 3, or None. Below that level, a node proposes an anonymous write as an admin's."""
+        ready = [node for node in self._fleet.running if node.open and node.machine.feature_level >= 3]
+        return self._random.choice(ready) if ready and self._running else None
+
+    # ---------------------------------------------------------------- the operator
+
+    def _password(self):
+        return HASH + self._random.randbytes(8).hex().encode(), self._random.randbytes(32)
+
+    def _operate(self):
+        node = self._node()
+        if node is None:
+            self._later(CHANGE_US, self._operate)
+        else:
+            op, *args = self._setup[0] if self._setup else self._change()
+            self._send(node, op, args, None, self._operated)
+
+    def _operated(self, status, _result):
+        if self._setup and status in (STATUS_OK, errors.InvalidArgument.code):
+            self._setup.popleft()
+        self._later(MS if self._setup else CHANGE_US, self._operate)
+
+    def _change(self):
+        choice = self._random.choice
+        user, role, keys = choice(USERS), choice(ROLES), choice(RANGES)
+        weights = {
+            ("role_grant", role, *keys, choice(("read", "write", "readwrite", "readwrite"))): 6,
+            ("role_revoke", role, *keys): 5,
+            ("role_add", role): 3,
+            ("role_remove", role): 0.5,
+            ("user_grant_role", user, role): 5,
+            ("user_revoke_role", user, role): 1,
+            ("user_password", user, *self._password()): 3,
+            ("user_create", user, *self._password()): 3,
+            ("user_remove", user): 0.5,
+            ("auth_enable",): 4,
+            ("auth_disable",): 1,
+            ("user_list",): 1,
+        }
+        return self._random.choices(list(weights), list(weights.values()))[0]
+
+    # ---------------------------------------------------------------- the clients
+
+    def _work(self, user):
+        node = self._node()
+        if node is None:
+            self._later(PAUSE_US, self._work, user)
+        elif self._random.random() < 0.3:
+            done = partial(self._passed_barrier, user, node, node.machine, len(self._view.committed))
+            self._send(node, "user_login", (user,), None, done)
+        else:
+            self._request(user, node)
+
+    def _passed_barrier(self, user, node, machine, barrier, status, result):
+        if status != STATUS_OK or not node.open or node.machine is not machine:
+            self._later(PAUSE_US, self._work, user)
+            return
+        _, password_hash, token = result
+        if token and (user not in self._logins or self._random.random() < 0.5):
+            self._logins[user] = Login(user, password_hash, token)
+            self.counts["logins"] += 1
+        self._request(user, node, barrier)
+
+    def _request(self, user, node, barrier=None):
+        key, login = self._random.choice(KEYS), self._logins.get(user, Login())
+        weights = {
+            ("put", key, b"%d" % len(self.exchanges)): 10,
+            ("get", key): 3,
+            ("read_txn", (), (("get", key),)): 2,
+            ("watch_range", *self._random.choice(WATCHED)): 1,
+            ("user_list", user): 0.5,
+            ("user_login", user): 0.5,
+        }
+        op, *args = self._random.choices(list(weights), list(weights.values()))[0]
+        self._send(node, op, args, login, lambda *_: self._later(PAUSE_US, self._work, user), barrier)
+
+    # ---------------------------------------------------------------- messages
+
+    def _send(self, node, op, args, login, done, barrier=None):
+        """`done` gets the status and the result of the first response; the status is None after a timeout."""
+        is_open = not self._has_keys or self._random.random() < 0.5
+        exchange = Exchange(op, tuple(args), login, is_open, node.node_id, len(self._view.committed), barrier)
+        sender = EVERYBODY if login is None else Credentials(is_open, login.token).pack()
+        envelope = (b"etcd-%d" % len(self.exchanges), on_behalf(sender), b"")
+        self.exchanges.append(exchange)
+        self._by_envelope[envelope] = exchange, done
+        is_watch = op == "watch_range"
+        if is_watch:
+            self._watching[envelope] = node.node_id
+        level = LINEARIZABLE if op in ("get", "read_txn", "user_login", "user_list") else None
+        node.from_client(envelope, pack_request(op, 1, *args, timeout_ms=TIMEOUT_MS, consistency=level))
+        self._schedule.after(WATCH_US if is_watch else 2 * TIMEOUT_MS * MS, self._give_up, exchange, done)
+
+    def _give_up(self, exchange, done):
+        exchange.is_over = True
+        if not exchange.replies:
+            done(None, ())
+
+    def answer(self, envelope, body):
+        """Take a node's response. Returns ClientGone if the client has left."""
+        exchange, done = self._by_envelope[envelope]
+        if HASH in body and (exchange.op != "user_login" or exchange.login is not None):
+            raise Violation(f"a response contains a password hash: {exchange}")
+        if exchange.is_over:
+            self._watching.pop(envelope, None)
+            return ClientGone(envelope[0])
+        for reply in unpack_replies(body):
+            status, result = reply[R_STATUS], reply[R_RESULT:]
+            if not exchange.replies:
+                self._schedule.after(LATENCY_US, done, status, result)
+            elif status in DENIED:
+                self.counts["watches_denied"] += 1
+            exchange.replies.append((len(self._view.committed), status, reply[R_REVISION], result))
+            if status != STATUS_OK:
+                self._watching.pop(envelope, None)
+        return None
