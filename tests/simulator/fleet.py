@@ -62,7 +62,7 @@ class Fleet:
     def put_back(self, node):
         """The old disk of a host is there again, in place of the present one."""
         self._by_address[node.address].leave("its volume is gone")
-        node.gone, node.is_old = "", False
+        node.gone, node.old_level = "", 0
         self._place(node)
 
     def _next(self, host):

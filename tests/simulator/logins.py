@@ -2,6 +2,7 @@
 
 They send what the etcd port sends to the kv-server of its own node: envelopes with credentials. So no network cut affects them. Each
 request is sent once, to a random node. A client keeps using an invalid token for a while. `checks/logins.py` judges the responses.
+The operator also requests strict compactions, and activates the alarm `nospace` for a moment.
 """
 
 from collections import Counter, deque
@@ -21,7 +22,7 @@ from danube_raft.wire.client import (
     pack_request,
     unpack_replies,
 )
-from tests.simulator.checks.facts import Violation
+from tests.simulator.checks.facts import Alarmed, Violation
 from tests.simulator.schedule import MS
 
 GUARDED = "/guarded/"
@@ -44,6 +45,9 @@ WATCH_US = 1_500 * MS
 PAUSE_US = 60 * MS
 CHANGE_US = 120 * MS
 LATENCY_US = 100
+ALARM = (1, "nospace")
+LATE_US = 3_000 * MS
+"""After the faults, an activation of the alarm that is still in flight takes less time to be committed."""
 
 
 class Login(NamedTuple):
@@ -81,13 +85,16 @@ class Exchange:
 class Logins:
     """The operator and the clients. In a cluster without a cluster key, every client may do everything while authentication is disabled."""
 
-    def __init__(self, schedule, source, fleet, view, has_keys):
+    def __init__(self, schedule, source, fleet, checks, has_keys):
         self.exchanges = []
         self.counts = Counter()
         self._schedule = schedule
         self._random = source
         self._fleet = fleet
-        self._view = view
+        self._view = checks.view
+        self._tell = checks.tell
+        self._is_healed = False
+        self._alarmed_at = None
         self._has_keys = has_keys
         self._by_envelope = {}
         self._watching = {}
@@ -112,6 +119,18 @@ class Logins:
         # The client with the empty name never has a token.
         for user in (*USERS, ""):
             self._later(PAUSE_US, self._work, user)
+
+    def heal(self):
+        """Activate no more alarms."""
+        self._is_healed = True
+        if self._alarmed_at is not None:
+            self._alarmed_at = self._schedule.now
+
+    def is_disarmed(self):
+        if self._alarmed_at is None:
+            return True
+        is_late = self._schedule.now > self._alarmed_at + LATE_US
+        return is_late and not any(node.machine.alarms.active for node in self._fleet.running if node.open)
 
     def stop(self):
         self._running = False
@@ -142,7 +161,10 @@ class Logins:
         if node is None:
             self._later(CHANGE_US, self._operate)
         else:
-            op, *args = self._setup[0] if self._setup else self._change()
+            op, *args = self._setup[0] if self._setup else self._change(node)
+            if op == "alarm" and args[-1]:
+                self._alarmed_at = self._schedule.now
+                self._tell(Alarmed())
             self._send(node, op, args, None, self._operated)
 
     def _operated(self, status, _result):
@@ -150,7 +172,9 @@ class Logins:
             self._setup.popleft()
         self._later(MS if self._setup else CHANGE_US, self._operate)
 
-    def _change(self):
+    def _change(self, node):
+        if node.machine.alarms.active:
+            return "alarm", *ALARM, False
         choice = self._random.choice
         user, role, keys = choice(USERS), choice(ROLES), choice(RANGES)
         weights = {
@@ -166,6 +190,8 @@ class Logins:
             ("auth_enable",): 4,
             ("auth_disable",): 1,
             ("user_list",): 1,
+            ("compact", max(2, node.machine.revision // 50 * 50 - 50), True): 2,
+            ("alarm", *ALARM, True): 0 if self._is_healed else 0.5,
         }
         return self._random.choices(list(weights), list(weights.values()))[0]
 

@@ -91,8 +91,8 @@ class Node:
             around.tell(Inherited(node_id, before.node_id, purged, terms))
         self.up = self.open = False
         """Whether it runs, and whether clients are served."""
-        self.is_old = False
-        """Whether its version supports feature level 1 only."""
+        self.old_level = 0
+        """The highest feature level that its version supports; 0: it runs the newest version."""
         self.boots = 0
         self.counts = Counter()
         """What happened here that a run should have met."""
@@ -154,8 +154,10 @@ class Node:
         start = Boot(config, identity, self.founding, 1, self.read_only, self.replaces)
         saved = SnapshotFiles(self._snapshots(), Counter(), read_only=self.read_only)
         begin = beginner(self._random, self._begun)
-        make = OldKvServer if self.is_old else SeenKvServer
+        make = OldKvServer if self.old_level else SeenKvServer
         self._kv = make(start._replace(keys=around.keys), Counter(), saved, begin)
+        if self.old_level:
+            self._kv.level = self.old_level
         self._kv.loaded = self._loaded
         stage = SnapshotStage(self._snapshots(), identity.cluster_id)
         self._consensus = SeenConsensus(start, self._random, self.wall_clock.read, Counter())

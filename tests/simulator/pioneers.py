@@ -26,8 +26,8 @@ TAKEN = "/users/taken"
 """A key that was reserved."""
 PAUSE_US = 100 * MS
 TTL_MS = (300, 2_500)
-FIRST_LEASE = 1 << 60
-"""No client of 0.1.0 can name such a lease."""
+FIRST_LEASES = (1 << 60, 1 << 63)
+"""Lease IDs from these on need feature levels 2 and 3."""
 REFUSED = "refused_for_level"
 
 
@@ -146,7 +146,7 @@ class Pioneers:
 
     def _lease(self, client):
         self._written += 1
-        return "lease_grant", self._random.randrange(*TTL_MS), FIRST_LEASE + self._written
+        return "lease_grant", self._random.randrange(*TTL_MS), FIRST_LEASES[self._written % 2] + self._written
 
 
 def choice_of(source, prefix):

@@ -89,6 +89,8 @@ class Settings(NamedTuple):
     """How many programs have mirrors and locks that the store keeps for them."""
     update: bool = False
     """Whether some nodes begin with an older version, and are updated one by one."""
+    old_level: int = 1
+    """The highest feature level that the older version supports."""
     logins: bool = False
     """Whether clients of the etcd port log in, and lose their passwords and permissions."""
 
@@ -165,7 +167,7 @@ def _with_update(seed, settings):
     config = replace(
         settings.config, digest_ms=source.choice(UPDATE_DIGESTS_MS), client_queue_max_messages=queue
     )
-    return settings._replace(update=True, config=config)
+    return settings._replace(update=True, old_level=source.choice((1, 2)), config=config)
 
 
 def _with_logins(seed, settings):

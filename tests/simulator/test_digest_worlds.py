@@ -42,6 +42,7 @@ def settings(seed, nodes):
         crowd=0,
         brokers=0,
         update=False,
+        logins=False,
     )
 
 

@@ -13,7 +13,7 @@ from tests.simulator.world import World
 def updated(options):
     """The settings of this world, with an update and a digest every 200 ms, whichever version leads."""
     chosen = choose(options)
-    return chosen._replace(update=True, config=replace(chosen.config, digest_ms=200))
+    return chosen._replace(update=True, old_level=1, config=replace(chosen.config, digest_ms=200))
 
 
 def test_a_node_of_the_older_version_ends_where_the_level_rises(monkeypatch):

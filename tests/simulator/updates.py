@@ -1,4 +1,4 @@
-"""An update of the cluster: nodes of a version that supports feature level 1 only, which are replaced one by one.
+"""An update of the cluster: nodes of a version that supports only feature level 1 or 2, which are replaced one by one.
 
 Such a node ends where it meets anything of a higher level. No member may have to, whatever faults there are meanwhile.
 """
@@ -8,25 +8,26 @@ from tests.simulator.schedule import SECOND
 from tests.simulator.seen import SeenKvServer
 from tests.simulator.snapshot_faults import NOTHING
 
-OLD_LEVEL = 1
 DOWN_MAX_US = SECOND
 
 
 class OldKvServer(SeenKvServer):
     """The kv-server of the older version, as far as its feature level goes. No other process ends because of it."""
 
+    level: int
+
     def start(self, now):
-        _in_old_version(super().start, now)
+        _in_old_version(self.level, super().start, now)
 
     def receive(self, edge, message, now):
-        _in_old_version(super().receive, edge, message, now)
+        _in_old_version(self.level, super().receive, edge, message, now)
 
     def turn(self, now):
-        _in_old_version(super().turn, now)
+        _in_old_version(self.level, super().turn, now)
 
 
-def _in_old_version(step, *arguments):
-    newest, limits.FEATURE_LEVEL = limits.FEATURE_LEVEL, OLD_LEVEL
+def _in_old_version(level, step, *arguments):
+    newest, limits.FEATURE_LEVEL = limits.FEATURE_LEVEL, level
     try:
         step(*arguments)
     finally:
@@ -42,7 +43,7 @@ class Updates:
 
     def begin(self, source):
         """Update a node. Returns what was done."""
-        old = [node for node in self._nodes if node.is_old and not node.gone]
+        old = [node for node in self._nodes if node.old_level and not node.gone]
         if not old:
             return NOTHING
         node = source.choice(old)
@@ -53,11 +54,11 @@ class Updates:
     def finish(self):
         """Update all that are left. Somebody else starts them."""
         for node in self._nodes:
-            if node.is_old:
+            if node.old_level:
                 self._update(node)
 
     @staticmethod
     def _update(node):
         node.crash()
-        node.is_old = False
+        node.old_level = 0
         node.counts["updated"] += 1

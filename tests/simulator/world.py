@@ -17,7 +17,7 @@ locks that the real store keeps for them (`keepers.py`).
 In a quarter of all worlds the nodes run with keys: clients of a user write while an admin takes their keys and rights away
 and gives them back, and no write may be applied behind that.
 
-In a quarter of all worlds some nodes begin with a version that supports only feature level 1, and are updated one by one. Some programs
+In a quarter of all worlds some nodes begin with a version that supports only feature level 1 or 2, and are updated one by one. Some programs
 use what level 2 brings from the beginning on (`pioneers.py`).
 
 In some worlds, clients of the etcd port log in while an operator changes passwords and roles (`logins.py`).
@@ -51,7 +51,7 @@ from tests.simulator.checks.expiries import check_expiries
 from tests.simulator.checks.facts import Ended, Violation
 from tests.simulator.checks.leadership_ends import Timings
 from tests.simulator.checks.leases import check_leases
-from tests.simulator.checks.levels import check_levels
+from tests.simulator.checks.levels import check_level_2, check_levels
 from tests.simulator.checks.locks import check_locks
 from tests.simulator.checks.logins import check_logins
 from tests.simulator.checks.mirrors import check_mirrors
@@ -199,7 +199,7 @@ class World:
         if settings.update:
             versions = self._source("versions")
             for node in versions.sample(self.fleet.playing, versions.randint(1, len(ids))):
-                node.is_old = True
+                node.old_level = settings.old_level
         self._clients = {}
         self.programs = Programs(settings, self._source)
         self.connections = Connections(
@@ -236,7 +236,7 @@ class World:
             self.schedule, self._source("holders"), [self._new_client(each) for each in numbers]
         )
         self.logins = Logins(
-            self.schedule, self._source("logins"), self.fleet, self.checks.view, settings.keys_for_users
+            self.schedule, self._source("logins"), self.fleet, self.checks, settings.keys_for_users
         )
 
     def _source(self, name):
@@ -330,6 +330,7 @@ class World:
         self.nemesis.stop()
         self.changes.stop()
         self.holders.stop()
+        self.logins.heal()
         self.connections.heal()
         for watcher in self.watchers.values():
             watcher.settle()
@@ -348,6 +349,7 @@ class World:
         self._wait(
             "room on every disk to be seen", 10_000, lambda: not any(n.low_space for n in self.members)
         )
+        self._wait("every alarm to be disarmed", CATCH_UP_MS, self.logins.is_disarmed)
         self._demand_writes()
         self._wait(f"{OPERATIONS_MIN} operations to succeed", WORK_MS, self._has_worked)
         if self.settings.crowd:
@@ -471,6 +473,7 @@ class World:
         check_rights(committed, archive.events)
         self.logins.counts += check_logins(self.logins.exchanges, committed, archive)
         check_levels(committed)
+        check_level_2(committed)
         check_lives(archive.events)
         check_revisions(archive, check_transactions(operations, archive))
         check_locks(operations, archive)

@@ -4,7 +4,7 @@ All requests of the workload are right and small, so no answer may call them wro
 nobody. A lease may have ended, and a place in a queue as well (whether it has, see leases.py and locks.py). The past, and so the next page of a listing, may be compacted (whether it is, see prefixes.py). `NotLeader` is for clients that know no other node: the store's own client asks on.
 """
 
-from tests.simulator.checks.facts import Ended, Filled, StartedReadOnly, Violation
+from tests.simulator.checks.facts import Alarmed, Ended, Filled, StartedReadOnly, Violation
 from tests.simulator.settings import HOLDERS, HOLDING, PIONEERING, PIONEERS
 
 ALLOWED = {"NoConnection", "Uncertain", "Timeout", "NoLeader", "Overloaded"}
@@ -30,12 +30,15 @@ OF_LEASES = ("put", "lock", "lease_revoke", "txn")
 
 
 class ExpectedErrors:
-    wants = (Ended, Filled, StartedReadOnly)
+    wants = (Alarmed, Ended, Filled, StartedReadOnly)
 
     def __init__(self, _view):
         self._refusable = set()
 
     def take(self, fact):
+        if isinstance(fact, Alarmed):
+            self._refusable.update((*GROWING, "user_set"))
+            return
         if isinstance(fact, Filled):
             self._refusable.update(GROWING)
             return

@@ -151,6 +151,10 @@ class Ended(NamedTuple):
     operation: Operation
 
 
+class Alarmed(NamedTuple):
+    """The operator activates the alarm `nospace`."""
+
+
 class Filled(NamedTuple):
     """The node has found its disk nearly full."""
 

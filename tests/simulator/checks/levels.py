@@ -1,7 +1,7 @@
 """Until the feature level rises, the log holds nothing that a node of 0.1.0 does not know. It would take that for no command, and so its
 state would differ.
 
-What 0.1.0 knew is in its recording. `wire/level_1.py`, which refuses the rest, is not asked.
+What 0.1.0 knew is in its recording. `wire/level_1.py`, which refuses the rest, is not asked. The same holds for release 0.2.0 until level 3.
 """
 
 import json
@@ -15,7 +15,7 @@ from danube_raft.wire.entry import KIND_BATCH
 from tests.simulator.checks.facts import Violation
 
 RISE = "raise_feature_level"
-SURFACE = Path(__file__).parent.parent.parent / "data" / "0.1.0" / "surface.json"
+DATA = Path(__file__).parent.parent.parent / "data"
 RESERVED = ("/counters/", "/users/")
 WRITES_KEY = ("put", "put_with_ttl", "delete", "delete_prefix", "compare_and_swap", "lock")
 INTEGER_MAX = 1 << 53
@@ -33,10 +33,23 @@ def check_levels(committed):
     return 0
 
 
-def _counts(kind):
-    """By name: how many arguments 0.1.0 knows."""
+def check_level_2(committed):
+    """Below level 3, the log has only operations, arguments and lease IDs that release 0.2.0 accepts."""
+    commands = _counts("request", "0.2.0")
+    for entry in committed:
+        for command in unpack_batch(entry.payload) if entry.kind == KIND_BATCH else ():
+            name, arguments = command[NAME], command[ARGUMENTS:]
+            has_large_lease = name == "lease_grant" and max(arguments) >= 1 << 63
+            if len(arguments) > commands.get(name, -1) or has_large_lease:
+                raise Violation(f"a node of 0.2.0 cannot apply entry {entry.index}: {command}")
+            if name == RISE and arguments[0] >= 3:
+                return
+
+
+def _counts(kind, release="0.1.0"):
+    """By name: how many arguments the release accepts."""
     found = defaultdict(int)
-    for name, what in json.loads(SURFACE.read_text())["client protocol"].items():
+    for name, what in json.loads((DATA / release / "surface.json").read_text())["client protocol"].items():
         match = re.match(rf"{kind} (\w+)", name)
         if match:
             found[match[1]] = max(found[match[1]], what.get("place", 0))

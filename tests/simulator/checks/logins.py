@@ -1,6 +1,7 @@
 """Passwords and roles decide as a model of etcd's rules says. The model shares no code with the product.
 
 - A write is applied exactly if its sender has the permission at its place in the log. So is each change by the operator.
+- No such write is applied during an alarm. A strict compaction succeeds exactly if it moves the compaction revision forward.
 - A linearizable read succeeds only if the token and the permission were valid at some time during the request.
 - After a linearizable barrier, a node rejects no token that is valid and has the permission.
 - A watch delivers an event only if the permission existed at some time between the event and its delivery.
@@ -26,6 +27,7 @@ class Model:
 
     def __init__(self):
         self.enabled = False
+        self.alarmed = False
         self.passwords = {}
         self.roles = {}
         """By role and range: the access."""
@@ -83,6 +85,10 @@ class Model:
         self.enabled = False
         return True
 
+    def alarm(self, _member, _kind, is_active):
+        self.alarmed = is_active
+        return True
+
     def permits(self, login, access, keys):
         """Whether the token of this login is valid, and has `access` to all keys."""
         if not login.token or self.passwords.get(login.user) != login.password_hash:
@@ -133,7 +139,7 @@ def _check_writes(exchanges, committed, counts):
     """Returns the model at each index, and the index of each revision. The replay only shows what became of each command."""
     puts = {exchange.args: exchange for exchange in exchanges if exchange.op == "put"}
     machine, model = Machine(), Model()
-    models, indexes = [model], {}
+    models, indexes, compacted = [model], {}, 0
     for entry in committed:
         results = machine.apply(entry)
         commands = unpack_batch(entry.payload) if results and entry.kind == KIND_BATCH else ()
@@ -146,6 +152,13 @@ def _check_writes(exchanges, committed, counts):
             elif name == "put" and arguments[:2] in puts:
                 expected = _may_write(model, puts[arguments[:2]], command[SESSION])
                 counts["guarded_writes" if expected else "writes_denied_in_the_log"] += 1
+                counts["writes_during_alarms"] += expected and model.alarmed
+                expected = expected and not model.alarmed
+            elif name == "compact":
+                is_strict = any(arguments[1:])
+                counts["strict_compactions"] += is_strict
+                expected = compacted < arguments[0] <= revision if is_strict else status == STATUS_OK
+                compacted = arguments[0] if expected else compacted
             else:
                 continue
             if expected != (status == STATUS_OK):
