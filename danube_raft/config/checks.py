@@ -116,9 +116,9 @@ def _check_etcd(config: Config) -> None:
         server_context(config)
     host = split_address("etcd_listen", config.etcd_listen)[0]
     _expect(
-        not config.cluster_key_file or bool(config.etcd_client_ca_file) or is_loopback(host),
-        f"etcd_listen = {config.etcd_listen!r} is not a loopback address, and the cluster has keys: set etcd_client_ca_file, so that each client "
-        "proves by a certificate which user it is",
+        not config.cluster_key_file or has_files or config.etcd_plaintext_passwords or is_loopback(host),
+        f"etcd_listen = {config.etcd_listen!r} is not a loopback address, so with a cluster key its clients must authenticate: set "
+        "etcd_cert_file for passwords over TLS, also etcd_client_ca_file for client certificates, or etcd_plaintext_passwords on a trusted network",
     )
 
 

@@ -74,11 +74,14 @@ class Config:
     etcd_key_file: str = setting("", "private key of that certificate")
     etcd_client_ca_file: str = setting(
         "",
-        "with it, etcd's clients need a certificate that it has signed; with a cluster key, it names a user, whose rights count",
+        "CA that signs the certificates of etcd's clients; a certificate's common name is its user",
     )
     etcd_certificates_admin: bool = setting(
         False,
-        "give every certificate signed by etcd_client_ca_file all permissions, as in etcd without users",
+        "give every certificate signed by etcd_client_ca_file all permissions while authentication is disabled",
+    )
+    etcd_plaintext_passwords: bool = setting(
+        False, "accept passwords and tokens without TLS although etcd_listen is not a loopback address"
     )
     etcd_progress_ms: int = setting(
         600_000, "interval of progress notifications for idle etcd watches that request them", 10

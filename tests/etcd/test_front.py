@@ -5,6 +5,7 @@ import base64
 import http.client
 import json
 from contextlib import closing
+from dataclasses import replace
 from types import SimpleNamespace
 from urllib.parse import unquote
 
@@ -190,7 +191,7 @@ async def test_health_knows_only_the_empty_service_name():
 def port_for(user, is_admin=False, text=b"up 1\n"):
     """A client with this name in its certificate, at a port with authentication enabled."""
     link = FakeLink()
-    link.config = SimpleNamespace(etcd_certificates_admin=is_admin)
+    link.config = replace(link.config, etcd_client_ca_file="ca.pem", etcd_certificates_admin=is_admin)
     served = front.Front(link, has_keys=True, metrics=lambda done: done(text))
     client = Client(served.serve)
     client.server.caller = Caller(user, "host")
@@ -200,7 +201,8 @@ def port_for(user, is_admin=False, text=b"up 1\n"):
 @pytest.mark.parametrize(("user", "is_admin"), [("app", False), ("*", False), ("app", True), ("", True)])
 def test_a_certificate_names_a_user_unless_all_are_admins(user, is_admin):
     _, served, client = port_for(user, is_admin)
-    assert served._client(client.server.caller).user == on_behalf(
+    exchange = SimpleNamespace(caller=client.server.caller, headers=SimpleNamespace(fields={}))
+    assert served._callers.client(exchange).user == on_behalf(
         Credentials(is_admin, name=user.encode()).pack(), b"host"
     )
 
@@ -208,12 +210,9 @@ def test_a_certificate_names_a_user_unless_all_are_admins(user, is_admin):
 @pytest.mark.parametrize(
     ("user", "is_admin", "replies", "status"),
     [
-        (None, False, [], "200"),
-        ("app", True, [], "200"),
         ("app", False, [reply({})], "200"),
-        ("app", False, [failure(Unauthenticated)], "403"),
-        ("", False, [], "403"),
-        ("*", False, [], "403"),
+        ("app", False, [failure(Unauthenticated), reply(), failure(Unauthenticated)], "403"),
+        ("app", False, [failure(Unauthenticated), failure(NoLeader)], "503"),
     ],
 )
 async def test_metrics_are_for_the_clients_that_the_port_serves(user, is_admin, replies, status):
@@ -226,8 +225,11 @@ async def test_metrics_are_for_the_clients_that_the_port_serves(user, is_admin, 
 
 
 def test_metrics_may_be_unavailable():
-    _, _, client = port_for(None, text=None)
-    assert client.answer(request(client, "/metrics", **{":method": "GET"}))[0][":status"] == "503"
+    link, _, client = port_for(None, text=None)
+    number = request(client, "/metrics", **{":method": "GET"})
+    play(SimpleNamespace(link=link), reply({}))
+    client.step()
+    assert client.answer(number)[0][":status"] == "503"
 
 
 # ---------------------------------------------------------------- rejected calls
@@ -238,7 +240,6 @@ def test_metrics_may_be_unavailable():
     [
         ("/grpc.reflection.v1.ServerReflection/ServerReflectionInfo", ".proto files"),
         ("/etcdserverpb.Maintenance/Snapshot", "danube-raft snapshot save"),
-        ("/etcdserverpb.Auth/UserAdd", "danube-raft user"),
         ("/etcdserverpb.Cluster/MemberUpdate", "raft_advertise"),
         ("/etcdserverpb.KV/Other", "unknown method Other for service etcdserverpb.KV"),
         ("/other.Service/" + "é" * 5_000, "unknown service other.Service"),

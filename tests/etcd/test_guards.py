@@ -9,7 +9,7 @@ from real_node import until
 
 from danube_raft.errors import Compacted, LeaseNotFound, NoLeader, PermissionDenied
 from danube_raft.grpc.call import Status
-from danube_raft.node.etcd import election, kv, lease, messages, pages, range_watch
+from danube_raft.node.etcd import election, kv, lease, messages, pages, range_watch, txn
 from danube_raft.node.etcd.records import EtcdError
 from danube_raft.wire.operations import OPERATIONS
 from tests.etcd.gateway import ask
@@ -154,7 +154,7 @@ async def test_the_queue_of_an_election_counts_in_that_budget(path):
 )
 def test_a_transaction_with_an_unknown_choice_is_invalid(fields):
     with pytest.raises(EtcdError) as refusal:
-        next(kv.txn(messages.METHODS["/etcdserverpb.KV/Txn"].request(**fields)))
+        next(txn.txn(messages.METHODS["/etcdserverpb.KV/Txn"].request(**fields)))
     assert refusal.value.status == Status.INVALID_ARGUMENT
 
 
@@ -223,6 +223,9 @@ async def test_requests_for_watches_are_answered_in_their_order(first):
         call.send(create_request=create)
     call.link.frames[0](first)
     call.link.frames[1](reply(1, 5))
+    if call.link.asked:
+        play(call, reply())
+        call.link.frames[2](first)
     answers = call.answers()
     assert [answer.created for answer in answers] == [True] * 3
     assert ["empty" in answer.cancel_reason for answer in answers] == [False, True, False]

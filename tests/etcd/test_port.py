@@ -119,6 +119,7 @@ class FakeLink:
     """A node at which a watch begins and ends."""
 
     watches = cluster_id = node_id = term = revision = 1
+    config = Config(etcd_listen="127.0.0.1:2379")
 
     def __init__(self):
         self.told = []

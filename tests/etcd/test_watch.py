@@ -47,7 +47,7 @@ async def eventually(condition):
 
 @pytest.fixture(autouse=True)
 def short_intervals(monkeypatch):
-    monkeypatch.setattr(FakeLink, "config", SimpleNamespace(etcd_progress_ms=1), raising=False)
+    monkeypatch.setattr(FakeLink, "config", Config(etcd_listen="127.0.0.1:2379", etcd_progress_ms=1), raising=False)
     monkeypatch.setattr(range_watch, "RETRY_S", 0)
 
 

@@ -5,6 +5,7 @@
     messages.py   all messages
     service.py    what a service is, and how it runs
     kv.py, watch.py, lease.py, cluster.py, maintenance.py, locks.py, election.py     the services
+    auth/         the Auth service, logins, and the credentials of each request
     txn.py        transactions
     range_watch.py, watch_progress.py     one watch; the progress responses of a Watch call
     range_stream.py   a range, sent page by page
@@ -22,7 +23,7 @@ A service is a generator. It yields requests for the node, gets the answers, and
 and costs next to nothing more than callbacks.
 
 Rules:
-- The process has no state but what belongs to open connections. It may end at any time, and takes no other process with it.
+- The process has no state but caches, rate limits and what belongs to open connections. It may end at any time, and takes no other process with it.
 - It talks to its own node only, and repeats nothing that has an effect: etcd's clients have their own retries.
 - A watch and a keep-alive outlive everything but this process. Brokers of Danube up to 0.7.3 never begin them again.
 """

@@ -10,7 +10,7 @@ from danube_raft.grpc.exchange import ignore
 from danube_raft.kv.record import MOD_REVISION
 from danube_raft.node.etcd import messages
 from danube_raft.node.etcd.locks import LOOK_MS, Record, await_change, await_turn, places
-from danube_raft.node.etcd.records import EtcdError, answered, clamped, fill, unsigned
+from danube_raft.node.etcd.records import FINAL, EtcdError, answered, clamped, fill, unsigned
 from danube_raft.node.etcd.service import Ask, Client, Plan
 from danube_raft.node.transport.node_link import Reply
 from danube_raft.wire.byte_key import bytes_of
@@ -131,7 +131,7 @@ class Observer:
             self._call.send(answer.SerializeToString())
 
     def _fail(self, refusal: EtcdError) -> None:
-        if refusal.status in (Status.PERMISSION_DENIED, Status.INVALID_ARGUMENT):
+        if refusal.status in FINAL:
             self._call.finish(status=refusal.status, text=refusal.text)
             return
         # A queue that is too large for the memory stays so.

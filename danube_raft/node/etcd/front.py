@@ -11,7 +11,7 @@ from functools import partial
 from typing import Final
 
 from danube_raft.grpc.call import GrpcCall, Rpc, Status
-from danube_raft.grpc.exchange import Caller, Exchange
+from danube_raft.grpc.exchange import Exchange
 from danube_raft.node.etcd import (
     cluster,
     election,
@@ -25,12 +25,13 @@ from danube_raft.node.etcd import (
     unsupported,
     watch,
 )
+from danube_raft.node.etcd.auth.callers import Callers
+from danube_raft.node.etcd.auth.calls import AuthService
 from danube_raft.node.etcd.gateway import PATHS, JsonCall, answer, refuse
 from danube_raft.node.etcd.health import Health
 from danube_raft.node.etcd.messages import METHODS, Method
 from danube_raft.node.etcd.metrics import Metrics, serve_metrics
-from danube_raft.node.etcd.service import Client, Service, serve_once
-from danube_raft.node.handler import EVERYBODY, Credentials, on_behalf
+from danube_raft.node.etcd.service import NODE, Client, Service, serve_once
 from danube_raft.node.transport.node_link import NodeLink, Reply
 from danube_raft.wire.client import R_RESULT, R_STATUS
 
@@ -43,7 +44,6 @@ POLL_MS: Final = 10_000
 CHECK_MS: Final = 1_000
 AGAIN_S: Final = 0.1
 SWEEP_MIN: Final = 100
-CLIENTS_KEPT: Final = 1_000
 VERSIONS: Final = dict.fromkeys(("etcdserver", "etcdcluster", "storage"), maintenance.VERSION)
 
 ONCE: Final[Mapping[str, Service]] = {
@@ -66,8 +66,6 @@ ONCE: Final[Mapping[str, Service]] = {
     "/etcdserverpb.Maintenance/Hash": maintenance.hash_all,
     "/etcdserverpb.Maintenance/HashKV": maintenance.hash_kv,
     "/etcdserverpb.Maintenance/MoveLeader": cluster.move_leader,
-    "/etcdserverpb.Auth/AuthStatus": maintenance.auth_status,
-    "/etcdserverpb.Auth/Authenticate": maintenance.authenticate,
     "/v3lockpb.Lock/Lock": locks.lock,
     "/v3lockpb.Lock/Unlock": locks.unlock,
     "/v3electionpb.Election/Campaign": election.campaign,
@@ -98,19 +96,18 @@ class Front:
     """Serves the requests of all connections."""
 
     def __init__(self, link: NodeLink, has_keys: bool, metrics: Metrics | None = None) -> None:
-        self._link = link
         self._metrics = metrics
-        self._has_keys = has_keys
+        self._callers = Callers(link, has_keys)
         self._health = Health()
         self._served: Mapping[str, Callable[[Rpc, Client], None]] = {
             **SERVED,
+            **AuthService(self._callers.accepts_passwords).served,
             "/grpc.health.v1.Health/Check": partial(serve_once, self._health.check),
             "/grpc.health.v1.Health/Watch": self._health.watch,
         }
-        self._prober = Client(link, on_behalf(EVERYBODY))
+        self._prober = Client(link, NODE)
         """Runs the health checks, which reveal no data and so need no permission of the caller."""
         self.has_leader = True
-        self._clients: dict[Caller, Client] = {}
         self._needing: set[Rpc] = set()
         """Calls that need a leader, and some that are over."""
         self._sweep_at = SWEEP_MIN
@@ -130,7 +127,7 @@ class Front:
             method = METHODS[path]
             call = GrpcCall(exchange, method.decode)
             if fields.get(NEEDS_LEADER) != "true" or self._admit_needing(call, method):
-                self._served[path](call, self._client(exchange.caller))
+                self._served[path](call, self._callers.client(exchange))
         else:
             self._serve_other(exchange, path)
 
@@ -151,11 +148,11 @@ class Front:
     def _serve_json(self, exchange: Exchange, path: str) -> None:
         call = JsonCall(exchange, path)
         if exchange.headers.fields.get(JSON_NEEDS_LEADER) != "true":
-            self._served[path](call, self._client(exchange.caller))
+            self._served[path](call, self._callers.client(exchange))
         elif not self.has_leader:
             call.on_end = partial(_end_leaderless, call)
         elif self._admit_needing(call, METHODS[path]):
-            self._served[path](call, self._client(exchange.caller))
+            self._served[path](call, self._callers.client(exchange))
 
     def _serve_plain(self, exchange: Exchange, path: str) -> None:
         if path in PATHS:
@@ -165,9 +162,7 @@ class Front:
         elif path in probes.PATHS:
             probes.serve(exchange, path, self._prober, self.has_leader)
         elif path == "/metrics" and self._metrics is not None:
-            user = self._name(exchange.caller.user)
-            is_open = not self._has_keys or user == EVERYBODY
-            serve_metrics(exchange, self._client(exchange.caller), self._metrics, None if is_open else user)
+            serve_metrics(exchange, self._callers.client(exchange), self._metrics)
         elif reason := unsupported.of_route(path):
             refuse(exchange, 501, Status.UNIMPLEMENTED, reason)
         else:
@@ -184,32 +179,6 @@ class Front:
                 self._needing = {each for each in self._needing if not each.exchange.is_over}
                 self._sweep_at = max(SWEEP_MIN, 2 * len(self._needing))
         return True
-
-    def _client(self, caller: Caller) -> Client:
-        client = self._clients.get(caller)
-        if client is None:
-            if len(self._clients) >= CLIENTS_KEPT:
-                self._clients.clear()
-            client = Client(self._link, on_behalf(self._credentials(caller).pack(), caller.host.encode()))
-            self._clients[caller] = client
-        return client
-
-    def _credentials(self, caller: Caller) -> Credentials:
-        # With a cluster key and without certificates, the port listens on loopback only.
-        is_open = not self._has_keys or caller.user is None or self._link.config.etcd_certificates_admin
-        return Credentials(is_open, name=(caller.user or "").encode())
-
-    def _name(self, user: str | None) -> bytes:
-        """For whom the node serves a client with this name in its certificate."""
-        if not self._has_keys:
-            return b""
-        if user is None:
-            # Without certificates, the port listens on loopback only.
-            return EVERYBODY
-        if self._link.config.etcd_certificates_admin:
-            return EVERYBODY
-        # No user is called so, and a certificate must not say it either.
-        return b"" if user.encode() == EVERYBODY else user.encode()
 
     def leader_changed(self, has_leader: bool) -> None:
         """The node has found a leader, or lost it."""

@@ -29,7 +29,12 @@ lease/leases Lease/LeaseLeases          kv/lease/leases Lease/LeaseLeases       
 cluster/member/add Cluster/MemberAdd    cluster/member/remove Cluster/MemberRemove  cluster/member/promote Cluster/MemberPromote
 maintenance/alarm Maintenance/Alarm     maintenance/status Maintenance/Status       maintenance/defragment Maintenance/Defragment
 maintenance/hash Maintenance/HashKV     maintenance/hashkv Maintenance/HashKV       maintenance/transfer-leadership Maintenance/MoveLeader
-auth/status Auth/AuthStatus             auth/authenticate Auth/Authenticate
+auth/status Auth/AuthStatus             auth/authenticate Auth/Authenticate         auth/enable Auth/AuthEnable
+auth/disable Auth/AuthDisable           auth/user/add Auth/UserAdd                  auth/user/get Auth/UserGet
+auth/user/list Auth/UserList            auth/user/delete Auth/UserDelete            auth/user/changepw Auth/UserChangePassword
+auth/user/grant Auth/UserGrantRole      auth/user/revoke Auth/UserRevokeRole        auth/role/add Auth/RoleAdd
+auth/role/get Auth/RoleGet              auth/role/list Auth/RoleList                auth/role/delete Auth/RoleDelete
+auth/role/grant Auth/RoleGrantPermission                                            auth/role/revoke Auth/RoleRevokePermission
 """
 _words = _CALLS.split()
 PATHS: Final = {
@@ -48,6 +53,7 @@ HTTP_STATUS: Final = {
     Status.INVALID_ARGUMENT: 400, Status.DEADLINE_EXCEEDED: 504, Status.NOT_FOUND: 404, Status.PERMISSION_DENIED: 403,
     Status.RESOURCE_EXHAUSTED: 429, Status.FAILED_PRECONDITION: 400, Status.OUT_OF_RANGE: 400, Status.UNIMPLEMENTED: 501,
     Status.INTERNAL: 500, Status.UNAVAILABLE: 503, Status.UNAUTHENTICATED: 401, Status.CANCELLED: 408, Status.DATA_LOSS: 500,
+    Status.UNKNOWN: 500,
 }  # fmt: skip
 _JSON: Final = {"content-type": "application/json"}
 _SPACE: Final = re.compile(r"\s*")

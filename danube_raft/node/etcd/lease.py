@@ -64,6 +64,7 @@ def new_lease(ttl_ms: int, wanted: int = 0) -> Generator[Ask, Reply, Reply]:
 def revoke(request: Any) -> Plan:
     """Serve LeaseRevoke."""
     if not request.ID:
+        yield _HEADER
         raise refused(Status.NOT_FOUND, "requested lease not found")
     reply = yield Ask("lease_revoke", (unsigned(request.ID),))
     return answered(messages.LeaseRevokeResponse(), reply)

@@ -1,8 +1,8 @@
-"""Maintenance, and what clients ask of Auth."""
+"""Maintenance: status, alarms and hashes."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Generator, Iterable
 from typing import Any, Final
 from zlib import crc32
 
@@ -11,7 +11,7 @@ from danube_raft.kv.limits import MAX_STATE_BYTES
 from danube_raft.node.etcd import messages
 from danube_raft.node.etcd.kv import positive
 from danube_raft.node.etcd.records import answered, refused
-from danube_raft.node.etcd.service import Ask, Plan
+from danube_raft.node.etcd.service import NODE, Ask, Plan, require_admin
 from danube_raft.node.transport.node_link import Reply
 from danube_raft.wire.byte_key import bytes_of
 from danube_raft.wire.client import R_NODE_ID, R_RESULT, R_TERM, STALE
@@ -27,9 +27,21 @@ EMPTY_HASH: Final = 1
 """Of a store without keys. JSON would leave out a 0."""
 
 
+def _full_status() -> Generator[Ask, Reply, Reply]:
+    """The node's status with the fields that only admins get from it. etcd shows the size of the store to every user."""
+    reply = yield Ask("status")
+    return reply if "compaction_revision" in reply[R_RESULT] else (yield Ask("status", user=NODE))
+
+
+def _require_root() -> Generator[Ask, Reply, None]:
+    """Raise EtcdError if authentication is enabled and the client is no admin. While it is disabled, any user passes, as in release 0.2.0."""
+    if (yield Ask("status"))[R_RESULT]["auth_enabled"]:
+        yield from require_admin()
+
+
 def status(request: Any) -> Plan:  # noqa: ARG001 -- it is empty
     """Serve Status."""
-    reply = yield Ask("status")
+    reply = yield from _full_status()
     found = reply[R_RESULT]
     size = max(found.get("state_bytes", 0), SMALLEST)
     answer = messages.StatusResponse(
@@ -70,7 +82,9 @@ def alarm(request: Any) -> Plan:
         if is_active or reply[R_RESULT]:
             answer.alarms.add(memberID=request.memberID, alarm=request.alarm)
         return answered(answer, reply)
-    reply = yield Ask("status")
+    if request.action != GET:
+        yield from _require_root()
+    reply = yield from _full_status()
     if request.action == GET:
         for member, kind in alarms_of(reply):
             if request.alarm in (0, _ALARM_TYPES[kind]):
@@ -80,7 +94,7 @@ def alarm(request: Any) -> Plan:
 
 def defragment(request: Any) -> Plan:  # noqa: ARG001
     """Serve Defragment: there is nothing to do. As with etcd, the answer has no header."""
-    yield Ask("status")
+    yield from _require_root()
     return messages.DefragmentResponse()
 
 
@@ -92,6 +106,7 @@ def hash_all(request: Any) -> Plan:  # noqa: ARG001
 
 def hash_kv(request: Any) -> Plan:
     """Serve HashKV: a hash of all keys at a revision, the same on each member."""
+    yield from _require_root()
     found, token, revision = EMPTY_HASH, None, positive(request.revision)
     while True:
         reply = yield Ask("range", (b"", None, token, revision), None if token is None else STALE)
@@ -113,13 +128,3 @@ def _hashed(records: Iterable[tuple[Any, ...]], found: int) -> int:
             b"%d %b %d %b %d %d %d" % (len(key), bytes_of(key), len(value), value, *numbers[:3]), found
         )
     return found
-
-
-def auth_status(request: Any) -> Plan:  # noqa: ARG001
-    """Serve AuthStatus: this port has no passwords."""
-    return answered(messages.AuthStatusResponse(authRevision=1), (yield Ask("status")))
-
-
-def authenticate(request: Any) -> Plan:  # noqa: ARG001
-    """Serve Authenticate."""
-    raise refused(Status.FAILED_PRECONDITION, "authentication is not enabled")

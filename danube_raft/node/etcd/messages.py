@@ -113,6 +113,54 @@ AuthStatusRequest:
 AuthStatusResponse: 1 header ResponseHeader, 2 enabled bool, 3 authRevision uint64
 AuthenticateRequest: 1 name string, 2 password string
 AuthenticateResponse: 1 header ResponseHeader, 2 token string
+UserAddOptions: 1 no_password bool
+Permission: 1 permType Permission.Type, 2 key bytes, 3 range_end bytes
+Permission.Type = 0 READ, 1 WRITE, 2 READWRITE
+AuthEnableRequest:
+AuthEnableResponse: 1 header ResponseHeader
+AuthDisableRequest:
+AuthDisableResponse: 1 header ResponseHeader
+AuthUserAddRequest: 1 name string, 2 password string, 3 options UserAddOptions, 4 hashedPassword string
+AuthUserAddResponse: 1 header ResponseHeader
+AuthUserGetRequest: 1 name string
+AuthUserGetResponse: 1 header ResponseHeader, 2 roles *string
+AuthUserListRequest:
+AuthUserListResponse: 1 header ResponseHeader, 2 users *string
+AuthUserDeleteRequest: 1 name string
+AuthUserDeleteResponse: 1 header ResponseHeader
+AuthUserChangePasswordRequest: 1 name string, 2 password string, 3 hashedPassword string
+AuthUserChangePasswordResponse: 1 header ResponseHeader
+AuthUserGrantRoleRequest: 1 user string, 2 role string
+AuthUserGrantRoleResponse: 1 header ResponseHeader
+AuthUserRevokeRoleRequest: 1 name string, 2 role string
+AuthUserRevokeRoleResponse: 1 header ResponseHeader
+AuthRoleAddRequest: 1 name string
+AuthRoleAddResponse: 1 header ResponseHeader
+AuthRoleGetRequest: 1 role string
+AuthRoleGetResponse: 1 header ResponseHeader, 2 perm *Permission
+AuthRoleListRequest:
+AuthRoleListResponse: 1 header ResponseHeader, 2 roles *string
+AuthRoleDeleteRequest: 1 role string
+AuthRoleDeleteResponse: 1 header ResponseHeader
+AuthRoleGrantPermissionRequest: 1 name string, 2 perm Permission
+AuthRoleGrantPermissionResponse: 1 header ResponseHeader
+AuthRoleRevokePermissionRequest: 1 role string, 2 key bytes, 3 range_end bytes
+AuthRoleRevokePermissionResponse: 1 header ResponseHeader
+/etcdserverpb.Auth/AuthEnable AuthEnableRequest AuthEnableResponse
+/etcdserverpb.Auth/AuthDisable AuthDisableRequest AuthDisableResponse
+/etcdserverpb.Auth/UserAdd AuthUserAddRequest AuthUserAddResponse
+/etcdserverpb.Auth/UserGet AuthUserGetRequest AuthUserGetResponse
+/etcdserverpb.Auth/UserList AuthUserListRequest AuthUserListResponse
+/etcdserverpb.Auth/UserDelete AuthUserDeleteRequest AuthUserDeleteResponse
+/etcdserverpb.Auth/UserChangePassword AuthUserChangePasswordRequest AuthUserChangePasswordResponse
+/etcdserverpb.Auth/UserGrantRole AuthUserGrantRoleRequest AuthUserGrantRoleResponse
+/etcdserverpb.Auth/UserRevokeRole AuthUserRevokeRoleRequest AuthUserRevokeRoleResponse
+/etcdserverpb.Auth/RoleAdd AuthRoleAddRequest AuthRoleAddResponse
+/etcdserverpb.Auth/RoleGet AuthRoleGetRequest AuthRoleGetResponse
+/etcdserverpb.Auth/RoleList AuthRoleListRequest AuthRoleListResponse
+/etcdserverpb.Auth/RoleDelete AuthRoleDeleteRequest AuthRoleDeleteResponse
+/etcdserverpb.Auth/RoleGrantPermission AuthRoleGrantPermissionRequest AuthRoleGrantPermissionResponse
+/etcdserverpb.Auth/RoleRevokePermission AuthRoleRevokePermissionRequest AuthRoleRevokePermissionResponse
 /etcdserverpb.Auth/AuthStatus AuthStatusRequest AuthStatusResponse
 /etcdserverpb.Auth/Authenticate AuthenticateRequest AuthenticateResponse
 

@@ -32,6 +32,8 @@ from danube_raft.wire.local import FailureReport, ProgressReport, Ready, StatusR
 from danube_raft.wire.tcp import bindable
 
 AGAIN_S = 0.1
+FOLLOW_S = 0.5
+"""How often a port with a client CA checks whether authentication is enabled."""
 YOUNG_OBJECTS = 50_000
 """A garbage collection begins after so many new objects. Requests leave no garbage, but each one under way holds twenty objects."""
 LEAVE_S = 0.5
@@ -80,6 +82,7 @@ class _Process:
         loop.add_reader(sys.stdin.fileno(), self._stopped.set)
         reporting = loop.create_task(self._report())
         reloading = loop.create_task(self._reload())
+        following = loop.create_task(self._follow_authentication())
         try:
             if await self._wait_for_level():
                 await self._listen()
@@ -90,13 +93,14 @@ class _Process:
         finally:
             reporting.cancel()
             reloading.cancel()
+            following.cancel()
             loop.remove_reader(sys.stdin.fileno())
             self._link.close()
 
     async def _listen(self) -> None:
         config = self._config
         try:
-            await self._port.listen(bound_to(config.etcd_listen), lambda: self._certificates.context)
+            await self._port.listen(bound_to(config.etcd_listen), self._certificates.for_connection)
         except OSError as error:
             raise PortInUse(
                 f"cannot listen on {config.etcd_listen} for etcd's clients: {error.strerror}; free the port"
@@ -105,14 +109,25 @@ class _Process:
     async def _wait_for_level(self) -> bool:
         """Wait until the cluster has the feature level that this needs. Returns False if the node stops before."""
         while not self._stopped.is_set():
-            found: asyncio.Future[Reply] = asyncio.get_running_loop().create_future()
-            self._link.ask(b"", "status", (), found.set_result)
-            reply = await found
-            if not reply[R_STATUS] and reply[R_RESULT].get("feature_level", 1) >= ETCD_LEVEL:
+            if (await self._status()).get("feature_level", 1) >= ETCD_LEVEL:
                 return True
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(self._stopped.wait(), AGAIN_S)
         return False
+
+    async def _status(self) -> dict[str, Any]:
+        """The node's status; empty if the node does not respond."""
+        replies: asyncio.Queue[Reply] = asyncio.Queue(1)
+        self._link.ask(b"", "status", (), replies.put_nowait)
+        reply = await replies.get()
+        return {} if reply[R_STATUS] else dict(reply[R_RESULT])
+
+    async def _follow_authentication(self) -> None:
+        """With a cluster key and authentication enabled, a client may log in with a password instead of a certificate."""
+        while self._boot.keys is not None and self._config.etcd_client_ca_file:
+            if status := await self._status():
+                self._certificates.are_optional = status["auth_enabled"]
+            await asyncio.sleep(FOLLOW_S)
 
     async def _reload(self) -> None:
         """Follow the certificate files, in a thread because their file system may be slow."""

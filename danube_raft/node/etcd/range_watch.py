@@ -1,6 +1,6 @@
 """One watch of an etcd client, on a key or a range of keys.
 
-The node watches the key, or the longest prefix that the keys of the range share. Events outside the range are dropped here. If the
+The node checks the permission for exactly that key or range, at the start and whenever users change. If the
 connection to the node is lost or the node cannot serve, the watch restarts at the next revision, and the client notices only a pause.
 The node gets its credit back when the client has read the events, so a slow client fills no memory here.
 
@@ -16,17 +16,15 @@ import asyncio
 from bisect import bisect_right
 from typing import Any, Final, Protocol
 
-from danube_raft.errors import Compacted
-from danube_raft.grpc.call import Status
+from danube_raft.errors import Compacted, Unauthenticated
 from danube_raft.kv.events import event_bytes, revision_of
 from danube_raft.node.etcd import messages
-from danube_raft.node.etcd.records import bound_of, fill, refusal_of
-from danube_raft.node.etcd.service import Client
+from danube_raft.node.etcd.records import DENIALS, FINAL, LOGIN_NEEDED, bound_of, end_of, fill, refusal_of
+from danube_raft.node.etcd.service import BARRIER, NODE, TIMEOUT_MS, Client
 from danube_raft.node.transport.node_link import Reply
-from danube_raft.wire.byte_key import bytes_of, key_of
+from danube_raft.wire.byte_key import bytes_of
 from danube_raft.wire.client import DELETE_EVENT, FRAME_PROGRESS, R_RESULT, R_REVISION, R_STATUS
 from danube_raft.wire.limits import MAX_INTEGER, MAX_KEY_BYTES, WATCH_CREDIT_BYTES
-from danube_raft.wire.needs import shared_prefix
 
 RETRY_S = 0.2
 """Pause before a watch restarts."""
@@ -54,12 +52,14 @@ class WatchOwner(Protocol):
     by_id: dict[int, RangeWatch]
     owing: set[RangeWatch]
     is_behind: bool
+    was_accepted: bool
 
     def response(self, revision: int | None = None, watch_id: int = NO_WATCH, **fields: Any) -> Any: ...
     def send(self, revision: int | None = None, **fields: Any) -> None: ...
     def write(self, message: bytes) -> None: ...
     def respond(self) -> None: ...
     def remove(self, watch: RangeWatch) -> None: ...
+    def end_for_login(self, text: str) -> None: ...
 
 
 class RangeWatch:
@@ -83,9 +83,10 @@ class RangeWatch:
         self._with_previous, self._is_fragmented = request.prev_kv, request.fragment
         self._kinds = [kind not in request.filters for kind in (NO_PUT, NO_DELETE)]
         start = request.key or b"\0"
-        self._start = bound_of(start)
-        self._end = b"" if request.range_end == start + b"\0" else bound_of(request.range_end)
-        """Empty: it watches one key."""
+        end = request.range_end or start + b"\0"
+        is_one_key = end == start + b"\0" and len(start) <= MAX_KEY_BYTES
+        self._keys = (start,) if is_one_key else (bound_of(start), end_of(end))
+        """One key, or the start and the end of a range."""
         self._next = min(request.start_revision, MAX_INTEGER)
         """The first revision that has not arrived completely; 0: the node chooses it. No store exceeds MAX_INTEGER."""
         self._opened_at = 0
@@ -96,6 +97,8 @@ class RangeWatch:
         self._is_replaying = False
         """Whether events up to `_opened_at` may still arrive."""
         self._is_closed = False
+        self._has_caught_up = False
+        """Whether the node has passed a barrier since the create request, so that a denial is final."""
         self._early: list[Reply] = []
         """Frames that wait for `created`. The credit limits them."""
         self._events: list[Any] = []
@@ -109,25 +112,26 @@ class RangeWatch:
     def start(self) -> None:
         """Start the watch at the node, or restart it."""
         client = self._stream.client
-        # No stored key is that long. The watch gets no events, but it still reports progress and compaction.
-        prefix = self._prefix()
-        can_match = len(prefix) <= MAX_KEY_BYTES
-        puts, deletes = (can_match and is_wanted for is_wanted in self._kinds)
-        options = self._with_previous, False, puts, deletes
-        arguments = prefix[:MAX_KEY_BYTES], self._next or None, WATCH_CREDIT_BYTES, *options
+        options = self._with_previous, False, *self._kinds
+        arguments = *self._keys, self._next or None, WATCH_CREDIT_BYTES, *options
         self._owed = self._opened_at = 0
         self.link = client.link.with_room()
-        self.number = self.link.watch(
-            client.user, "watch" if self._end else "watch_key", arguments, self._receive
-        )
+        op = "watch_key" if len(self._keys) == 1 else "watch_range"
+        self.number = self.link.watch(client.user, op, arguments, self._receive)
 
-    def _prefix(self) -> bytes:
-        """The longest prefix of all its keys."""
-        if self._end in (b"", self._start) and self._end != b"\0":
-            return bytes(self._start)
-        if self._end == b"\0":
-            return b""
-        return bytes_of(shared_prefix(key_of(self._start), key_of(self._end)))
+    def _catch_up(self) -> None:
+        """Start again when the node has caught up, because it may not have known a new token or permission."""
+
+        def passed(reply: Reply) -> None:
+            if reply[R_STATUS]:
+                self._restart_later()
+            elif not self._is_closed:
+                self._has_caught_up = True
+                self.start()
+
+        self._stream.client.link.ask(
+            NODE, BARRIER.op, BARRIER.arguments, passed, BARRIER.consistency, TIMEOUT_MS
+        )
 
     def close(self) -> None:
         """Close the watch at the node."""
@@ -166,10 +170,11 @@ class RangeWatch:
             self._stream.send(watch_id=self.id, created=True)
             return
         first = early[0]
-        if reason := _cancel_reason(first):
+        if reason := self._cancel_reason(first):
             self._stream.remove(self)
             self._stream.send(**refusal(reason))
             return
+        self._stream.was_accepted = True
         self._stream.send(first[R_REVISION], watch_id=self.id, created=True)
         for reply in early:
             self._process(reply)
@@ -179,13 +184,27 @@ class RangeWatch:
     def _receive(self, reply: Reply) -> None:
         if reply[R_STATUS]:
             self._forget()
-        if self.is_created:
+        if self._needs_new_login(reply):
+            self._stream.end_for_login(refusal_of(reply).text)
+        elif self.is_created:
             self._process(reply)
-        elif not self._early and reply[R_STATUS] not in (0, Compacted.code) and not _cancel_reason(reply):
+        elif reply[R_STATUS] in DENIALS and not self._early and not self._has_caught_up:
+            self._catch_up()
+        elif (
+            not self._early and reply[R_STATUS] not in (0, Compacted.code) and not self._cancel_reason(reply)
+        ):
             self._restart_later()
         else:
             self._early.append(reply)
             self._stream.respond()
+
+    def _needs_new_login(self, reply: Reply) -> bool:
+        """Whether the credentials of the call were valid, and no longer are."""
+        return (
+            reply[R_STATUS] == Unauthenticated.code
+            and self._stream.was_accepted
+            and refusal_of(reply).details in LOGIN_NEEDED
+        )
 
     def _process(self, reply: Reply) -> None:
         if reply[R_STATUS]:
@@ -209,7 +228,7 @@ class RangeWatch:
         # etcd sends past events with the store's revision. So each frame of a replay waits for the next frame or for the mark.
         if self._is_replaying:
             self._send(self._next - 1)
-        self._events += filter(self._includes, events)
+        self._events += events
         self._next = revision if more else revision + 1
         if not self._is_replaying:
             self._send(self._next - 1)
@@ -217,12 +236,6 @@ class RangeWatch:
             self._stream.owing.add(self)
         else:
             self.return_credit()
-
-    def _includes(self, event: Any) -> bool:
-        if not self._end:
-            return True
-        key = bytes_of(event[1][0])
-        return bool(self._start <= key and (self._end == b"\0" or key < self._end))
 
     def may_report(self, revision: int) -> bool:
         """Whether a progress response may name this revision, up to which the node has sent all events."""
@@ -251,7 +264,7 @@ class RangeWatch:
             # etcd's header has no revision here.
             oldest = refusal_of(reply).details + 1
             self._stream.send(0, watch_id=self.id, canceled=True, compact_revision=oldest)
-        elif reason := _cancel_reason(reply):
+        elif reason := self._cancel_reason(reply):
             self._stream.remove(self)
             self._stream.send(watch_id=self.id, canceled=True, cancel_reason=reason)
         else:
@@ -261,16 +274,15 @@ class RangeWatch:
         if not self._is_closed:
             self._retry = asyncio.get_running_loop().call_later(RETRY_S, self.start)
 
-
-def _cancel_reason(reply: Reply) -> str:
-    """The text for the client if the node rejects the watch permanently, otherwise an empty string."""
-    if not reply[R_STATUS]:
-        return ""
-    error = refusal_of(reply)
-    if error.status == Status.PERMISSION_DENIED:
-        # Clients compare this with the text of the gRPC error in Go.
-        return f"rpc error: code = PermissionDenied desc = {error.text}"
-    return error.text if error.status == Status.INVALID_ARGUMENT else ""
+    def _cancel_reason(self, reply: Reply) -> str:
+        """The text for the client if the node rejects the watch permanently, otherwise an empty string."""
+        if not reply[R_STATUS]:
+            return ""
+        error = self._stream.client.refusal(reply)
+        if error.code in DENIALS:
+            # Clients compare this with the text of the gRPC error in Go.
+            return f"rpc error: code = {error.status.name.title().replace('_', '')} desc = {error.text}"
+        return error.text if error.status in FINAL else ""
 
 
 def _fragments(events: list[Any]) -> list[list[Any]]:

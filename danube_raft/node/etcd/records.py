@@ -9,7 +9,9 @@ from typing import Any, Final, TypeVar
 
 from danube_raft import errors
 from danube_raft.grpc.call import Status
+from danube_raft.kv import accounts
 from danube_raft.kv.results import ALARM, NO_SUCH_KEY, RESERVED_KEY
+from danube_raft.kv.users import INVALID_TOKEN, NO_CREDENTIALS
 from danube_raft.node.etcd import messages
 from danube_raft.node.transport.node_link import Reply
 from danube_raft.wire.client import R_CLUSTER_ID, R_NODE_ID, R_RESULT, R_REVISION, R_STATUS, R_TERM
@@ -37,6 +39,21 @@ def refused(status: Status, text: str) -> EtcdError:
     return EtcdError(status, f"etcdserver: {text}")
 
 
+def plaintext_refusal() -> EtcdError:
+    """The error for a password or a token on a port that other hosts reach without TLS."""
+    return refused(
+        Status.FAILED_PRECONDITION,
+        "this port accepts no passwords or tokens, because it has no TLS and is not on loopback; "
+        "set etcd_cert_file, or etcd_plaintext_passwords on a trusted network",
+    )
+
+
+DENIALS: Final = frozenset((errors.Unauthenticated.code, errors.PermissionDenied.code))
+"""The errors that a lagging node may return by mistake. The request was not applied."""
+FINAL: Final = frozenset(
+    (Status.PERMISSION_DENIED, Status.UNAUTHENTICATED, Status.INVALID_ARGUMENT, Status.FAILED_PRECONDITION)
+)
+"""The errors after which the port does not retry for a stream."""
 _KNOWN: Final[dict[int, tuple[Status, str]]] = {
     errors.KeyEmpty.code: (Status.INVALID_ARGUMENT, "key is not provided"),
     errors.RequestTooLarge.code: (Status.INVALID_ARGUMENT, "request is too large"),
@@ -64,7 +81,25 @@ _KNOWN: Final[dict[int, tuple[Status, str]]] = {
     errors.Uncertain.code: (Status.UNAVAILABLE, "request timed out"),
 }
 """By code of the node's error."""
+AUTH_ERRORS: Final = {
+    accounts.NO_USER: (Status.FAILED_PRECONDITION, "user name not found"),
+    accounts.USER_EXISTS: (Status.FAILED_PRECONDITION, "user name already exists"),
+    accounts.NO_ROLE: (Status.FAILED_PRECONDITION, "role name not found"),
+    accounts.ROLE_EXISTS: (Status.FAILED_PRECONDITION, "role name already exists"),
+    accounts.ROLE_NOT_GRANTED: (Status.FAILED_PRECONDITION, "role is not granted to the user"),
+    accounts.NOT_PERMITTED: (Status.FAILED_PRECONDITION, "permission is not granted to the role"),
+    accounts.NO_ROOT_USER: (Status.FAILED_PRECONDITION, "root user does not exist"),
+    accounts.NO_ROOT_ROLE: (Status.FAILED_PRECONDITION, "root user does not have root role"),
+    accounts.EMPTY_RANGE: (Status.INVALID_ARGUMENT, "invalid auth management"),
+    accounts.ROOT_NEEDED: (Status.INVALID_ARGUMENT, "invalid auth management"),
+}
+LOGIN_NEEDED: Final = {
+    NO_CREDENTIALS: (Status.INVALID_ARGUMENT, "user name is empty"),
+    INVALID_TOKEN: (Status.UNAUTHENTICATED, "invalid auth token"),
+}
+"""By details of Unauthenticated. Clients log in again after these errors."""
 _INVALID: Final = {
+    **AUTH_ERRORS,
     NO_SUCH_KEY: (Status.INVALID_ARGUMENT, "key not found"),
     RESERVED_KEY: (Status.PERMISSION_DENIED, "permission denied"),
 }
@@ -76,7 +111,11 @@ def refusal_of(reply: Reply) -> EtcdError:
     code, (message, details, *_) = reply[R_STATUS], (*reply[R_RESULT:], None, None)
     known = _KNOWN.get(code)
     if code == errors.InvalidArgument.code and isinstance(details, str):
-        known = _INVALID.get(details)
+        known = (
+            (Status.FAILED_PRECONDITION, message) if details == accounts.EXPOSED else _INVALID.get(details)
+        )
+    elif code == errors.Unauthenticated.code:
+        known = LOGIN_NEEDED.get(details, known)
     elif code == errors.Rejected.code and details == ALARM:
         known = Status.DATA_LOSS, "corrupt cluster"
     status, text = known or (Status.INVALID_ARGUMENT, str(message))

@@ -3,19 +3,26 @@
 def compact(request):
     reply = yield Ask("compact", (request.revision,))
     return answered(messages.CompactionResponse(), reply)
+
+A lagging node may not know a new token or permission yet. So after a denial, the port waits until the node has caught up (`BARRIER`) and
+sends the request once more. A denied request was not applied: a delete that is denied halfway fails as Uncertain instead.
 """
 
 from __future__ import annotations
 
+import asyncio
 import logging
-from collections.abc import Callable, Generator
+from collections.abc import Awaitable, Callable, Generator
+from functools import partial
 from typing import Any, NamedTuple, TypeAlias
 
 from danube_raft.grpc.call import Rpc, Status
 from danube_raft.grpc.exchange import ignore
-from danube_raft.node.etcd.records import EtcdError, refusal_of
+from danube_raft.kv.users import NO_CREDENTIALS
+from danube_raft.node.etcd.records import DENIALS, EtcdError, plaintext_refusal, refusal_of, refused
+from danube_raft.node.handler import EVERYBODY, Credentials, on_behalf
 from danube_raft.node.transport.node_link import LOST, NodeLink, Reply
-from danube_raft.wire.client import R_STATUS
+from danube_raft.wire.client import LINEARIZABLE, R_RESULT, R_STATUS, READ_NOTHING
 from danube_raft.wire.limits import REQUEST_MS
 
 TIMEOUT_MS = 7_000
@@ -37,7 +44,14 @@ class Ask(NamedTuple):
     consistency: str | None = None
     timeout_ms: int | None = None
     """None: until the client's deadline, but no longer than `TIMEOUT_MS`."""
+    user: bytes | None = None
+    """For whom the node serves it; None: for the client."""
 
+
+NODE = on_behalf(EVERYBODY)
+"""The user of the port's own requests, which may do everything."""
+BARRIER = Ask(*READ_NOTHING, LINEARIZABLE, user=NODE)
+"""After its response, the node has applied every change that was acknowledged before."""
 
 Plan: TypeAlias = Generator[Ask, Reply, Any]
 Service: TypeAlias = Callable[[Any], Plan]
@@ -50,6 +64,25 @@ class Client(NamedTuple):
     link: NodeLink
     user: bytes
     """For whom the node serves the requests, see `NodeLink`."""
+    credentials: Credentials = Credentials(is_open=False)
+    """Those in `user`."""
+    host: str = ""
+    is_token_ignored: bool = False
+    """Whether it has sent a token over plain HTTP to a port that does not accept that."""
+
+    def refusal(self, reply: Reply) -> EtcdError:
+        """The error for this client when the node has rejected its request."""
+        error = refusal_of(reply)
+        return plaintext_refusal() if self.is_token_ignored and error.details == NO_CREDENTIALS else error
+
+    async def result(self, plan: Plan) -> Any:
+        """Run a plan, and return its result. Raises EtcdError."""
+        ended: asyncio.Queue[Any] = asyncio.Queue(1)
+        self.run(plan, ended.put_nowait, ended.put_nowait)
+        outcome = await ended.get()
+        if isinstance(outcome, EtcdError):
+            raise outcome
+        return outcome
 
     def run(
         self,
@@ -66,7 +99,7 @@ class Client(NamedTuple):
 class Execution:
     """A plan on its way. Each answer of the node takes it one step further."""
 
-    __slots__ = ("_client", "_done", "_failed", "_is_alone", "_number", "_op", "_plan", "_timeout_ms")
+    __slots__ = ("_ask", "_client", "_done", "_failed", "_is_alone", "_number", "_op", "_plan", "_timeout_ms")
 
     def __init__(
         self,
@@ -85,6 +118,8 @@ class Execution:
         """Whether its client has gone."""
         self._op, self._number = "", 0
         """The operation and the number of its last request."""
+        self._ask: Ask | None = None
+        """That request, as long as it may be sent once more after a denial."""
 
     def give_up(self) -> None:
         """The client has gone. The plan finishes what it has begun, but waits for nobody and reads no more pages: such a request fails at once."""
@@ -97,11 +132,15 @@ class Execution:
         if self._is_alone and self._op == "range":
             # Drop the page. Otherwise the plan could take a lock for a client that has gone.
             reply = LOST
+        denied, self._ask = self._ask, None
+        if reply is not None and reply[R_STATUS] in DENIALS and denied is not None:
+            self._send(BARRIER, partial(self._resend, denied))
+            return
         try:
             if reply is None:
                 ask = next(self._plan)
             elif reply[R_STATUS]:
-                ask = self._plan.throw(refusal_of(reply))
+                ask = self._plan.throw(self._client.refusal(reply))
             else:
                 ask = self._plan.send(reply)
         except StopIteration as end:
@@ -114,16 +153,34 @@ class Execution:
             log.exception("a request of an etcd client failed")
             self._failed(EtcdError(Status.INTERNAL, "etcdserver: internal error"))
         else:
-            op, arguments, consistency, timeout_ms = ask
-            if timeout_ms is None:
-                timeout_ms = min(self._timeout_ms, TIMEOUT_MS)
-            elif timeout_ms == PATIENT:
-                timeout_ms = self._timeout_ms
-            link = self._client.link
-            number = link.ask(self._client.user, op, arguments, self.step, consistency, timeout_ms)
-            self._op, self._number = op, number
-            if self._is_alone and op in (WAIT, "range"):
-                link.abandon(number)
+            self._ask = ask
+            self._send(ask, self.step)
+
+    def _resend(self, ask: Ask, barrier: Reply) -> None:
+        if barrier[R_STATUS]:
+            self.step(barrier)
+        else:
+            self._send(ask, self.step)
+
+    def _send(self, ask: Ask, done: Callable[[Reply], None]) -> None:
+        op, arguments, consistency, timeout_ms, user = ask
+        if timeout_ms is None:
+            timeout_ms = min(self._timeout_ms, TIMEOUT_MS)
+        elif timeout_ms == PATIENT:
+            timeout_ms = self._timeout_ms
+        link = self._client.link
+        number = link.ask(user or self._client.user, op, arguments, done, consistency, timeout_ms)
+        self._op, self._number = op, number
+        if self._is_alone and op in (WAIT, "range"):
+            link.abandon(number)
+
+
+def require_admin() -> Generator[Ask, Reply, None]:
+    """Raise EtcdError unless the client is an admin or has the role root."""
+    if not (yield Ask("whoami"))[R_RESULT]["admin"]:
+        yield BARRIER
+        if not (yield Ask("whoami"))[R_RESULT]["admin"]:
+            raise refused(Status.PERMISSION_DENIED, "permission denied")
 
 
 def serve_once(service: Service, call: Rpc, client: Client) -> None:
@@ -152,3 +209,32 @@ def serve_once(service: Service, call: Rpc, client: Client) -> None:
         call.finish(status=Status.INTERNAL, text="grpc: the call has no message")
 
     call.on_message, call.on_end = take, end
+
+
+def serve_coroutine(service: Callable[[Any, Client], Awaitable[Any]], call: Rpc, client: Client) -> None:
+    """As `serve_once`, for a service that also waits for something other than the node. It is cancelled when its client has gone."""
+
+    def take(request: Any) -> None:
+        call.on_message = call.on_end = ignore
+        call.exchange.is_working = True
+        task = asyncio.ensure_future(service(request, client))
+        task.add_done_callback(finish)
+        call.exchange.on_close = partial(_cancel, task)
+
+    def finish(task: asyncio.Future[Any]) -> None:
+        if task.cancelled():
+            call.finish(status=Status.CANCELLED, text="context canceled")
+        elif (error := task.exception()) is None:
+            call.finish(task.result().SerializeToString())
+        elif isinstance(error, EtcdError):
+            call.finish(status=error.status, text=error.text)
+        else:
+            log.error("a request of an etcd client failed", exc_info=error)
+            call.finish(status=Status.INTERNAL, text="etcdserver: internal error")
+
+    call.on_message = take
+    call.on_end = partial(call.finish, None, Status.INTERNAL, "grpc: the call has no message")
+
+
+def _cancel(task: asyncio.Future[Any]) -> None:
+    task.cancel()

@@ -32,12 +32,21 @@ class Certificates:
         self._config = config
         self.context: ssl.SSLContext | None = None
         """None: the port has no TLS."""
+        self.are_optional = False
+        """Whether a client may connect without a certificate although there is a client CA."""
         self.report: dict[str, Any] = {}
         """For metrics and diagnostics: when the certificates in use expire, and why the last reload failed."""
         self._seen: tuple[bytes, ...] = ()
         """The content of the files at the last attempt to load them."""
         while config.etcd_cert_file and self.context is None:
             self._load(self._read())
+
+    def for_connection(self) -> ssl.SSLContext | None:
+        """The context for a new connection."""
+        context = self.context
+        if context is not None and self._config.etcd_client_ca_file:
+            context.verify_mode = ssl.CERT_OPTIONAL if self.are_optional else ssl.CERT_REQUIRED
+        return context
 
     def refresh(self) -> None:
         """Reload the files if they have changed. Blocks on the file system."""

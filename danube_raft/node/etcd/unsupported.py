@@ -9,10 +9,6 @@ from typing import Final
 
 from danube_raft.node.etcd.messages import METHODS
 
-_AUTH: Final = (
-    "etcd's users, roles and passwords are not supported: a client certificate names a danube-raft user; "
-    "manage users with `danube-raft user`"
-)
 _SNAPSHOT: Final = (
     "Snapshot is not supported, because etcdutl could not restore the file; use `danube-raft snapshot save`"
 )
@@ -21,7 +17,6 @@ _UPDATE: Final = "MemberUpdate is not supported: restart the node with a new raf
 _REFLECTION: Final = "gRPC reflection is not supported, as in etcd; give the client etcd's .proto files"
 
 _METHODS: Final = {
-    "/etcdserverpb.Auth/": _AUTH,
     "/etcdserverpb.Maintenance/Snapshot": _SNAPSHOT,
     "/etcdserverpb.Maintenance/Downgrade": _DOWNGRADE,
     "/etcdserverpb.Cluster/MemberUpdate": _UPDATE,
@@ -29,7 +24,6 @@ _METHODS: Final = {
 }
 """By prefix of a gRPC path."""
 _ROUTES: Final = {
-    "/v3/auth/": _AUTH,
     "/v3/maintenance/snapshot": _SNAPSHOT,
     "/v3/maintenance/downgrade": _DOWNGRADE,
     "/v3/cluster/member/update": _UPDATE,

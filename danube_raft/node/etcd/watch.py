@@ -48,6 +48,8 @@ class WatchStream:
         """The watches whose events the client has not read yet."""
         self.is_behind = False
         """Whether responses wait for the client."""
+        self.was_accepted = False
+        """Whether the node has accepted the credentials of this call for a watch."""
         self._next_id = 0
         self._queue: deque[RangeWatch | dict[str, Any]] = deque()
         """In the order of the requests: watches that have not sent `created`, and the fields of other responses."""
@@ -140,6 +142,14 @@ class WatchStream:
         self.by_id.pop(watch.id, None)
         self.owing.discard(watch)
         self._progress.unsubscribe(watch)
+
+    def end_for_login(self, text: str) -> None:
+        """End the call, because its credentials are no longer valid. A call cannot change them.
+
+        After UNAVAILABLE, etcd's clients log in, open a new call and resume their watches. A canceled watch would stay closed.
+        """
+        self.close()
+        self.call.finish(status=Status.UNAVAILABLE, text=text)
 
     def drained(self) -> None:
         """All responses have left."""

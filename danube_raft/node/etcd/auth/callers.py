@@ -1,0 +1,66 @@
+"""The credentials of a request: the name in the client's certificate, its token, and whether it needs either.
+
+While authentication is disabled, these callers are *open*, which means that they may do everything:
+
+    without a cluster key    all
+    with a cluster key       those of a loopback port without a client CA, and with `etcd_certificates_admin` those with a certificate
+
+A port that other hosts reach without TLS ignores tokens, unless `etcd_plaintext_passwords` is set.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from danube_raft.config import split_address
+from danube_raft.config.addresses import is_loopback
+from danube_raft.grpc.exchange import Caller, Exchange
+from danube_raft.node.etcd.service import Client
+from danube_raft.node.handler import Credentials, on_behalf
+from danube_raft.node.transport.node_link import NodeLink
+
+CLIENTS_KEPT: Final = 1_000
+TOKEN_CHARACTERS: Final = 256
+MALFORMED: Final = b"?"
+"""Replaces a token that no node can have issued. The kv-server rejects it like any other invalid token."""
+
+
+def _token_of(header: str | None) -> bytes:
+    if header is None:
+        return b""
+    token = header.removeprefix("Bearer ")
+    return token.encode() if token.isascii() and token.replace(".", "").isalnum() else MALFORMED
+
+
+class Callers:
+    """Finds the `Client` of each request."""
+
+    def __init__(self, link: NodeLink, has_keys: bool) -> None:
+        config = link.config
+        self._link = link
+        is_local = is_loopback(split_address("etcd_listen", config.etcd_listen)[0])
+        self.accepts_passwords = is_local or bool(config.etcd_cert_file) or config.etcd_plaintext_passwords
+        """Whether clients may send passwords and tokens to this port."""
+        self._are_anonymous_open = not has_keys or (is_local and not config.etcd_client_ca_file)
+        self._are_certified_open = not has_keys or config.etcd_certificates_admin
+        self._clients: dict[tuple[Caller, str | None], Client] = {}
+
+    def client(self, exchange: Exchange) -> Client:
+        """The sender of a request."""
+        fields = exchange.headers.fields
+        header = fields.get("token") or fields.get("grpc-metadata-token") or fields.get("authorization")
+        if header is not None and len(header) > TOKEN_CHARACTERS:
+            header = ""
+        client = self._clients.get((exchange.caller, header))
+        if client is None:
+            if len(self._clients) >= CLIENTS_KEPT:
+                self._clients.clear()
+            client = self._clients[exchange.caller, header] = self._new(exchange.caller, _token_of(header))
+        return client
+
+    def _new(self, caller: Caller, token: bytes) -> Client:
+        is_open = self._are_anonymous_open if caller.user is None else self._are_certified_open
+        is_ignored = bool(token) and not self.accepts_passwords
+        credentials = Credentials(is_open, b"" if is_ignored else token, (caller.user or "").encode())
+        user = on_behalf(credentials.pack(), caller.host.encode())
+        return Client(self._link, user, credentials, caller.host, is_ignored)
