@@ -51,7 +51,9 @@ def import_(
     from_etcd: Annotated[
         str | None,
         plain_option(
-            "HOST:PORT,...", "Copy this running etcd instead of a file, with its leases.", "--from-etcd"
+            "HOST:PORT,...",
+            "Copy this running etcd instead of a file, with its leases, users and roles.",
+            "--from-etcd",
         ),
     ] = None,
     follow: Annotated[

@@ -2,7 +2,7 @@
 
 Clients keep writing while the keys are listed, so the pages show different revisions. A watch starts before the first page, and its changes
 are applied in order after the last page. A compaction therefore affects the import only if the watch is interrupted or falls behind. All
-keys are then read again.
+keys are then read again. No watch shows users and roles, so they are copied after the keys, and again when `--follow` stops.
 
 The import reports success only after it has verified that no copied key or lease has changed in this cluster.
 """
@@ -15,7 +15,7 @@ import time
 from collections.abc import Iterator
 from contextlib import closing, contextmanager, suppress
 from threading import Condition, Thread
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from danube_raft.errors import (
     Compacted,
@@ -35,6 +35,7 @@ from .exit_codes import FAILED
 from .lease_copy import LeaseCopy
 from .output import Format, line, show_json, warn
 from .progress import ProgressBar
+from .user_copy import UserCopy
 
 if TYPE_CHECKING:
     from .options import Settings
@@ -196,7 +197,9 @@ class Follower:
 class ImportReport:
     """Prints the state of a copy, and each refused key once."""
 
-    def __init__(self, copy: Copy, how: Format) -> None:
+    def __init__(self, copy: Copy, users: UserCopy, how: Format) -> None:
+        self._users = users
+        self._printed_users: dict[str, Any] = {}
         self._copy = copy
         self._how = how
         self._printed: set[str] = set()
@@ -209,12 +212,17 @@ class ImportReport:
             show_json(
                 {"state": state, **counts, "refused": copy.refused}
                 | ({"only_here": only_here} if only_here else {})
+                | ({"auth": self._users.report} if self._users.report else {})
             )
             return
         for key, reason in copy.refused.items():
             if key not in self._printed:
                 line(f"refused {key}: {reason}")
         self._printed.update(copy.refused)
+        if self._users.report != self._printed_users:
+            self._printed_users = self._users.report
+            for text in self._users.lines():
+                line(text)
         numbers = ", ".join(f"{name} {count}" for name, count in counts.items())
         line(f"{state}: {numbers}" + (f"; {advice}" if advice else ""))
         if only_here:
@@ -232,16 +240,19 @@ def import_from(settings: Settings, addresses: str, follow: bool) -> int:
             raise EtcdFailed("it is this cluster itself, or a copy of it")
         progress = ProgressBar("copying")
         copy = Copy(source, store, leases, progress)
-        report = ImportReport(copy, settings.format())
+        users = UserCopy(source, store)
+        report = ImportReport(copy, users, settings.format())
         with closing(Follower(source, copy)) as follower:
             with progress:
                 follower.complete()
+                users.synchronize()
             if follow:
                 with _interrupts() as pressed:
                     report.show("in step with etcd", "Ctrl-C ends this as soon as the last change is here")
                     _follow(follower, copy, report, pressed)
                     with ProgressBar("copying the last changes"):
                         follower.complete()
+                        users.synchronize()
         only_here = copy.only_here()
     missing = len(copy.refused)
     state = f"everything is here but {missing} refused keys" if missing else "everything is here"

@@ -32,6 +32,7 @@ from . import (
     lock,
     members,
     node,
+    role,
     snapshot,
     top,
     txn,
@@ -80,7 +81,17 @@ for _command in (
     ui.ui, doctor.doctor, top.top, digest.digest, bench.bench, compact.compact,
 ):  # fmt: skip
     app.command(_command.__name__.strip("_").replace("_", "-"))(_command)
-for _group in (lease.app, members.app, node.app, cluster.app, snapshot.app, key.app, user.app):
+for _group in (
+    lease.app,
+    members.app,
+    node.app,
+    cluster.app,
+    snapshot.app,
+    key.app,
+    user.app,
+    role.app,
+    role.auth,
+):
     app.add_typer(_group, cls=Commands)
 
 

@@ -26,6 +26,7 @@ from danube_raft.errors import (
 from danube_raft.kv.accounts import Permission
 from danube_raft.kv.permissions import Rights
 from danube_raft.wire import needs
+from danube_raft.wire.arguments import WRITE_ACCESS
 from danube_raft.wire.byte_key import bytes_of, key_of, prefix_end
 
 from ..checks import HANGS_MS, run_all
@@ -131,6 +132,7 @@ class Answers:
     def __init__(self, store: MetadataStore, endpoints: str) -> None:
         self.reads: dict[str, Callable[[Query], Any]] = {
             "cluster": self.cluster, "load": self.load, "folder": self.folder, "key": self.key, "locks": self.locks,
+            "me": self.me,
         }  # fmt: skip
         self.writes: dict[str, Callable[[Query], Any]] = {"put": self.put, "delete": self.delete}
         self._store = store
@@ -147,7 +149,7 @@ class Answers:
 
     def _rights(self) -> tuple[dict[str, Any], Rights]:
         me = self._store.whoami()
-        roles = {role: [Permission(*each) for each in found] for role, found in me.pop("roles", {}).items()}
+        roles = {role: [Permission(*each) for each in found] for role, found in me.get("roles", {}).items()}
         return me, Rights(me["admin"], tuple(me["read"]), tuple(me["write"]), roles)
 
     def _readable(self, prefix: bytes) -> list[bytes] | None:
@@ -159,6 +161,8 @@ class Answers:
         paths |= {
             path.encode() + b"/" for path in (*me["read"], *me["write"]) if not path.endswith(("*", "/"))
         }
+        granted = (each for role in (rights.roles or {}).values() for each in role)
+        paths |= {each.key for each in granted if each.access != WRITE_ACCESS}
         return sorted(path for path in paths if path.startswith(prefix))
 
     def _readable_prefixes(self, prefix: bytes) -> list[Any]:
@@ -183,6 +187,11 @@ class Answers:
             "nodes": [_node(node) for node in survey.nodes],
             "elections": [each._asdict() for each in election_lines(survey)[:10]],
         }
+
+    def me(self, _: Query) -> dict[str, Any]:
+        """The user of the access key, and its roles. The name is empty for the cluster's admin and without access keys."""
+        me = self._store.whoami()
+        return {"user": me["user"], "roles": list(me.get("roles", ()))}
 
     def load(self, query: Query) -> dict[str, Any]:
         """What `danube-raft top` shows."""

@@ -9,7 +9,7 @@ from contextlib import suppress
 from typing import Any
 
 from danube_raft.client import operation
-from danube_raft.client.channel import pause
+from danube_raft.client.channel import in_thread, pause
 from danube_raft.client.link import now_ms
 from danube_raft.client.operation import (
     MemberAnswer,
@@ -29,8 +29,10 @@ from danube_raft.errors import (
     ClusterIdMismatch,
     NoConnection,
     NoLeader,
+    PermissionDenied,
     Uncertain,
 )
+from danube_raft.wire.client import LINEARIZABLE
 from danube_raft.wire.entry import Change
 
 
@@ -57,7 +59,10 @@ class Administration(Requests):
         return self._send(operation.locks(self._codec, prefix))
 
     def whoami(self) -> dict[str, Any]:
-        """Whose key this store has, and what that user may do. `client_port`: the public keys that nodes prove to clients."""
+        """Whose key this store has, and what that user may do. `client_port`: the public keys that nodes prove to clients.
+
+        A user with roles also has `roles`: by role, the key, range end and access of each permission.
+        """
         return self._send(Request("whoami", (), lambda result: dict(result[0])))
 
     def snapshot_take(self, index: int = 0) -> tuple[int, SavedMeta | None]:
@@ -177,11 +182,43 @@ class Administration(Requests):
 
     # ---------------------------------------------------------------- users
 
-    def users(self) -> dict[str, dict[str, Any]]:
-        """The users by name: `admin`, `read`, `write`, and `keys` with the public key of each holder."""
-        prefix = operation.users_prefix(self.status())
+    def users(self, name: str = "") -> dict[str, dict[str, Any]]:
+        """All users by name, or only the named user: `admin`, `read`, `write`, and `keys` with the public key of each key owner.
+
+        `roles` and `has_password` are present for users who have them. Admins see all users, and any user sees itself by name. Other callers
+        need permission to read the users' records, which exist only for users with access keys or paths.
+        """
+        status = self.status()
+        if operation.has_roles(status):
+            with suppress(PermissionDenied):
+                return self._send(operation.user_list(name))
+        prefix = operation.users_prefix(status)
         found = self._listed(Range(prefix), None)
-        return {record.key.removeprefix(prefix): JSON.decode(record.raw or b"{}") for record in found}
+        users = {record.key.removeprefix(prefix): JSON.decode(record.raw or b"{}") for record in found}
+        return {each: user for each, user in users.items() if name in ("", each)}
+
+    def create_user(self, name: str, password: str | bytes | None = None) -> None:
+        """Add a user with any name and without permissions. Raises InvalidArgument if the user exists.
+
+        The password has 1 to 72 bytes and is for the etcd port. Only its hash is sent.
+        """
+        self._send(in_thread(operation.with_password, "user_create", name, password))
+
+    def set_password(self, name: str, password: str | bytes) -> None:
+        """Set the password of a user, which invalidates its tokens. Raises InvalidArgument if the user does not exist."""
+        self._send(in_thread(operation.with_password, "user_password", name, password or b""))
+
+    def remove_password(self, name: str) -> None:
+        """Remove the password of a user, which invalidates its tokens. Raises InvalidArgument if the user does not exist."""
+        self._send(operation.with_password("user_password", name, None))
+
+    def grant_role(self, name: str, role: str) -> None:
+        """Grant a role to a user. The role `root` makes the user an admin. Raises InvalidArgument if either does not exist."""
+        self._send(operation.plain("user_grant_role", name, role))
+
+    def revoke_role(self, name: str, role: str) -> None:
+        """Revoke a role from a user. Raises InvalidArgument if the user does not have the role."""
+        self._send(operation.plain("user_revoke_role", name, role))
 
     def set_user(self, name: str, read: Paths = (), write: Paths = (), *, admin: bool = False) -> int:
         """Add a user, or replace the rights of one, who keeps its keys. Returns the revision.
@@ -201,3 +238,62 @@ class Administration(Requests):
     def remove_user_key(self, name: str, holder: str) -> int:
         """Refuse that key from now on. Returns the number of removed keys: 0 or 1."""
         return self._send(Request("user_key_remove", (name, holder), number))
+
+    # ---------------------------------------------------------------- roles
+
+    def roles(self, role: str = "") -> dict[str, list[dict[str, Any]]]:
+        """All roles by name, or only the named role. Each permission has `access`, `key` and `end`, as `grant_permission` takes them.
+
+        Admins see all roles, and any user sees its own roles by name.
+        """
+        return self._send(operation.role_list(role)) if operation.has_roles(self.status()) else {}
+
+    def add_role(self, role: str) -> None:
+        """Add a role without permissions. Raises InvalidArgument if the role exists."""
+        self._send(operation.plain("role_add", role))
+
+    def remove_role(self, role: str) -> None:
+        """Remove a role, and revoke it from its users. Raises InvalidArgument if the role does not exist."""
+        self._send(operation.plain("role_remove", role))
+
+    def grant_permission(
+        self,
+        role: str,
+        access: str,
+        key: str | bytes,
+        end: str | bytes | None = None,
+        *,
+        prefix: bool = False,
+    ) -> None:
+        """Grant a role `read`, `write` or `readwrite` access to a key, a prefix, or the keys from `key` up to but excluding `end`.
+
+        As in etcd, `write` does not include reading, and a zero byte as `end` means no end. This replaces the role's permission for exactly
+        the same keys. Raises InvalidArgument if the role does not exist or the range is empty.
+        """
+        self._send(operation.plain("role_grant", role, *operation.bounds(key, end, prefix), access))
+
+    def revoke_permission(
+        self, role: str, key: str | bytes, end: str | bytes | None = None, *, prefix: bool = False
+    ) -> None:
+        """Revoke a permission of a role. Raises InvalidArgument unless it was granted for exactly these keys."""
+        self._send(operation.plain("role_revoke", role, *operation.bounds(key, end, prefix)))
+
+    # ---------------------------------------------------------------- authentication
+
+    def enable_auth(self) -> None:
+        """Require a password or a certificate on the etcd port.
+
+        Raises InvalidArgument unless the user `root` has the role `root`, or if other hosts can reach a node that has no cluster key.
+        """
+        self._send(operation.plain("auth_enable"))
+
+    def disable_auth(self) -> None:
+        """Stop requiring credentials on the etcd port. A cluster with a cluster key still requires them from other hosts."""
+        self._send(operation.plain("auth_disable"))
+
+    def auth_status(self) -> dict[str, Any]:
+        """`enabled`: whether authentication is enabled. `revision` counts the changes of passwords and roles. Requires a quorum."""
+        # A node reports its own state. The read makes it catch up, and the store stays with a node that has responded.
+        self._send(operation.present(), LINEARIZABLE)
+        status = self.status()
+        return {"enabled": status.get("auth_enabled", False), "revision": status.get("auth_revision", 1)}

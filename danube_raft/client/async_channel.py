@@ -19,7 +19,7 @@ import asyncio
 import contextlib
 import threading
 from collections.abc import Awaitable, Callable
-from typing import Any, Protocol
+from typing import Any, Protocol, TypeVar
 from weakref import WeakSet
 
 import zmq
@@ -34,6 +34,8 @@ from danube_raft.errors import DanubeRaftError, Overloaded, Rejected
 from danube_raft.wire import codec, limits
 from danube_raft.wire.client import R_REQUEST_ID, needs_serial, unpack_replies
 
+T = TypeVar("T")
+
 WRITES_MAX = 256
 """Writes in flight at the same time. With many more, large writes would wait in the node until their attempts time out
 and are repeated."""
@@ -46,6 +48,11 @@ BATCH_REQUESTS = 1_000
 """Limits of one message. Every node accepts as much (`limits.FRAME_BYTES`, `limits.FRAME_REQUESTS`)."""
 RECEIVES_MAX = 64
 """Messages received in one turn, before other callbacks of the loop run."""
+
+
+async def in_thread(function: Callable[..., T], *args: Any) -> T:
+    """Call a function that needs much CPU time, without blocking the event loop."""
+    return await asyncio.to_thread(function, *args)
 
 
 async def pause(ms: float) -> None:

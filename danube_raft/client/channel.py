@@ -17,7 +17,8 @@ from __future__ import annotations
 import queue
 import threading
 import time
-from typing import Any, Protocol
+from collections.abc import Callable
+from typing import Any, Protocol, TypeVar
 from weakref import WeakValueDictionary
 
 import zmq
@@ -32,11 +33,18 @@ from danube_raft.errors import DanubeRaftError, Overloaded, Rejected
 from danube_raft.wire import codec, limits
 from danube_raft.wire.client import needs_serial, unpack_replies
 
+T = TypeVar("T")
+
 CHANNELS_MAX = 128
 """Requests of one store at the same time. More threads wait for a channel."""
 FEW = 8
 """Up to so many requests at the same time, each channel keeps two connections. Otherwise threads that take turns would connect again for
 every other request."""
+
+
+def in_thread(function: Callable[..., T], *args: Any) -> T:
+    """Call a function that needs much CPU time. The calling thread may block, unlike an event loop."""
+    return function(*args)
 
 
 def pause(ms: float) -> None:

@@ -7,6 +7,7 @@ gets. Simple requests are written in the store itself; this module has the other
 
 from __future__ import annotations
 
+import secrets
 from collections.abc import Callable, Sequence
 from typing import Any, Generic, NamedTuple, SupportsIndex, TypeVar
 
@@ -27,8 +28,10 @@ from danube_raft.client.transaction import Outcome, Txn
 from danube_raft.client.value import JSON, Codec
 from danube_raft.errors import InvalidArgument, LeaseNotFound, Uncertain
 from danube_raft.wire import arguments
+from danube_raft.wire.byte_key import key_of, prefix_end
 from danube_raft.wire.client import READ_NOTHING
 from danube_raft.wire.limits import MAX_INTEGER, NEGATIVE_LEASES
+from danube_raft.wire.passwords import hash_password
 
 T = TypeVar("T")
 Result = tuple[Any, ...]
@@ -314,6 +317,81 @@ def user_set(name: str, read: Paths, write: Paths, admin: bool) -> Request[int]:
     """Give a user these rights."""
     read, write = ((paths,) if isinstance(paths, str) else tuple(paths) for paths in (read, write))
     return Request("user_set", (name, read, write, admin), number)
+
+
+def plain(op: str, *args: Any) -> Request[None]:
+    """A write without a result."""
+    return Request(op, args, lambda _: None)
+
+
+def has_roles(status: dict[str, Any]) -> bool:
+    """Whether the cluster of a node with this status can have roles and passwords."""
+    return bool(status.get("feature_level", 1) >= 3)
+
+
+def with_password(op: str, name: str, password: str | bytes | None) -> Request[None]:
+    """`user_create` or `user_password`. Hashing takes long, so an event loop calls this in a thread."""
+    hashed = None
+    if password is not None:
+        data = _encoded("the password", password)
+        if not data:
+            raise InvalidArgument("the password must not be empty")
+        hashed = hash_password(data)
+    return plain(op, name, hashed, secrets.token_bytes(arguments.SECRET_BYTES))
+
+
+def _encoded(what: str, value: str | bytes) -> bytes:
+    if isinstance(value, bytes):
+        return value
+    try:
+        return value.encode()
+    except (AttributeError, UnicodeError):
+        raise InvalidArgument(f"{what} must be valid Unicode text or bytes") from None
+
+
+def bounds(key: str | bytes, end: str | bytes | None, prefix: bool) -> tuple[bytes, bytes]:
+    """The key and the range end of a permission, as etcdctl encodes them."""
+    start = _encoded("key", key)
+    if prefix:
+        if end is not None:
+            raise InvalidArgument("end and prefix exclude each other")
+        end = prefix_end(start) or b"\0"
+    if end is None:
+        return start, b""
+    if not end:
+        raise InvalidArgument("end must not be empty; a zero byte means no end")
+    return start or b"\0", _encoded("end", end)
+
+
+def user_list(name: str) -> Request[dict[str, dict[str, Any]]]:
+    """List users in the form of their records, plus `roles` and `has_password` where they apply."""
+
+    def described(user: dict[str, Any]) -> dict[str, Any]:
+        found = {
+            "admin": user["admin"],
+            "keys": dict(sorted(user["keys"].items())),
+            "read": list(user["read"]),
+            "write": list(user["write"]),
+        }
+        optional = {"roles": list(user["roles"]), "has_password": user["has_password"]}
+        return found | {field: value for field, value in optional.items() if value}
+
+    return Request(
+        "user_list", (name,), lambda result: {each: described(user) for each, user in result[0].items()}
+    )
+
+
+def role_list(role: str) -> Request[dict[str, list[dict[str, Any]]]]:
+    """List roles with their permissions."""
+
+    def described(key: bytes, end: bytes, access: str, *_: Any) -> dict[str, Any]:
+        return {"access": access, "key": key_of(key), "end": key_of(end) if end else None}
+
+    return Request(
+        "role_list",
+        (role,),
+        lambda result: {name: [described(*each) for each in found] for name, found in result[0].items()},
+    )
 
 
 class NodeDigest(NamedTuple):

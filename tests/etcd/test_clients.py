@@ -2,6 +2,7 @@
 
 import os
 import subprocess
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
@@ -36,3 +37,31 @@ def test_a_client_survives_the_loss_of_a_node(program, cluster, name):
     if word == "kill":
         cluster.start(lost)
     assert (word, output, client.returncode) == ("kill", "done\n", 0), errors
+
+
+def test_patroni_with_a_password_survives_the_loss_of_the_leader(program, cluster):
+    command, script = CLIENTS["Patroni"]
+    call = [program(command), script, ",".join(cluster.addresses), "patroni", "secret"]
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
+    with cluster.store(timeout_ms=1_000 * CLIENT_S) as store, ExitStack() as stack:
+        store.add_role("patroni")
+        store.grant_permission("patroni", "readwrite", "/service/", prefix=True)
+        for name in ("root", "patroni"):
+            store.create_user(name, "secret")
+            store.grant_role(name, name)
+        store.enable_auth()
+        try:
+            client = stack.enter_context(subprocess.Popen(call, text=True, **pipes))
+            stack.callback(client.kill)
+            said = client.stdout.readline().split()
+            assert said, client.stderr.read()
+            lost = cluster.nodes[cluster.addresses.index(said[1])]
+            store.transfer_leadership(lost.config.raft_address)
+            cluster.kill(lost)
+            stack.callback(cluster.start, lost)
+            cluster.leader()
+            output, errors = client.communicate("\n", CLIENT_S)
+        finally:
+            # The fixture queries the etcd ports without a token.
+            store.disable_auth()
+    assert (output, client.returncode) == ("done\n", 0), errors

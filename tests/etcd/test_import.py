@@ -13,7 +13,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
 from real_cluster import Guard, quiet_ports
-from real_node import START_S, own_node, until
+from real_node import START_S, at_newest_level, own_node, until
 
 import danube_raft_cli
 from danube_raft import MetadataStore
@@ -24,6 +24,7 @@ from danube_raft_cli.etcd_server import EtcdFailed, EtcdMethod, server_at
 from danube_raft_cli.etcd_source import EtcdSource
 from danube_raft_cli.lease_copy import LeaseCopy
 from danube_raft_cli.progress import ProgressBar
+from danube_raft_cli.user_copy import UserCopy
 from tests.etcd.gateway import ask
 
 PUT = EtcdMethod("/etcdserverpb.KV/Put", "kv/put")
@@ -122,9 +123,14 @@ def node(tmp_path_factory):
 def here(node):
     """An empty store."""
     with MetadataStore(node.endpoint, raw=True) as store:
+        at_newest_level(store)
         for lease in store.lease_list():
             with suppress(LeaseNotFound):
                 store.lease_revoke(lease.lease)
+        for name in store.users():
+            store.remove_user(name)
+        for role in store.roles():
+            store.remove_role(role)
         for prefix in ("/danube-raft/imports/", "k/", "job/"):
             store.delete_prefix(prefix)
         yield store
@@ -266,6 +272,71 @@ def test_a_negative_lease_id_is_kept(start_etcd, transport, here, follow):
     assert (change.lease, etcd.leases(), etcd.lease_ttl_s(2**64 - 5)) == (2**64 - 5, {2**64 - 5}, 600)
     follow(etcd).complete()
     assert [record.lease for record in here.get_prefix("k/")] == [2**64 - 5]
+
+
+def add_role_and_user(etcd, name, *permission):
+    etcd.ctl("role", "add", name)
+    etcd.ctl("role", "grant-permission", name, *permission)
+    etcd.ctl("user", "add", f"{name}:secret")
+    etcd.ctl("user", "grant-role", name, name)
+
+
+def test_users_and_roles_are_copied_without_changing_existing_ones(start_etcd, transport, here):
+    etcd = start_etcd()
+    add_role_and_user(etcd, "app ü", "readwrite", "k/", "--prefix")
+    etcd.ctl("role", "grant-permission", "app ü", "read", "m", "--from-key")
+    add_role_and_user(etcd, "role-taken", "read", "a")
+    add_role_and_user(etcd, "user-taken", "write", "a", "c")
+    etcd.enable_users()
+    here.add_role("role-taken")
+    here.grant_permission("role-taken", "readwrite", "", prefix=True)
+    here.set_user("user-taken", read="/mine")
+    before = here.users(), here.roles()
+
+    def copied(user):
+        with closing(EtcdSource(etcd.address, 30_000, {"ETCDCTL_USER": f"{user}:secret"})) as source:
+            copy = UserCopy(source, here)
+            copy.synchronize()
+        return copy.report
+
+    denied = copied("app ü")
+    assert (list(denied["not_copied"]), denied["enabled_in_etcd"]) == (["users and roles"], True)
+    assert (here.users(), here.roles()) == before
+
+    report = copied("root")
+    assert report["enabled_in_etcd"]
+    assert not here.auth_status()["enabled"]
+    assert set(report["not_copied"]) == {"role role-taken", "roles of user role-taken", "user user-taken"}
+    assert report["need_password"] == ["app ü", "role-taken", "root", "user-taken"]
+    granted = {name: user.get("roles") for name, user in here.users().items()}
+    assert granted == {"app ü": ["app ü"], "role-taken": None, "root": ["root"], "user-taken": None}
+    assert (here.users("user-taken"), here.roles("role-taken")) == before
+    assert here.roles()["app ü"] == [
+        {"access": "readwrite", "key": "k/", "end": "k0"},
+        {"access": "read", "key": "m", "end": "\0"},
+    ]
+    assert here.roles()["user-taken"] == [{"access": "write", "key": "a", "end": "c"}]
+
+    here.set_password("root", "new")
+    revision = here.auth_status()["revision"]
+    assert copied("root") == report | {"need_password": ["app ü", "role-taken", "user-taken"]}
+    assert here.auth_status()["revision"] == revision
+
+
+def test_what_etcd_revokes_during_a_run_is_revoked_here(start_etcd, node, here):
+    etcd = start_etcd()
+    for name in ("changed", "deleted"):
+        add_role_and_user(etcd, name, "readwrite", "a")
+    copy = UserCopy(etcd, here)
+    copy.synchronize()
+    etcd.ctl("role", "grant-permission", "changed", "read", "a")
+    etcd.ctl("user", "delete", "deleted")
+    copy.synchronize()
+    assert here.roles()["changed"] == [{"access": "read", "key": "a", "end": None}]
+    assert "roles" not in here.users()["deleted"]
+    assert list(copy.report["not_copied"]) == ["removal of user deleted"]
+    assert list(copy.lines())[-1] == "authentication is disabled in etcd"
+    assert run_import(node, etcd)["auth"]["need_password"] == ["changed"]
 
 
 def test_client_certificates_with_users_need_grpc(start_etcd, node, here, monkeypatch):

@@ -1,7 +1,6 @@
 """The Watch service, with the test in the role of the node."""
 
 import asyncio
-from types import SimpleNamespace
 
 import pytest
 
@@ -47,7 +46,9 @@ async def eventually(condition):
 
 @pytest.fixture(autouse=True)
 def short_intervals(monkeypatch):
-    monkeypatch.setattr(FakeLink, "config", Config(etcd_listen="127.0.0.1:2379", etcd_progress_ms=1), raising=False)
+    monkeypatch.setattr(
+        FakeLink, "config", Config(etcd_listen="127.0.0.1:2379", etcd_progress_ms=1), raising=False
+    )
     monkeypatch.setattr(range_watch, "RETRY_S", 0)
 
 

@@ -35,6 +35,7 @@ from danube_raft.errors import (
 from danube_raft.wire import level_2
 from danube_raft.wire.limits import NEGATIVE_LEASES
 from danube_raft_cli.import_record import ImportRecord
+from tests.process import permission_matrix
 from tests.process.bench.upgrade import (
     check_digests,
     check_ids,
@@ -511,7 +512,7 @@ def check_new_node(cluster, node, old, threads):
 
 def test_a_cluster_with_users_is_updated(old, tmp_path, monkeypatch, threads):
     """One node goes back meanwhile. Then the feature level rises. All the time, clients of both versions work, no operation of theirs fails,
-    and nobody gets at more than before. At last, nodes of the release are refused."""
+    and every user keeps exactly its permissions. At last, nodes of the release are refused."""
     keys = ClusterKeys(tmp_path / "cluster.key")
     monkeypatch.setenv("DANUBE_RAFT_KEY_FILE", str(keys.write_admin(tmp_path / "admin.key")))
     cluster = released_cluster(tmp_path, old, nodes=4, cluster_key_file=keys.path)
@@ -522,24 +523,31 @@ def test_a_cluster_with_users_is_updated(old, tmp_path, monkeypatch, threads):
     late.arguments = first.arguments
     monkeypatch.setenv("DANUBE_RAFT_ENDPOINTS", ",".join(cluster.endpoints))
 
+    # Below level 2 no etcd port opens, and each node that has one waits five seconds for it.
+    has_etcd_ports = old.feature_level > 1
+    matrix = permission_matrix.Matrix(tmp_path, cluster.nodes if has_etcd_ports else others[-1:])
+
     def update():
         check_commands(old, tmp_path, "before", 1)
+        matrix.check(cluster.nodes, has_etcd_ports)
         for release in (TODAY, old):
             replace_node(first, release)
             check_digests(cluster)
         for node in others:
             replace_node(node, TODAY)
         check_commands(old, tmp_path, "mixed", 2)
+        matrix.check(cluster.nodes, has_etcd_ports)
         replace_node(first, TODAY)
         assert levels(cluster) == {old.feature_level}
         raise_level(cluster)
         check_commands(old, tmp_path, "raised", 3)
+        matrix.check(cluster.nodes, has_etcd_ports=True)
 
     with ExitStack() as stack:
         stack.push(late)
         stack.enter_context(cluster)
         hold_level(cluster, old)
-        check_session(old, tmp_path, USERS)
+        check_session(old, tmp_path, USERS + permission_matrix.USERS)
         ended = Event()
         stack.callback(ended.set)
         intruders = [

@@ -1,6 +1,7 @@
 """Two members of a PostgreSQL cluster, by Patroni's own class for etcd: who leads, who takes over, and the configuration.
 
 The node that the leader talks to is killed. Patroni goes on with another one, and its lease must not have ended.
+The optional second and third arguments are a user name and its password.
 """
 
 import json
@@ -13,7 +14,8 @@ from patroni.dcs import get_dcs
 def member(name):
     """What Patroni makes of its settings."""
     common = {"scope": "orders", "namespace": "/service", "loop_wait": 2, "ttl": 20, "retry_timeout": 10}
-    return get_dcs({"etcd3": {"hosts": sys.argv[1].split(",")}, "name": name, **common})
+    login = dict(zip(("username", "password"), sys.argv[2:], strict=False))
+    return get_dcs({"etcd3": {"hosts": sys.argv[1].split(","), **login}, "name": name, **common})
 
 
 def settled(condition):

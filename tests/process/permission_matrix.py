@@ -1,0 +1,100 @@
+"""What users with paths may and may not do, by access key and by certificate. Every release must decide alike."""
+
+import base64
+import json
+from contextlib import closing
+from http.client import HTTPSConnection
+
+from certificates import client_context, issue, settings
+from real_cluster import quiet_ports
+from real_node import START_S, until
+
+from danube_raft.errors import PermissionDenied
+from danube_raft.wire.byte_key import prefix_end
+
+USERS = """
+$ user add reader --read /m/a
+reader.key is the key of user reader...
+$ user add writer --write /m/w/
+writer.key is the key of user writer...
+$ user add both --write '/m/s*' --read /m/a/b
+both.key is the key of user both...
+""".lstrip()
+"""A session of the command line that adds the users."""
+KEYS = ("/m/a", "/m/a/b", "/m/a2", "/m/w", "/m/w/x", "/m/s2")
+REQUESTS = (
+    *(f"{op} {key}" for op in ("get", "put", "delete") for key in KEYS),
+    *(f"list {prefix}" for prefix in ("/m/", "/m/a", "/m/a/", "/m/w/", "/m/s", "/danube-raft/users/")),
+    "compact /",
+)
+ALLOWED = {
+    "reader": {"get /m/a", "get /m/a/b", "list /m/a/"},
+    "writer": {"get /m/w/x", "put /m/w/x", "delete /m/w/x", "list /m/w/"},
+    "both": {"get /m/a/b", "get /m/s2", "put /m/s2", "delete /m/s2", "list /m/s"},
+}
+
+
+class Matrix:
+    """Sends all requests as all users. `etcd_nodes` get an etcd port from their next start on."""
+
+    def __init__(self, directory, etcd_nodes):
+        self._directory = directory
+        self._ports = quiet_ports(len(etcd_nodes))
+        issue(directory, "ca", is_ca=True)
+        for name in ("host1", *ALLOWED):
+            issue(directory, name, "ca")
+        for node, port in zip(etcd_nodes, self._ports, strict=True):
+            given = {"etcd_listen": f"127.0.0.1:{port}", **settings(directory)}
+            node.environment |= {f"DANUBE_RAFT_{name.upper()}": value for name, value in given.items()}
+
+    def check(self, nodes, has_etcd_ports):
+        """Each node allows exactly `ALLOWED`."""
+        for name, allowed in ALLOWED.items():
+            for node in nodes:
+                with node.store(key_file=str(self._directory / f"{name}.key")) as store:
+                    assert {each for each in REQUESTS if _by_key(store, *each.split())} == allowed, node.name
+            context = client_context(self._directory, name)
+            for port in self._ports if has_etcd_ports else ():
+                with closing(
+                    HTTPSConnection("localhost", port, context=context, timeout=START_S)
+                ) as connection:
+                    until(lambda: _connects(connection), "the etcd port", START_S)
+                    assert {
+                        each for each in REQUESTS if _by_certificate(connection, *each.split())
+                    } == allowed
+
+
+def _by_key(store, op, key):
+    calls = {
+        "get": store.get, "put": lambda key: store.put(key, 1), "delete": store.delete, "list": store.get_prefix,
+        "compact": lambda _: store.compact(1),
+    }  # fmt: skip
+    try:
+        calls[op](key)
+    except PermissionDenied:
+        return False
+    return True
+
+
+def _connects(connection):
+    try:
+        connection.connect()
+    except ConnectionRefusedError:
+        return False
+    return True
+
+
+def _by_certificate(connection, op, key):
+    start, end = (base64.b64encode(each.encode()).decode() for each in (key, prefix_end(key)))
+    path, fields = {
+        "get": ("range", {"key": start}),
+        "put": ("put", {"key": start, "value": "MQ=="}),
+        "delete": ("deleterange", {"key": start}),
+        "list": ("range", {"key": start, "range_end": end}),
+        "compact": ("compaction", {"revision": 1}),
+    }[op]
+    connection.request("POST", f"/v3/kv/{path}", json.dumps(fields))
+    response = connection.getresponse()
+    body = response.read()
+    assert response.status in (200, 403), body
+    return response.status == 200

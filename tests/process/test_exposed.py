@@ -1,0 +1,105 @@
+"""A node that other hosts can reach without a credential never runs with authentication enabled.
+
+Nodes in threads only pretend to be exposed, so that all ports stay on loopback.
+"""
+
+import socket
+
+import pytest
+from real_node import RealNode, at_newest_level, own_node
+
+from danube_raft import MetadataStore
+from danube_raft.config import Config
+from danube_raft.errors import ConfigInvalid, InvalidArgument
+from danube_raft.storage.auth_marker import AuthMarker
+
+pytestmark = pytest.mark.process
+
+STEPS = "danube-raft key new"
+
+
+@pytest.fixture
+def expose(monkeypatch):
+    """From this call on, the nodes in threads are exposed."""
+    return lambda: monkeypatch.setattr(Config, "is_exposed", True)
+
+
+def add_root(store):
+    at_newest_level(store)
+    store.create_user("root")
+    store.grant_role("root", "root")
+
+
+def check_start_is_rejected(node):
+    """The test holds the port, so a node that tried to open it would fail with another error."""
+    with socket.create_server(("127.0.0.1", 0)) as held:
+        port = held.getsockname()[1]
+        done = node.run(
+            "node", "start", "--data-dir", str(node.data_dir), "--raft-listen", node.raft_endpoint, "--insecure",
+            "--client-listen", f"0.0.0.0:{port}", "--client-advertise", f"127.0.0.1:{port}",
+        )  # fmt: skip
+    assert (done.returncode, STEPS in done.stderr) == (ConfigInvalid.exit_code, True), done.stderr
+
+
+def test_an_exposed_node_rejects_enabling(tmp_path, expose):
+    expose()
+    with own_node(tmp_path / "data") as node, MetadataStore(node.endpoint) as store:
+        add_root(store)
+        with pytest.raises(InvalidArgument, match=STEPS):
+            store.enable_auth()
+
+
+def test_an_exposed_node_does_not_start_on_such_data_or_on_its_snapshot(tmp_path):
+    node, recovered = RealNode(tmp_path / "data"), RealNode(tmp_path / "recovered")
+    saved = str(tmp_path / "saved.snap")
+    with node, node.store() as store:
+        add_root(store)
+        node.run("auth", "enable", "--endpoints", node.endpoint, check=True)
+        node.run("snapshot", "save", saved, "--endpoints", node.endpoint, check=True)
+        node.kill_all()
+    check_start_is_rejected(node)
+    node.run("node", "verify", "--data-dir", str(node.data_dir), check=True)
+    node.run(
+        "node",
+        "recover",
+        "--from",
+        saved,
+        "--data-dir",
+        str(recovered.data_dir),
+        "--yes",
+        str(node.node_id),
+        check=True,
+    )
+    check_start_is_rejected(recovered)
+
+
+def test_without_the_marker_the_node_exits_when_it_has_caught_up(tmp_path, expose):
+    marker = AuthMarker(tmp_path / "data")
+    with own_node(tmp_path / "data") as node, MetadataStore(node.endpoint) as store:
+        add_root(store)
+        store.enable_auth()
+    marker.path.unlink()
+    expose()
+    with pytest.raises(ConfigInvalid, match=STEPS), own_node(tmp_path / "data"):
+        pass
+    assert marker.read()
+
+
+def test_a_log_that_enables_and_then_disables_does_not_stop_the_node(tmp_path, expose):
+    with own_node(tmp_path / "data") as node, MetadataStore(node.endpoint) as store:
+        add_root(store)
+        store.enable_auth()
+        store.disable_auth()
+    expose()
+    with own_node(tmp_path / "data") as node, MetadataStore(node.endpoint) as store:
+        assert list(store.users()) == ["root"]
+
+
+def test_a_joining_node_exits(tmp_path, expose):
+    with RealNode(tmp_path / "first") as first, first.store() as store:
+        add_root(store)
+        store.enable_auth()
+        expose()
+        joining = own_node(tmp_path / "joining", seed_nodes=[first.raft_endpoint], join=True)
+        with pytest.raises(ConfigInvalid, match=STEPS), joining:
+            pass

@@ -1,0 +1,146 @@
+"""Passwords, their hashes, token secrets and tokens appear in nothing that a node or a tool shows, not even to an admin."""
+
+import json
+import os
+import urllib.error
+import urllib.request
+from base64 import b64encode
+from itertools import islice
+
+import pytest
+from real_node import RealNode, at_newest_level, free_ports, until
+
+from danube_raft import Prefix, when
+from danube_raft.client.operation import Request
+from danube_raft.errors import DanubeRaftError
+from danube_raft.offline.saved_snapshot import load
+from danube_raft_cli.ui.answers import Answers
+from tests.etcd.gateway import ask, leader_of
+
+pytestmark = pytest.mark.process
+
+PASSWORDS = {"root": "set-natively-4711", "app": "set-by-etcd-0815"}
+WRONG = "mistyped-1234"
+COMMANDS = (
+    "export",
+    "user list -o json",
+    "role list -o json",
+    "user whoami",
+    "doctor",
+    "node status -o json",
+    "top -o json --once",
+)
+PIECE = 12
+"""A prefix of this length counts as a leak, because a log line may shorten a value."""
+
+
+def fetch(url, token="", **fields):
+    """The body of the response, also of an error."""
+    data = json.dumps(fields).encode() if "/v3/" in url else None
+    try:
+        with urllib.request.urlopen(
+            urllib.request.Request(url, data, {"Authorization": token}), timeout=20
+        ) as response:
+            return response.readline() if data else response.read()
+    except urllib.error.HTTPError as error:
+        with error:
+            return error.read()
+
+
+def forms(secret):
+    """A secret as text, inside the repr of bytes, as hex, and as base64 at each alignment."""
+    piece = secret[:PIECE]
+    found = [
+        repr(piece)[2:-1],
+        piece.hex(),
+        *(b64encode(secret[at : at + PIECE]).decode() for at in range(3)),
+    ]
+    return [piece, *(each.encode() for each in found)]
+
+
+def native_outputs(store, endpoint, accounts):
+    """Everything that the client and the web UI return."""
+    last = store.put("/last", b"1").revision
+    with store.watch("", from_revision=1) as watch:
+        for event in watch:
+            yield event
+            if event.key == "/last":
+                break
+    yield [store.get_prefix("", revision=revision) for revision in range(1, last + 1)]
+    with store.mirror("") as mirror:
+        yield dict(mirror)
+    yield store.txn(when().then(Prefix("/").get()))
+    yield store.status(), store.diagnostics(), store.usage(), store.users(), store.roles(), store.whoami()
+    page = Answers(store, endpoint)
+    yield [
+        read({"key": "/danube-raft/users/app", "prefix": "/danube-raft/users/"})
+        for read in page.reads.values()
+    ]
+    yield list(islice(page.changes({}, "0"), 1))
+    password_hash, secret, _ = accounts["app"]
+    for op, *arguments in (
+        ("user_login", "app"),
+        ("user_create", "app", password_hash, secret),
+        ("user_password", "missing", password_hash, secret),
+        ("user_password", "app", password_hash.decode(), secret),
+    ):
+        with pytest.raises(DanubeRaftError) as raised:
+            store._send(Request(op, tuple(arguments), tuple))
+        yield raised.value.message, raised.value.details
+
+
+def etcd_outputs(url, token):
+    """Responses and errors of the etcd port."""
+    everything = {"key": "AA==", "range_end": "AA=="}
+    for used in (token, token + "0"):
+        yield fetch(f"{url}/metrics", used)
+        for path, fields in (
+            ("kv/range", everything),
+            ("auth/user/get", {"name": "app"}),
+            ("auth/user/add", {"name": "app", "password": PASSWORDS["app"]}),
+            ("auth/user/changepw", {"name": "app", "password": [WRONG]}),
+            ("auth/authenticate", {"name": "app", "password": WRONG}),
+            ("maintenance/status", {}),
+        ):
+            yield fetch(f"{url}/v3/{path}", used, **fields)
+
+
+def test_no_output_contains_a_secret(tmp_path):
+    etcd, health = (f"127.0.0.1:{port}" for port in free_ports(2))
+    node = RealNode(
+        tmp_path / "data", etcd_listen=etcd, health_listen=health, log_level="debug", slow_request_ms=1
+    )
+    client = {"env": os.environ | {"DANUBE_RAFT_ENDPOINTS": node.endpoint}, "text": False}
+    with node, node.store(raw=True) as store:
+        at_newest_level(store)
+        until(lambda: leader_of(etcd), "the etcd port")
+        # The node records requests for `top` from this call on.
+        store.usage()
+        store.create_user("root", PASSWORDS["root"])
+        store.grant_role("root", "root")
+        assert "code" not in ask(etcd, "auth/user/add", name="app", password=PASSWORDS["app"])
+        store.set_user("app", read="*")
+        store.enable_auth()
+        tokens = [
+            ask(etcd, "auth/authenticate", name=name, password=each)["token"]
+            for name, each in PASSWORDS.items()
+        ]
+        node.run("snapshot", "save", str(tmp_path / "saved.snap"), check=True, **client)
+        accounts = load(tmp_path / "saved.snap", None)[1].users.accounts.by_name
+
+        outputs = [body for token in tokens for body in etcd_outputs(f"http://{etcd}", token)]
+        outputs += [repr(each).encode() for each in native_outputs(store, node.endpoint, accounts)]
+        outputs += [fetch(f"http://{health}/{path}") for path in ("metrics", "health", "ready")]
+        for command in COMMANDS:
+            done = node.run(*command.split(), **client)
+            assert done.stdout, done.stderr
+            outputs.append(done.stdout + done.stderr)
+        node.stop()
+    outputs.append(node.log_path.read_bytes())
+
+    stored = [each for account in accounts.values() for each in (account.password_hash[7:], account.secret)]
+    texts = [*PASSWORDS.values(), WRONG, *(part for token in tokens for part in token.split("."))]
+    snapshot = (tmp_path / "saved.snap").read_bytes()
+    assert all(secret in snapshot for secret in stored), "the search would find them"
+    for secret in (*stored, *(text.encode() for text in texts)):
+        assert not [output for output in outputs for form in forms(secret) if form in output]
