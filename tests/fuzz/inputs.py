@@ -50,7 +50,7 @@ KINDS = (
     *ETCD_KINDS,
 )
 
-HARMFUL = ("change_members", "compact")
+HARMFUL = ("change_members", "compact", "alarm", "auth_enable")
 """What these do to others is their purpose. Without keys everybody may do it."""
 
 

@@ -90,6 +90,9 @@ class Attacked:
 
     def look(self, number):
         """An honest client writes and reads; the node is as it was."""
+        # Blocking writes is the purpose of an alarm, which any admin may activate.
+        for alarm in self.node.machine.alarms.active:
+            assert self.node.ask("alarm", *alarm, False)[0] == 0
         value = b"%d" % number
         assert self.node.ask("put", "/honest", value)[0] == 0
         assert self.node.ask("get", "/honest")[2][1] == value

@@ -70,7 +70,11 @@ class Values:
     def __init__(self, learnt=(), large=True):
         self.pool = [*POOL, *learnt, *([_LARGE] if large else [])]
         self._accepted = {}
-        self._made = {transactions.conditions: self._conditions, transactions.steps: self._steps}
+        self._made = {
+            transactions.conditions: self._conditions,
+            transactions.steps: self._steps,
+            transactions.reads: self._reads,
+        }
         self._of_field = {}
 
     def accepted(self, check):
@@ -118,6 +122,10 @@ class Values:
             longer = (*found, self._step(name, rng))
             found = longer if _accepts(transactions.steps, longer) else found
         return found
+
+    def _reads(self, rng):
+        """The steps of a transaction that writes nothing."""
+        return tuple([self._step(name, rng) for name in rng.choices(("get", "range"), k=rng.choice(SIZES))])
 
     def _step(self, name, rng):
         return name, *self.valid(transactions.STEPS[name].arguments, rng)
