@@ -160,9 +160,6 @@ NO_QUORUM = {
 COMMANDS = {
     "endpoint status": "Version and sizes",
     "member update": "Membership",
-    "user": "Users",
-    "role": "Users",
-    "auth enable": "Users",
     "snapshot save": "Snapshots",
     "downgrade": "Downgrade",
 }

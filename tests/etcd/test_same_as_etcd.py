@@ -157,9 +157,21 @@ compaction 1000
 get /a --rev 4
 watch /a --rev 2
 compaction 6 --physical
+user add app:secret
+user add app:secret
+user add certified --no-password
+user add long:ppppppppppppppppppppppppppppppppppppppppppppppppppppppppppppppppppppppppp
+role add readers
+role grant-permission readers read /a --prefix
+role grant-permission readers readwrite /z --from-key
+user grant-role app readers
+user get app --detail
 user list
 role list
-auth enable
+role get readers
+role revoke-permission readers /b
+role delete readers
+user delete app
 downgrade validate 3.6
 """
 """One a line. Behind `<` is what the command reads, with `|` for the end of a line."""

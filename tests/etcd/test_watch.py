@@ -4,11 +4,12 @@ import asyncio
 
 import pytest
 
+from danube_raft.config import Config
 from danube_raft.errors import Compacted, PermissionDenied
 from danube_raft.node.etcd import range_watch, watch, watch_progress
 from danube_raft.node.transport.node_link import LOST
 from tests.etcd.test_guards import failure, set_window
-from tests.etcd.test_port import Call, FakeLink, record, watching
+from tests.etcd.test_port import Call, FakeLink, record, reply, watching
 
 PATH = "/etcdserverpb.Watch/Watch"
 COMPACTED = (1, 1, Compacted.code, 1, 1, 1, 9, "compacted", 3)
@@ -46,9 +47,7 @@ async def eventually(condition):
 
 @pytest.fixture(autouse=True)
 def short_intervals(monkeypatch):
-    monkeypatch.setattr(
-        FakeLink, "config", Config(etcd_listen="127.0.0.1:2379", etcd_progress_ms=1), raising=False
-    )
+    monkeypatch.setattr(FakeLink, "config", Config(etcd_listen="127.0.0.1:2379", etcd_progress_ms=1))
     monkeypatch.setattr(range_watch, "RETRY_S", 0)
 
 
@@ -174,6 +173,8 @@ async def test_a_denied_watch_has_the_reason_that_clients_compare():
     call = Call(PATH)
     call.send(create_request={"key": b"a"})
     call.link.frames[0](failure(PermissionDenied))
+    call.link.asked[-1][2](reply())
+    call.link.frames[1](failure(PermissionDenied))
     reason = "rpc error: code = PermissionDenied desc = etcdserver: permission denied"
     assert [(each.watch_id, each.cancel_reason) for each in call.answers()] == [(-1, reason)]
 
@@ -192,8 +193,8 @@ async def test_past_events_have_the_revision_of_the_store_only_if_no_others_prec
 async def test_fragments_stay_below_the_limit_and_the_last_one_says_so(monkeypatch):
     monkeypatch.setattr(range_watch, "FRAGMENT_BYTES", 1_000)
     call = watching(fragment=True)
-    for size in (400, 400, 400, 2_000, 1):
+    for size in (400, 400, 400, 2_000):
         call.link.frames[0](events(6, more=True, value=bytes(size)))
-    call.link.frames[0](events(6, key="c"))
+    call.link.frames[0](events(6))
     found = [(len(answer.events), answer.fragment) for answer in call.answers()]
     assert found == [(2, True), (1, True), (1, True), (1, False)]

@@ -1,0 +1,121 @@
+"""Random changes of users and roles, and requests of those users, get the same responses from a node as from a real etcd."""
+
+import random
+import subprocess
+from contextlib import contextmanager
+
+import pytest
+from real_node import START_S
+
+from tests.etcd.calls import call
+from tests.etcd.real_etcd import RealEtcd
+from tests.etcd.test_auth import Session
+from tests.etcd.test_random_same_as_etcd import REQUESTS, SEED, new_node
+
+pytestmark = [pytest.mark.process, pytest.mark.timeout(120 + REQUESTS // 10)]
+KEYS = (b"a", b"b", b"b\0", b"c", b"d")
+USERS = ("ann", "bob")
+ROLES = ("one", "two")
+
+
+class Requests(random.Random):
+    """Few names and keys, so that permissions overlap and touch."""
+
+    def keys(self):
+        key = self.choice(KEYS)
+        return {"key": key, "range_end": self.choice([b"", b"", b"\0", *(end for end in KEYS if end > key)])}
+
+    def change(self):
+        user, role = self.choice([*USERS * 4, "none", ""]), self.choice([*ROLES * 4, "none", ""])
+        grant = "RoleGrantPermission", {"name": role, "perm": {"permType": self.randrange(3), **self.keys()}}
+        method, request = self.choice([
+            *[grant, ("UserGrantRole", {"user": user, "role": role})] * 3,
+            *[("RoleRevokePermission", {"role": role, **self.keys()}), ("RoleAdd", {"name": self.choice([*ROLES, ""])})] * 2,
+            ("UserRevokeRole", {"name": user, "role": role}), ("RoleDelete", {"role": self.choice([role, "root", "none"])}),
+            ("UserGet", {"name": user or "none"}), ("RoleGet", {"role": self.choice([role, "root"])}), ("UserList", {}), ("RoleList", {}),
+            ("UserDelete", {"name": self.choice(["root", "none", ""])}), ("UserRevokeRole", {"name": "root", "role": "root"}),
+            ("UserAdd", {"name": self.choice([*USERS, ""]), "options": {"no_password": True}}), ("AuthStatus", {}),
+            ("RoleGrantPermission", {"name": role}), ("RoleGrantPermission", {"name": "one", "perm": {"key": b"b", "range_end": b"a"}}),
+        ])  # fmt: skip
+        return f"Auth/{method}", request
+
+    def use(self):
+        put = {"key": self.choice(KEYS), "prev_kv": self.random() < 0.3, "lease": self.choice([0, 0, 1, 2])}
+        delete, read = {**self.keys(), "prev_kv": self.random() < 0.3}, self.keys()
+        step = self.choice([{"request_put": put}, {"request_delete_range": delete}, {"request_range": read}])
+        nested = self.choice([step, {"request_txn": {"failure": [step]}}])
+        return self.choice([
+            ("KV/Put", put), ("KV/Put", put), ("KV/DeleteRange", delete), ("KV/Range", read),
+            ("KV/Txn", {"compare": [self.keys()] * self.randrange(2), "success": [nested]}),
+            ("Watch/Watch", {"create_request": read}), ("Lease/LeaseKeepAlive", {"ID": self.choice([1, 2])}),
+            ("Lease/LeaseTimeToLive", {"ID": self.choice([1, 2]), "keys": self.random() < 0.5}), ("Lease/LeaseLeases", {}),
+        ])  # fmt: skip
+
+
+def comparable(response):
+    """Without what depends on time or has no defined order. A JSON stream nests its error in etcd."""
+    response = response.get("error", response)
+    lists = {name: sorted(response[name], key=str) for name in ("keys", "leases", "perm") if name in response}
+    return {
+        name: value
+        for name, value in response.items()
+        if name not in ("TTL", "http", "http_code", "grpc_code")
+    } | lists
+
+
+def sessions(address):
+    anonymous = Session(address)
+    for name in ("root", *USERS):
+        anonymous.ok("Auth/UserAdd", name=name, password="secret")
+    for role in ("root", *ROLES):
+        anonymous.ok("Auth/RoleAdd", name=role)
+    for lease in (1, 2):
+        anonymous.ok("Lease/LeaseGrant", ID=lease, TTL=10_000)
+    anonymous.ok("Auth/UserGrantRole", user="root", role="root")
+    anonymous.ok("Auth/AuthEnable")
+    logins = {name: anonymous.login(name) for name in ("root", *USERS)}
+    return logins | {"anonymous": anonymous, "forger": Session(address, "forged.1")}
+
+
+def test_random_requests_of_several_users(program, tmp_path):
+    requests = Requests(SEED)
+    with RealEtcd(program("bin/server"), tmp_path, 1) as etcd, new_node(tmp_path / "node") as address:
+        servers = sessions(address), sessions(etcd.addresses[0])
+        for number in range(REQUESTS):
+            is_change = requests.random() < 0.3
+            method, request = requests.change() if is_change else requests.use()
+            user = requests.choice([*["root"] * (40 if is_change else 2), *USERS * 6, "anonymous", "forger"])
+            transport = requests.choice(["grpc", "json"])
+            ours, theirs = (comparable(each[user].over(transport)(method, **request)) for each in servers)
+            assert ours == theirs, (
+                f"seed {SEED}, request {number}: {user} {method} {request} over {transport}"
+            )
+
+
+@contextmanager
+def running(*command):
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
+        try:
+            yield process
+        finally:
+            process.kill()
+
+
+def test_etcdctl_enables_authentication_and_its_streams_log_in_again(program, tmp_path):
+    with new_node(tmp_path / "node") as address:
+        etcdctl = program("bin/etcdctl"), f"--endpoints={address}", "--command-timeout=30s"
+        subprocess.run([*etcdctl, "user", "add", "root:secret"], check=True, timeout=START_S)
+        call(address, "KV/Put", {"key": b"k", "value": b"0"})
+        with running(*etcdctl, "--user=root:secret", "watch", "k", "--rev=1") as watch:
+
+            def next_value():
+                return [watch.stdout.readline() for _ in range(3)][-1].strip()
+
+            assert next_value() == "0"
+            subprocess.run([*etcdctl, "auth", "enable"], check=True, timeout=START_S)
+            root = Session(address).login("root")
+            root.ok("KV/Put", key=b"k", value=b"1")
+            assert next_value() == "1"
+            root.ok("Auth/UserChangePassword", name="root", password="secret")
+            root.login("root").ok("KV/Put", key=b"k", value=b"2")
+            assert next_value() == "2"
