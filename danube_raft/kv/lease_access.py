@@ -8,7 +8,7 @@ listing needs the permission to read them. A user with paths to write also keeps
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from itertools import islice
 
 from danube_raft.errors import LeaseNotFound, PermissionDenied
@@ -22,9 +22,10 @@ from danube_raft.wire.needs import READ, WRITE, Need
 class LeaseAccess:
     """The leases as the sender of one command may use them."""
 
-    __slots__ = ("_holder", "_leases")
+    __slots__ = ("_holder", "_leases", "_progress")
 
-    def __init__(self, leases: Leases, users: Users, session: Owner) -> None:
+    def __init__(self, leases: Leases, users: Users, session: Owner, progress: Callable[[], None]) -> None:
+        self._progress = progress
         self._leases = leases
         holder = users.by_key[session[0]] if isinstance(session, tuple) else None
         self._holder: Holder | None = None if holder is None or holder.rights.admin else holder
@@ -44,7 +45,7 @@ class LeaseAccess:
         if not holder.follows_etcd:
             return lease if is_own else None
         if right is not None and not (is_own and holder.rights.has_write_paths):
-            _check_keys(holder, lease, right)
+            self._check_keys(holder, lease, right)
         return lease
 
     def get(self, lease_id: int, right: str | None = WRITE) -> LeaseState:
@@ -69,15 +70,16 @@ class LeaseAccess:
             yield from islice(self._leases.since(first, self.owner), limits.LEASES_PAGE)
             return
         for lease in islice(self._leases.since(first, ""), limits.LEASES_PAGE):
-            _check_keys(holder, lease, READ)
+            self._check_keys(holder, lease, READ)
             yield lease
 
-
-def _check_keys(holder: Holder, lease: LeaseState, right: str) -> None:
-    """The result for WRITE is cached. Otherwise putting n keys under one lease would take n² steps."""
-    if right == WRITE and lease.writable_with is holder.rights:
-        return
-    if holder.rights.lacks(Need(right, key) for key in lease.keys) is not None:
-        raise PermissionDenied
-    if right == WRITE:
-        lease.writable_with = holder.rights
+    def _check_keys(self, holder: Holder, lease: LeaseState, right: str) -> None:
+        """The result for WRITE is cached. Otherwise putting n keys under one lease would take n² steps."""
+        if right == WRITE and lease.writable_with is holder.rights:
+            return
+        # A lease may have a million keys, and one entry may check many leases.
+        self._progress()
+        if holder.rights.lacks(Need(right, key) for key in lease.keys) is not None:
+            raise PermissionDenied
+        if right == WRITE:
+            lease.writable_with = holder.rights

@@ -270,8 +270,6 @@ class Machine:
         then: tuple[Step, ...],
         otherwise: tuple[Step, ...],
     ) -> tuple[bool, tuple[Any, ...]]:
-        # One entry may hold many expensive transactions.
-        self.history.progress()
         draft = Draft(self.history, self.feature_level, self._wall_ms)
         held = draft.hold(conditions)
         steps = then if held else otherwise
@@ -408,7 +406,7 @@ class Machine:
         return lease.ttl_ms, max(0, lease.deadline_ms - self.cluster_ms), len(lease.keys)
 
     def _leases_of(self, command: Command) -> LeaseAccess:
-        return LeaseAccess(self.leases, self.users, command[SESSION])
+        return LeaseAccess(self.leases, self.users, command[SESSION], self.history.progress)
 
     def _end_lease(self, lease: LeaseState) -> None:
         """Delete all keys of a lease, in one revision, and the lease."""

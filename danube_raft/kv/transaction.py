@@ -13,7 +13,7 @@ from operator import itemgetter
 from typing import Any, ClassVar
 
 from danube_raft.errors import InvalidArgument, RequestTooLarge
-from danube_raft.kv.history import History
+from danube_raft.kv.history import PROGRESS_KEYS, History
 from danube_raft.kv.record import (
     CREATE_REVISION,
     KEY,
@@ -127,6 +127,8 @@ class Draft:
         self._wall_ms = wall_ms
         self._max_records, self._max_bytes = read_limits(feature_level)
         self.records_spent = self.bytes_spent = 0
+        self._progress_at = PROGRESS_KEYS
+        """When to report progress next, in visited records. One entry may hold many expensive transactions."""
 
     def hold(self, conditions: Iterable[Step]) -> bool:
         """Whether the state before the transaction fulfils all conditions."""
@@ -363,6 +365,9 @@ class Draft:
         """Count what a read has found. Raises RequestTooLarge if that is too much for one transaction."""
         self.records_spent += records
         self.bytes_spent += size
+        if self.records_spent > self._progress_at:
+            self._progress_at = self.records_spent + PROGRESS_KEYS
+            self._history.progress()
         if self.records_spent > self._max_records or self.bytes_spent > self._max_bytes:
             raise RequestTooLarge(TOO_MUCH_READ)
 
