@@ -26,6 +26,7 @@ from .progress import ProgressBar
 if TYPE_CHECKING:
     from danube_raft.client.store import MetadataStore
     from danube_raft.config import Config
+    from danube_raft.offline.recover import Left
 
 app = command_group("node", "Start a node, show its status, check its data.")
 
@@ -91,14 +92,27 @@ def recover(
             metavar="SNAPSHOT",
             exists=True,
             dir_okay=False,
-            help="Begin with this saved snapshot, in a new or empty data directory.",
+            help="Start from a snapshot of danube-raft or etcd, or from etcd's member/snap/db. The data directory must be new or empty.",
         ),
     ] = None,
     yes: Annotated[
         str | None, typer.Option(metavar="NODE_ID", help="Do not ask for the node id, but take this one.")
     ] = None,
+    skip_unsupported: Annotated[
+        bool,
+        typer.Option(
+            "--skip-unsupported", help="Continue without the keys, users and permissions of etcd that danube-raft cannot hold."
+        ),
+    ] = False,
+    bump_revision: Annotated[
+        bool,
+        typer.Option(
+            "--bump-revision",
+            help="Advance the revision and drop the history, because etcd accepted writes after its snapshot was taken.",
+        ),
+    ] = False,
 ) -> None:
-    """Begin a new cluster after a majority was lost.
+    """Start a new cluster after quorum loss, or from etcd.
 
     It begins with what the data directory of a stopped node holds, or with a saved snapshot. The command shows what that is,
     and asks for the node id before it changes anything. Use the settings with which the node is started.
@@ -106,7 +120,7 @@ def recover(
     node = _settings_of_node(given)
     _warn_of_unread_variables()
     _refuse_beside_a_leader(node)
-    _recover(node, snapshot, yes)
+    _recover(node, None if snapshot is None else _read(snapshot, skip_unsupported, bump_revision), yes)
 
 
 def _settings_of_node(given: Mapping[str, Any]) -> Config:
@@ -131,14 +145,29 @@ def _warn_of_unread_variables() -> None:
         warn(said)
 
 
-def _recover(node: Config, snapshot: Path | None, yes: str | None) -> None:
-    import secrets
-
-    from danube_raft.offline.recover import begin_cluster, read_data_dir, read_snapshot
-    from danube_raft.storage.recovered_dir import RecoveredDir
+def _read(snapshot: Path, skip_unsupported: bool, bump_revision: bool) -> Left:
+    """Read the file of --from. Lists what the store cannot hold and raises InvalidArgument, unless that may be skipped."""
+    from danube_raft.errors import InvalidArgument
+    from danube_raft.offline.recover import read_snapshot
 
     with ProgressBar("reading the snapshot"):
-        left = None if snapshot is None else read_snapshot(snapshot)
+        left = read_snapshot(snapshot, bump_revision)
+    if left.left_out and not skip_unsupported:
+        for text in left.left_out:
+            warn(printable(f"unsupported: {text}"))
+        raise InvalidArgument(
+            f"cannot recover from {snapshot}: danube-raft cannot hold the items above, and nothing was changed. "
+            "Remove them in etcd and take another snapshot, or use --skip-unsupported"
+        )
+    return left
+
+
+def _recover(node: Config, left: Left | None, yes: str | None) -> None:
+    import secrets
+
+    from danube_raft.offline.recover import begin_cluster, read_data_dir
+    from danube_raft.storage.recovered_dir import RecoveredDir
+
     directory = RecoveredDir(node.data_dir)
     finished = directory.hold(empty=left is not None)
     try:

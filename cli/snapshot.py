@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from .options import Settings, command_group, duration_ms, time_option, with_settings
-from .output import show_fields, warn
+from .output import printable, show_fields, warn
 from .progress import ProgressBar
 
 if TYPE_CHECKING:
@@ -98,11 +98,13 @@ def _save(settings: Settings, file: Path, wait_ms: int) -> tuple[str, SnapshotMe
 @app.command()
 @with_settings("output")
 def status(settings: Settings, file: SavedFile) -> None:
-    """Check a saved snapshot and show what is in it. Exit code 11 if it is damaged."""
-    from danube_raft.offline.saved_snapshot import load, summary
+    """Verify a snapshot of danube-raft or etcd, and summarize it. Exit code 11 if it is corrupt."""
+    from danube_raft.offline.saved_snapshot import load_any
 
     from .stream import read
 
     with read(file) as whole, ProgressBar("checking the snapshot", 100) as progress:
-        found = load(whole, report=progress.reach)
-    show_fields(summary(*found), settings.format())
+        found = load_any(whole, report=progress.reach)
+    for text in (*found.warnings, *[f"unsupported: {each}" for each in found.unsupported]):
+        warn(printable(text))
+    show_fields(found.summary(), settings.format())

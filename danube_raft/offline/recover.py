@@ -4,6 +4,7 @@
   snapshot, plus all intact log entries that continue it. They all count as committed: which of them were is unknown.
 - The node gets the files that it would have if it had taken a snapshot of this state and purged its log up to there. The state
   is moved forward before (`kv/relocation.py`), so that nobody mistakes one cluster for the other.
+- A file that etcd wrote is a migration, not a loss: revisions and history stay, so that etcd's clients continue where they were.
 - The new files are complete before they replace the old ones (`storage/recovered_dir.py`).
 """
 
@@ -17,9 +18,10 @@ from typing import NamedTuple
 
 from danube_raft.errors import Corrupt
 from danube_raft.kv.machine import Machine
-from danube_raft.kv.relocation import relocate
+from danube_raft.kv.record import VALUE, successor
+from danube_raft.kv.relocation import STEP, relocate
 from danube_raft.kv.snapshot import encode
-from danube_raft.offline.saved_snapshot import load
+from danube_raft.offline.saved_snapshot import load, load_any
 from danube_raft.storage import durable_mark, snapshot_file
 from danube_raft.storage.auth_marker import AuthMarker
 from danube_raft.storage.data_dir import NODE_ID_LIMIT, SNAPSHOTS_DIR, DataDir, SavedIdentity
@@ -30,10 +32,13 @@ from danube_raft.storage.log_store import RocksLogStore
 from danube_raft.storage.mark_keeper import MarkKeeper
 from danube_raft.storage.recovered_dir import RecoveredDir
 from danube_raft.storage.recovery import Beginning, Point
-from danube_raft.storage.snapshot_file import NAME
+from danube_raft.storage.snapshot_file import NAME, SnapshotMeta
 from danube_raft.storage.snapshots import SnapshotDir
 from danube_raft.wire import local
+from danube_raft.wire.arguments import COUNTERS
+from danube_raft.wire.byte_key import below
 from danube_raft.wire.entry import VOTER, Configuration, Founding, HardState, Member, pack_configuration
+from danube_raft.wire.limits import MAX_INTEGER
 
 _OTHER_WAYS = "Use the data directory of another node, or a snapshot (--from)"
 
@@ -50,6 +55,9 @@ class Left(NamedTuple):
     wall_ms: int
     in_log: bool = False
     left_out: tuple[str, ...] = ()
+    warnings: tuple[str, ...] = ()
+    keeps_revisions: bool = False
+    """Whether the new cluster continues at the revision of this state, with its history."""
 
     def describe(self) -> list[str]:
         """Describe the state for an operator who has to decide whether it is good enough."""
@@ -60,12 +68,21 @@ class Left(NamedTuple):
             f"revision: {self.machine.revision}",
             f"keys: {len(self.machine.history.records)}",
             *[f"left out: {text}" for text in self.left_out],
+            *[f"warning: {text}" for text in self.warnings],
         ]
 
 
-def read_snapshot(file: Path, cluster_id: int | None = None) -> Left:
-    """Read a saved snapshot. Raises Corrupt, NewerFormat or DiskFailed."""
-    meta, machine = load(file, cluster_id)
+def read_snapshot(file: Path, bump_revision: bool = False) -> Left:
+    """Read a snapshot of danube-raft or etcd. With `bump_revision`, etcd's revisions are not continued. Raises the errors of `load_any`."""
+    loaded = load_any(file)
+    return _left_by(file, loaded.meta, loaded.machine)._replace(
+        left_out=loaded.unsupported,
+        warnings=loaded.warnings,
+        keeps_revisions=loaded.is_from_etcd and not bump_revision,
+    )
+
+
+def _left_by(file: Path, meta: SnapshotMeta, machine: Machine) -> Left:
     written_ms = file.stat().st_mtime_ns // 1_000_000
     return Left(machine, Point(meta.index, meta.term, meta.chain), written_ms)
 
@@ -78,7 +95,7 @@ def read_data_dir(path: Path, node: SavedIdentity | None) -> Left:
     if node is None:
         raise Corrupt(f"{path} does not show to which node and cluster it belongs. {_OTHER_WAYS}")
     left_out: list[str] = []
-    machine, point, wall_ms, in_log, _ = _newest_snapshot(path / SNAPSHOTS_DIR, node.cluster_id, left_out)
+    machine, point, wall_ms, in_log, *_ = _newest_snapshot(path / SNAPSHOTS_DIR, node.cluster_id, left_out)
     if (path / "log").is_dir():
         try:
             for entry, place in entries_after(path / "log", point):
@@ -101,7 +118,7 @@ def _newest_snapshot(directory: Path, cluster_id: int, left_out: list[str]) -> L
         names = [file.name for file in directory.iterdir()] if directory.is_dir() else []
     for name in sorted(filter(NAME.fullmatch, names), reverse=True):
         try:
-            return read_snapshot(directory / name, cluster_id)
+            return _left_by(directory / name, *load(directory / name, cluster_id))
         except Corrupt as error:
             left_out.append(error.message)
     return Left(Machine(), Point(), 0)
@@ -130,12 +147,32 @@ def begin_cluster(
             )
             new.promise(Founding(cluster_id, node_id, members, left.wall_ms))
             identity = new.join_cluster(cluster_id)
-            relocate(left.machine, members)
+            if left.keeps_revisions:
+                _take_over(left.machine, members, left.wall_ms)
+            else:
+                relocate(left.machine, members)
             _write_snapshot(path, left, cluster_id)
             _write_log(path, left, identity)
             AuthMarker(path).write(left.machine.users.accounts.is_enabled)
         finally:
             new.release()
+
+
+def _take_over(machine: Machine, configuration: bytes, wall_ms: int) -> None:
+    """Continue the revisions of an etcd cluster.
+
+    If etcd was itself restored from a snapshot of danube-raft, the original cluster may have issued more ids after that snapshot. Counters and
+    lease ids therefore advance as in `relocate`.
+    """
+    history = machine.history
+    revision = history.revision + 1
+    for key in list(history.keys(*below(COUNTERS))):
+        if machine.reserved.covers(history, key):
+            old = history.records[key]
+            last_id = min(int(old[VALUE] or 0) + STEP, MAX_INTEGER)
+            history.put(old, successor(old, key, b"%d" % last_id, revision, 0, wall_ms))
+    machine.leases.next_id += STEP
+    machine.configuration = configuration
 
 
 def _write_snapshot(path: Path, left: Left, cluster_id: int) -> None:

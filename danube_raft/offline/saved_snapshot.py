@@ -3,6 +3,8 @@
 An operator who checks a file needs to know whether a node could start from it. So the whole file is read. It is good
 only if every checksum matches, the state machine can be built from it, and file and state agree on the last entry.
 
+`load` reads the format of the nodes. `load_any` also reads etcd's format (`etcd_file/`).
+
 `snapshot status`, `node recover` and `node verify` use this module. It never writes.
 """
 
@@ -11,16 +13,63 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
-from danube_raft.errors import Corrupt, NewerFormat
+from danube_raft.errors import Corrupt, DataDirInUse, NewerFormat, NoSpace
+from danube_raft.etcd_file.bolt_reader import is_bolt_file
+from danube_raft.etcd_file.reader import read_etcd_file
 from danube_raft.kv.collector import collector_paused
 from danube_raft.kv.machine import Machine
 from danube_raft.kv.restorer import restore
 from danube_raft.storage import snapshot_file
+from danube_raft.storage.files import guarded
 from danube_raft.storage.snapshot_file import SnapshotMeta
 from danube_raft.wire.codec import Malformed
 from danube_raft.wire.entry import Configuration, unpack_configuration
+
+
+class LoadedSnapshot(NamedTuple):
+    """The state in a file of either format."""
+
+    meta: SnapshotMeta
+    """The cluster id is 0 if etcd wrote the file. The SHA-256 is empty if the file has none."""
+    machine: Machine
+    has_etcd_format: bool = False
+    unsupported: tuple[str, ...] = ()
+    """The keys, users, roles and permissions of the file that the machine lacks, each with the reason. Callers must report them."""
+    warnings: tuple[str, ...] = ()
+
+    @property
+    def is_from_etcd(self) -> bool:
+        """Whether etcd wrote the file. A node writes the same format for `etcdctl snapshot save`."""
+        return self.has_etcd_format and not self.meta.cluster_id
+
+    def summary(self) -> dict[str, Any]:
+        """The result of `summary`, with additional fields for etcd's format."""
+        fields = summary(self.meta, self.machine)
+        if self.has_etcd_format:
+            users = self.machine.users
+            fields |= {
+                "format": "etcd",
+                "users": len(users.names()),
+                "roles": len(users.accounts.roles),
+                "auth_enabled": users.accounts.is_enabled,
+                "unsupported": len(self.unsupported),
+            }
+        return fields
+
+
+def load_any(path: Path, report: Callable[[int], None] = lambda _: None) -> LoadedSnapshot:
+    """Read and verify a snapshot of danube-raft or etcd, or etcd's `member/snap/db`. `report` gets the progress in percent.
+
+    Raises Corrupt, NewerFormat, DiskFailed, DataDirInUse (etcd is running) or NoSpace (over the quota), with the file's path.
+    """
+    with guarded(path, "read"), path.open("rb") as file, _named(path), collector_paused():
+        if file.read(len(snapshot_file.MAGIC)) != snapshot_file.MAGIC and is_bolt_file(file.fileno()):
+            machine, cluster_id, size, sha256, unsupported, warnings = read_etcd_file(file.fileno(), report)
+            meta = SnapshotMeta(machine.applied_index, machine.applied_term, cluster_id, size=size, sha256=sha256)
+            return LoadedSnapshot(meta, machine, True, unsupported, warnings)
+    return LoadedSnapshot(*load(path, report=report))
 
 
 def load(
@@ -82,7 +131,7 @@ def _named(path: Path) -> Iterator[None]:
     """Add the file's path to errors that lack it."""
     try:
         yield
-    except (Corrupt, NewerFormat) as error:
+    except (Corrupt, NewerFormat, DataDirInUse, NoSpace) as error:
         if str(path) in error.message:
             raise
         raise type(error)(f"snapshot {path}: {error.message}") from None

@@ -1,0 +1,11 @@
+"""etcd's database file, which is also its snapshot: conversion to and from the state machine.
+
+    bolt_pages, bolt_reader, bolt_writer   bbolt, the B+tree that holds the buckets
+    protobuf                               the wire format of the values, so that this package needs no extra
+    buckets                                the names of etcd's buckets, and the format of revisions
+    revisions, auth                        the history; users and roles
+    supplement                             the bucket with the state that etcd has no place for
+    reader, writer                         whole files
+
+The layout is the same from etcd 3.4 to 3.7.
+"""

@@ -1,0 +1,218 @@
+"""Converts between etcd's users and roles and the accounts.
+
+etcd has neither paths nor an admin flag. Writing gives such a user an equivalent role: a generated role for its paths, and `root` for
+the flag. Reading reverses this for each role that the user still has unchanged. A permission that was revoked in etcd stays revoked.
+
+Token secrets are never written. Reading generates new secrets, so clients log in again.
+"""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Final, NamedTuple, TypeVar
+
+from danube_raft.errors import Corrupt
+from danube_raft.etcd_file import buckets, protobuf
+from danube_raft.etcd_file.bolt_reader import BoltReader
+from danube_raft.etcd_file.buckets import shown
+from danube_raft.kv import limits
+from danube_raft.kv.accounts import NO_END, ROOT, Account, Accounts, Permission
+from danube_raft.kv.permissions import Paths
+from danube_raft.kv.users import User, Users
+from danube_raft.wire.arguments import (
+    ACCESSES,
+    FULL_ACCESS,
+    MAX_NAME_BYTES,
+    MAX_PASSWORD_HASH_BYTES,
+    READ_ACCESS,
+    SECRET_BYTES,
+)
+from danube_raft.wire.byte_key import bytes_of, key_of
+from danube_raft.wire.limits import MAX_BOUND_BYTES, MAX_INTEGER
+
+T = TypeVar("T")
+PATHS_ROLE_PREFIX: Final = "danube-raft:"
+
+
+class RecordedUser(NamedTuple):
+    """A user with a record, and what writing has added to its account."""
+
+    name: str
+    record: bytes
+    had_account: bool
+    added_root: bool
+    paths_role: str
+    """Empty: the user has no paths."""
+
+
+def _merged(permissions: Iterable[Permission]) -> tuple[Permission, ...]:
+    """Sorted, with one permission for each range."""
+    by_range: dict[tuple[bytes, bytes], str] = {}
+    for key, end, access in permissions:
+        by_range[key, end] = access if by_range.get((key, end), access) == access else FULL_ACCESS
+    return tuple(sorted(Permission(*span, access) for span, access in by_range.items()))
+
+
+def _of_paths(user: User) -> tuple[Permission, ...]:
+    permissions = []
+    for paths, access in ((user.read, READ_ACCESS), (user.write, FULL_ACCESS)):
+        for start, end in Paths(paths).spans():
+            key, range_end = bytes_of(start), NO_END if end is None else bytes_of(end)
+            is_one_key = key and range_end == key + b"\0"
+            permissions.append(Permission(key or b"\0", b"" if is_one_key else range_end, access))
+    return _merged(permissions)
+
+
+# ---------------------------------------------------------------- writing
+
+
+def as_roles(users: Users) -> tuple[Accounts, list[RecordedUser]]:
+    """All users as accounts whose roles include their paths and admin flags, and what `from_roles` needs to reverse that."""
+    accounts, recorded = Accounts(), []
+    accounts.by_name, accounts.roles = dict(users.accounts.by_name), dict(users.accounts.roles)
+    accounts.is_enabled, accounts.revision = users.accounts.is_enabled, users.accounts.revision
+    for name, user in sorted(users.by_name.items()):
+        # An empty hash matches no password. Unlike etcd's option `no_password`, it allows setting a password later.
+        account = accounts.by_name.get(name, Account(b""))
+        roles, paths_role = set(account.roles), ""
+        if user.read or user.write:
+            paths_role = PATHS_ROLE_PREFIX + name
+            while paths_role in accounts.roles:
+                paths_role += "+"
+            accounts.roles[paths_role] = _of_paths(user)
+            roles.add(paths_role)
+        added_root = user.admin and ROOT not in roles
+        if added_root:
+            roles.add(ROOT)
+        recorded.append(RecordedUser(name, user.to_json(), name in accounts.by_name, added_root, paths_role))
+        accounts.by_name[name] = account._replace(roles=tuple(sorted(roles)))
+    return accounts, recorded
+
+
+def write_state(accounts: Accounts) -> Iterator[tuple[bytes, bytes]]:
+    """The items of the bucket `auth`."""
+    yield buckets.AUTH_ENABLED, bytes((accounts.is_enabled,))
+    yield buckets.AUTH_REVISION, accounts.revision.to_bytes(8)
+
+
+def write_users(accounts: Accounts) -> Iterator[tuple[bytes, bytes]]:
+    """The items of the bucket `authUsers`."""
+    for name, (password_hash, _, roles) in sorted(accounts.by_name.items()):
+        options = protobuf.encode(password_hash is None)
+        names = [role.encode() for role in roles]
+        yield name.encode(), protobuf.encode(name.encode(), password_hash or b"", names, [options])
+
+
+def write_roles(accounts: Accounts) -> Iterator[tuple[bytes, bytes]]:
+    """The items of the bucket `authRoles`."""
+    for name, permissions in sorted(accounts.roles.items()):
+        packed = [protobuf.encode(ACCESSES.index(access), key, end) for key, end, access in permissions]
+        yield name.encode(), protobuf.encode(name.encode(), packed)
+
+
+# ---------------------------------------------------------------- reading
+
+
+def read_accounts(file: BoltReader, unsupported: list[str]) -> Accounts:
+    """Read users, roles and the enabled flag. Appends what is left out to `unsupported`. Raises Corrupt."""
+    accounts, state = Accounts(), dict(file.items(buckets.AUTH))
+    enabled = state.get(buckets.AUTH_ENABLED, b"\0")
+    accounts.is_enabled = enabled == b"\1"
+    accounts.revision = max(1, int.from_bytes(state.get(buckets.AUTH_REVISION, b"")))
+    if enabled not in (b"\0", b"\1") or accounts.revision > MAX_INTEGER:
+        raise Corrupt("the authentication flag or revision is invalid")
+    for name, data in _named(file.items(buckets.ROLES), "role", limits.MAX_ROLES, unsupported):
+        accounts.roles[name] = _permissions(name, data, unsupported)
+    for name, data in _named(file.items(buckets.USERS), "user", limits.MAX_ACCOUNTS, unsupported):
+        accounts.by_name[name] = _account(name, data, accounts.roles, unsupported)
+    if accounts.is_enabled and ROOT not in accounts.by_name.get(ROOT, Account()).roles:
+        raise Corrupt("authentication is enabled, but there is no user root with the role root")
+    return accounts
+
+
+def _named(
+    items: Iterable[tuple[bytes, bytes]], kind: str, limit: int, unsupported: list[str]
+) -> Iterator[tuple[str, bytes]]:
+    """The users or roles that the store can hold. `root` comes first, so that the limit never excludes it."""
+    count = 0
+    for key, data in sorted(items, key=lambda item: item[0] != ROOT.encode()):
+        name = key_of(key)
+        if not isinstance(name, str) or len(key) > MAX_NAME_BYTES:
+            unsupported.append(
+                f"{kind} {shown(key)}: its name is not UTF-8 or is longer than {MAX_NAME_BYTES} bytes"
+            )
+        elif count == limit:
+            unsupported.append(f"{kind} {shown(key)}: the limit is {limit} {kind}s")
+        else:
+            count += 1
+            yield name, data
+
+
+def _limited(items: list[T], limit: int, what: str, unsupported: list[str]) -> list[T]:
+    if len(items) > limit:
+        unsupported.append(f"the last {len(items) - limit} {what}: the limit is {limit}")
+    return items[:limit]
+
+
+def _permissions(role: str, data: bytes, unsupported: list[str]) -> tuple[Permission, ...]:
+    owner, permissions = f"of role {shown(role.encode())}", []
+    for packed in protobuf.decode(data, b"", [])[1]:
+        kind, key, end = protobuf.decode(packed, 0, b"", b"")
+        if kind >= len(ACCESSES):
+            unsupported.append(f"permission {shown(key)} {owner}: its type is unknown")
+        elif max(len(key), len(end)) > MAX_BOUND_BYTES:
+            unsupported.append(f"permission {shown(key)} {owner}: it is longer than {MAX_BOUND_BYTES} bytes")
+        else:
+            # Older versions of etcd accept a range that starts at the empty key. The first possible key is equivalent.
+            permissions.append(Permission(key or (b"\0" if end else b""), end, ACCESSES[kind]))
+    merged = list(_merged(permissions))
+    return tuple(_limited(merged, limits.MAX_PERMISSIONS, f"permissions {owner}", unsupported))
+
+
+def _account(name: str, data: bytes, known: Mapping[str, object], unsupported: list[str]) -> Account:
+    _, password_hash, names, options = protobuf.decode(data, b"", b"", [], b"")
+    owner = f"of user {shown(name.encode())}"
+    if len(password_hash) > MAX_PASSWORD_HASH_BYTES:
+        unsupported.append(f"the password {owner}: it is not a bcrypt hash")
+        password_hash = b""
+    roles = []
+    for key in sorted(set(names), key=lambda key: (key != ROOT.encode(), key)):
+        role = key_of(key)
+        if isinstance(role, str) and (role == ROOT or role in known):
+            roles.append(role)
+        else:
+            unsupported.append(f"role {shown(key)} {owner}: the role is missing")
+    roles = _limited(roles, limits.MAX_USER_ROLES, f"roles {owner}", unsupported)
+    (has_no_password,) = protobuf.decode(options, 0)
+    secret = secrets.token_bytes(SECRET_BYTES)
+    return Account(None if has_no_password else password_hash, secret, tuple(sorted(roles)))
+
+
+def from_roles(accounts: Accounts, recorded: Iterable[RecordedUser]) -> dict[str, User | None]:
+    """Reverse `as_roles` in `accounts`. Returns the record of each user; None: the user was deleted in etcd."""
+    users: dict[str, User | None] = {}
+    generated = set()
+    for name, record, had_account, added_root, paths_role in recorded:
+        user, account = User.from_json(record), accounts.by_name.get(name)
+        is_unchanged = accounts.roles.get(paths_role) == _of_paths(user)
+        if is_unchanged:
+            generated.add(paths_role)
+        if account is None:
+            users[name] = None
+            continue
+        roles = set(account.roles)
+        if is_unchanged and paths_role in roles:
+            roles.remove(paths_role)
+        else:
+            user = user._replace(read=(), write=())
+        users[name] = user._replace(admin=user.admin and ROOT in roles)
+        if added_root and not (name == ROOT and accounts.is_enabled):
+            roles.discard(ROOT)
+        if had_account or roles or account.password_hash:
+            accounts.by_name[name] = account._replace(roles=tuple(sorted(roles)))
+        else:
+            del accounts.by_name[name]
+    for role in generated.difference(*[account.roles for account in accounts.by_name.values()]):
+        del accounts.roles[role]
+    return users

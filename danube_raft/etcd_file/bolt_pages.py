@@ -1,0 +1,72 @@
+"""The pages of a bbolt file, format 2. All integers are little-endian, as on amd64 and arm64.
+
+    page      id 8 | kind 2 | number of elements 2 | overflow pages 4 | elements | keys and values
+    branch    element: offset 4 | key size 4 | child page 8
+    leaf      element: flags 4 | offset 4 | key size 4 | value size 4
+    bucket    a value in the root tree: root page 8 | sequence 8. If the root page is 0, a leaf page follows inline
+
+An offset counts from the start of its element. Pages 0 and 1 are meta pages. Commits alternate between them, so the valid meta
+page with the higher transaction id describes the database. No other page has a checksum.
+
+A snapshot is such a file followed by its SHA-256.
+"""
+
+from __future__ import annotations
+
+import struct
+from typing import Final, NamedTuple
+
+MAGIC: Final = 0xED0CDAED
+VERSION: Final = 2
+BRANCH: Final = 0x01
+LEAF: Final = 0x02
+META: Final = 0x04
+FREELIST: Final = 0x10
+IS_BUCKET: Final = 0x01
+"""The flag of a leaf element whose value is a bucket."""
+HASH_BYTES: Final = 32
+INITIAL_TRANSACTION: Final = 1
+"""The transaction id of a file to which bbolt has never committed."""
+
+PAGE: Final = struct.Struct("<QHHI")
+BRANCH_ELEMENT: Final = struct.Struct("<IIQ")
+LEAF_ELEMENT: Final = struct.Struct("<IIII")
+ELEMENT_BYTES: Final = 16
+BUCKET: Final = struct.Struct("<QQ")
+_META: Final = struct.Struct("<IIIIQQQQQ")
+META_BYTES: Final = _META.size + 8
+
+
+class BoltMeta(NamedTuple):
+    """The content of a meta page, without its checksum."""
+
+    magic: int
+    version: int
+    page_bytes: int
+    flags: int
+    root: int
+    sequence: int
+    freelist: int
+    pages: int
+    """The number of pages in use. The file may be longer."""
+    transaction: int
+
+    def pack(self) -> bytes:
+        """The fields and their checksum."""
+        fields = _META.pack(*self)
+        return fields + _fnv1a(fields).to_bytes(8, "little")
+
+    @classmethod
+    def unpack(cls, data: bytes) -> BoltMeta | None:
+        """Decode `META_BYTES` bytes. Returns None unless magic, version and checksum are valid."""
+        if len(data) != META_BYTES:
+            return None
+        meta = cls(*_META.unpack_from(data))
+        return meta if (meta.magic, meta.version) == (MAGIC, VERSION) and meta.pack() == data else None
+
+
+def _fnv1a(data: bytes) -> int:
+    state = 0xCBF29CE484222325
+    for byte in data:
+        state = (state ^ byte) * 0x100000001B3 % 2**64
+    return state

@@ -1,0 +1,48 @@
+"""The buckets of an etcd database. Integers outside protobuf messages are big-endian.
+
+    key         revision → KeyValue (key, create_revision, mod_revision, version, value, lease)
+    lease       id → Lease (id, TTL, remaining TTL), in seconds
+    meta        the last Raft entry, and the compaction revision
+    auth        whether authentication is enabled, and its revision
+    authUsers   name → User (name, password hash, roles, options)
+    authRoles   name → Role (name, permissions)
+
+A revision is `main 8 | "_" | position in the transaction 8`, followed by "t" for a delete.
+"""
+
+from __future__ import annotations
+
+import struct
+from typing import Final
+
+KEYS: Final = b"key"
+LEASES: Final = b"lease"
+META: Final = b"meta"
+AUTH: Final = b"auth"
+USERS: Final = b"authUsers"
+ROLES: Final = b"authRoles"
+ALARMS: Final = b"alarm"
+OF_MEMBERS: Final = (ALARMS, b"cluster", b"members", b"members_removed")
+"""Buckets that describe the members of one cluster. They are never converted."""
+
+INDEX: Final = b"consistent_index"
+TERM: Final = b"term"
+FINISHED_COMPACTION: Final = b"finishedCompactRev"
+SCHEDULED_COMPACTION: Final = b"scheduledCompactRev"
+STORAGE_VERSION: Final = b"storageVersion"
+AUTH_ENABLED: Final = b"authEnabled"
+AUTH_REVISION: Final = b"authRevision"
+
+REVISION: Final = struct.Struct(">QcQ")
+TOMBSTONE: Final = b"t"
+SHOWN_BYTES: Final = 100
+
+
+def pack_revision(main: int, position: int = 0) -> bytes:
+    """A revision as etcd stores it."""
+    return REVISION.pack(main, b"_", position)
+
+
+def shown(name: bytes) -> str:
+    """A key or name from a file, quoted and shortened for a message."""
+    return repr(name[:SHOWN_BYTES])[1:] + ("…" if len(name) > SHOWN_BYTES else "")

@@ -1,0 +1,84 @@
+"""The part of the protobuf wire format that etcd's buckets use: varints and length-delimited fields.
+
+The protobuf library is an optional dependency, and recovery must work without it. Integers are unsigned here, so a negative
+int64 appears as its two's complement. The store keeps lease ids in the same form.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from danube_raft.errors import Corrupt
+
+_VARINT: Final = 0
+_BYTES: Final = 2
+_LOW_64_BITS: Final = 2**64 - 1
+
+
+def decode(data: bytes, *defaults: int | bytes | list[bytes]) -> list[Any]:
+    """The fields 1, 2, … of a message. Each default gives the type of its field; a list is a repeated field and is filled.
+
+    Raises Corrupt, also for an unknown field: its meaning would be lost.
+    """
+    fields: list[Any] = list(defaults)
+    place, size = 0, len(data)
+    try:
+        while place < size:
+            tag, number = data[place], data[place + 1]
+            place += 2
+            if number > 0x7F:
+                number, place = _long_varint(data, place, number)
+            slot = (tag >> 3) - 1
+            kind = type(fields[slot])
+            if slot < 0 or tag & 7 != (_VARINT if kind is int else _BYTES):
+                raise Corrupt("a protobuf field has the wrong type")
+            if kind is int:
+                fields[slot] = number
+                continue
+            value = data[place : place + number]
+            place += number
+            if kind is list:
+                fields[slot].append(value)
+            else:
+                fields[slot] = value
+    except IndexError:
+        raise Corrupt("a protobuf message is truncated or has an unknown field") from None
+    if place != size:
+        raise Corrupt("a protobuf message is truncated")
+    return fields
+
+
+def _long_varint(data: bytes, place: int, first: int) -> tuple[int, int]:
+    number = first & 0x7F
+    for shift in range(7, 70, 7):
+        byte = data[place]
+        place += 1
+        number |= (byte & 0x7F) << shift
+        if byte < 0x80:
+            return number & _LOW_64_BITS, place
+    raise Corrupt("a protobuf varint is too long")
+
+
+def encode(*fields: int | bytes | list[bytes]) -> bytes:
+    """A message with the fields 1, 2, … Zero and empty fields are omitted, but the items of a list never are."""
+    data = bytearray()
+    tag = 0
+    for field in fields:
+        tag += 8
+        if not field:
+            continue
+        if isinstance(field, int):
+            _append(data, tag | _VARINT, field)
+            continue
+        for item in field if isinstance(field, list) else (field,):
+            _append(data, tag | _BYTES, len(item))
+            data += item
+    return bytes(data)
+
+
+def _append(data: bytearray, tag: int, number: int) -> None:
+    data.append(tag)
+    while number > 0x7F:
+        data.append(number & 0x7F | 0x80)
+        number >>= 7
+    data.append(number)

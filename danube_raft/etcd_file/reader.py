@@ -1,0 +1,219 @@
+"""Builds the state from an etcd snapshot, or from the file `member/snap/db` of a stopped etcd.
+
+A file has one of three origins:
+
+    etcd                  no supplement. Everything comes from etcd's buckets
+    danube-raft           bbolt has never committed to the file. The supplement restores the exact state
+    danube-raft → etcd    etcd's buckets are the truth, and the supplement adds what still agrees with them
+
+In the last case, etcd's clients may have changed or deleted reserved keys. One additional revision repairs those: a counter never
+decreases, and the record of a user follows the user's roles in etcd.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import re
+from collections.abc import Callable, Mapping
+from typing import Final, NamedTuple
+
+from danube_raft.errors import Corrupt, DataDirInUse, NewerFormat, NoSpace
+from danube_raft.etcd_file import auth, buckets, protobuf, supplement
+from danube_raft.etcd_file.bolt_pages import INITIAL_TRANSACTION
+from danube_raft.etcd_file.bolt_reader import BoltReader
+from danube_raft.etcd_file.buckets import shown
+from danube_raft.etcd_file.revisions import RevisionReader, shrink
+from danube_raft.etcd_file.supplement import Supplement, read_supplement
+from danube_raft.etcd_file.writer import MAX_TTL_S, ttl_seconds
+from danube_raft.kv import limits
+from danube_raft.kv.history import History
+from danube_raft.kv.leases import Leases, LeaseState
+from danube_raft.kv.machine import Machine
+from danube_raft.kv.record import LEASE, VALUE, successor
+from danube_raft.kv.sessions import Sessions
+from danube_raft.kv.users import User, Users
+from danube_raft.wire.arguments import COUNTERS, MARKS, USERS
+from danube_raft.wire.byte_key import AnyKey, below, bytes_of, key_of
+from danube_raft.wire.limits import MAX_INTEGER
+
+NEWEST_STORAGE_VERSION: Final = (3, 7)
+
+
+class EtcdFile(NamedTuple):
+    """The result of reading a file."""
+
+    machine: Machine
+    cluster_id: int
+    """The danube-raft cluster that wrote the file; 0: etcd wrote it last."""
+    size: int
+    sha256: bytes
+    """Empty: the file has no checksum."""
+    unsupported: tuple[str, ...]
+    """The keys, users, roles and permissions that the machine lacks, each with the reason."""
+    warnings: tuple[str, ...]
+
+
+def read_etcd_file(descriptor: int, report: Callable[[int], None] = lambda _: None) -> EtcdFile:
+    """Read an open file, which stays locked against etcd until it is closed. `report` gets the progress in percent.
+
+    Raises Corrupt, NewerFormat, DataDirInUse, NoSpace or OSError.
+    """
+    try:
+        fcntl.flock(descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB)
+    except BlockingIOError:
+        raise DataDirInUse(
+            "a running etcd has locked the file; stop etcd, or take a snapshot with `etcdctl snapshot save`"
+        ) from None
+    return _Reading(BoltReader(descriptor, report), os.fstat(descriptor).st_mtime_ns // 1_000_000).run()
+
+
+def _integer(meta: Mapping[bytes, bytes], name: bytes) -> int:
+    """An index, a term, or the main part of a revision; 0 if it is missing."""
+    number = int.from_bytes(meta.get(name, b"")[:8])
+    if number > MAX_INTEGER // 2:
+        raise Corrupt(f"{name.decode()} is out of range: {number}")
+    return number
+
+
+def _check_version(meta: Mapping[bytes, bytes]) -> None:
+    found = re.match(rb"(\d{1,9})\.(\d{1,9})", meta.get(buckets.STORAGE_VERSION, b""))
+    if found and (int(found[1]), int(found[2])) > NEWEST_STORAGE_VERSION:
+        newest = ".".join(map(str, NEWEST_STORAGE_VERSION))
+        raise NewerFormat(
+            f"it has etcd's storage version {found[0].decode()}, this version reads up to {newest}"
+        )
+
+
+class _Reading:
+    def __init__(self, file: BoltReader, wall_ms: int) -> None:
+        if not (file.has(buckets.KEYS) and file.has(buckets.META)):
+            raise Corrupt("it is a bbolt file without etcd's buckets")
+        self._file = file
+        self._wall_ms = max(0, wall_ms)
+        has_supplement = file.has(supplement.BUCKET)
+        self._extra = read_supplement(file.items(supplement.BUCKET)) if has_supplement else Supplement()
+        self._is_original = has_supplement and file.meta.transaction <= INITIAL_TRANSACTION
+        self._machine = Machine()
+        self._unsupported: list[str] = []
+        self._warnings: list[str] = []
+
+    def run(self) -> EtcdFile:
+        file, machine, extra = self._file, self._machine, self._extra
+        self._warn_about_file()
+        meta = dict(file.items(buckets.META))
+        _check_version(meta)
+        machine.applied_index = max(1, _integer(meta, buckets.INDEX))
+        machine.applied_term = max(1, _integer(meta, buckets.TERM))
+        machine.cluster_ms = extra.cluster_ms
+        machine.use_level(limits.FEATURE_LEVEL)
+        # etcd rejects reads below a scheduled compaction, and completes the compaction at its next start.
+        floor = max(_integer(meta, buckets.FINISHED_COMPACTION), _integer(meta, buckets.SCHEDULED_COMPACTION))
+        machine.history = self._history(floor)
+        accounts, leases = auth.read_accounts(file, self._unsupported), self._leases()
+        self._repair(auth.from_roles(accounts, extra.users), leases)
+        machine.users = Users.of(machine.history, USERS)
+        machine.users.use_accounts(accounts)
+        self._attach(leases)
+        if self._is_original:
+            machine.sessions = Sessions.restore(
+                (owner, used_ms, low, dict(results)) for owner, used_ms, low, results in extra.sessions
+            )
+        self._fit_quota(floor)
+        cluster_id = extra.cluster_id if self._is_original else 0
+        return EtcdFile(
+            machine, cluster_id, file.size, file.sha256, tuple(self._unsupported), tuple(self._warnings)
+        )
+
+    def _warn_about_file(self) -> None:
+        if not self._file.sha256:
+            self._warnings.append(
+                "the file has no checksum; unless etcd shut down cleanly, its last writes may be only in its WAL"
+            )
+        if not self._file.has_both_metas:
+            self._warnings.append("one meta page is corrupt, so etcd's last commit may be missing")
+        if any(self._file.items(buckets.ALARMS)):
+            self._warnings.append("etcd had an active alarm (NOSPACE or CORRUPT), which is not carried over")
+
+    def _history(self, compaction_revision: int) -> History:
+        reader = RevisionReader(self._extra.revision, dict(self._extra.created_ms), self._wall_ms)
+        history = reader.read(self._file.items(buckets.KEYS), compaction_revision)
+        self._unsupported += [f"key {shown(key)}: {reason}" for key, reason in reader.unsupported.items()]
+        if past := reader.skipped_versions - len(reader.unsupported):
+            self._warnings.append(f"the history lacks {past} past versions of oversized or reserved keys")
+        return history
+
+    def _leases(self) -> dict[int, LeaseState]:
+        details = {each.id: each for each in self._extra.leases}
+        now_ms, leases = self._machine.cluster_ms, {}
+        for key, data in self._file.items(buckets.LEASES):
+            lease_id, ttl_s, remaining_s = protobuf.decode(data, 0, 0, 0)
+            if not lease_id or key != lease_id.to_bytes(8) or not 0 < ttl_s <= MAX_TTL_S:
+                raise Corrupt(f"lease {key[:8].hex()} has an invalid id or TTL")
+            lease = LeaseState(lease_id, ttl_s * 1_000, 0, private=False)
+            known = details.get(lease_id)
+            if known is not None and ttl_seconds(known.ttl_ms) == ttl_s:
+                lease.ttl_ms, lease.owner = known.ttl_ms, known.owner
+            lease.deadline_ms = now_ms + min(remaining_s * 1_000 or lease.ttl_ms, lease.ttl_ms)
+            if known is not None and self._is_original:
+                lease.deadline_ms = known.deadline_ms
+            lease.indexed_ms = lease.deadline_ms
+            leases[lease_id] = lease
+        return leases
+
+    def _attach(self, leases: dict[int, LeaseState]) -> None:
+        for key, record in self._machine.history.records.items():
+            if record[LEASE]:
+                leases[record[LEASE]].keys[key] = None
+        for known in self._extra.leases:
+            if known.private_key and known.id in leases:
+                leases[known.id].private = list(leases[known.id].keys) == [key_of(known.private_key)]
+        self._machine.leases = Leases.restore(self._extra.next_lease_id, list(leases.values()))
+
+    def _repair(self, users: Mapping[str, User | None], leases: Mapping[int, LeaseState]) -> None:
+        """Rewrite reserved keys that differ from the supplement, and keys whose lease is missing, in one revision."""
+        history = self._machine.history
+        wanted: dict[AnyKey, bytes | None] = {}
+        for key, record in history.records.items():
+            if record[LEASE] and record[LEASE] not in leases:
+                wanted[key] = record[VALUE]
+                self._warnings.append(
+                    f"key {shown(bytes_of(key))} is rewritten without its lease, which etcd has lost"
+                )
+        for name, last_id in self._extra.counters:
+            counter = history.records.get(COUNTERS + name)
+            value = b"" if counter is None else counter[VALUE] or b""
+            found = int(value) if re.fullmatch(rb"\d{1,20}", value) else 0
+            wanted[COUNTERS + name] = b"%d" % min(max(last_id, found), MAX_INTEGER)
+            wanted[MARKS + name] = b""
+        for name, user in users.items():
+            for key in self._machine.reserved.keys_of_user(history, name):
+                wanted[key] = None if user is None else user.to_json()
+        self._check_reserved(wanted)
+        revision = history.revision + 1
+        for key, new in wanted.items():
+            old = history.records.get(key)
+            if new is None:
+                history.delete(() if old is None else (key,), revision)
+            elif old is None or (old[VALUE], old[LEASE]) != (new, 0):
+                history.put(old, successor(old, key, new, revision, 0, self._wall_ms))
+
+    def _check_reserved(self, known: Mapping[AnyKey, object]) -> None:
+        for prefix in (USERS, MARKS):
+            for key in self._machine.history.keys(*below(prefix)):
+                if key not in known:
+                    raise Corrupt(f"the reserved key {shown(bytes_of(key))} belongs to no user or counter")
+
+    def _fit_quota(self, compaction_revision: int) -> None:
+        machine, history = self._machine, self._machine.history
+        shrink(history, limits.MAX_STATE_BYTES - (machine.state_bytes - history.state_bytes))
+        # A full store of danube-raft may exceed the quota slightly, and its backup must still be restorable.
+        if machine.state_bytes >= limits.MAX_STATE_BYTES and not self._is_original:
+            raise NoSpace(
+                f"its keys and leases need {machine.state_bytes} bytes without history, and the quota is "
+                f"{limits.MAX_STATE_BYTES}; delete keys in etcd and take another snapshot"
+            )
+        if history.compaction_revision > compaction_revision:
+            self._warnings.append(
+                f"the store cannot hold etcd's whole history, and keeps it from revision {history.compaction_revision}"
+            )

@@ -1,0 +1,150 @@
+"""Converts between etcd's bucket `key`, which lists all retained versions in revision order, and the history.
+
+Reading keeps every revision number. The compaction revision rises above etcd's only if the history exceeds the quota, or if one
+revision changes a key twice, which the history cannot represent.
+
+A version that the store cannot hold is replayed as a delete, so that no older value of its key takes its place.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from itertools import chain
+from operator import itemgetter
+from typing import Final
+
+from danube_raft.errors import Corrupt
+from danube_raft.etcd_file import protobuf
+from danube_raft.etcd_file.buckets import REVISION, TOMBSTONE, pack_revision, shown
+from danube_raft.kv import limits
+from danube_raft.kv.history import History
+from danube_raft.kv.record import KEY, MOD_REVISION, VALUE, Record, tombstone
+from danube_raft.wire.arguments import OWN
+from danube_raft.wire.byte_key import AnyKey, bytes_of, key_of
+from danube_raft.wire.limits import MAX_INTEGER, MAX_KEY_BYTES, MAX_READ_BYTES
+
+MAX_VALUE_BYTES: Final = MAX_READ_BYTES // 2
+"""etcd can be configured to accept values above our request limit. They are kept as long as a transaction can return them."""
+_RESERVED: Final = tuple(map(str.encode, OWN))
+
+
+def _in_order(history: History) -> Iterator[Record]:
+    floor = history.compaction_revision
+    oldest = chain(history.records.values(), map(itemgetter(0), history.chains.values()))
+    compacted = [version for version in oldest if version[MOD_REVISION] <= floor]
+    return chain(sorted(compacted, key=itemgetter(MOD_REVISION)), history.events)
+
+
+def write_revisions(history: History) -> Iterator[tuple[bytes, bytes]]:
+    """The items of the bucket."""
+    last = position = 0
+    for key, value, created, revision, version, lease, _ in _in_order(history):
+        position = position + 1 if revision == last else 0
+        last = revision
+        place = pack_revision(revision, position)
+        if value is None:
+            yield place + TOMBSTONE, protobuf.encode(bytes_of(key))
+        else:
+            yield place, protobuf.encode(bytes_of(key), created, revision, version, value, lease)
+    if history.revision > max(last, history.compaction_revision, 1):
+        # etcd derives its revision from the last item. `etcdutl snapshot restore --bump-revision` adds the same empty item.
+        yield pack_revision(history.revision), b""
+
+
+class RevisionReader:
+    """Builds the history from the bucket.
+
+    Reserved keys are accepted up to `trusted_revision`, because danube-raft wrote those. In etcd they are ordinary keys, so any writer
+    could make itself an admin with one. `created_ms` maps a create revision to its time, with `default_ms` for the others.
+    """
+
+    def __init__(self, trusted_revision: int, created_ms: Mapping[int, int], default_ms: int) -> None:
+        self._trusted_revision = trusted_revision
+        self._created_ms = created_ms
+        self._default_ms = default_ms
+        self._revision = 1
+        self.unsupported: dict[bytes, str] = {}
+        """By key: why its present version is left out."""
+        self.skipped_versions = 0
+        """All versions that are left out, present and past."""
+
+    def read(self, items: Iterable[tuple[bytes, bytes]], compaction_revision: int) -> History:
+        """Raises Corrupt."""
+        versions = self._versions(items)
+        records: dict[AnyKey, Record] = {}
+        for version in versions:
+            if version[MOD_REVISION] > compaction_revision:
+                versions = chain((version,), versions)
+                break
+            if version[VALUE] is None:
+                records.pop(version[KEY], None)
+            else:
+                records[version[KEY]] = version
+        history = History.restore(max(1, compaction_revision), compaction_revision, records, {}, [])
+        _replay(history, versions)
+        history.revision = max(history.revision, self._revision)
+        return history
+
+    def _versions(self, items: Iterable[tuple[bytes, bytes]]) -> Iterator[Record]:
+        for place, data in items:
+            if len(place) < REVISION.size or place[REVISION.size :] not in (b"", TOMBSTONE):
+                raise Corrupt(f"{shown(place)} is not a revision")
+            revision, _, _ = REVISION.unpack_from(place)
+            if not self._revision <= revision <= MAX_INTEGER // 2:
+                raise Corrupt(f"revision {revision} is out of range")
+            self._revision = revision
+            if not data:
+                continue
+            key, created, modified, version, value, lease = protobuf.decode(data, b"", 0, 0, 0, b"", 0)
+            if self.unsupported:
+                self.unsupported.pop(key, None)
+            if len(place) > REVISION.size:
+                yield tombstone(key_of(key), revision)
+            elif not (key and 0 < created <= modified == revision and 0 < version <= MAX_INTEGER):
+                raise Corrupt(f"the key at revision {revision} is empty or has invalid revisions")
+            elif reason := self._why_unsupported(key, value, revision):
+                self.unsupported[key] = reason
+                self.skipped_versions += 1
+                yield tombstone(key_of(key), revision)
+            else:
+                created_ms = self._created_ms.get(created, self._default_ms)
+                yield key_of(key), value, created, revision, version, lease, created_ms
+
+    def _why_unsupported(self, key: bytes, value: bytes, revision: int) -> str:
+        if len(key) > MAX_KEY_BYTES:
+            return f"it is longer than {MAX_KEY_BYTES} bytes"
+        if len(value) > MAX_VALUE_BYTES:
+            return f"its value is larger than {MAX_VALUE_BYTES} bytes"
+        if revision > self._trusted_revision and key.startswith(_RESERVED):
+            return "its prefix is reserved"
+        return ""
+
+
+def _replay(history: History, versions: Iterable[Record]) -> None:
+    changed: set[AnyKey] = set()
+    has_duplicate = False
+    for version in versions:
+        key, revision = version[KEY], version[MOD_REVISION]
+        if revision > history.revision:
+            if has_duplicate:
+                history.compact(history.revision)
+            shrink(history, limits.MAX_STATE_BYTES)
+            changed.clear()
+            has_duplicate = False
+        old = history.records.get(key)
+        if version[VALUE] is not None:
+            history.put(old, version if old is None else (old[KEY], *version[1:]))
+        elif old is not None:
+            history.delete((key,), revision)
+        else:
+            continue
+        has_duplicate |= key in changed
+        changed.add(key)
+    if has_duplicate:
+        history.compact(history.revision)
+
+
+def shrink(history: History, max_bytes: int) -> None:
+    """Compact the older half of the events until the history is smaller than `max_bytes` or has no events."""
+    while history.state_bytes >= max_bytes and history.events:
+        history.compact(history.events[len(history.events) // 2][MOD_REVISION])

@@ -1,0 +1,85 @@
+"""The bucket `danube-raft`: the state that etcd's buckets have no place for.
+
+etcd ignores the bucket, but keeps it through restores, defragmentation and snapshots. The supplement may therefore be much older than
+the rest of the file, and `reader.py` uses each part only where etcd's buckets still agree with it. No etcd client can change it.
+
+    key     section 1 | block number 4
+    value   CRC32 4 | a MessagePack array of items
+
+Section 0 has the format and the integer fields of `Supplement`. Each list of `Supplement` is one further section.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import starmap
+from typing import Any, Final, NamedTuple
+from zlib import crc32
+
+from danube_raft.errors import Corrupt, NewerFormat
+from danube_raft.etcd_file.auth import RecordedUser
+from danube_raft.wire import codec
+
+BUCKET: Final = b"danube-raft"
+FORMAT: Final = 1
+BLOCK_ITEMS: Final = 1_000
+_INTEGERS: Final = 4
+
+
+class LeaseDetails(NamedTuple):
+    """What etcd's record of a lease lacks."""
+
+    id: int
+    ttl_ms: int
+    deadline_ms: int
+    owner: str
+    private_key: bytes
+    """The key of a private lease; empty: the lease is not private."""
+
+
+class Supplement(NamedTuple):
+    """The content of the bucket. The defaults stand for a file that has none."""
+
+    cluster_id: int = 0
+    revision: int = 0
+    cluster_ms: int = 0
+    next_lease_id: int = 1
+    created_ms: Sequence[tuple[int, int]] = ()
+    """(create revision, time): the keys that one revision creates share their time."""
+    counters: Sequence[tuple[str, int]] = ()
+    """(name, last id)"""
+    leases: Sequence[LeaseDetails] = ()
+    users: Sequence[RecordedUser] = ()
+    sessions: Sequence[Any] = ()
+    """(owner, used_ms, floor, (serial, result) pairs)"""
+
+    def items(self) -> Iterator[tuple[bytes, bytes]]:
+        """The items of the bucket."""
+        sections: list[Any] = [(FORMAT, *self[:_INTEGERS]), *self[_INTEGERS:]]
+        for section, items in enumerate(sections):
+            for block, start in enumerate(range(0, len(items), BLOCK_ITEMS)):
+                data = codec.pack(items[start : start + BLOCK_ITEMS])
+                yield bytes((section,)) + block.to_bytes(4), crc32(data).to_bytes(4) + data
+
+
+def read_supplement(items: Iterable[tuple[bytes, bytes]]) -> Supplement:
+    """Decode the bucket. Raises Corrupt or NewerFormat."""
+    sections: list[list[Any]] = [[] for _ in range(1 + len(Supplement._fields) - _INTEGERS)]
+    try:
+        for key, value in items:
+            codec.expect(crc32(value[4:]).to_bytes(4) == value[:4], "checksum mismatch")
+            section = sections[key[0]]
+            codec.expect(int.from_bytes(key[1:]) * BLOCK_ITEMS == len(section), "a block is missing")
+            section += codec.unpack(value[4:])
+            if sections[0][0] > FORMAT:
+                raise NewerFormat(
+                    f"its bucket {BUCKET.decode()} has format {sections[0][0]}, this version reads up to {FORMAT}"
+                )
+        header, created_ms, counters, leases, users, sessions = sections
+        _, cluster_id, revision, cluster_ms, next_lease_id = header
+        return Supplement(
+            cluster_id, revision, cluster_ms, next_lease_id, list(dict(created_ms).items()), list(dict(counters).items()),
+            list(starmap(LeaseDetails, leases)), list(starmap(RecordedUser, users)), sessions,
+        )  # fmt: skip
+    except (ValueError, TypeError, LookupError) as error:
+        raise Corrupt(f"the bucket {BUCKET.decode()} is corrupt: {error}") from None

@@ -1,0 +1,89 @@
+"""Writes the state as an etcd snapshot.
+
+The file has no storage version, like the files of etcd 3.4 and 3.5, so that those versions and later ones can all restore it.
+
+Leases get no remaining TTL, and start with their full TTL in etcd. Without lease checkpoints, which are off by default, etcd would
+never clear a remaining TTL, and each renewal would extend the lease by only that time.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from functools import partial
+from itertools import chain
+from typing import Final
+
+from danube_raft.etcd_file import auth, buckets, protobuf, supplement
+from danube_raft.etcd_file.bolt_writer import Buckets, Item, write_bolt
+from danube_raft.etcd_file.revisions import write_revisions
+from danube_raft.etcd_file.supplement import LeaseDetails, Supplement
+from danube_raft.kv.machine import Machine
+from danube_raft.kv.record import CREATE_REVISION, CREATED_AT_MS, VALUE
+from danube_raft.kv.users import LOGIN
+from danube_raft.wire.arguments import COUNTERS
+from danube_raft.wire.byte_key import below, bytes_of
+
+MAX_TTL_S: Final = 9_000_000_000
+"""etcd's limit."""
+
+
+def write_etcd_file(machine: Machine, cluster_id: int) -> tuple[int, Iterator[bytes]]:
+    """The size of the database in bytes, and the parts of the file: the database, then its SHA-256.
+
+    The machine must not change until the last part is taken.
+    """
+    accounts, recorded = auth.as_roles(machine.users)
+    content: Buckets = {
+        **dict.fromkeys(buckets.OF_MEMBERS, tuple),
+        buckets.KEYS: partial(write_revisions, machine.history),
+        buckets.LEASES: partial(_leases, machine),
+        buckets.META: partial(_meta, machine),
+        buckets.AUTH: partial(auth.write_state, accounts),
+        buckets.USERS: partial(auth.write_users, accounts),
+        buckets.ROLES: partial(auth.write_roles, accounts),
+        supplement.BUCKET: _supplement(machine, cluster_id, recorded).items,
+    }
+    return write_bolt(content)
+
+
+def ttl_seconds(ttl_ms: int) -> int:
+    """A TTL as etcd stores it. It is rounded up, so that no lease expires early."""
+    return min(-(-ttl_ms // 1_000), MAX_TTL_S)
+
+
+def _leases(machine: Machine) -> Iterator[Item]:
+    for lease in machine.leases.all():
+        yield lease.id.to_bytes(8), protobuf.encode(lease.id, ttl_seconds(lease.ttl_ms))
+
+
+def _meta(machine: Machine) -> list[Item]:
+    items = {buckets.INDEX: machine.applied_index.to_bytes(8), buckets.TERM: machine.applied_term.to_bytes(8)}
+    if machine.history.compaction_revision:
+        revision = buckets.pack_revision(machine.history.compaction_revision)
+        items |= {buckets.FINISHED_COMPACTION: revision, buckets.SCHEDULED_COMPACTION: revision}
+    return sorted(items.items())
+
+
+def _supplement(machine: Machine, cluster_id: int, users: list[auth.RecordedUser]) -> Supplement:
+    history = machine.history
+    versions = chain(history.records.values(), chain.from_iterable(history.chains.values()))
+    created_ms = {each[CREATE_REVISION]: each[CREATED_AT_MS] for each in versions}
+    counters = [
+        (str(key).removeprefix(COUNTERS), int(history.records[key][VALUE] or 0))
+        for key in history.keys(*below(COUNTERS))
+        if machine.reserved.covers(history, key)
+    ]
+    leases = [
+        LeaseDetails(x.id, x.ttl_ms, x.deadline_ms, x.owner, bytes_of(min(x.keys)) if x.private else b"")
+        for x in machine.leases.all()
+    ]
+    # The owner of a session with a token is derived from the token secret, and cannot return after a restore.
+    sessions = [
+        (owner, used_ms, floor, sorted(results.items()))
+        for owner, used_ms, floor, results in machine.sessions.each()
+        if not (isinstance(owner, tuple) and owner[0].startswith(LOGIN))
+    ]
+    return Supplement(
+        cluster_id, history.revision, machine.cluster_ms, machine.leases.next_id,
+        list(created_ms.items()), counters, leases, users, sessions,
+    )  # fmt: skip

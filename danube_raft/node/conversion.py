@@ -1,0 +1,46 @@
+"""The child process that converts a snapshot of the node to etcd's format: `python -m danube_raft.node.conversion FILE PARENT_PID`.
+
+It writes the size of the database (8 bytes, big-endian), the database and its SHA-256 to stdout. It creates no file, so killing it is all
+the cleanup that it needs. On failure it writes the reason to stderr.
+
+The process holds a copy of the state. It has a lower CPU priority than the node, and is the first choice of the OOM killer.
+"""
+
+from __future__ import annotations
+
+import gc
+import os
+import sys
+from contextlib import suppress
+from pathlib import Path
+
+from danube_raft.errors import DanubeRaftError
+from danube_raft.etcd_file.writer import write_etcd_file
+from danube_raft.kv.restorer import restore
+from danube_raft.node.prctl import die_with_parent, set_name
+from danube_raft.storage import snapshot_file
+
+NICENESS = 10
+BUFFER_BYTES = 1 << 16
+
+
+def convert(path: Path) -> None:
+    """Write the converted snapshot to stdout. Raises Corrupt, NewerFormat or DiskFailed."""
+    cluster_id = snapshot_file.glance(path).cluster_id
+    size, parts = write_etcd_file(restore(snapshot_file.read(path)), cluster_id)
+    with os.fdopen(sys.stdout.fileno(), "wb", BUFFER_BYTES, closefd=False) as output:
+        output.write(size.to_bytes(8))
+        output.writelines(parts)
+
+
+if __name__ == "__main__":
+    die_with_parent(int(sys.argv[2]))
+    set_name(b"etcd-snapshot")
+    os.nice(NICENESS)
+    with suppress(OSError):
+        Path("/proc/self/oom_score_adj").write_text("1000")
+    gc.disable()
+    try:
+        convert(Path(sys.argv[1]))
+    except DanubeRaftError as error:
+        sys.exit(error.message)
