@@ -160,7 +160,6 @@ NO_QUORUM = {
 COMMANDS = {
     "endpoint status": "Version and sizes",
     "member update": "Membership",
-    "snapshot save": "Snapshots",
     "downgrade": "Downgrade",
 }
 """By the start of an etcdctl command."""

@@ -239,7 +239,6 @@ def test_metrics_may_be_unavailable():
     ("path", "text"),
     [
         ("/grpc.reflection.v1.ServerReflection/ServerReflectionInfo", ".proto files"),
-        ("/etcdserverpb.Maintenance/Snapshot", "danube-raft snapshot save"),
         ("/etcdserverpb.Cluster/MemberUpdate", "raft_advertise"),
         ("/etcdserverpb.KV/Other", "unknown method Other for service etcdserverpb.KV"),
         ("/other.Service/" + "é" * 5_000, "unknown service other.Service"),
@@ -257,8 +256,8 @@ def test_an_unsupported_method_says_why_before_the_request_ends(path, text):
 
 @pytest.mark.process
 def test_an_unsupported_route_says_why(address):
-    status, text = fetch(address, "/v3beta/maintenance/snapshot", "POST")
-    assert (status, "danube-raft snapshot save" in text) == (501, True)
+    status, text = fetch(address, "/v3beta/maintenance/downgrade", "POST")
+    assert (status, "feature levels" in text) == (501, True)
 
 
 @pytest.mark.process

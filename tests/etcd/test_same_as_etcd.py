@@ -137,7 +137,6 @@ member promote 1234
 member update 1234 --peer-urls http://127.0.0.1:1
 move-leader 1234
 defrag
-snapshot save file --endpoints FIRST
 KILL THE LEADER
 put /a 6
 get / --prefix -w json

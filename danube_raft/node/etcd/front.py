@@ -32,6 +32,7 @@ from danube_raft.node.etcd.health import Health
 from danube_raft.node.etcd.messages import METHODS, Method
 from danube_raft.node.etcd.metrics import Metrics, serve_metrics
 from danube_raft.node.etcd.service import NODE, Client, Service, serve_once
+from danube_raft.node.etcd.snapshot import SnapshotCalls
 from danube_raft.node.transport.node_link import NodeLink, Reply
 from danube_raft.wire.client import R_RESULT, R_STATUS
 
@@ -102,6 +103,7 @@ class Front:
         self._served: Mapping[str, Callable[[Rpc, Client], None]] = {
             **SERVED,
             **AuthService(self._callers.accepts_passwords).served,
+            "/etcdserverpb.Maintenance/Snapshot": SnapshotCalls().serve,
             "/grpc.health.v1.Health/Check": partial(serve_once, self._health.check),
             "/grpc.health.v1.Health/Watch": self._health.watch,
         }

@@ -28,6 +28,7 @@ lease/keepalive Lease/LeaseKeepAlive    lease/timetolive Lease/LeaseTimeToLive  
 lease/leases Lease/LeaseLeases          kv/lease/leases Lease/LeaseLeases           cluster/member/list Cluster/MemberList
 cluster/member/add Cluster/MemberAdd    cluster/member/remove Cluster/MemberRemove  cluster/member/promote Cluster/MemberPromote
 maintenance/alarm Maintenance/Alarm     maintenance/status Maintenance/Status       maintenance/defragment Maintenance/Defragment
+maintenance/snapshot Maintenance/Snapshot
 maintenance/hash Maintenance/HashKV     maintenance/hashkv Maintenance/HashKV       maintenance/transfer-leadership Maintenance/MoveLeader
 auth/status Auth/AuthStatus             auth/authenticate Auth/Authenticate         auth/enable Auth/AuthEnable
 auth/disable Auth/AuthDisable           auth/user/add Auth/UserAdd                  auth/user/get Auth/UserGet
@@ -162,6 +163,8 @@ class JsonCall:
             else:
                 answer(self.exchange, 200, {} if message is None else self._plain(message))
             return
+        if message is not None:
+            self.send(message)
         if status:
             # etcd 3.6 sends `code`. Clients written for earlier versions read `grpc_code` and `http_code`.
             error = {

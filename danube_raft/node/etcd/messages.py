@@ -100,6 +100,8 @@ HashRequest:
 HashResponse: 1 header ResponseHeader, 2 hash uint32
 HashKVRequest: 1 revision int64
 HashKVResponse: 1 header ResponseHeader, 2 hash uint32, 3 compact_revision int64, 4 hash_revision int64
+SnapshotRequest:
+SnapshotResponse: 1 header ResponseHeader, 2 remaining_bytes uint64, 3 blob bytes, 4 version string
 MoveLeaderRequest: 1 targetID uint64
 MoveLeaderResponse: 1 header ResponseHeader
 /etcdserverpb.Maintenance/Alarm AlarmRequest AlarmResponse
@@ -107,6 +109,7 @@ MoveLeaderResponse: 1 header ResponseHeader
 /etcdserverpb.Maintenance/Defragment DefragmentRequest DefragmentResponse
 /etcdserverpb.Maintenance/Hash HashRequest HashResponse
 /etcdserverpb.Maintenance/HashKV HashKVRequest HashKVResponse
+/etcdserverpb.Maintenance/Snapshot SnapshotRequest *SnapshotResponse
 /etcdserverpb.Maintenance/MoveLeader MoveLeaderRequest MoveLeaderResponse
 
 AuthStatusRequest:

@@ -9,22 +9,17 @@ from typing import Final
 
 from danube_raft.node.etcd.messages import METHODS
 
-_SNAPSHOT: Final = (
-    "Snapshot is not supported, because etcdutl could not restore the file; use `danube-raft snapshot save`"
-)
 _DOWNGRADE: Final = "Downgrade is not supported: danube-raft has feature levels instead of etcd's storage versions; see docs/upgrade.md"
 _UPDATE: Final = "MemberUpdate is not supported: restart the node with a new raft_advertise, and it updates its own address"
 _REFLECTION: Final = "gRPC reflection is not supported, as in etcd; give the client etcd's .proto files"
 
 _METHODS: Final = {
-    "/etcdserverpb.Maintenance/Snapshot": _SNAPSHOT,
     "/etcdserverpb.Maintenance/Downgrade": _DOWNGRADE,
     "/etcdserverpb.Cluster/MemberUpdate": _UPDATE,
     "/grpc.reflection.": _REFLECTION,
 }
 """By prefix of a gRPC path."""
 _ROUTES: Final = {
-    "/v3/maintenance/snapshot": _SNAPSHOT,
     "/v3/maintenance/downgrade": _DOWNGRADE,
     "/v3/cluster/member/update": _UPDATE,
 }

@@ -1,0 +1,123 @@
+"""Snapshot: streams the state in etcd's file format.
+
+1. A linearizable read makes the node apply every write that was acknowledged before the call.
+2. The node takes a snapshot in its own format, which only admins may request.
+3. A child process converts that file (`node/conversion.py`). Its output is read only as fast as the client takes it.
+
+The child holds a copy of the state, so one conversion runs at a time. A client that stops reading loses its turn.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import sys
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import Any, Final
+
+from danube_raft.etcd_file.bolt_pages import HASH_BYTES
+from danube_raft.grpc.call import Rpc, Status
+from danube_raft.node.etcd import messages
+from danube_raft.node.etcd.records import refused
+from danube_raft.node.etcd.service import BARRIER, Ask, Client, Plan, serve_coroutine
+from danube_raft.storage.data_dir import SNAPSHOTS_DIR
+from danube_raft.storage.snapshot_file import SnapshotMeta
+from danube_raft.wire.client import R_RESULT
+
+CALLS_MAX: Final = 8
+"""Calls that are being served or waiting for their turn."""
+BLOB_BYTES: Final = 32 << 10
+"""As in etcd."""
+POLL_S: Final = 0.05
+TAKE_S: Final = 600
+"""How long the node may need for its snapshot."""
+STALLED_S: Final = 60
+"""How long a client may leave a response unread."""
+
+log = logging.getLogger("danube_raft.etcd")
+
+
+class SnapshotCalls:
+    """The Snapshot calls of one port."""
+
+    def __init__(self) -> None:
+        self._turn = asyncio.Lock()
+        self._admitted = 0
+
+    def serve(self, call: Rpc, client: Client) -> None:
+        """Serve Snapshot."""
+        serve_coroutine(partial(self._stream, call), call, client)
+
+    async def _stream(self, call: Rpc, _request: Any, client: Client) -> Any:
+        """Send the database, and return the last response. As in etcd, that response has only the SHA-256."""
+        # The permission is checked first, so that no other user can occupy the queue.
+        await client.result(_single(BARRIER))
+        index, _ = await client.result(_single(Ask("snapshot_take", (0,))))
+        if self._admitted >= CALLS_MAX:
+            raise refused(Status.RESOURCE_EXHAUSTED, "too many requests")
+        self._admitted += 1
+        try:
+            async with self._turn:
+                return messages.SnapshotResponse(blob=await _convert(await _taken(client, index), call))
+        finally:
+            self._admitted -= 1
+
+
+def _single(ask: Ask) -> Plan:
+    """A plan that returns the result fields of one request."""
+    return (yield ask)[R_RESULT:]
+
+
+async def _taken(client: Client, index: int) -> Path:
+    """Wait for a snapshot that includes the entry `index`, and return its file."""
+    with suppress(TimeoutError):
+        async with asyncio.timeout(TAKE_S):
+            while True:
+                _, found = await client.result(_single(Ask("snapshot_take", (index,))))
+                if found is not None:
+                    name = SnapshotMeta(found[0], found[1], 0).name
+                    return Path(client.link.config.data_dir, SNAPSHOTS_DIR, name)
+                await asyncio.sleep(POLL_S)
+    raise refused(Status.UNAVAILABLE, f"the node took no snapshot within {TAKE_S} s; see its log")
+
+
+async def _convert(file: Path, call: Rpc) -> bytes:
+    """Send the converted database, and return its SHA-256."""
+    command = sys.executable, "-P", "-m", "danube_raft.node.conversion", str(file), str(os.getpid())
+    pipe = asyncio.subprocess.PIPE
+    child = await asyncio.create_subprocess_exec(
+        *command, stdin=asyncio.subprocess.DEVNULL, stdout=pipe, stderr=pipe
+    )
+    assert child.stdout is not None
+    try:
+        await _relay(child.stdout, call)
+        return await child.stdout.readexactly(HASH_BYTES)
+    except asyncio.IncompleteReadError:
+        _, said = await child.communicate()
+        reason = said.decode(errors="replace").strip() or f"exit code {child.returncode}"
+        log.warning("cannot convert snapshot %s to etcd's format: %s", file.name, reason)
+        raise refused(Status.UNAVAILABLE, "cannot convert the snapshot; see the log of the node") from None
+    finally:
+        with suppress(ProcessLookupError):
+            child.kill()
+        # Waiting needs both pipes drained.
+        await child.communicate()
+
+
+async def _relay(output: asyncio.StreamReader, call: Rpc) -> None:
+    sent = asyncio.Event()
+    call.exchange.on_sent = sent.set
+    remaining = int.from_bytes(await output.readexactly(8))
+    while remaining:
+        blob = await output.readexactly(min(remaining, BLOB_BYTES))
+        remaining -= len(blob)
+        sent.clear()
+        call.send(messages.SnapshotResponse(remaining_bytes=remaining, blob=blob).SerializeToString())
+        try:
+            async with asyncio.timeout(STALLED_S):
+                await sent.wait()
+        except TimeoutError:
+            raise refused(Status.DEADLINE_EXCEEDED, f"the client read nothing for {STALLED_S} s") from None
