@@ -101,7 +101,8 @@ def recover(
     skip_unsupported: Annotated[
         bool,
         typer.Option(
-            "--skip-unsupported", help="Continue without the keys, users and permissions of etcd that danube-raft cannot hold."
+            "--skip-unsupported",
+            help="Continue without the keys, users and permissions of etcd that danube-raft cannot hold.",
         ),
     ] = False,
     bump_revision: Annotated[

@@ -1,0 +1,216 @@
+"""Reading the files of real etcd releases, intact and corrupt."""
+
+import fcntl
+import os
+import random
+
+import pytest
+from etcd_files import NAMES, Edited, real, written
+from kv_driver import dump
+from kv_snapshots import whole
+
+from danube_raft.errors import Corrupt, DataDirInUse, NewerFormat, NoSpace
+from danube_raft.etcd_file import buckets, protobuf
+from danube_raft.etcd_file.bolt_pages import BRANCH, HASH_BYTES, META_BYTES, PAGE, BoltMeta
+from danube_raft.etcd_file.bolt_writer import PAGE_BYTES, write_bolt
+from danube_raft.kv import limits
+from danube_raft.kv.accounts import Permission
+from danube_raft.kv.restorer import restore
+from danube_raft.offline.saved_snapshot import load_any
+from danube_raft.wire.passwords import verify_password
+
+LEASE = 2**64 - 2
+FUZZED = 300
+
+
+@pytest.mark.parametrize("name", NAMES)
+def test_a_file_of_each_release_is_read_completely(tmp_path, name):
+    loaded = load_any(real(tmp_path, name))
+    machine, history = loaded.machine, loaded.machine.history
+    assert (loaded.is_from_etcd, loaded.unsupported) == (True, ())
+    assert len(loaded.warnings) == name.endswith(".db")
+    assert (history.revision, history.compaction_revision, len(history.records)) == (11, 5, 123)
+    assert history.records["/a"][:6] == ("/a", b"3", 2, 6, 3, 0)
+    assert history.records["/big"][1] == b"x" * 9_000
+    assert (history.at("/a", 5)[1], history.at("/b", 9)[1], history.at("/b", 10)) == (b"2", b"1", None)
+    assert [event[3] for event in history.events] == [6, 7, 8, 9, 10, *[11] * 120]
+    (lease,) = machine.leases.all()
+    assert (lease.id, lease.ttl_ms, lease.deadline_ms) == (LEASE, 600_000, 600_000)
+    assert list(lease.keys) == [b"\xff\0"]
+    accounts = machine.users.accounts
+    assert accounts.is_enabled
+    assert accounts.roles["app"] == (
+        Permission(b"/a", b"", "read"),
+        Permission(b"/app/", b"/app0", "readwrite"),
+    )
+    assert (accounts.by_name["alice"].roles, accounts.by_name["cert"].password_hash) == (("app",), None)
+    assert verify_password(b"alicepw", accounts.by_name["alice"].password_hash)
+    assert len({account.secret for account in accounts.by_name.values()}) == 3
+    assert dump(restore([whole(machine)])) == dump(machine)
+
+
+def test_a_file_that_etcd_has_locked_is_rejected(tmp_path):
+    path = real(tmp_path, "3.7.4.db")
+    with path.open("rb") as file:
+        fcntl.flock(file, fcntl.LOCK_EX)
+        with pytest.raises(DataDirInUse, match="stop etcd"):
+            load_any(path)
+
+
+@pytest.mark.parametrize("page", [0, 1])
+def test_one_valid_meta_page_is_enough(tmp_path, page):
+    path = real(tmp_path, "3.4.23.db")
+    data = bytearray(path.read_bytes())
+    data[page * PAGE_BYTES : (page + 1) * PAGE_BYTES] = bytes(PAGE_BYTES)
+    path.write_bytes(data)
+    loaded = load_any(path)
+    assert "one meta page is corrupt" in loaded.warnings[1]
+    assert loaded.machine.history.records["/a"][1] == b"3"
+
+
+@pytest.mark.parametrize("newer", [0, 1])
+def test_the_newer_meta_page_counts(tmp_path, newer):
+    path = Edited(real(tmp_path)).save()
+    data = bytearray(path.read_bytes())
+    meta = BoltMeta.unpack(bytes(data[PAGE.size : PAGE.size + META_BYTES]))
+    for page, fields in ((newer, {"transaction": 8}), (1 - newer, {"transaction": 7, "root": 0})):
+        start = page * PAGE_BYTES + PAGE.size
+        data[start : start + META_BYTES] = meta._replace(**fields).pack()
+    path.write_bytes(data)
+    assert load_any(path).machine.revision == 11
+
+
+def test_a_scheduled_compaction_and_a_bumped_revision_count(tmp_path):
+    """This is what `etcdutl snapshot restore --bump-revision --mark-compacted` leaves."""
+    file = Edited(real(tmp_path))
+    file[buckets.KEYS][buckets.pack_revision(1_011)] = b""
+    file[buckets.META][buckets.SCHEDULED_COMPACTION] = buckets.pack_revision(1_011)
+    history = load_any(file.save()).machine.history
+    assert (history.revision, history.compaction_revision, len(history.records)) == (1_011, 1_011, 123)
+    assert (history.events, history.chains) == ([], {})
+
+
+def test_a_checkpointed_lease_keeps_its_remaining_ttl(tmp_path):
+    file = Edited(real(tmp_path))
+    file[buckets.LEASES][LEASE.to_bytes(8)] = protobuf.encode(LEASE, 600, 45)
+    lease = load_any(file.save()).machine.leases.get(LEASE)
+    assert (lease.ttl_ms, lease.deadline_ms) == (600_000, 45_000)
+
+
+def test_a_key_whose_lease_is_missing_stays_without_it(tmp_path):
+    file = Edited(real(tmp_path))
+    file.put(b"/orphan", b"1", lease=77)
+    loaded = load_any(file.save())
+    assert loaded.machine.history.records["/orphan"][1:6] == (b"1", 12, 13, 2, 0)
+    assert "'/orphan' is rewritten without its lease" in loaded.warnings[-1]
+
+
+def test_a_revision_that_changes_a_key_twice_is_compacted(tmp_path):
+    file = Edited(real(tmp_path))
+    file.put(b"/a", b"4")
+    file.delete(b"/a", position=1)
+    file.put(b"/later", b"1")
+    loaded = load_any(file.save())
+    history = loaded.machine.history
+    assert (history.compaction_revision, history.revision, history.at("/a", 12)) == (12, 13, None)
+    assert "from revision 12" in loaded.warnings[-1]
+
+
+def test_everything_unsupported_is_listed(tmp_path):
+    file = Edited(real(tmp_path))
+    file.put(b"p" * 4_097, b"past")
+    file.delete(b"p" * 4_097)
+    file.put(b"k" * 4_096, b"fits")
+    file.put(b"k" * 4_097, b"1")
+    file.put(b"/danube-raft/users/eve", b'{"admin": true, "keys": {}, "read": [], "write": []}')
+    file[buckets.USERS][b"\xff"] = protobuf.encode(b"\xff")
+    file[buckets.ROLES][b"wide"] = protobuf.encode(b"wide", [protobuf.encode(0, b"k" * 5_000)])
+    loaded = load_any(file.save())
+    assert [text.rpartition(": ")[2] for text in loaded.unsupported] == [
+        "it is longer than 4096 bytes",
+        "its prefix is reserved",
+        "it is longer than 4097 bytes",
+        "its name is not UTF-8 or is longer than 512 bytes",
+    ]
+    assert "lacks 1 past versions" in loaded.warnings[-1]
+    assert loaded.machine.users.names() == ["alice", "cert", "root"]
+    assert (loaded.machine.revision, len(loaded.machine.history.records)) == (16, 124)
+    assert load_any(written(tmp_path, loaded.machine)).machine.revision == 16
+
+
+def test_history_gives_way_to_the_quota_but_keys_do_not(tmp_path, monkeypatch):
+    file = Edited(real(tmp_path))
+    for _ in range(40):
+        file.put(b"/a", bytes(5_000))
+    monkeypatch.setattr(limits, "MAX_STATE_BYTES", 100_000)
+    machine = load_any(file.save()).machine
+    assert 11 < machine.history.compaction_revision < machine.revision == 51
+    assert (machine.state_bytes < 100_000, len(machine.history.records)) == (True, 123)
+    monkeypatch.setattr(limits, "MAX_STATE_BYTES", 50_000)
+    with pytest.raises(NoSpace, match="the quota is 50000"):
+        load_any(file.path)
+
+
+def test_other_databases_and_later_versions_are_rejected(tmp_path):
+    file = Edited(real(tmp_path))
+    file[buckets.META][buckets.STORAGE_VERSION] = b"3.10.0"
+    with pytest.raises(NewerFormat, match=r"storage version 3\.10"):
+        load_any(file.save())
+    file.path.write_bytes(b"".join(write_bolt({b"other": tuple})[1]))
+    with pytest.raises(Corrupt, match="without etcd's buckets"):
+        load_any(file.path)
+
+
+def test_a_cycle_of_pages_is_corrupt(tmp_path):
+    path = Edited(real(tmp_path)).save()
+    data = bytearray(path.read_bytes())
+    start = next(at for at in range(0, len(data), PAGE_BYTES) if PAGE.unpack_from(data, at)[1] == BRANCH)
+    data[start + PAGE.size + 8 : start + PAGE.size + 16] = data[start : start + 8]
+    path.write_bytes(data)
+    with pytest.raises(Corrupt, match="referenced twice"):
+        load_any(path)
+
+
+def test_every_truncation_and_changed_byte_of_a_snapshot_is_detected(tmp_path):
+    path = real(tmp_path)
+    data, rng = path.read_bytes(), random.Random(1)
+    # Without exactly its hash, a snapshot is an intact database.
+    sizes = {*range(0, len(data), 2_048), *range(HASH_BYTES, len(data), 2_048)} - {len(data) - HASH_BYTES}
+    damaged = [data[:size] for size in sizes]
+    damaged += [
+        data[:at] + bytes([data[at] ^ 1]) + data[at + 1 :] for at in rng.sample(range(len(data)), 100)
+    ]
+    for each in damaged:
+        path.write_bytes(each)
+        with pytest.raises(Corrupt, match=path.name):
+            load_any(path)
+
+
+@pytest.mark.parametrize("origin", ["etcd", "danube-raft"])
+def test_a_fuzzed_database_is_rejected_or_yields_a_consistent_state(tmp_path, monkeypatch, origin):
+    path = real(tmp_path, "3.4.23.db")
+    if origin == "danube-raft":
+        path = Edited(written(tmp_path, load_any(path).machine)).save()
+    data, rng, rejected = path.read_bytes(), random.Random(41), 0
+    used = [at for at, byte in enumerate(data) if byte not in b"\0x"]
+    headers = [start + at for start in range(0, len(data), PAGE_BYTES) for at in range(64)]
+    pread = os.pread
+
+    def bounded_pread(descriptor, size, start):
+        """`pread` allocates its buffer first, and is the only allocation whose size the file chooses."""
+        assert size <= len(data)
+        return pread(descriptor, size, start)
+
+    monkeypatch.setattr(os, "pread", bounded_pread)
+    for _ in range(FUZZED):
+        fuzzed = bytearray(data)
+        for at in rng.sample(rng.choice((used, headers)), rng.choice((1, 1, 4))):
+            fuzzed[at] = rng.choice((0, 0xFF, fuzzed[at] ^ 1 << rng.randrange(8)))
+        path.write_bytes(fuzzed)
+        try:
+            machine = load_any(path).machine
+        except Corrupt:
+            rejected += 1
+        else:
+            assert dump(restore([whole(machine)])) == dump(machine)
+    assert FUZZED // 10 < rejected < FUZZED

@@ -1,0 +1,159 @@
+"""A state written in etcd's format comes back exactly, or, after changes in etcd, without reviving what etcd has revoked."""
+
+import pytest
+from etcd_files import CLUSTER_ID, Edited, written
+from kv_driver import Driver, dump
+from kv_replica import entries
+from kv_snapshots import whole
+
+from danube_raft.etcd_file import buckets, protobuf
+from danube_raft.etcd_file.auth import as_roles
+from danube_raft.etcd_file.bolt_reader import BoltReader
+from danube_raft.etcd_file.bolt_writer import write_bolt
+from danube_raft.kv.accounts import Account, Permission
+from danube_raft.kv.restorer import restore
+from danube_raft.kv.users import User, key_of_login
+from danube_raft.offline.saved_snapshot import load_any
+
+SECRET = bytes(range(100, 132))
+ACCESS_KEY = "a" * 40
+BROKER = User(False, {"host": ACCESS_KEY}, ("/topics",), ("/cluster*",))
+
+
+@pytest.fixture
+def machine():
+    driver = Driver()
+    driver.do("user_set", "broker", BROKER.read, BROKER.write, False)
+    driver.do("user_key_add", "broker", "host", ACCESS_KEY)
+    driver.do("user_set", "operator", ("*",), (), True)
+    driver.do("user_create", "root", b"hash", SECRET)
+    driver.do("user_grant_role", "root", "root")
+    driver.do("user_create", "cert", None, SECRET)
+    driver.do("role_add", "danube-raft:operator")
+    driver.do("auth_enable")
+    driver.do("allocate_id", "ids", 50, client_id=1, serial=1, low_water=1)
+    driver.do("put_with_ttl", "/private", b"1", 1_500)
+    (lease,) = driver.result_for(ACCESS_KEY, "lease_grant", 2_500)[2]
+    driver.tick(200)
+    driver.do("put", b"/\xff", b"", False, lease)
+    login = key_of_login("root", driver.machine.users.accounts.by_name["root"])
+    driver.result_for(login, "put", "/by-token", b"1", client_id=2, serial=1, low_water=1)
+    return driver.machine
+
+
+def comparable(machine):
+    """The state without the parts that belong to one cluster: origins, secrets, their sessions, and lease generations."""
+    found = dump(machine)
+    accounts = found["accounts"]
+    accounts[0] = {name: account._replace(secret=b"") for name, account in accounts[0].items()}
+    found["leases"] = [lease[:3] + lease[4:] for lease in found["leases"]]
+    found["sessions"] = [each for each in found["sessions"] if type(each[0]) is int]
+    return found | {"origins": None, "kept_bytes": None, "users": machine.users.by_name}
+
+
+def test_the_state_comes_back_exactly(tmp_path, machine):
+    loaded = load_any(written(tmp_path, machine))
+    assert (loaded.meta.cluster_id, loaded.is_from_etcd) == (CLUSTER_ID, False)
+    assert loaded.warnings + loaded.unsupported == ()
+    assert comparable(loaded.machine) == comparable(machine)
+
+
+@pytest.mark.parametrize("seed", range(8))
+def test_a_random_history_comes_back_exactly(tmp_path, seed):
+    machine = Driver().machine
+    for entry in entries(seed, 150):
+        machine.apply(entry)
+    assert comparable(load_any(written(tmp_path, machine)).machine) == comparable(machine)
+
+
+def test_an_empty_store_comes_back(tmp_path):
+    machine = load_any(written(tmp_path, Driver().machine)).machine
+    assert (machine.revision, machine.history.compaction_revision, machine.history.records) == (1, 0, {})
+
+
+def test_the_file_has_no_token_secret(tmp_path, machine):
+    data = written(tmp_path, machine).read_bytes()
+    assert SECRET not in data
+    assert key_of_login("root", machine.users.accounts.by_name["root"]).encode() not in data
+
+
+def test_paths_and_admin_flags_become_roles(machine):
+    accounts, _ = as_roles(machine.users)
+    assert accounts.by_name["broker"] == Account(b"", b"", ("danube-raft:broker",))
+    assert accounts.roles["danube-raft:broker"] == (
+        Permission(b"/cluster", b"/clustes", "readwrite"),
+        Permission(b"/topics", b"", "read"),
+        Permission(b"/topics/", b"/topics0", "read"),
+    )
+    assert accounts.by_name["operator"].roles == ("danube-raft:operator+", "root")
+    assert accounts.roles["danube-raft:operator+"] == (Permission(b"\0", b"\0", "read"),)
+
+
+@pytest.mark.parametrize("count", [0, 1, 2, 3, 9, 1_001])
+@pytest.mark.parametrize("size", [8, 3_000])
+def test_trees_of_any_shape_are_read_back(tmp_path, count, size):
+    items = [(number.to_bytes(4) + bytes(size), bytes(number % 50)) for number in range(count)]
+    database_bytes, parts = write_bolt({b"bucket": items.copy})
+    with (tmp_path / "db").open("w+b", buffering=0) as file:
+        assert file.write(b"".join(parts)) == database_bytes + 32
+        assert list(BoltReader(file.fileno()).items(b"bucket")) == items
+
+
+def after(file):
+    loaded = load_any(file.save())
+    assert loaded.is_from_etcd
+    assert dump(restore([whole(loaded.machine)])) == dump(loaded.machine)
+    return loaded.machine
+
+
+def test_a_file_that_etcd_only_served_keeps_users_and_leases(tmp_path, machine):
+    back = after(Edited(written(tmp_path, machine)))
+    assert (back.users.by_name, back.history.events) == (machine.users.by_name, machine.history.events)
+    leases = [(x.ttl_ms, x.deadline_ms - back.cluster_ms, x.private, x.owner) for x in back.leases.all()]
+    assert leases == [(1_500, 1_500, True, ""), (2_500, 2_500, False, "broker")]
+
+
+def test_a_user_deleted_in_etcd_loses_its_access_keys(tmp_path, machine):
+    file = Edited(written(tmp_path, machine))
+    del file[buckets.USERS][b"broker"]
+    back = after(file)
+    assert ACCESS_KEY not in back.users.by_key
+    assert not [key for key in back.history.records if "broker" in str(key)]
+
+
+def test_roles_revoked_or_changed_in_etcd_replace_paths_and_admin_flags(tmp_path, machine):
+    file = Edited(written(tmp_path, machine))
+    file[buckets.USERS][b"operator"] = protobuf.encode(b"operator")
+    file[buckets.ROLES][b"danube-raft:broker"] = protobuf.encode(b"", [protobuf.encode(0, b"/only")])
+    users = after(file).users
+    assert users.by_name == {"operator": User(), "broker": User(keys=BROKER.keys)}
+    assert users.may_read(ACCESS_KEY, "/only")
+    assert not users.may_read(ACCESS_KEY, "/topics")
+
+
+def test_a_record_written_in_etcd_grants_nothing(tmp_path, machine):
+    file = Edited(written(tmp_path, machine))
+    file.put(b"/danube-raft/users/broker", BROKER._replace(admin=True).to_json())
+    assert after(file).users.by_name["broker"] == BROKER
+    assert load_any(file.path).unsupported == ("key '/danube-raft/users/broker': its prefix is reserved",)
+
+
+@pytest.mark.parametrize(
+    ("value", "last_id"), [(None, b"50"), (b"7", b"50"), (b"text", b"50"), (b"90", b"90")]
+)
+def test_a_counter_changed_in_etcd_never_decreases(tmp_path, machine, value, last_id):
+    file = Edited(written(tmp_path, machine))
+    file.delete(b"/danube-raft/counters/ids")
+    file.delete(b"/counters/ids")
+    if value is not None:
+        file.put(b"/counters/ids", value, lease=2)
+    back = after(file)
+    assert back.reserved.covers(back.history, "/counters/ids")
+    assert back.history.records["/counters/ids"][1::4] == (last_id, 0)
+
+
+def test_a_private_lease_that_got_another_key_in_etcd_is_shared(tmp_path, machine):
+    file = Edited(written(tmp_path, machine))
+    file.put(b"/second", b"1", lease=1)
+    lease = after(file).leases.get(1)
+    assert (lease.private, sorted(lease.keys)) == (False, ["/private", "/second"])

@@ -1,0 +1,70 @@
+"""Files in etcd's format: those of real etcd releases, and edited copies that stand for what etcd does to a file.
+
+Each release in `tests/etcd_file/files/` has a snapshot and the `member/snap/db` of the same store:
+
+    revisions 2 to 5   put /a, put /gone, put /a, delete /gone; compacted to 5
+    6                  put /a 3
+    7                  put the key ff 00 with lease -2, whose TTL is 600 s
+    8 to 10            put /big (9,000 bytes), put /b, delete /b
+    11                 put /many/100 to /many/219 in one transaction
+    users              root:rootpw; alice:alicepw with the role app; cert without a password. Authentication is enabled
+"""
+
+import gzip
+from pathlib import Path
+
+from danube_raft.etcd_file import buckets, protobuf, supplement
+from danube_raft.etcd_file.bolt_pages import HASH_BYTES, META_BYTES, PAGE, BoltMeta
+from danube_raft.etcd_file.bolt_reader import BoltReader
+from danube_raft.etcd_file.bolt_writer import PAGE_BYTES, write_bolt
+from danube_raft.etcd_file.writer import write_etcd_file
+
+FILES = Path(__file__).parent.parent / "etcd_file" / "files"
+NAMES = sorted(path.stem for path in FILES.glob("*.gz"))
+CLUSTER_ID = 4711
+BUCKETS = (buckets.KEYS, buckets.LEASES, buckets.META, buckets.AUTH, buckets.USERS, buckets.ROLES)
+
+
+def real(directory, name="3.7.4.snapshot"):
+    path = directory / name
+    path.write_bytes(gzip.decompress((FILES / f"{name}.gz").read_bytes()))
+    return path
+
+
+def written(directory, machine):
+    """The file that `etcdctl snapshot save` gets from a node with this state."""
+    path = directory / "written.db"
+    path.write_bytes(b"".join(write_etcd_file(machine, CLUSTER_ID)[1]))
+    return path
+
+
+class Edited(dict):
+    """The buckets of a file, as dicts."""
+
+    def __init__(self, path):
+        with path.open("rb") as file:
+            reader = BoltReader(file.fileno())
+            names = filter(reader.has, (*BUCKETS, supplement.BUCKET))
+            super().__init__({name: dict(reader.items(name)) for name in names})
+        self.path = path.with_name("edited.db")
+        self.revision = int.from_bytes(max(self[buckets.KEYS])[:8])
+
+    def put(self, key, value, lease=0):
+        self.revision += 1
+        record = protobuf.encode(key, self.revision, self.revision, 1, value, lease)
+        self[buckets.KEYS][buckets.pack_revision(self.revision)] = record
+
+    def delete(self, key, position=0):
+        """A position above 0 joins the previous revision."""
+        self.revision += not position
+        place = buckets.pack_revision(self.revision, position) + buckets.TOMBSTONE
+        self[buckets.KEYS][place] = protobuf.encode(key)
+
+    def save(self):
+        """Write a database without a checksum, to which bbolt has committed."""
+        content = {name: sorted(items.items()).copy for name, items in self.items()}
+        data = bytearray(b"".join(write_bolt(content)[1])[:-HASH_BYTES])
+        place = slice(PAGE_BYTES + PAGE.size, PAGE_BYTES + PAGE.size + META_BYTES)
+        data[place] = BoltMeta.unpack(bytes(data[place]))._replace(transaction=9).pack()
+        self.path.write_bytes(data)
+        return self.path
