@@ -108,8 +108,12 @@ class _Reading:
         machine.cluster_ms = extra.cluster_ms
         machine.use_level(limits.FEATURE_LEVEL)
         # etcd rejects reads below a scheduled compaction, and completes the compaction at its next start.
-        floor = max(_integer(meta, buckets.FINISHED_COMPACTION), _integer(meta, buckets.SCHEDULED_COMPACTION))
+        oldest = max(
+            _integer(meta, buckets.FINISHED_COMPACTION), _integer(meta, buckets.SCHEDULED_COMPACTION)
+        )
+        floor = extra.compaction_revision if self._is_original else max(0, oldest - 1)
         machine.history = self._history(floor)
+        machine.history.revision = max(machine.history.revision, oldest)
         accounts, leases = auth.read_accounts(file, self._unsupported), self._leases()
         self._repair(auth.from_roles(accounts, extra.users), leases)
         machine.users = Users.of(machine.history, USERS)

@@ -1,6 +1,8 @@
 """Converts between etcd's bucket `key`, which lists all retained versions in revision order, and the history.
 
-Reading keeps every revision number. The compaction revision rises above etcd's only if the history exceeds the quota, or if one
+etcd keeps the events of its compaction revision, and the history does not. As on the etcd port, etcd's revision C is therefore C - 1 here.
+
+Reading keeps every revision number. The compaction revision rises further only if the history exceeds the quota, or if one
 revision changes a key twice, which the history cannot represent.
 
 A version that the store cannot hold is replayed as a delete, so that no older value of its key takes its place.
@@ -35,6 +37,11 @@ def _in_order(history: History) -> Iterator[Record]:
     return chain(sorted(compacted, key=itemgetter(MOD_REVISION)), history.events)
 
 
+def etcd_compaction_revision(history: History) -> int:
+    """The oldest revision that etcd's clients can read and watch; 0: nothing is compacted."""
+    return history.compaction_revision and min(history.compaction_revision + 1, history.revision)
+
+
 def write_revisions(history: History) -> Iterator[tuple[bytes, bytes]]:
     """The items of the bucket."""
     last = position = 0
@@ -46,7 +53,7 @@ def write_revisions(history: History) -> Iterator[tuple[bytes, bytes]]:
             yield place + TOMBSTONE, protobuf.encode(bytes_of(key))
         else:
             yield place, protobuf.encode(bytes_of(key), created, revision, version, value, lease)
-    if history.revision > max(last, history.compaction_revision, 1):
+    if history.revision > max(last, etcd_compaction_revision(history), 1):
         # etcd derives its revision from the last item. `etcdutl snapshot restore --bump-revision` adds the same empty item.
         yield pack_revision(history.revision), b""
 
@@ -72,15 +79,26 @@ class RevisionReader:
         """Raises Corrupt."""
         versions = self._versions(items)
         records: dict[AnyKey, Record] = {}
+        # etcd has dropped the versions that its oldest events replaced, so those events cannot be replayed.
+        oldest: dict[AnyKey, Record] = {}
         for version in versions:
-            if version[MOD_REVISION] > compaction_revision:
+            if version[MOD_REVISION] > compaction_revision + 1:
                 versions = chain((version,), versions)
                 break
-            if version[VALUE] is None:
+            if version[MOD_REVISION] > compaction_revision:
+                oldest[version[KEY]] = version
+            elif version[VALUE] is None:
                 records.pop(version[KEY], None)
             else:
                 records[version[KEY]] = version
-        history = History.restore(max(1, compaction_revision), compaction_revision, records, {}, [])
+        chains = {key: [records.pop(key)] for key in oldest if key in records}
+        for key, event in oldest.items():
+            if event[VALUE] is None:
+                chains.setdefault(key, []).append(event)
+            else:
+                records[key] = event
+        revision = max(1, compaction_revision + bool(oldest))
+        history = History.restore(revision, compaction_revision, records, chains, list(oldest.values()))
         _replay(history, versions)
         history.revision = max(history.revision, self._revision)
         return history

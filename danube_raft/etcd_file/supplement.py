@@ -23,7 +23,7 @@ from danube_raft.wire import codec
 BUCKET: Final = b"danube-raft"
 FORMAT: Final = 1
 BLOCK_ITEMS: Final = 1_000
-_INTEGERS: Final = 4
+_INTEGERS: Final = 5
 
 
 class LeaseDetails(NamedTuple):
@@ -42,6 +42,7 @@ class Supplement(NamedTuple):
 
     cluster_id: int = 0
     revision: int = 0
+    compaction_revision: int = 0
     cluster_ms: int = 0
     next_lease_id: int = 1
     created_ms: Sequence[tuple[int, int]] = ()
@@ -76,9 +77,9 @@ def read_supplement(items: Iterable[tuple[bytes, bytes]]) -> Supplement:
                     f"its bucket {BUCKET.decode()} has format {sections[0][0]}, this version reads up to {FORMAT}"
                 )
         header, created_ms, counters, leases, users, sessions = sections
-        _, cluster_id, revision, cluster_ms, next_lease_id = header
+        _, cluster_id, revision, floor, cluster_ms, next_lease_id = header
         return Supplement(
-            cluster_id, revision, cluster_ms, next_lease_id, list(dict(created_ms).items()), list(dict(counters).items()),
+            cluster_id, revision, floor, cluster_ms, next_lease_id, list(dict(created_ms).items()), list(dict(counters).items()),
             list(starmap(LeaseDetails, leases)), list(starmap(RecordedUser, users)), sessions,
         )  # fmt: skip
     except (ValueError, TypeError, LookupError) as error:

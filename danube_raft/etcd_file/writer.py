@@ -15,7 +15,7 @@ from typing import Final
 
 from danube_raft.etcd_file import auth, buckets, protobuf, supplement
 from danube_raft.etcd_file.bolt_writer import Buckets, Item, write_bolt
-from danube_raft.etcd_file.revisions import write_revisions
+from danube_raft.etcd_file.revisions import etcd_compaction_revision, write_revisions
 from danube_raft.etcd_file.supplement import LeaseDetails, Supplement
 from danube_raft.kv.machine import Machine
 from danube_raft.kv.record import CREATE_REVISION, CREATED_AT_MS, VALUE
@@ -59,7 +59,7 @@ def _leases(machine: Machine) -> Iterator[Item]:
 def _meta(machine: Machine) -> list[Item]:
     items = {buckets.INDEX: machine.applied_index.to_bytes(8), buckets.TERM: machine.applied_term.to_bytes(8)}
     if machine.history.compaction_revision:
-        revision = buckets.pack_revision(machine.history.compaction_revision)
+        revision = buckets.pack_revision(etcd_compaction_revision(machine.history))
         items |= {buckets.FINISHED_COMPACTION: revision, buckets.SCHEDULED_COMPACTION: revision}
     return sorted(items.items())
 
@@ -84,6 +84,6 @@ def _supplement(machine: Machine, cluster_id: int, users: list[auth.RecordedUser
         if not (isinstance(owner, tuple) and owner[0].startswith(LOGIN))
     ]
     return Supplement(
-        cluster_id, history.revision, machine.cluster_ms, machine.leases.next_id,
+        cluster_id, history.revision, history.compaction_revision, machine.cluster_ms, machine.leases.next_id,
         list(created_ms.items()), counters, leases, users, sessions,
     )  # fmt: skip

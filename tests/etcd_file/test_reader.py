@@ -29,11 +29,13 @@ def test_a_file_of_each_release_is_read_completely(tmp_path, name):
     machine, history = loaded.machine, loaded.machine.history
     assert (loaded.is_from_etcd, loaded.unsupported) == (True, ())
     assert len(loaded.warnings) == name.endswith(".db")
-    assert (history.revision, history.compaction_revision, len(history.records)) == (11, 5, 123)
+    assert (history.revision, history.compaction_revision, len(history.records)) == (11, 4, 123)
     assert history.records["/a"][:6] == ("/a", b"3", 2, 6, 3, 0)
     assert history.records["/big"][1] == b"x" * 9_000
     assert (history.at("/a", 5)[1], history.at("/b", 9)[1], history.at("/b", 10)) == (b"2", b"1", None)
-    assert [event[3] for event in history.events] == [6, 7, 8, 9, 10, *[11] * 120]
+    # etcd 3.4.23 drops a delete at its compaction revision, and later releases keep it.
+    oldest = [] if name.startswith("3.4.") else [5]
+    assert [event[3] for event in history.events] == [*oldest, 6, 7, 8, 9, 10, *[11] * 120]
     (lease,) = machine.leases.all()
     assert (lease.id, lease.ttl_ms, lease.deadline_ms) == (LEASE, 600_000, 600_000)
     assert list(lease.keys) == [b"\xff\0"]
@@ -86,7 +88,7 @@ def test_a_scheduled_compaction_and_a_bumped_revision_count(tmp_path):
     file[buckets.KEYS][buckets.pack_revision(1_011)] = b""
     file[buckets.META][buckets.SCHEDULED_COMPACTION] = buckets.pack_revision(1_011)
     history = load_any(file.save()).machine.history
-    assert (history.revision, history.compaction_revision, len(history.records)) == (1_011, 1_011, 123)
+    assert (history.revision, history.compaction_revision, len(history.records)) == (1_011, 1_010, 123)
     assert (history.events, history.chains) == ([], {})
 
 
