@@ -9,6 +9,7 @@ from danube_raft.errors import InvalidArgument
 from danube_raft.node.etcd.auth import logins
 from danube_raft.node.etcd.records import EtcdError
 from danube_raft.wire.passwords import hash_password, is_usable, verify_password
+from tests.etcd.test_watch import eventually
 
 
 def test_only_the_first_72_bytes_of_a_password_count():
@@ -102,5 +103,5 @@ async def test_failures_are_forgotten(hashed, monkeypatch):
     monkeypatch.setattr(logins, "FORGET_S", 0)
     port = logins.Logins()
     await port.verify("host", "app", b"guess", None)
-    await asyncio.sleep(0)
+    await eventually(lambda: not port._failures)
     assert not port._failures

@@ -114,7 +114,7 @@ def refusal_of(reply: Reply) -> EtcdError:
         known = (
             (Status.FAILED_PRECONDITION, message) if details == accounts.EXPOSED else _INVALID.get(details)
         )
-    elif code == errors.Unauthenticated.code:
+    elif code == errors.Unauthenticated.code and isinstance(details, str):
         known = LOGIN_NEEDED.get(details, known)
     elif code == errors.Rejected.code and details == ALARM:
         known = Status.DATA_LOSS, "corrupt cluster"
