@@ -18,6 +18,7 @@ from .output import Format, fail, line, plain_key, printable, show, show_fields,
 
 if TYPE_CHECKING:
     from danube_raft.client.store import MetadataStore
+    from danube_raft.wire.byte_key import AnyKey
 
 app = command_group("role", "List, add and remove roles, and change their permissions.")
 auth = command_group("auth", "Enable or disable authentication on the etcd port.")
@@ -91,7 +92,7 @@ def _show(settings: Settings, roles: Mapping[str, list[dict[str, Any]]]) -> None
     show(settings.format(Format.TABLE), plain, ("ROLE", "ACCESS", "KEYS"), rows, map("\t".join, rows))
 
 
-def _shown_keys(key: str | bytes, end: str | bytes | None, **_: str) -> str:
+def _shown_keys(key: AnyKey, end: AnyKey | None, **_: str) -> str:
     """The keys of a permission, as the arguments of `role grant`."""
     from danube_raft.wire.byte_key import prefix_end
 

@@ -355,7 +355,7 @@ def bounds(key: str | bytes, end: str | bytes | None, prefix: bool) -> tuple[byt
     if prefix:
         if end is not None:
             raise InvalidArgument("end and prefix exclude each other")
-        end = prefix_end(start) or b"\0"
+        end = prefix_end(key_of(start)) or b"\0"
     if end is None:
         return start, b""
     if not end:

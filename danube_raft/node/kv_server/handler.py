@@ -119,7 +119,7 @@ class KvServer(Handler):
         )
         self.watches = WatchService(replica, queue)
         self.admission = Admission(replica)
-        self._guard = marker and AuthGuard(replica, self.admission, marker)
+        self._guard = None if marker is None else AuthGuard(replica, self.admission, marker)
         self.access = Access(replica, boot.keys, lambda: self.admission.caught_up)
         self.writes = WriteService(replica, self.access, queue)
         self.deletes = DeleteService(replica, self.writes)
