@@ -98,7 +98,8 @@ class Machine:
         """The level that all members can apply (see `limits.FEATURE_LEVEL`). It never decreases."""
         self.digests = Digests()
         """Not part of the state: the digests and reports that were applied since this state was loaded."""
-        self._wall_ms = 0
+        self.wall_ms = 0
+        """The leader's wall clock in the last applied entry; 0: unknown."""
         self._origin_node = 0
         self._full = False
         """Whether the state had reached its limit before the present entry. Looked up once per entry: puts need it most."""
@@ -124,7 +125,7 @@ class Machine:
         self.applied_index = entry.index
         self.applied_term = entry.term
         self.cluster_ms = max(self.cluster_ms, entry.stamp_ms)
-        self._wall_ms = entry.wall_ms
+        self.wall_ms = entry.wall_ms
         self._origin_node = entry.origin[0]
         self.sessions.drop_idle(self.cluster_ms)
         if entry.kind == KIND_BATCH:
@@ -270,7 +271,7 @@ class Machine:
         then: tuple[Step, ...],
         otherwise: tuple[Step, ...],
     ) -> tuple[bool, tuple[Any, ...]]:
-        draft = Draft(self.history, self.feature_level, self._wall_ms)
+        draft = Draft(self.history, self.feature_level, self.wall_ms)
         held = draft.hold(conditions)
         steps = then if held else otherwise
         if steps_grow(steps):
@@ -445,7 +446,7 @@ class Machine:
         limits.check_feature_level(level)
         if level > self.feature_level:
             reserved_at(level).take_over(
-                self.history, self.reserved, sorted(self.users.by_name), self._wall_ms
+                self.history, self.reserved, sorted(self.users.by_name), self.wall_ms
             )
             self.use_level(level)
         return ()
@@ -471,7 +472,7 @@ class Machine:
     def _write(self, key: str, old: Record | None, value: bytes, lease: int) -> tuple[int, int]:
         """Write `value` at the next revision; returns (revision, version)."""
         history = self.history
-        record = successor(old, key, value, history.revision + 1, lease, self._wall_ms)
+        record = successor(old, key, value, history.revision + 1, lease, self.wall_ms)
         history.put(old, record)
         return record[MOD_REVISION], record[VERSION]
 
@@ -480,7 +481,7 @@ class Machine:
         history, revision = self.history, self.history.revision + 1
         for key in self.reserved.keys_of_user(self.history, name):
             old = history.records.get(key)
-            history.put(old, successor(old, key, user.to_json(), revision, 0, self._wall_ms))
+            history.put(old, successor(old, key, user.to_json(), revision, 0, self.wall_ms))
         self.users.replace(name, user)
         return revision
 

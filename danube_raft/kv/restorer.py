@@ -94,9 +94,20 @@ def _machine(objects: list[Any], report: Callable[[int], None]) -> Machine:
             report(100 * next(built) // len(blocks))
             yield block
 
-    present, past, events, leases, lease_keys, origins, sessions, results, alarms, accounts, roles, auth = (
-        chain.from_iterable(reported(found)) for found in sections
-    )
+    (
+        present,
+        past,
+        events,
+        leases,
+        lease_keys,
+        origins,
+        sessions,
+        results,
+        alarms,
+        accounts,
+        roles,
+        cluster,
+    ) = (chain.from_iterable(reported(found)) for found in sections)
     records = {record[KEY]: record for record in map(_record, present)}
     machine = Machine()
     machine.applied_index, machine.applied_term = header.applied_index, header.applied_term
@@ -108,6 +119,8 @@ def _machine(objects: list[Any], report: Callable[[int], None]) -> Machine:
     machine.reserved = reserved_at(header.feature_level)
     machine.users = Users.of(machine.history, machine.reserved.users)
     if header.feature_level >= 3:
+        *auth, etcd_urls, machine.wall_ms = cluster
+        machine.etcd_urls = dict(etcd_urls)
         machine.users.use_accounts(_accounts(accounts, roles, auth))
     machine.leases = _leases(header.next_lease_id, leases, lease_keys, records)
     machine.sessions = _sessions(sessions, results)

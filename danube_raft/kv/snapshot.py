@@ -21,7 +21,8 @@ From feature level 3 on, these follow:
     ALARMS       [member id, kind], sorted
     ACCOUNTS     [user, password hash or nil, secret, roles], by user
     ROLES        [role, [key, range end, access] of each permission], by role
-    AUTH         three items: whether authentication is enabled, its revision, and the sorted ids of the exposed members
+    CLUSTER      five items: whether authentication is enabled, its revision, the sorted ids of the exposed members, the members'
+                 [node id, etcd URL] by id, and the wall clock of the last entry
 
 The header gains no more fields: an older release must be able to read the feature level in it, and reject the snapshot for that reason.
 
@@ -58,7 +59,7 @@ RESULTS: Final = 7
 ALARMS: Final = 8
 ACCOUNTS: Final = 9
 ROLES: Final = 10
-AUTH: Final = 11
+CLUSTER: Final = 11
 SECTIONS = (
     "present",
     "past",
@@ -71,7 +72,7 @@ SECTIONS = (
     "alarms",
     "accounts",
     "roles",
-    "auth",
+    "cluster",
 )
 
 BLOCK_ITEMS = 4096
@@ -103,7 +104,7 @@ class SnapshotHeader(NamedTuple):
     feature_level: int
     counts: tuple[int, ...]
     etcd_urls: tuple[tuple[int, str], ...] = ()
-    """By node id. A header without any leaves the field out, as all do below feature level 2."""
+    """By node id. Only at feature level 2, and left out if there are none. Release 0.1.0 takes a header with this field for corrupt."""
 
 
 def encode(machine: Machine) -> Iterator[bytes]:
@@ -129,7 +130,7 @@ def encode(machine: Machine) -> Iterator[bytes]:
         tuple(map(len, sections)),
         tuple(sorted(machine.etcd_urls.items())),
     )
-    packed = codec.pack(header if machine.etcd_urls else header[:-1])
+    packed = codec.pack(header if machine.etcd_urls and machine.feature_level < 3 else header[:-1])
     return _chunks(bytes((FORMAT,)) + packed, sections)
 
 
@@ -151,7 +152,13 @@ def _sections(machine: Machine) -> list[list[Any]]:
         list(machine.alarms.active),
         [(name, *account) for name, account in sorted(accounts.by_name.items())],
         sorted(accounts.roles.items()),
-        [accounts.is_enabled, accounts.revision, sorted(accounts.exposed)],
+        [
+            accounts.is_enabled,
+            accounts.revision,
+            sorted(accounts.exposed),
+            sorted(machine.etcd_urls.items()),
+            machine.wall_ms,
+        ],
     ]
     return sections[: section_count(machine.feature_level)]
 

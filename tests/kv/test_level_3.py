@@ -3,14 +3,14 @@
 import json
 
 import pytest
-from kv_driver import Driver, request
+from kv_driver import NODE, Driver, request
 from kv_snapshots import whole
 
 from danube_raft import errors
 from danube_raft.kv import limits, transaction
 from danube_raft.kv.relocation import relocate
 from danube_raft.kv.restorer import restore
-from danube_raft.wire import level_2
+from danube_raft.wire import codec, level_2
 from danube_raft.wire.limits import MAX_KEY_BYTES, MAX_LEASE
 
 MARK = "/danube-raft/counters/ids"
@@ -177,6 +177,16 @@ def test_the_alarm_corrupt_blocks_writes_but_no_renewal():
         with pytest.raises(errors.Rejected, match="CORRUPT"):
             store.do(*command)
     assert store.do("lease_keep_alive", (lease,)) == ((5_000,),)
+
+
+def test_a_snapshot_has_the_header_that_release_0_1_0_reads():
+    """That release must get as far as the feature level, and exit because of it."""
+    store = Driver()
+    store.do("announce", "http://host:2379")
+    snapshot = whole(store.machine)
+    assert len(next(codec.unpack_stream(snapshot[1:]))) == 12
+    restored = restore([snapshot])
+    assert (restored.etcd_urls, restored.wall_ms) == ({NODE: "http://host:2379"}, store.machine.wall_ms)
 
 
 def test_alarms_are_limited_and_survive_a_snapshot_but_no_recovery():
