@@ -27,6 +27,7 @@ from danube_raft.etcd_file.revisions import RevisionReader, shrink
 from danube_raft.etcd_file.supplement import Supplement, read_supplement
 from danube_raft.etcd_file.writer import MAX_TTL_S, ttl_seconds
 from danube_raft.kv import limits
+from danube_raft.kv.accounts import Accounts
 from danube_raft.kv.history import History
 from danube_raft.kv.leases import Leases, LeaseState
 from danube_raft.kv.machine import Machine
@@ -36,6 +37,7 @@ from danube_raft.kv.users import User, Users
 from danube_raft.wire.arguments import COUNTERS, MARKS, USERS
 from danube_raft.wire.byte_key import AnyKey, below, bytes_of, key_of
 from danube_raft.wire.limits import MAX_INTEGER
+from danube_raft.wire.passwords import COST_MAX, is_usable
 
 NEWEST_STORAGE_VERSION: Final = (3, 7)
 
@@ -115,6 +117,7 @@ class _Reading:
         machine.history = self._history(floor)
         machine.history.revision = max(machine.history.revision, oldest)
         accounts, leases = auth.read_accounts(file, self._unsupported), self._leases()
+        self._warn_about_passwords(accounts)
         self._repair(auth.from_roles(accounts, extra.users), leases)
         machine.users = Users.of(machine.history, USERS)
         machine.users.use_accounts(accounts)
@@ -138,6 +141,14 @@ class _Reading:
             self._warnings.append("one meta page is corrupt, so etcd's last commit may be missing")
         if any(self._file.items(buckets.ALARMS)):
             self._warnings.append("etcd had an active alarm (NOSPACE or CORRUPT), which is not carried over")
+
+    def _warn_about_passwords(self, accounts: Accounts) -> None:
+        for name, account in accounts.by_name.items():
+            if account.password_hash and not is_usable(account.password_hash):
+                self._warnings.append(
+                    f"user {shown(name.encode())} cannot log in, because its password hash is not bcrypt with a cost of "
+                    f"at most {COST_MAX}; set a new password with `danube-raft user password set`"
+                )
 
     def _history(self, compaction_revision: int) -> History:
         reader = RevisionReader(self._extra.revision, dict(self._extra.created_ms), self._wall_ms)

@@ -51,6 +51,17 @@ def test_a_file_of_each_release_is_read_completely(tmp_path, name):
     assert dump(restore([whole(machine)])) == dump(machine)
 
 
+def test_a_password_that_cannot_be_verified_is_reported(tmp_path):
+    file = Edited(real(tmp_path))
+    costly = b"$2a$16$" + b"." * 53
+    file[buckets.USERS][b"slow"] = protobuf.encode(b"slow", costly)
+    loaded = load_any(file.save())
+    (warning,) = [text for text in loaded.warnings if "cannot log in" in text]
+    assert "slow" in warning
+    assert "$2a$" not in warning
+    assert loaded.machine.users.accounts.by_name["slow"].password_hash == costly
+
+
 def test_a_file_that_etcd_has_locked_is_rejected(tmp_path):
     path = real(tmp_path, "3.7.4.db")
     with path.open("rb") as file:
