@@ -24,7 +24,7 @@ app = command_group("role", "List, add and remove roles, and change their permis
 auth = command_group("auth", "Enable or disable authentication on the etcd port.")
 
 
-class Access(StrEnum):
+class AccessKind(StrEnum):
     """What a permission allows."""
 
     READ = "read"
@@ -127,7 +127,7 @@ def grant(
     settings: Settings,
     role: Role,
     access: Annotated[
-        Access,
+        AccessKind,
         typer.Argument(metavar="ACCESS", help="read, write or readwrite. write does not include reading."),
     ],
     key: KeyOrPrefix,
