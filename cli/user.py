@@ -27,7 +27,7 @@ from .role import Role, administered
 if TYPE_CHECKING:
     from danube_raft.client.store import MetadataStore
 
-app = command_group("user", "List, add, change and remove users, their access keys, passwords and roles.")
+app = command_group("user", "Manage users, their access keys, passwords and roles.")
 keys = command_group("key", "Add and remove the keys of a user.")
 app.add_typer(keys)
 passwords = command_group(

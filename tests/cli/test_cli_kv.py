@@ -107,7 +107,7 @@ def test_a_number_out_of_range_is_refused_with_the_way_out(ask):
 def test_a_key_that_is_not_unicode_is_its_bytes(ask, node):
     """The shell passes any bytes, and Python makes such characters of them."""
     ask("get", "bad\udcff")
-    assert node.requests[-1][-2] == b"bad\xff"
+    assert node.requests[-1][-3] == b"bad\xff"
 
 
 def test_a_value_with_a_dash_needs_two_more(ask, node):

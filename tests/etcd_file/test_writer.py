@@ -14,7 +14,9 @@ from danube_raft.kv.accounts import Account, Permission
 from danube_raft.kv.restorer import restore
 from danube_raft.kv.users import User, key_of_login
 from danube_raft.offline.saved_snapshot import load_any
+from danube_raft.wire.passwords import hash_password
 
+HASH = hash_password(b"secret")
 SECRET = bytes(range(100, 132))
 ACCESS_KEY = "a" * 40
 BROKER = User(False, {"host": ACCESS_KEY}, ("/topics",), ("/cluster*",))
@@ -26,7 +28,7 @@ def machine():
     driver.do("user_set", "broker", BROKER.read, BROKER.write, False)
     driver.do("user_key_add", "broker", "host", ACCESS_KEY)
     driver.do("user_set", "operator", ("*",), (), True)
-    driver.do("user_create", "root", b"hash", SECRET)
+    driver.do("user_create", "root", HASH, SECRET)
     driver.do("user_grant_role", "root", "root")
     driver.do("user_create", "cert", None, SECRET)
     driver.do("role_add", "danube-raft:operator")

@@ -276,7 +276,7 @@ def test_a_watch_of_a_key_gets_nothing_of_the_keys_that_begin_with_it(key):
     node = SteppedNode()
     for _ in range(20):
         node.advance(100)
-    assert node.ask("status")[2]["feature_level"] == 2
+    assert node.ask("status")[2]["feature_level"] == 3
     longer = key + ("2" if isinstance(key, str) else b"2")
     live, prefix = node.send("watch_key", key), node.send("watch", key)
     node.ask("put", longer, b"1")

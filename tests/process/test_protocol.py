@@ -8,20 +8,31 @@ from pathlib import Path
 import msgpack
 import pytest
 import zmq
-from real_node import RealNode
+from real_node import RealNode, at_newest_level
 from recording import packed
 from wire_samples import LEASE, REQUEST_ID
 
-from danube_raft.errors import FutureRevision, InvalidArgument, LeaseNotFound, MemberNotFound, Overloaded
+from danube_raft.errors import (
+    FutureRevision,
+    InvalidArgument,
+    LeaseNotFound,
+    MemberNotFound,
+    Overloaded,
+    PermissionDenied,
+)
 from danube_raft.wire import client
 from danube_raft.wire.declarations import INTERNAL
 from danube_raft.wire.operations import OPERATIONS
 
 PAGE = Path(__file__).parents[2] / "docs" / "protocol.md"
 ANSWER_MS = 20_000
-STREAMS = ("watch", "watch_key", "watch_credit", "watch_cancel", "watch_progress")
+STREAMS = ("watch", "watch_key", "watch_range", "watch_credit", "watch_cancel", "watch_progress")
 """They need a DEALER socket."""
+ONLY_ONCE = ("user_create", "role_add", "user_revoke_role", "role_revoke", "role_remove")
+"""Operations that are rejected the second time."""
 REFUSED = {
+    "user_login": PermissionDenied,
+    "auth_enable": InvalidArgument,
     "compact": FutureRevision,
     "user_key_add": InvalidArgument,  # there is no such user
     "change_members": MemberNotFound,
@@ -85,6 +96,8 @@ def test_a_new_node_gives_the_answers_on_the_page(node):
 
 
 def test_every_operation_that_has_one_answer_works_with_a_req_socket(node):
+    with node.store() as store:
+        at_newest_level(store)
     with req(node) as ask, req(node, relaxed=True) as ask_relaxed:
         grant = client.pack_request("lease_grant", REQUEST_ID, 60_000)
         while msgpack.unpackb(ask(grant))[client.R_RESULT] < LEASE:
@@ -98,6 +111,8 @@ def test_every_operation_that_has_one_answer_works_with_a_req_socket(node):
             if op == "lease_revoke":
                 # The second time there is no such lease any more.
                 assert answers.pop()[client.R_STATUS] == LeaseNotFound.code
+            if op in ONLY_ONCE:
+                assert answers.pop()[client.R_STATUS] == InvalidArgument.code
             if op != "snapshot_chunk":  # The node may still be making its first snapshot.
                 assert {answer[client.R_STATUS] for answer in answers} == {expected}, (op, answers)
 

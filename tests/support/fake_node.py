@@ -343,7 +343,7 @@ class FakeNode:
         ports = [keys.public(keys.derive(secret, keys.CLIENT_PORT)) for secret in self.secrets]
         return ({"client_port": ports},)
 
-    def _compact(self, revision):
+    def _compact(self, revision, strict):
         return (revision,)
 
     def _get(self, key, revision, watchable):

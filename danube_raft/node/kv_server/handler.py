@@ -147,6 +147,10 @@ class KvServer(Handler):
             # After those that refuse answers in their turn.
             self.access,
         )
+        self._connect_services()
+
+    def _connect_services(self) -> None:
+        """Build the tables that route operations, messages and timers to the services."""
         self._operations = {op: self.writes.write for op, each in OPERATIONS.items() if each.kind == WRITE}
         """A service may take a write first, and pass it on."""
         self._messages: dict[type, list[Callable[[Any, int], None]]] = {}
@@ -154,7 +158,7 @@ class KvServer(Handler):
             self._operations.update(service.operations)
             for kind, take in service.messages.items():
                 self._messages.setdefault(kind, []).append(take)
-        replica.timers.update(dict.fromkeys(self._services, NEVER))
+        self.replica.timers.update(dict.fromkeys(self._services, NEVER))
         self._messages[local.Committed] = [self._committed]
         self._messages[local.Role] = [self._new_role]
 
