@@ -41,7 +41,7 @@ Done = Callable[[Reply], None]
 
 _MORE, _NOBLOCK = int(zmq.SNDMORE), int(zmq.NOBLOCK)
 WAITING_MAX = 100_000
-"""Requests without an answer, whether they were sent or not."""
+"""Requests without a response, whether they were sent or not."""
 QUEUE_BYTES = 128 << 20
 """Requests that were not sent yet."""
 REQUEST_COST = 200
@@ -111,7 +111,7 @@ class NodeLink:
         self._socket.connect(address)
         self._numbers = itertools.count(1)
         self._waiting: dict[int, tuple[Done, float, bytes]] = {}
-        """By id: who gets the answer, when it counts as lost, and the user."""
+        """By id: the callback for the response, when the response counts as lost, and the user."""
         self._watches: dict[int, tuple[Done, bytes]] = {}
         """By id: who gets the frames, and for whom the node serves it."""
         self._keep_alive_at = 0.0
