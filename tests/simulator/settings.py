@@ -130,6 +130,9 @@ def choose(options):
             uncommitted_max_bytes=source.choice((3_000, 1_000_000)),
             waiting_max_commands=source.choice((2, 4, 10_000)),
         )
+        if (config.append_max_bytes, config.inflight_max_messages) == (300, 1):
+            # One entry per round trip is no faster than the clients write, so a joining node may never catch up (seed 1798264602).
+            config = replace(config, inflight_max_messages=2)
     chosen = Settings(
         nodes,
         config,
