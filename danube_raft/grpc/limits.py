@@ -24,9 +24,9 @@ STALLED_BYTES = 32 << 20
 """The same limit for a client that has taken nothing for a second. Beyond it, a request is reset if the client sends more while its answer
 waits."""
 PORT_BYTES = 288 << 20
-"""Answers and unfinished messages of all connections together. Once a second, the port closes connections until they are no more."""
+"""Limit on responses and partial messages across all connections. Once a second, the port closes connections until the total fits."""
 CONTROL_FRAMES = 2_000
-"""Frames per second that carry no request: settings, priorities, empty data, and pings but the first after an answer."""
+"""Frames per second that carry no request: settings, priorities, empty data and pings. The first ping after a response is exempt."""
 RESET_BURST = 2 * CALLS
 """Streams that a client may reset at once. It may cancel all of its calls, retry them, and cancel them again."""
 RESETS = 5_000

@@ -173,7 +173,7 @@ def lease(name: str, value: Any) -> None:
 
 
 def member(name: str, value: Any) -> None:
-    """A member ID as etcd's clients name it, which need not be that of an existing member."""
+    """Validate an etcd member ID. The member does not have to exist."""
     if type(value) is not int or not 0 <= value < 2**64:
         raise InvalidArgument(f"{name} must be an integer from 0 to 2^64 - 1")
 

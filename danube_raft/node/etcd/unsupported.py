@@ -1,6 +1,6 @@
 """The calls that this port does not serve: the reason for each, and what to use instead.
 
-All of them end with UNIMPLEMENTED, which clients take as final. For a method that etcd lacks too, the text is that of a gRPC server.
+All of them end with UNIMPLEMENTED, which clients take as final. A method that etcd also lacks gets gRPC's standard error text.
 """
 
 from __future__ import annotations

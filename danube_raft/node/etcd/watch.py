@@ -119,7 +119,7 @@ class WatchStream:
                 return
 
     def response(self, revision: int | None = None, watch_id: int = NO_WATCH, **fields: Any) -> Any:
-        """A response with a header. `revision`: that of the header; None: the newest that the node has reported."""
+        """Build a response whose header has `revision`, by default the newest revision that the node has reported."""
         link = self.client.link
         response = messages.WatchResponse(watch_id=watch_id, **fields)
         header = response.header

@@ -181,7 +181,7 @@ class Access(Service):
         )
 
     def command(self, request: ClientRequest) -> Command:
-        """The command of a write. Only that of the cluster's admin names no key, and below feature level 3 that of an anonymous client."""
+        """Build the command for a write. It omits the access key for the cluster's admin and, below feature level 3, for anonymous clients."""
         is_plain = request.key == ANONYMOUS and self._replica.machine.feature_level < 3
         if is_plain or self.holder(request.key) is ADMIN:
             return command_of(request.fields)

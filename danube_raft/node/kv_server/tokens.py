@@ -2,7 +2,7 @@
 
     token = ID "." signature
 
-The ID is that of the user's login (`kv/users.py`), which changes with each password. The signature covers the account's secret and the
+The ID identifies the user's login (`kv/users.py`), which changes with each password. The signature covers the account's secret and the
 cluster ID, and is keyed with the cluster key if there is one. So:
 
 - Every node verifies a token from its own state, and no node stores tokens.
