@@ -1,31 +1,25 @@
-"""`danube-raft import` and `export`: keys in the form of etcdctl, which `listing.py` describes. `from_etcd.py` imports from a running etcd.
+"""`danube-raft import`: keys in the format of etcdctl, which `listing.py` describes. `from_etcd.py` imports from a running etcd.
 
 From a file, only key, value and lease are imported: revisions are those of the cluster, and a lease has no TTL there. All keys of a lease share
 a new one.
-
-Only `allocate_id` writes a counter, so the import takes as many ids as the counter lacks.
 """
 
 from __future__ import annotations
 
-import base64
-import sys
 import time
-from contextlib import nullcontext
-from itertools import chain
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, NoReturn
+from typing import TYPE_CHECKING, Annotated, NoReturn
 
 import typer
 
+from . import counters
 from .exit_codes import FAILED
 from .kv import read_stdin
 from .options import Settings, duration_ms, plain_option, time_option, with_settings
-from .output import Format, fail, heading, json_text, line, printable, show, shown_key
+from .output import Format, fail, heading, printable, show, shown_key
 from .progress import ProgressBar
 
 if TYPE_CHECKING:
-    from danube_raft.client.record import Record
     from danube_raft.client.store import MetadataStore
 
     from .listing import Export
@@ -33,12 +27,6 @@ if TYPE_CHECKING:
 
 RENEWALS = 3
 """Renewals per TTL while a file is imported."""
-
-COUNTED_FROM = 10_000
-"""An export of fewer keys is too quick for a progress bar."""
-
-REQUESTS_AT_ONCE = 500
-"""Requests under way to bring a counter to its number."""
 
 
 @with_settings(timeout="30s")
@@ -80,8 +68,6 @@ def import_(
 
     Counters go on: `next-id` gives no id out again that the other cluster has given out.
     """
-    import asyncio
-
     from . import listing
 
     if from_etcd is not None:
@@ -102,7 +88,7 @@ def import_(
             _write(store, entries, ttl_ms or 0, progress)
         if found.counters:
             progress.begin("bringing the counters up to date")
-            asyncio.run(_count_on(settings, found.counters))
+            counters.advance(settings, found.counters)
     _report(found, len(entries), settings.format())
     if found.refused or found.missing:
         raise typer.Exit(FAILED)
@@ -146,24 +132,6 @@ def _report(found: Export, written: int, how: Format) -> None:
     show(how, shown, heading(shown), [row], lines)
 
 
-async def _count_on(settings: Settings, counters: dict[str, int]) -> None:
-    """Take ids until each counter has reached its number. One that is further already stays as it is."""
-    import asyncio
-
-    from danube_raft.wire.arguments import COUNTERS
-    from danube_raft.wire.limits import MAX_IDS
-
-    async with settings.async_store() as store:
-        for name, last in counters.items():
-            record = await store.get(COUNTERS + name, consistency="linearizable")
-            reached = 0 if record is None else int(record.raw or 0)
-            while reached < last:
-                together = min(last, reached + REQUESTS_AT_ONCE * MAX_IDS)
-                blocks = [min(MAX_IDS, together - at) for at in range(reached, together, MAX_IDS)]
-                await asyncio.gather(*(store.allocate_monotonic_id(name, block) for block in blocks))
-                reached = together
-
-
 def _write(store: MetadataStore, entries: list[KeyChange], ttl_ms: int, progress: ProgressBar) -> None:
     """Put all keys. The new leases are renewed until the last key is written."""
     from danube_raft.client.transaction import Key, when
@@ -190,42 +158,3 @@ def _write(store: MetadataStore, entries: list[KeyChange], ttl_ms: int, progress
         ]
         store.txn(when().then(*steps))
         progress.done = min(len(entries), progress.done + sum(change.value is not None for change in batch))
-
-
-@with_settings()
-def export(
-    settings: Settings,
-    prefix: Annotated[str, typer.Argument(metavar="[PREFIX]", help="Only keys that begin with this.")] = "",
-) -> None:
-    """Print keys as etcdctl does, in the form that `import` reads.
-
-    \b
-      danube-raft export > keys.json
-      danube-raft export /topics/ | danube-raft import - --endpoints other1:7750
-
-    For a backup, use `danube-raft snapshot save`: it also has users and leases.
-    """
-    count = 0
-    sys.stdout.write('{"kvs":[')
-    progress = ProgressBar("exporting", unit="keys")
-    # On a terminal, the keys themselves show the progress.
-    with settings.store() as store, nullcontext() if sys.stdout.isatty() else progress:
-        for record in chain.from_iterable(store.pages(prefix, consistency="linearizable")):
-            sys.stdout.write("," * (count > 0) + json_text(_exported(record)))
-            progress.done = count = count + 1
-            if count == COUNTED_FROM:
-                progress.total = store.count(prefix)
-    line(f'],"count":{count}}}')
-
-
-def _exported(record: Record) -> dict[str, Any]:
-    from danube_raft.wire.byte_key import bytes_of
-
-    fields = {
-        "key": base64.b64encode(bytes_of(record.key)).decode(),
-        "create_revision": record.create_revision,
-        "mod_revision": record.mod_revision,
-        "version": record.version,
-        "value": base64.b64encode(record.raw or b"").decode(),
-    }
-    return {**fields, "lease": record.lease} if record.lease else fields

@@ -44,12 +44,14 @@ from .output import (
     line,
     plain_key,
     plain_record,
+    shell_word,
     show,
     show_json,
     show_records,
     show_result,
     shown_key,
     text_value,
+    warn,
 )
 from .progress import ProgressBar
 
@@ -255,6 +257,19 @@ def put(
         row.append("" if old is None else text_value(old.raw))
         lines += [] if old is None else [text_value(old.raw)]
     show(settings.format(), shown, header, [row], lines)
+    if value == "-" and not written.renewed:
+        _warn_if_empty(key, data, raw, written.revision)
+
+
+def _warn_if_empty(key: str | bytes, data: bytes, raw: bool, revision: int) -> None:
+    """Warn about an empty value from stdin, which usually means that the previous command in the pipeline has failed."""
+    if data == (b"" if raw else b'""'):
+        options = f"--exact --revision {revision - 1}"
+        argument = shell_word(key)
+        command = f"{options} -- {argument}" if argument.startswith("-") else f"{argument} {options}"
+        warn(
+            f"stdin was empty, so {shown_key(key)} now has an empty value. To undo the write, run: danube-raft restore {command}"
+        )
 
 
 @with_settings()
@@ -323,6 +338,8 @@ def cas(
     _show_swapped(key, result, settings.format())
     if not result.swapped:
         raise typer.Exit(FAILED)
+    if values[-1] == "-":
+        _warn_if_empty(key, given[-1], raw, result.revision)
 
 
 def _show_swapped(key: str, result: Swapped, how: Format) -> None:

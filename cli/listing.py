@@ -18,12 +18,11 @@ from typing import Any
 
 import typer
 
+from .counters import COUNTER_MAX
 from .revision_order import KeyChange
 
 RECORD_BYTES = 1_500_000
 """The longest key with its value: a request may have little more."""
-COUNTER_MAX = 1 << 40
-"""A request takes at most a million ids, so it would take weeks to bring a counter to the largest number that there is."""
 
 EXPECTED = "expected the output of `danube-raft export` or `etcdctl get --write-out json`"
 
@@ -58,7 +57,7 @@ class Export:
             self._take_entry(key, entry)
         elif key.startswith(COUNTERS) and _COUNTED.fullmatch(value):
             self._count(key, value)
-        elif key.startswith(OWN) or (key.startswith(USER_COPIES) and _is_user(value)):
+        elif key.startswith(OWN) or (key.startswith(USER_COPIES) and is_user(value)):
             self.users += key.startswith(USER_COPIES)
         elif lease and key.endswith(f"/{lease}"):
             self.locks += 1
@@ -144,7 +143,8 @@ def _missing(found: dict[str, Any], number: int) -> int:
         raise typer.BadParameter('"count" must be the number of keys') from None
 
 
-def _is_user(value: bytes) -> bool:
+def is_user(value: bytes) -> bool:
+    """Whether `value` is the JSON record of a user."""
     from danube_raft.kv.users import User
 
     try:

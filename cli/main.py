@@ -26,6 +26,8 @@ from . import (
     digest,
     doctor,
     etcd,
+    export,
+    history,
     key,
     kv,
     lease,
@@ -52,6 +54,7 @@ from .options import (
     hide_variables,
 )
 from .output import accept_any_text, printable
+from .restore.command import restore
 
 NAME = "danube-raft"
 
@@ -77,8 +80,8 @@ app = typer.Typer(
     pretty_exceptions_enable=False,
 )
 for _command in (
-    kv.get, kv.ls, kv.put, kv.delete, kv.cas, kv.next_id, txn.txn, watch.watch, lock.lock, lock.elect, etcd.import_, etcd.export,
-    ui.ui, doctor.doctor, top.top, digest.digest, bench.bench, compact.compact,
+    kv.get, kv.ls, kv.put, kv.delete, kv.cas, kv.next_id, txn.txn, watch.watch, lock.lock, lock.elect, etcd.import_, export.export,
+    history.history, restore, ui.ui, doctor.doctor, top.top, digest.digest, bench.bench, compact.compact,
 ):  # fmt: skip
     app.command(_command.__name__.strip("_").replace("_", "-"))(_command)
 for _group in (

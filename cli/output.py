@@ -9,6 +9,7 @@ from __future__ import annotations
 import base64
 import codecs
 import io
+import shlex
 import sys
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
@@ -38,7 +39,7 @@ _ESCAPES = {code: f"\\x{code:02x}" for code in (*range(0x20), *range(0x7F, 0xA0)
 _ESCAPES |= {ord("\n"): "\\n", ord("\r"): "\\r", ord("\t"): "\\t", 0x2028: "\\u2028", 0x2029: "\\u2029"}
 # The same in JSON, which allows the first three only between values.
 _JSON_ESCAPES = {code: f"\\u{code:04x}" for code in _ESCAPES} | dict.fromkeys(map(ord, "\n\r\t"), " ")
-
+_PLAIN_BYTES = frozenset(range(0x20, 0x7F)) - set(b"'\\")
 
 _AS_JSON = "danube_raft.as_json"
 
@@ -71,6 +72,14 @@ def printable(text: str) -> str:
 def shown_key(key: str | bytes) -> str:
     """A key as `printable` text. Bytes that are no UTF-8 are escaped, too."""
     return printable(key if isinstance(key, str) else key.decode(errors="backslashreplace"))
+
+
+def shell_word(key: str | bytes) -> str:
+    """A key as one shell argument. Control characters and invalid UTF-8 need the `$'...'` quoting of bash and zsh."""
+    if isinstance(key, str) and printable(key) == key:
+        return shlex.quote(key)
+    data = key.encode() if isinstance(key, str) else key
+    return "$'" + "".join(chr(byte) if byte in _PLAIN_BYTES else f"\\x{byte:02x}" for byte in data) + "'"
 
 
 def plain_key(key: str | bytes) -> Any:

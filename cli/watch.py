@@ -61,8 +61,8 @@ def watch(
     seen = 0
     if not prefix and key.endswith(("/", "*")):
         print(f"watching only the key {key}; for all keys that begin with it, use --prefix", file=sys.stderr)
-    if how is Format.TABLE and command is None:
-        _row("EVENT", "REVISION", "KEY", "VALUE")
+    if command is None:
+        show_header(how)
     try:
         with (
             settings.store() as store,
@@ -105,6 +105,12 @@ def run(command: str, event: Event) -> None:
         raise Rejected(
             f"the command ended with {done.returncode} for {shown_key(event.key)}: to continue with this change, use --from-revision {event.revision}"
         )
+
+
+def show_header(how: Format) -> None:
+    """Print the header for the events that follow, if the format has one."""
+    if how is Format.TABLE:
+        _row("EVENT", "REVISION", "KEY", "VALUE")
 
 
 def show(event: Event, how: Format) -> None:

@@ -224,12 +224,14 @@ class AsyncRequests:
         puts: bool = True,
         deletes: bool = True,
         latest: bool = False,
+        exact: bool = False,
     ) -> AsyncWatch:
         """Watch all changes below one or several prefixes, from `from_revision` or the next revision on.
 
-        With `latest`, a reader that is behind gets only the last change of each key.
+        With `latest`, a reader that is behind gets only the last change of each key. With `exact`, `prefixes` is a single key, and
+        longer keys do not match; read permission on that key is enough.
         """
-        options = WatchOptions.of(prefixes, from_revision, prev, keys_only, puts, deletes, latest)
+        options = WatchOptions.of(prefixes, from_revision, prev, keys_only, puts, deletes, latest, exact)
         return self._watch(options, from_revision, 0)
 
     def _watch(self, options: WatchOptions, from_revision: int | None, cluster_id: int) -> AsyncWatch:

@@ -53,6 +53,8 @@ class WatchOptions(NamedTuple):
     latest: bool = False
     credit_bytes: int = WATCH_CREDIT_BYTES
     """How much the node may send before the caller takes it."""
+    exact: bool = False
+    """Whether the only prefix is a whole key."""
 
     @staticmethod
     def of(
@@ -63,6 +65,7 @@ class WatchOptions(NamedTuple):
         puts: bool,
         deletes: bool,
         latest: bool = False,
+        exact: bool = False,
     ) -> WatchOptions:
         """The options for one prefix or several. Raises InvalidArgument or RequestTooLarge."""
         given: Sequence[str | bytes] = (prefixes,) if isinstance(prefixes, (str, bytes)) else prefixes
@@ -70,17 +73,26 @@ class WatchOptions(NamedTuple):
             raise errors.InvalidArgument(
                 f"prefixes must be a string or a sequence of strings, not {type(prefixes).__name__}"
             )
-        options = WatchOptions(tuple(given), prev, keys_only, puts, deletes, latest, WATCH_CREDIT_BYTES)
-        wire.check_call("watch", options.arguments(1 if from_revision is None else from_revision))
+        if exact and len(given) != 1:
+            raise errors.InvalidArgument("a watch with exact=True takes exactly one key")
+        options = WatchOptions(
+            tuple(given), prev, keys_only, puts, deletes, latest, WATCH_CREDIT_BYTES, exact
+        )
+        wire.check_call(options.op, options.arguments(1 if from_revision is None else from_revision))
         if not puts and not deletes:
             raise errors.InvalidArgument("a watch without puts and without deletes would get no events")
         return options
 
+    @property
+    def op(self) -> str:
+        """The name of the wire operation."""
+        return "watch_key" if self.exact else "watch"
+
     def arguments(self, from_revision: int) -> tuple[Any, ...]:
         """The arguments of the wire operation."""
         return (
-            self.prefixes, from_revision, self.credit_bytes, self.prev, self.keys_only, self.puts, self.deletes,
-            self.latest,
+            self.prefixes[0] if self.exact else self.prefixes, from_revision, self.credit_bytes, self.prev, self.keys_only,
+            self.puts, self.deletes, self.latest,
         )  # fmt: skip
 
 
@@ -137,7 +149,7 @@ class WatchProtocol:
         # There may be no events. The reply to the progress request then shows that the node is alive.
         self._silent_at = now + SILENCE_MS
         arguments = self._options.arguments(self.next_revision)
-        return wire.pack_request("watch", self._watch_id, *arguments) + self._probe()
+        return wire.pack_request(self._options.op, self._watch_id, *arguments) + self._probe()
 
     def due(self, now: float) -> bytes | None:
         """The requests that are due now: credit and keep-alive. None: there are none."""

@@ -1,0 +1,72 @@
+"""A local copy of the revision that is being restored, so that an interrupted restore can be run again.
+
+The writes of a restore push old revisions out of the history, possibly including the revision that it restores. The keys
+are therefore saved before the first write, and the file is deleted when the restore is complete. The keys of a given cluster,
+prefix and revision never change, so a checkpoint cannot be stale.
+
+Format: a MessagePack stream of `Version` tuples, then the SHA-256 of that stream. Only the owner can read the file.
+"""
+
+from __future__ import annotations
+
+import os
+from contextlib import suppress
+from hashlib import sha256
+from pathlib import Path
+from tempfile import NamedTemporaryFile
+
+import msgpack
+
+from ..output import warn
+from .plan import Version
+
+_FORMAT = 1
+_CHECKSUM_BYTES = 32
+
+
+class Checkpoint:
+    """The file for one restore, in `$XDG_STATE_HOME/danube-raft`."""
+
+    def __init__(self, cluster_id: int, prefix: bytes, exact: bool, revision: int) -> None:
+        state = os.environ.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state")  # noqa: PTH111 -- `Path.home` raises for a user without a home
+        name = sha256(msgpack.packb((_FORMAT, cluster_id, prefix, exact))).hexdigest()[:16]
+        self.path = Path(state, "danube-raft", f"restore-{name}-{revision}")
+
+    def load(self) -> list[Version] | None:
+        """The saved keys; None if there is no intact checkpoint."""
+        try:
+            data = self.path.read_bytes()
+        except OSError:
+            return None
+        content = memoryview(data)[:-_CHECKSUM_BYTES]
+        if sha256(content).digest() != data[-_CHECKSUM_BYTES:]:
+            warn(f"ignoring the checkpoint {self.path}: checksum mismatch")
+            return None
+        unpacker = msgpack.Unpacker(max_buffer_size=len(data))
+        unpacker.feed(content)
+        return [Version(*fields) for fields in unpacker]
+
+    def save(self, versions: list[Version]) -> None:
+        """Write the checkpoint. A failure is only a warning, because the restore works without it."""
+        pack, checksum = msgpack.Packer().pack, sha256()
+        try:
+            self.path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+            with NamedTemporaryFile(dir=self.path.parent, prefix=".restore-") as file:
+                for packed in map(pack, versions):
+                    checksum.update(packed)
+                    file.write(packed)
+                file.write(checksum.digest())
+                file.flush()
+                os.fsync(file.fileno())
+                self.delete()
+                os.link(file.name, self.path)
+        except OSError as error:
+            warn(
+                f"cannot write the checkpoint {self.path}: {error.strerror}. If this restore is interrupted, its revision may be "
+                "compacted before you run it again. Set XDG_STATE_HOME to a writable directory"
+            )
+
+    def delete(self) -> None:
+        """Remove the checkpoint, if it exists."""
+        with suppress(OSError):
+            self.path.unlink()

@@ -1,0 +1,52 @@
+"""The options of `danube-raft restore`. The rest of the package is imported when the command runs, so that `--help` stays fast."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import typer
+
+from ..options import Settings, key_of, plain_option, with_settings
+from ..past_state import BackupOption, RevisionOption
+
+
+@with_settings(timeout="30s")
+def restore(
+    settings: Settings,
+    prefix: Annotated[
+        str, typer.Argument(metavar="PREFIX", help="Restore the keys that start with this.", parser=key_of)
+    ],
+    revision: RevisionOption = None,
+    backup: BackupOption = None,
+    exact: Annotated[
+        bool, plain_option(None, "Restore only the key PREFIX, and no longer keys.", "--exact")
+    ] = False,
+    only_missing: Annotated[
+        bool, plain_option(None, "Create missing keys; do not change or delete any key.", "--only-missing")
+    ] = False,
+    dry_run: Annotated[bool, plain_option(None, "List every change and write nothing.", "--dry-run")] = False,
+    yes: Annotated[bool, plain_option(None, "Do not ask for confirmation.", "--yes", "-y")] = False,
+) -> None:
+    """Return the keys below a prefix to an earlier revision or to a backup, in a running cluster.
+
+    \b
+      danube-raft history /topics/ --prefix --summary
+      danube-raft restore /topics/ --revision 4711
+      danube-raft restore /topics/ --from backup.snap --only-missing
+
+    Shows a preview and asks for confirmation. Keys created since that revision are deleted, unless you pass --only-missing. The changes
+    are ordinary writes, in several transactions. If the command is interrupted, run it again.
+
+    Skips users, locks, keys whose lease has expired, and counters that would move back. Exit code 1 if you decline, or if a key was
+    skipped because it changed after the preview.
+
+    To replace a whole cluster with a backup, use `danube-raft node recover`.
+    """
+    if revision is None and backup is None:
+        raise typer.BadParameter(
+            "name the state to restore: --revision N (see `danube-raft history`) or --from BACKUP. To replace a whole "
+            "cluster, use `danube-raft node recover --from SNAPSHOT`"
+        )
+    from .procedure import RestoreOptions, run
+
+    run(settings, RestoreOptions(prefix, revision, backup, exact, only_missing, dry_run, yes))

@@ -1,0 +1,166 @@
+"""Compares the wanted state of a prefix with its current state, and lists the writes that make them equal. No I/O.
+
+Rules:
+
+- Each change carries the `mod_revision` that the preview saw. It is written only if the key still has that revision.
+- A counter never moves back and is never deleted. A counter that is lower than in the source is advanced.
+- A key that had a lease is restored only under that same lease, while the lease is alive.
+- Lock keys and users are never written. Restoring a lock key would queue a waiter that no client waits for, and deleting one would
+  release a lock that a client still holds.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Container, Iterable, Iterator
+from dataclasses import dataclass, field
+from enum import StrEnum
+from typing import NamedTuple
+
+from danube_raft.wire.arguments import COUNTERS, MARKS, USER_COPIES, USERS
+
+from ..counters import COUNTER_MAX
+from ..listing import is_user, refusal
+
+_COUNTERS, _MARKS, _USERS, _USER_COPIES = (each.encode() for each in (COUNTERS, MARKS, USERS, USER_COPIES))
+
+
+class Version(NamedTuple):
+    """A key at one point in time."""
+
+    key: bytes
+    value: bytes
+    lease: int
+    mod_revision: int
+    is_counter: bool = False
+
+
+class Action(StrEnum):
+    """What a restore does to a key."""
+
+    CREATE = "create"
+    CHANGE = "change"
+    DELETE = "delete"
+
+
+class Skip(StrEnum):
+    """Why a key that differs from the source is left as it is."""
+
+    EXPIRED_LEASE = "their lease has expired or is not available in this cluster"
+    COUNTER = "a counter never moves back"
+    COUNTER_CONFLICT = (
+        "the counter cannot be advanced: its name is taken by an ordinary key, or its value is too high"
+    )
+    LOCK = "they belong to a lock or an election"
+    USER = "they describe users; use `danube-raft user`"
+    TOO_LARGE = "the key or its value exceeds the size limit"
+
+
+class KeyRestore(NamedTuple):
+    """One guarded write. `wanted` is None for a delete, and `current` is None for a create."""
+
+    key: bytes
+    wanted: Version | None
+    current: Version | None
+
+    @property
+    def action(self) -> Action:
+        """Whether this creates, changes or deletes the key."""
+        if self.wanted is None:
+            return Action.DELETE
+        return Action.CREATE if self.current is None else Action.CHANGE
+
+
+@dataclass
+class Plan:
+    """The writes of a restore, and the keys that it leaves alone."""
+
+    changes: list[KeyRestore] = field(default_factory=list)
+    counters: dict[str, int] = field(default_factory=dict)
+    """The value to advance to, by counter name."""
+    skipped: dict[Skip, list[bytes]] = field(default_factory=dict)
+    unchanged: int = 0
+
+    def skip(self, reason: Skip, key: bytes) -> None:
+        """Record that `key` is left as it is."""
+        self.skipped.setdefault(reason, []).append(key)
+
+
+class LeaseRule(NamedTuple):
+    """Decides whether a key can return to the lease that it had."""
+
+    alive: Container[int]
+    is_same_cluster: bool
+    """Another cluster's lease ID may name an unrelated lease here. It counts only if the key still has it."""
+
+    def allows(self, wanted: Version, current: Version | None) -> bool:
+        """Whether `wanted` has no lease, or a lease that is alive."""
+        is_kept = current is not None and current.lease == wanted.lease
+        return not wanted.lease or is_kept or (self.is_same_cluster and wanted.lease in self.alive)
+
+
+def compare(
+    wanted: Iterable[Version], current: Iterable[Version], leases: LeaseRule, *, only_missing: bool = False
+) -> Plan:
+    """Plan the restore of `wanted` over `current`. Both must be in key order."""
+    plan = Plan()
+    for change in _paired(wanted, current):
+        key, old, new = change
+        if key.startswith(_MARKS) or (only_missing and new is not None):
+            # Advancing a counter creates its mark.
+            continue
+        if old is not None and new is not None and (old.value, old.lease) == (new.value, new.lease):
+            plan.unchanged += 1
+        elif (old is not None and old.is_counter) or (new is not None and new.is_counter):
+            _compare_counter(plan, change)
+        elif reason := _obstacle(change, leases):
+            plan.skip(reason, key)
+        else:
+            plan.changes.append(change)
+    return plan
+
+
+def _paired(wanted: Iterable[Version], current: Iterable[Version]) -> Iterator[KeyRestore]:
+    """Join two sorted listings on their keys."""
+    olds, news = iter(wanted), iter(current)
+    old, new = next(olds, None), next(news, None)
+    while old is not None or new is not None:
+        if old is not None and (new is None or old.key < new.key):
+            yield KeyRestore(old.key, old, None)
+            old = next(olds, None)
+        elif new is not None and (old is None or new.key < old.key):
+            yield KeyRestore(new.key, None, new)
+            new = next(news, None)
+        elif old is not None:
+            yield KeyRestore(old.key, old, new)
+            old, new = next(olds, None), next(news, None)
+
+
+def _compare_counter(plan: Plan, change: KeyRestore) -> None:
+    key, old, new = change
+    if (
+        old is None
+        or not old.is_counter
+        or (new is not None and new.is_counter and int(new.value) > int(old.value))
+    ):
+        plan.skip(Skip.COUNTER, key)
+    elif (new is not None and not new.is_counter) or int(old.value) > COUNTER_MAX:
+        plan.skip(Skip.COUNTER_CONFLICT, key)
+    else:
+        plan.counters[key.removeprefix(_COUNTERS).decode()] = int(old.value)
+
+
+def _obstacle(change: KeyRestore, leases: LeaseRule) -> Skip | None:
+    key, old, new = change
+    for version in (old, new):
+        if version is None:
+            continue
+        if key.startswith(_USERS) or (key.startswith(_USER_COPIES) and is_user(version.value)):
+            return Skip.USER
+        # The last segment of a lock key is its lease ID: decimal for the native clients, hexadecimal for etcd's.
+        if version.lease and key.endswith((b"/%d" % version.lease, b"/%x" % version.lease)):
+            return Skip.LOCK
+    if old is None:
+        return None
+    if not leases.allows(old, new):
+        return Skip.EXPIRED_LEASE
+    return Skip.TOO_LARGE if refusal(key, len(key) + len(old.value)) else None

@@ -1,0 +1,150 @@
+"""The steps of a restore: read the source, compare, preview, confirm, save the checkpoint, write, report."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterable, Iterator
+from itertools import takewhile
+from pathlib import Path
+from typing import NamedTuple
+
+import typer
+
+from danube_raft.errors import DanubeRaftError
+from danube_raft.kv.collector import collector_paused
+from danube_raft.wire.byte_key import bytes_of
+
+from .. import counters
+from ..exit_codes import FAILED
+from ..options import Settings
+from ..output import Format, fail, line, show_json, shown_key, warn
+from ..past_state import Backup, explained_revision
+from ..progress import ProgressBar
+from . import preview
+from .checkpoint import Checkpoint
+from .cluster import Scope, Tally, version_of, write
+from .plan import LeaseRule, Plan, Version, compare
+
+
+class RestoreOptions(NamedTuple):
+    """The options of the command."""
+
+    prefix: str | bytes
+    revision: int | None
+    backup: Path | None
+    exact: bool
+    only_missing: bool
+    dry_run: bool
+    yes: bool
+
+
+class RestoreSource(NamedTuple):
+    """The state to restore. A backup needs no checkpoint."""
+
+    versions: list[Version]
+    is_same_cluster: bool = True
+    checkpoint: Checkpoint | None = None
+
+
+def run(settings: Settings, options: RestoreOptions) -> None:
+    """Run the command. Raises typer.Exit if the user declines or a key has a conflict."""
+    is_json = settings.format() is Format.JSON
+    with settings.store(raw=True) as store:
+        scope = Scope(store, options.prefix, options.exact)
+        # Millions of tuples without cycles would trigger the garbage collector again and again.
+        with collector_paused():
+            source = _read_source(scope, options)
+            plan = _plan(scope, source, options)
+        if options.dry_run and is_json:
+            show_json(preview.plan_fields(plan))
+        else:
+            for text in preview.plan_lines(plan, is_complete=options.dry_run):
+                print(text, file=sys.stderr if is_json else sys.stdout)
+            sys.stdout.flush()
+        if options.dry_run:
+            return
+        result = Tally()
+        if plan.changes or plan.counters:
+            if not options.yes:
+                _confirm()
+            _write(settings, scope, source, plan, result)
+    if source.checkpoint is not None and not result.conflicts:
+        source.checkpoint.delete()
+    if is_json:
+        show_json(preview.result_fields(plan, result))
+    else:
+        for text in preview.result_lines(plan, result):
+            line(text)
+    if result.conflicts:
+        fail(
+            "some keys changed after the preview and were not restored; run the command again to review them",
+            FAILED,
+        )
+
+
+def _read_source(scope: Scope, options: RestoreOptions) -> RestoreSource:
+    cluster_id = scope.store.status()["cluster_id"]
+    if options.backup is not None:
+        backup = Backup(options.backup, options.revision)
+        if backup.cluster_id != cluster_id:
+            warn("the backup is from another cluster, or from this cluster before a recovery or migration")
+        return RestoreSource(list(_backup_versions(backup, scope)), backup.cluster_id == cluster_id)
+    assert options.revision is not None
+    checkpoint = Checkpoint(cluster_id, bytes_of(scope.prefix), scope.exact, options.revision)
+    versions = checkpoint.load()
+    if versions is None:
+        progress = ProgressBar(f"reading revision {options.revision}", unit="keys")
+        with explained_revision(options.revision), progress:
+            versions = list(_counted(scope.at(options.revision), progress))
+    return RestoreSource(versions, checkpoint=checkpoint)
+
+
+def _backup_versions(backup: Backup, scope: Scope) -> Iterator[Version]:
+    records = backup.records(scope.prefix)
+    for record in takewhile(lambda each: each.key == scope.prefix, records) if scope.exact else records:
+        yield version_of(record, backup.is_counter(record.key))
+
+
+def _plan(scope: Scope, source: RestoreSource, options: RestoreOptions) -> Plan:
+    if not source.versions and not scope.exact:
+        where = "in the backup" if options.backup else f"at revision {options.revision}"
+        warn(f"no key starts with {shown_key(scope.prefix)} {where}")
+    has_leases = any(version.lease for version in source.versions)
+    leases = LeaseRule(scope.alive_leases() if has_leases else (), source.is_same_cluster)
+    with ProgressBar("comparing with the current keys", unit="keys") as progress:
+        current = _counted(scope.current(), progress)
+        return compare(source.versions, current, leases, only_missing=options.only_missing)
+
+
+def _counted(versions: Iterable[Version], progress: ProgressBar) -> Iterator[Version]:
+    for progress.done, version in enumerate(versions, 1):
+        yield version
+
+
+def _confirm() -> None:
+    print("Apply these changes? [y/N] ", end="", file=sys.stderr, flush=True)
+    response = b"" if sys.stdin is None or sys.stdin.closed else sys.stdin.buffer.readline()
+    if not response:
+        print(file=sys.stderr)
+        fail("nothing was restored: stdin has no confirmation. Pass --yes to skip the question", FAILED)
+    if response.strip().lower() not in (b"y", b"yes"):
+        print("nothing was restored", file=sys.stderr)
+        raise typer.Exit(FAILED)
+
+
+def _write(settings: Settings, scope: Scope, source: RestoreSource, plan: Plan, result: Tally) -> None:
+    if source.checkpoint is not None and len(plan.changes) > 1:
+        source.checkpoint.save(source.versions)
+    before = scope.store.revision(consistency="linearizable")
+    print(f"the revision before this restore is {before}", file=sys.stderr)
+    try:
+        with ProgressBar("restoring", len(plan.changes), "keys") as progress:
+            write(scope, plan, result, progress.reach)
+            progress.begin("advancing counters")
+            counters.advance(settings, plan.counters)
+    except (DanubeRaftError, KeyboardInterrupt):
+        warn(
+            f"the restore stopped after {sum(result.done.values()):,} of {len(plan.changes):,} keys; run the same command again to "
+            "continue"
+        )
+        raise
