@@ -96,7 +96,8 @@ def test_every_way_gives_the_same_package(checkout, wheels, installed):
         f"danube_raft/{path.relative_to(ROOT / 'danube_raft')}" for path in ROOT.glob("danube_raft/**/*.py")
     }
     modules |= {f"danube_raft_cli/{path.relative_to(ROOT / 'cli')}" for path in ROOT.glob("cli/**/*.py")}
-    modules.add("danube_raft_cli/ui/page.html")
+    for kind in ("html", "css", "js"):
+        modules |= {f"danube_raft_cli/ui/{path.name}" for path in ROOT.glob(f"cli/ui/*.{kind}")}
     for wheel in wheels:
         names = {name for name in zipfile.ZipFile(wheel).namelist() if ".dist-info/" not in name}
         assert names == modules | {"danube_raft/py.typed"}

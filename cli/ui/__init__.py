@@ -1,8 +1,9 @@
 """`danube-raft ui`: a page about the cluster, served by this command to a browser on the same host.
 
-    page.html    the whole page: markup, style and script, without a build step
     server.py    HTTP on loopback, and who may use it
-    answers.py   what the page asks for, from the store
+    answers.py   the JSON API, with fields.py, search.py and versions.py
+    page.html    the markup; page.css is its style
+    page.js      the entry point of the scripts, which are ES modules without a build step
 
 The nodes serve no page. This command is a client like any other, so the page can do exactly what its user's key allows.
 """

@@ -1,7 +1,6 @@
 """What the page asks for, as JSON.
 
-- Keys and values are any bytes. The page gets each as `text` to show, and a key also as `id`, its hexadecimal digits, to name it by.
-- Ids of nodes and leases are strings: JavaScript would round them.
+- Node and cluster IDs are strings, because JavaScript would round them. `fields.py` has the form of keys and values.
 - No answer costs more because the store is large: a folder is listed page by page, and counted without a walk over its keys.
 """
 
@@ -15,35 +14,38 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from typing import Any
 
-from danube_raft.client.record import Record
+from danube_raft.client.record import LockInfo, queue_of
 from danube_raft.client.store import MetadataStore
 from danube_raft.client.transaction import Key, when
-from danube_raft.errors import (
-    Compacted,
-    DanubeRaftError,
-    InvalidArgument,
-)
+from danube_raft.errors import DanubeRaftError, InvalidArgument, LeaseNotFound
 from danube_raft.kv.accounts import Permission
 from danube_raft.kv.permissions import Rights
 from danube_raft.wire import needs
 from danube_raft.wire.arguments import WRITE_ACCESS
 from danube_raft.wire.byte_key import bytes_of, key_of, prefix_end
 
-from ..checks import HANGS_MS, run_all
+from ..checks import HANGS_MS, LEVELS, Result, run_all
 from ..election_log import election_lines
 from ..json_text import value_of
 from ..output import shown_key
 from ..survey import SeenNode, Survey, Surveyor
 from ..top import Order, gather
-
-Query = Mapping[str, str]
+from .fields import Query, key_field, key_json, number, record_json
+from .search import search_page
+from .versions import deleted_keys, version_at, versions_of
 
 FRESH_S = 1.0
 """Several tabs share a survey that is younger than this."""
 ENTRIES = 100
 """Of one page of a folder."""
-VERSIONS = 20
-"""Of the history of a key."""
+CLUSTER_WIDE = ("majority", "digests", "alarms", "space")
+"""Checks whose findings affect all clients, worst first. They precede other findings of the same level."""
+QUEUES = 50
+"""The most locks whose waiters are read for one response."""
+QUEUE_KEYS = 1_000
+"""The most keys that are read below one lock."""
+WAITERS = 10
+"""The most waiters that are named for one lock."""
 PREVIEW_BYTES = 2_000
 """Of a value in a list."""
 BATCH_S = 0.5
@@ -51,39 +53,6 @@ BATCH_EVENTS = 25
 """Of more changes within BATCH_S, the page gets the last ones and their number."""
 SILENT_S = 5.0
 """A stream sends something at least this often, so that it ends with its page."""
-
-
-def _key(query: Query, name: str) -> bytes:
-    """A key that the page names by its id, or as it was typed."""
-    try:
-        return bytes.fromhex(query[f"{name}_id"]) if f"{name}_id" in query else query.get(name, "").encode()
-    except ValueError:
-        raise InvalidArgument(f"{name} is no valid text or id") from None
-
-
-def _number(text: str) -> int:
-    return int(text) if text.isascii() and text.isdigit() and len(text) < 19 else 0
-
-
-def _named(key: str | bytes) -> dict[str, str]:
-    return {"id": bytes_of(key).hex(), "text": shown_key(key_of(bytes_of(key)))}
-
-
-def _value(raw: bytes | None, limit: int | None = None) -> dict[str, Any]:
-    """A value as text. One that a text field would change is in base64: such a field knows neither carriage returns nor other bytes."""
-    raw = raw or b""
-    try:
-        text, encoding = raw.decode(), "text"
-    except UnicodeDecodeError:
-        text = "\0"
-    if "\0" in text or (limit is None and "\r" in text):
-        text, encoding = base64.b64encode(raw[:limit]).decode(), "base64"
-    return {
-        "text": text[:limit],
-        "encoding": encoding,
-        "bytes": len(raw),
-        "is_cut": limit is not None and len(text) > limit,
-    }
 
 
 def _is_json(raw: bytes) -> bool:
@@ -94,17 +63,10 @@ def _is_json(raw: bytes) -> bool:
     return True
 
 
-def _record(record: Record, limit: int | None) -> dict[str, Any]:
-    numbers = {
-        name: getattr(record, name)
-        for name in ("create_revision", "mod_revision", "version", "created_at_ms")
-    }
-    return {
-        "key": _named(record.key),
-        "value": _value(record.raw, limit),
-        "lease": str(record.lease or ""),
-        **numbers,
-    }
+def _severity(result: Result) -> tuple[int, int]:
+    """The sort key of a check's result: its level, then the checks that affect the whole cluster."""
+    rank = CLUSTER_WIDE.index(result.check) if result.check in CLUSTER_WIDE else len(CLUSTER_WIDE)
+    return LEVELS.index(result.level), rank
 
 
 def _node(node: SeenNode) -> dict[str, Any]:
@@ -132,10 +94,15 @@ class Answers:
     def __init__(self, store: MetadataStore, endpoints: str) -> None:
         self.reads: dict[str, Callable[[Query], Any]] = {
             "cluster": self.cluster, "load": self.load, "folder": self.folder, "key": self.key, "locks": self.locks,
-            "me": self.me,
+            "me": self.me, "search": self.search, "history": self.history, "version": self.version, "deleted": self.deleted,
         }  # fmt: skip
-        self.writes: dict[str, Callable[[Query], Any]] = {"put": self.put, "delete": self.delete}
+        self.writes: dict[str, Callable[[Query], Any]] = {
+            "put": self.put,
+            "delete": self.delete,
+            "restore": self.restore,
+        }
         self._store = store
+        self._endpoints = endpoints
         self._surveyor = Surveyor(store, endpoints)
         self._surveying = threading.Lock()
         self._last: tuple[float, Survey] | None = None
@@ -182,8 +149,11 @@ class Answers:
     def cluster(self, _: Query) -> dict[str, Any]:
         """What is wrong, the nodes with their last minutes, and the last elections."""
         survey = self._survey()
+        ids = (node.status["cluster_id"] for node in survey.nodes if node.status.get("cluster_id"))
         return {
-            "checks": [result._asdict() for result in run_all(survey)],
+            "cluster_id": str(next(ids, "")),
+            "endpoints": self._endpoints,
+            "checks": [result._asdict() for result in sorted(run_all(survey), key=_severity)],
             "nodes": [_node(node) for node in survey.nodes],
             "elections": [each._asdict() for each in election_lines(survey)[:10]],
         }
@@ -201,38 +171,47 @@ class Answers:
     def locks(self, _: Query) -> dict[str, Any]:
         """All locks that the user may see."""
         found = [self._store.lock_list(prefix) for prefix in self._readable_prefixes(b"")]
+        held = [lock for some, _ in found for lock in some]
+        contended = [lock for lock in held if lock.waiting][:QUEUES]
+        waiters = {lock.name: self._waiters(lock) for lock in contended}
         locks = [
             {
                 "name": shown_key(lock.name),
                 "left_ms": lock.left_ms,
                 "waiting": lock.waiting,
-                **_record(lock.holder, PREVIEW_BYTES),
+                "waiters": waiters.get(lock.name, []),
+                **record_json(lock.holder, PREVIEW_BYTES),
             }
-            for some, _ in found
-            for lock in some
+            for lock in held
         ]
         return {"locks": locks, "is_all": all(is_all for _, is_all in found)}
+
+    def _waiters(self, lock: LockInfo) -> list[dict[str, Any]]:
+        """The first waiters of a lock, in queue order."""
+        queue = queue_of(lock.name, self._store.get_prefix(f"{lock.name}/", limit=QUEUE_KEYS))
+        waiters = [record for record in queue if record.key != lock.holder.key]
+        return [record_json(record, PREVIEW_BYTES // 10) for record in waiters[:WAITERS]]
 
     # ---------------------------------------------------------------- keys
 
     def folder(self, query: Query) -> dict[str, Any]:
         """The next keys and folders that begin with `prefix`, from `start` on. A folder ends with its slash."""
-        prefix = _key(query, "prefix")
+        prefix = key_field(query, "prefix")
         paths = self._readable(prefix)
         if paths is not None:
             whole = set(map(bytes_of, self._readable_prefixes(prefix)))
             entries = [
-                {**_named(path), "keys": self._store.count(key_of(path)) if path in whole else None}
+                {**key_json(path), "keys": self._store.count(key_of(path)) if path in whole else None}
                 for path in paths
             ]
-            return {"prefix": _named(prefix), "entries": entries, "next": None, "keys": None}
-        start: bytes | None = max(prefix, _key(query, "start"))
+            return {"prefix": key_json(prefix), "entries": entries, "next": None, "keys": None}
+        start: bytes | None = max(prefix, key_field(query, "start"))
         entries = []
         while start is not None and len(entries) < ENTRIES:
             more, start = self._entries(prefix, start, ENTRIES - len(entries))
             entries += more
         return {
-            "prefix": _named(prefix),
+            "prefix": key_json(prefix),
             "entries": entries,
             "next": start and start.hex(),
             "keys": self._store.count(key_of(prefix)),
@@ -264,42 +243,45 @@ class Answers:
         return _listed(entries), start
 
     def key(self, query: Query) -> dict[str, Any]:
-        """A record with its lease, and the earlier ones as far as the store has them."""
-        key = key_of(_key(query, "key"))
+        """A record with its lease, and whether the user may write the key."""
+        key = key_of(key_field(query, "key"))
         record = self._store.get(key)
         found: dict[str, Any] = {
-            "key": _named(key),
+            "key": key_json(key),
             "may_write": self._rights()[1].lacks((needs.Need(needs.WRITE, key),)) is None,
-            "record": None if record is None else _record(record, None),
-            "history": [],
-            "history_ends": "",
+            "record": None if record is None else record_json(record, None),
         }
         if record is not None and record.lease:
             # The lease may be another user's, and only a leader knows its time.
             with suppress(DanubeRaftError):
                 lease = self._store.lease_time_to_live(record.lease)
                 found["lease"] = {"ttl_ms": lease.ttl_ms, "left_ms": lease.left_ms, "keys": lease.keys}
-        size = 0
-        while record is not None and record.version > 1:
-            if len(found["history"]) == VERSIONS or size > 4 << 20:
-                found["history_ends"] = "limit"
-                break
-            try:
-                record = self._store.get(key, revision=record.mod_revision - 1)
-            except Compacted:
-                found["history_ends"] = "compacted"
-                break
-            if record is not None:
-                size += len(record.raw or b"")
-                found["history"].append(_record(record, PREVIEW_BYTES))
         return found
+
+    def search(self, query: Query) -> dict[str, Any]:
+        """The next keys below `prefix` whose name contains `text`."""
+        return search_page(self._store, self._rights()[1], query)
+
+    def deleted(self, query: Query) -> dict[str, Any]:
+        """The deleted keys below `prefix` whose name contains `text`."""
+        prefixes = self._readable_prefixes(key_field(query, "prefix"))
+        return deleted_keys(self._store, prefixes, query.get("text", ""))
+
+    def history(self, query: Query) -> dict[str, Any]:
+        """The retained versions and deletes of a key, newest first."""
+        return versions_of(self._store, key_of(key_field(query, "key")))
+
+    def version(self, query: Query) -> dict[str, Any]:
+        """The whole record of a key at the revision `at`."""
+        key = key_of(key_field(query, "key"))
+        return record_json(version_at(self._store, key, number(query.get("at", ""))), None)
 
     def put(self, change: Query) -> dict[str, Any]:
         """Write a key if it is as the page has shown it: `revision` is its last change, or 0 if it did not exist. It keeps its lease.
 
         Programs that read JSON would fail on a typing error. So a value that was JSON stays JSON, unless `force` is given.
         """
-        key, revision = key_of(_key(change, "key")), _number(change.get("revision", ""))
+        key, revision = key_of(key_field(change, "key")), number(change.get("revision", ""))
         try:
             text = change.get("value", "")
             raw = (
@@ -318,23 +300,39 @@ class Answers:
 
     def delete(self, change: Query) -> dict[str, Any]:
         """Delete a key if it is as the page has shown it."""
-        key = key_of(_key(change, "key"))
-        self._change(key, _number(change.get("revision", "")), Key(key).delete())
+        key = key_of(key_field(change, "key"))
+        self._change(key, number(change.get("revision", "")), Key(key).delete())
+        return {}
+
+    def restore(self, change: Query) -> dict[str, Any]:
+        """Write the value that a key had at the revision `at`, if its last change is still `revision` (0: it does not exist)."""
+        key, revision = key_of(key_field(change, "key")), number(change.get("revision", ""))
+        old = version_at(self._store, key, number(change.get("at", "")))
+        if revision:
+            step = Key(key).put(old.raw or b"", keep_lease=True)
+        else:
+            step = Key(key).put(old.raw or b"", lease=old.lease)
+        try:
+            self._change(key, revision, step)
+        except LeaseNotFound:
+            raise DanubeRaftError(
+                f"cannot restore this version: its lease {old.lease} has expired or was revoked"
+            ) from None
         return {}
 
     def _change(self, key: str | bytes, revision: int, step: Any) -> None:
         condition = Key(key).has(mod_revision=revision) if revision else Key(key).is_absent()
         if not self._store.txn(when(condition).then(step)):
             raise DanubeRaftError(
-                "somebody has changed this key meanwhile, so nothing was written: copy your text, and reload the key"
+                "another client has changed this key in the meantime, so nothing was written: copy any edits, then reload the key"
                 if revision
                 else "this key exists already"
             )
 
     def changes(self, query: Query, last: str) -> Iterator[tuple[int, dict[str, Any]]]:
         """All changes below `prefix` after the revision `last`, or from now on: each batch with the revision that it reaches."""
-        prefix = _key(query, "prefix")
-        first = _number(last) + 1 if _number(last) else None
+        prefix = key_field(query, "prefix")
+        first = number(last) + 1 if number(last) else None
         with self._store.watch(
             self._readable_prefixes(prefix) or [key_of(prefix)], from_revision=first
         ) as watch:
@@ -349,10 +347,11 @@ class Answers:
                 if count or time.monotonic() - sent_at > SILENT_S:
                     sent_at = time.monotonic()
                     shown = [
-                        {"kind": event.kind, **_record(event.record, PREVIEW_BYTES // 10)} for event in newest
+                        {"kind": event.kind, **record_json(event.record, PREVIEW_BYTES // 10)}
+                        for event in newest
                     ]
                     yield watch.revision, {"events": shown, "count": count, "is_connected": watch.connected}
 
 
 def _listed(entries: Mapping[bytes, int | None]) -> list[dict[str, Any]]:
-    return [{**_named(name), "keys": keys} for name, keys in entries.items()]
+    return [{**key_json(name), "keys": keys} for name, keys in entries.items()]

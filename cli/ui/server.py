@@ -10,8 +10,6 @@
 
 from __future__ import annotations
 
-import base64
-import hashlib
 import json
 import re
 import secrets
@@ -32,19 +30,23 @@ BODY_MAX_BYTES = 8 * FRAME_BYTES
 """JSON needs up to six bytes for one of a value."""
 SILENT_S = 30
 _HOST = re.compile(r"(127\.0\.0\.1|localhost|\[::1\])(:\d+)?")
+POLICY = (
+    "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src data:; "
+    "base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
+)
+"""The Content-Security-Policy. Data from the store is never sent with the media type of a script or style, so it cannot run as one."""
+_MEDIA_TYPES = {"html": "text/html", "css": "text/css", "js": "text/javascript"}
 
 
-def _policy(page: str) -> str:
-    """The Content-Security-Policy: only the script and the style that the page has now."""
-
-    def hashed(tag: str) -> str:
-        (text,) = re.findall(f"<{tag}>(.*?)</{tag}>", page, re.DOTALL)
-        return f"'sha256-{base64.b64encode(hashlib.sha256(text.encode()).digest()).decode()}'"
-
-    return (
-        f"default-src 'none'; script-src {hashed('script')}; style-src {hashed('style')}; connect-src 'self'; img-src data:; "
-        "base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
-    )
+def _static_files() -> dict[str, tuple[str, bytes]]:
+    """The media type and content of each file that the browser loads, by the name in its URL."""
+    files = {
+        file.name: (kind, file.read_bytes())
+        for file in resources.files(__package__).iterdir()
+        if (kind := _MEDIA_TYPES.get(file.name.rpartition(".")[2]))
+    }
+    files[""] = files.pop("page.html")
+    return files
 
 
 class PageServer(ThreadingMixIn, TCPServer):
@@ -62,8 +64,7 @@ class PageServer(ThreadingMixIn, TCPServer):
                 f"cannot listen on 127.0.0.1:{port}: {error.strerror}; choose another --port"
             ) from None
         self.answers = answers
-        self.page = resources.files(__package__).joinpath("page.html").read_text(encoding="utf-8")
-        self.policy = _policy(self.page)
+        self.files = _static_files()
         self.token = secrets.token_urlsafe(24)
         self.address = f"http://127.0.0.1:{self.server_address[1]}/{self.token}/"
 
@@ -97,8 +98,8 @@ class _PageRequest(BaseHTTPRequestHandler):
 
     def do_GET(self) -> None:
         match self._route():
-            case ("", _):
-                self._send(HTTPStatus.OK, "text/html", self.server.page.encode())
+            case (name, _) if name in self.server.files:
+                self._send(HTTPStatus.OK, *self.server.files[name])
             case ("changes", query):
                 self._stream(query)
             case (name, query):
@@ -150,7 +151,7 @@ class _PageRequest(BaseHTTPRequestHandler):
         self.send_response(status)
         headers |= {
             "Content-Type": f"{kind}; charset=utf-8",
-            "Content-Security-Policy": self.server.policy,
+            "Content-Security-Policy": POLICY,
             "Cache-Control": "no-store",
             "Referrer-Policy": "no-referrer",
             "X-Content-Type-Options": "nosniff",

@@ -13,7 +13,9 @@ from real_node import at_newest_level
 
 from danube_raft import MetadataStore
 from danube_raft.errors import DanubeRaftError
+from danube_raft_cli.checks import Result
 from danube_raft_cli.ui import answers as module
+from danube_raft_cli.ui import search
 from danube_raft_cli.ui.answers import Answers
 from danube_raft_cli.ui.server import PageServer
 
@@ -56,7 +58,10 @@ def test_only_the_right_address_gets_in(server):
     status, headers, _ = fetch(server.address)
     assert status == 200
     assert "default-src 'none'" in headers["Content-Security-Policy"]
-    for path in ("", "cluster", f"{server.token[:-1]}/cluster", f"{server.token}x/", "%C3%A4/"):
+    assert "unsafe" not in headers["Content-Security-Policy"]
+    assert fetch(server.address + "page.js")[1].get_content_type() == "text/javascript"
+    assert fetch(server.address + "server.py")[0] == 404
+    for path in ("", "page.js", "cluster", f"{server.token[:-1]}/cluster", f"{server.token}x/", "%C3%A4/"):
         status, _, body = fetch(root + path)
         assert status == 404
         assert server.token.encode() not in body
@@ -143,9 +148,9 @@ def test_an_edit_overwrites_nothing_that_the_page_has_not_shown(answers, store):
         (answers.delete, change),
         (answers.put, change | {"revision": "0"}),
     ):
-        with pytest.raises(DanubeRaftError, match=r"meanwhile|exists already"):
+        with pytest.raises(DanubeRaftError, match=r"in the meantime|exists already"):
             write(given)
-    assert [store.get("/ui/a").raw, answers.key({"key": "/ui/a"})["history"][0]["value"]["text"]] == [
+    assert [store.get("/ui/a").raw, answers.history({"key": "/ui/a"})["versions"][1]["value"]["text"]] == [
         b"2",
         "1",
     ]
@@ -164,3 +169,100 @@ def test_the_changes_go_on_where_a_lost_connection_has_ended(answers, store):
         ("put", "/ui/b"),
         ("delete", "/ui/a"),
     ]
+
+
+def search_all(answers, **query):
+    """The keys that a search finds, and its pages."""
+    pages = [answers.search(query)]
+    while pages[-1]["next"] is not None:
+        pages.append(answers.search(query | {"start_id": pages[-1]["next"]}))
+    return [bytes.fromhex(entry["id"]) for page in pages for entry in page["entries"]], pages
+
+
+@pytest.mark.parametrize(("scan", "matches"), [(1, 1), (7, 2), (7, 100), (5_000, 3)])
+def test_a_search_finds_every_match_once_in_bounded_requests(answers, store, monkeypatch, scan, matches):
+    monkeypatch.setattr(search, "SCAN_KEYS", scan)
+    monkeypatch.setattr(search, "MATCHES", matches)
+    chance = random.Random(scan)
+    keys = sorted({b"/ui/" + bytes(chance.choices(b"aAb/\0\xff", k=4)) for _ in range(40)} | {b"/ui/ab"})
+    for key in keys:
+        store.put(key, b"1")
+    found, pages = search_all(answers, prefix="/ui/", text="Ab")
+    assert found == [key for key in keys if b"ab" in key.lower()]
+    assert sum(page["scanned"] for page in pages) == len(keys)
+    assert all(page["scanned"] <= scan and len(page["entries"]) <= matches for page in pages)
+
+
+def test_a_deleted_key_is_listed_and_restored_only_if_it_is_still_as_shown(answers, store):
+    key = b"/ui/\xffgone"
+    name = {"key_id": key.hex()}
+    long = b"x" * 100_000
+    for raw in (long, b"2"):
+        store.put(key, raw)
+    store.put(key + b"-sibling", b"3")
+    store.delete(key)
+    versions = answers.history(name)["versions"]
+    assert [(each["kind"], each["value"]["bytes"]) for each in versions] == [
+        ("delete", 0), ("put", 1), ("put", len(long)),
+    ]  # fmt: skip
+    assert [each["id"] for each in answers.deleted({"prefix": "/ui/", "text": "GONE"})["entries"]] == [
+        key.hex()
+    ]
+    change = name | {"at": str(versions[2]["at"]), "revision": "0"}
+    assert answers.version(change)["value"]["text"] == long.decode()
+    answers.restore(change)
+    assert store.get(key).raw == long
+    assert answers.deleted({"prefix": "/ui/", "text": "GONE"})["total"] == 0
+    shown = store.get(key).mod_revision
+    store.put(key, b"4")
+    for revision in (0, shown):
+        with pytest.raises(DanubeRaftError, match=r"in the meantime|exists already"):
+            answers.restore(change | {"revision": str(revision)})
+    assert store.get(key).raw == b"4"
+
+
+def test_a_value_whose_write_was_compacted_can_be_restored(answers, store):
+    store.put("/ui/old", b"1")
+    store.put("/ui/old", b"2")
+    store.compact(store.put("/ui/other", b"1").revision)
+    store.delete("/ui/old")
+    history = answers.history({"key": "/ui/old"})
+    assert ([each["kind"] for each in history["versions"]], history["ends"]) == (
+        ["delete", "put"],
+        "compacted",
+    )
+    answers.restore({"key": "/ui/old", "at": str(history["versions"][1]["at"])})
+    assert store.get("/ui/old").raw == b"2"
+
+
+def test_a_restore_keeps_a_live_lease_and_does_not_revive_an_expired_one(answers, store):
+    lease = store.lease_grant(60_000)
+    change = {"key": "/ui/a", "at": str(store.put("/ui/a", b"1", lease=lease).revision)}
+    answers.restore(change | {"revision": str(store.put("/ui/a", b"2", lease=lease).revision)})
+    assert (store.get("/ui/a").raw, store.get("/ui/a").lease) == (b"1", lease)
+    store.delete("/ui/a")
+    answers.restore(change)
+    assert store.get("/ui/a").lease == lease
+    store.lease_revoke(lease)
+    with pytest.raises(DanubeRaftError, match="has expired or was revoked"):
+        answers.restore(change)
+    assert store.get("/ui/a") is None
+    answers.restore(change | {"revision": str(store.put("/ui/a", b"3").revision)})
+    assert (store.get("/ui/a").raw, store.get("/ui/a").lease) == (b"1", 0)
+
+
+def test_a_restore_does_not_move_a_counter_back(answers, store):
+    store.allocate_monotonic_id("ui")
+    last = store.allocate_monotonic_id("ui")
+    newest, older = answers.history({"key": "/counters/ui"})["versions"][:2]
+    with pytest.raises(DanubeRaftError, match="counter"):
+        answers.restore(
+            {"key": "/counters/ui", "at": str(older["at"]), "revision": str(newest["mod_revision"])}
+        )
+    assert store.allocate_monotonic_id("ui") == last + 1
+
+
+def test_quorum_loss_is_the_first_finding(answers, monkeypatch):
+    found = [("nodes", "problem"), ("disk", "problem"), ("majority", "problem"), ("space", "warning")]
+    monkeypatch.setattr(module, "run_all", lambda _: [Result(*each, "", "") for each in found])
+    assert [each["check"] for each in answers.cluster({})["checks"]] == ["majority", "nodes", "disk", "space"]

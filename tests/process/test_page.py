@@ -52,6 +52,10 @@ def go(page, *links):
         page.get_by_role("link", name=name, exact=True).press("Enter")
 
 
+def editor(page):
+    return page.get_by_role("textbox", name="Value")
+
+
 def fits(page):
     return page.evaluate("() => document.documentElement.scrollWidth <= document.documentElement.clientWidth")
 
@@ -59,17 +63,22 @@ def fits(page):
 def as_admin(page, cluster, store):
     expect(page.locator("#nodes tbody tr")).to_have_count(3)
     expect(page.locator("#nodes")).to_contain_text("leader")
+    expect(page.locator("#cluster")).to_have_text(
+        f"cluster {store.status()['cluster_id']} at {cluster.endpoints[0]}"
+    )
+    expect(page.locator("#me")).to_have_text("cluster admin")
 
     go(page, "Keys", "/topics/", MARKUP)
-    expect(page.get_by_label("Value")).to_have_value(f'"{MARKUP}"')
+    expect(editor(page)).to_have_value(f'"{MARKUP}"')
     go(page, "orders")
-    expect(page.get_by_label("Value")).to_have_value("2")
-    page.get_by_label("Value").fill("3")
+    expect(editor(page)).to_have_value("2")
+    editor(page).fill("3")
     page.keyboard.press("Tab")
     page.keyboard.press("Enter")
     expect(page.locator("#record")).to_contain_text("Saved.")
     assert store.get("/topics/orders").value == 3
-    expect(page.locator("#record tbody td:last-child")).to_have_text(["2", f'"{MARKUP}"'])
+    page.get_by_role("button", name="History").press("Enter")
+    expect(page.locator(".versions .data")).to_have_text(["3", "2", f'"{MARKUP}"'])
 
     go(page, "Changes")
     expect(page.locator("#following")).to_contain_text("0 changes so far")
@@ -80,6 +89,7 @@ def as_admin(page, cluster, store):
 
     go(page, "Locks")
     expect(page.locator("#held tbody tr")).to_contain_text([MARKUP])
+    expect(page.locator("#held .waiters .data")).to_have_text(['"worker-b"', '"worker-a"'])
 
     with store.watch("/watched/") as watch:
         until(lambda: watch.changes(10) or watch.connected, "the watch")
@@ -95,6 +105,8 @@ def as_admin(page, cluster, store):
         f"{cluster.endpoints[0]} does not answer"
     )
     expect(page.locator("#troubles")).to_contain_text("2 of 3 voters work")
+    cluster.nodes[2].kill_all()
+    expect(page.locator("#troubles .problem").first).to_contain_text("majority: 1 of 3 voters")
 
 
 def as_viewer(page):
@@ -111,6 +123,23 @@ def as_viewer(page):
     expect(page.locator("#record .problem")).to_contain_text("/secret")
     expect(page.locator("#folder")).not_to_contain_text("/secret")
     assert "hidden value" not in page.content()
+    expect(page.locator("#me")).to_have_text("user viewer")
+
+    # The path /topics covers this key, but not every key that starts with it.
+    page.goto(f"{page.url.partition('#')[0]}#keys//{b'/topics'.hex()}")
+    expect(editor(page)).to_have_value("2")
+    page.get_by_role("button", name="History").click()
+    expect(page.locator(".versions .data")).to_have_text(["2", "1"])
+    page.locator(".versions button").last.click()
+    expect(page.locator(".diff > div")).to_have_text(["1+1"])
+    expect(page.get_by_role("button", name="Restore")).to_have_count(0)
+
+    go(page, "← Key list")
+    page.get_by_label("Search key names").fill("S")
+    page.keyboard.press("Enter")
+    expect(page.locator("#entries a")).to_have_text(["/topics", f"/topics/{MARKUP}", "/topics/orders"])
+    page.get_by_label("Deleted keys").check()
+    expect(page.locator("#entries a")).to_have_text(["/topics/deleted"])
 
 
 def test_a_viewer_on_a_telephone_and_an_admin_at_a_keyboard(tmp_path, monkeypatch):
@@ -129,9 +158,18 @@ def test_a_viewer_on_a_telephone_and_an_admin_at_a_keyboard(tmp_path, monkeypatc
             ("/topics/orders", MARKUP),
             ("/topics/orders", 2),
             ("/secret", "hidden value"),
+            ("/topics", 1),
+            ("/topics", 2),
+            ("/topics-secret", "hidden value"),
+            ("/topics/deleted", 1),
+            ("/secret-deleted", "hidden value"),
         ):
             store.put(key, value)
+        store.delete("/topics/deleted")
+        store.delete("/secret-deleted")
         store.try_lock("/leaders/jobs", store.lease_grant(600_000), value=MARKUP)
+        for lease, name in ((99, "worker-b"), (98, "worker-a")):
+            store.put(f"/leaders/jobs/{lease}", name, lease=store.lease_grant(600_000, lease=lease))
         arguments = ("user", "add", "viewer", "--read", "/topics", "--endpoints", cluster.endpoints[1])
         cluster.nodes[1].run(*arguments, cwd=tmp_path, env=os.environ, check=True)
 

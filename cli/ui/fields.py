@@ -1,0 +1,73 @@
+"""The fields of the web UI's requests and responses.
+
+- Keys and values are arbitrary bytes. A key is sent as `text` for display, and as `id`, its hexadecimal digits, for later requests.
+- A value is sent as text or in base64. Both forms are lossless.
+- Lease IDs are strings, because JavaScript would round them.
+"""
+
+from __future__ import annotations
+
+import base64
+import re
+from collections.abc import Mapping
+from typing import Any
+
+from danube_raft.client.record import Record
+from danube_raft.errors import InvalidArgument
+from danube_raft.wire.byte_key import bytes_of, key_of
+
+from ..output import shown_key
+
+Query = Mapping[str, str]
+
+_CONTROL_BYTE = re.compile(rb"[\x00-\x08\x0e-\x1a\x1c-\x1f]")
+"""Control characters other than whitespace and ESC. Binary formats such as protobuf are often valid UTF-8, but contain these."""
+
+
+def key_field(query: Query, name: str) -> bytes:
+    """The key in the field `NAME_id`, or else the typed text in the field `NAME`."""
+    try:
+        return bytes.fromhex(query[f"{name}_id"]) if f"{name}_id" in query else query.get(name, "").encode()
+    except ValueError:
+        raise InvalidArgument(f"{name} is not valid text or a valid id") from None
+
+
+def number(text: str) -> int:
+    """The number in a field, or 0 if the field holds none."""
+    return int(text) if text.isascii() and text.isdigit() and len(text) < 19 else 0
+
+
+def key_json(key: str | bytes) -> dict[str, str]:
+    """A key's id and display text."""
+    return {"id": bytes_of(key).hex(), "text": shown_key(key_of(bytes_of(key)))}
+
+
+def value_json(raw: bytes | None, limit: int | None = None) -> dict[str, Any]:
+    """A value as text, or in base64 if it is binary, cut to `limit` characters."""
+    raw = raw or b""
+    try:
+        text, encoding = None if _CONTROL_BYTE.search(raw) else raw.decode(), "text"
+    except UnicodeDecodeError:
+        text = None
+    if text is None:
+        text, encoding = base64.b64encode(raw[:limit]).decode(), "base64"
+    return {
+        "text": text[:limit],
+        "encoding": encoding,
+        "bytes": len(raw),
+        "is_cut": limit is not None and len(text) > limit,
+    }
+
+
+def record_json(record: Record, limit: int | None) -> dict[str, Any]:
+    """A record, with its value cut to `limit` characters."""
+    numbers = {
+        name: getattr(record, name)
+        for name in ("create_revision", "mod_revision", "version", "created_at_ms")
+    }
+    return {
+        "key": key_json(record.key),
+        "value": value_json(record.raw, limit),
+        "lease": str(record.lease or ""),
+        **numbers,
+    }

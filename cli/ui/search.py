@@ -1,0 +1,62 @@
+"""Search for a substring in key names.
+
+The store has no index for substrings, so a search scans key names. One request scans at most SCAN_KEYS of them and returns a cursor.
+The browser sends the next request, so the server keeps no state, and a search is cancelled by not continuing it.
+Only ranges that the user may read are scanned. The nodes enforce the permissions in any case.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from danube_raft.client.store import MetadataStore
+from danube_raft.kv.permissions import Rights, span_of
+from danube_raft.kv.spans import Span, overlap, span_of_prefix
+from danube_raft.wire.arguments import WRITE_ACCESS
+from danube_raft.wire.byte_key import bytes_of, key_of, next_key
+
+from ..output import shown_key
+from .fields import Query, key_field, key_json
+
+SCAN_KEYS = 5_000
+"""The most key names that one request reads."""
+MATCHES = 100
+"""The most keys that one request returns."""
+
+
+def matches(key: str | bytes, text: str) -> bool:
+    """Whether the key, as it is displayed, contains the text. Case is ignored."""
+    return text.casefold() in shown_key(key_of(bytes_of(key))).casefold()
+
+
+def _readable_spans(rights: Rights, within: Span) -> list[Span]:
+    """The readable parts of a span, sorted by start. They are not merged, because older nodes reject a range that spans two paths."""
+    granted = [each for role in (rights.roles or {}).values() for each in role if each.access != WRITE_ACCESS]
+    spans = [within] if rights.admin else [*rights.read.spans(), *map(span_of, granted)]
+    return sorted((part for span in spans for part in overlap([span], within)), key=lambda span: span[0])
+
+
+def search_page(store: MetadataStore, rights: Rights, query: Query) -> dict[str, Any]:
+    """The next keys below `prefix` that contain `text`, from `start` on. `next` is the following `start`, or None at the end."""
+    within = span_of_prefix(key_of(key_field(query, "prefix")), key_of(key_field(query, "start")))
+    spans = _readable_spans(rights, within)
+    if not spans:
+        return {"entries": [], "scanned": 0, "next": None}
+    start, end = spans[0]
+    if end == next_key(start):
+        records = [record for record in [store.get(start)] if record is not None]
+    else:
+        records = store.range(start, end, limit=SCAN_KEYS, keys_only=True)
+    found, scanned = [], 0
+    for record in records:
+        scanned += 1
+        if matches(record.key, query.get("text", "")):
+            found.append(key_json(record.key))
+            if len(found) == MATCHES:
+                break
+    cursor: bytes | None = None
+    if scanned < len(records) or scanned == SCAN_KEYS:
+        cursor = bytes_of(records[scanned - 1].key) + b"\0"
+    elif end is not None and len(spans) > 1:
+        cursor = bytes_of(end)
+    return {"entries": found, "scanned": scanned, "next": cursor and cursor.hex()}

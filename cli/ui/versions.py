@@ -1,0 +1,93 @@
+"""Earlier versions of a key, and deleted keys, as far as the store's history retains them.
+
+A list of versions has only previews. Each entry names a revision, `at`, at which the whole value can be read (0: the current one).
+
+Restoring a version is an ordinary write. It cannot move a counter back, because the store rejects every put to a counter, and it
+never grants a lease: an existing key keeps its current lease, and a deleted key returns only with its old lease, if that is still alive.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterable
+from contextlib import suppress
+from typing import Any
+
+from danube_raft.client.record import DELETE, PUT, Record
+from danube_raft.client.store import MetadataStore
+from danube_raft.errors import Compacted, InvalidArgument, PermissionDenied
+
+from ..key_history import changes
+from .fields import key_json, record_json
+from .search import matches
+
+VERSIONS = 200
+"""The most changes that are listed for one key."""
+DELETED_KEYS = 500
+"""The most deleted keys that are listed."""
+PREVIEW_CHARACTERS = 80
+
+
+def _entry(kind: str, record: Record, at: int) -> dict[str, Any]:
+    return {"kind": kind, "at": at, **record_json(record, PREVIEW_CHARACTERS)}
+
+
+def _versions_since_creation(store: MetadataStore, record: Record | None) -> dict[str, Any]:
+    """The versions of an existing key, from reads at past revisions. These reads cannot find what preceded a delete."""
+    versions: list[dict[str, Any]] = []
+    at = 0
+    while record is not None and len(versions) < VERSIONS:
+        versions.append(_entry(PUT, record, at))
+        at = record.mod_revision - 1
+        try:
+            record = store.get(record.key, revision=at) if record.version > 1 else None
+        except Compacted:
+            return {"versions": versions, "ends": "compacted"}
+    return {"versions": versions, "ends": "permission" if record is None else "limit"}
+
+
+def versions_of(store: MetadataStore, key: str | bytes) -> dict[str, Any]:
+    """The newest versions and deletes of a key, newest first. `ends` names the reason if older ones may be missing."""
+    # This read precedes the scan, so a write in between appears among the changes.
+    current = store.get(key)
+    found: deque[dict[str, Any]] = deque(maxlen=VERSIONS)
+    total = 0
+    try:
+        for event in changes(store, key):
+            found.appendleft(_entry(event.kind, event.record, event.revision))
+            total += 1
+    except PermissionDenied:
+        # A watch covers a prefix, but the user may read only this key.
+        return _versions_since_creation(store, current)
+    versions = list(found)
+    # The write of the oldest value may be compacted, while the value is still readable just before the change that replaced it.
+    at = versions[-1]["at"] - 1 if versions else 0
+    oldest = None if versions else current
+    if at:
+        with suppress(Compacted):
+            oldest = store.get(key, revision=at)
+    if oldest is not None:
+        versions.append(_entry(PUT, oldest, at))
+    is_whole = not versions or (versions[-1]["kind"] == PUT and versions[-1]["version"] == 1)
+    return {"versions": versions, "ends": "limit" if total > VERSIONS else "" if is_whole else "compacted"}
+
+
+def version_at(store: MetadataStore, key: str | bytes, at: int) -> Record:
+    """The record at a revision (0: the current one). Raises InvalidArgument if the key did not exist then, and Compacted."""
+    record = store.get(key, revision=at or None)
+    if record is None:
+        raise InvalidArgument(f"the key does not exist at revision {at or store.revision()}")
+    return record
+
+
+def deleted_keys(store: MetadataStore, prefixes: Iterable[str | bytes], text: str) -> dict[str, Any]:
+    """The most recently deleted keys below the prefixes that contain `text` and have not been created again, and their total."""
+    deleted: dict[str | bytes, int] = {}
+    for prefix in prefixes:
+        for event in changes(store, prefix, prefix=True, keys_only=True):
+            if event.kind != DELETE:
+                deleted.pop(event.key, None)
+            elif matches(event.key, text):
+                deleted[event.key] = event.revision
+    newest = sorted(deleted.items(), key=lambda item: -item[1])[:DELETED_KEYS]
+    return {"entries": [{**key_json(key), "revision": at} for key, at in newest], "total": len(deleted)}
