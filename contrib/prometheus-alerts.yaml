@@ -25,7 +25,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "Half of the nodes of {{ $labels.job }} or more do not answer"
-          description: Start them. If they are lost for good, see `danube-raft node recover`.
+          description: Run `danube-raft doctor`, because the nodes may be unreachable only from Prometheus. Start those that are down.
 
       - alert: DanubeRaftNodeCutOff
         expr: danube_raft_has_leader == 0 and on (job) max by (job) (danube_raft_has_leader) == 1
@@ -64,7 +64,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.job }} holds {{ $value | humanize1024 }}B of at most 2 GiB"
-          description: Delete keys, or drop the history with `danube-raft compact`.
+          description: Save a backup, then delete unused keys or compact the history that you no longer need.
 
       - alert: DanubeRaftSlowDisk
         expr: histogram_quantile(0.99, rate(danube_raft_log_fsync_seconds_bucket[5m])) > 0.25
@@ -106,11 +106,23 @@ groups:
           description: "`danube-raft doctor` names the cause of the last change."
 
       - alert: DanubeRaftRestarts
-        expr: increase(danube_raft_restarts_total[15m]) > 2
+        # Nodes before 0.3.0 do not export the cause.
+        expr: >-
+          (increase(danube_raft_restarts_total[15m]) > 2) * on (job, instance) group_left (process, cause) danube_raft_last_restart_info
+          or on (job, instance) increase(danube_raft_restarts_total[15m]) > 2
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} restarts its processes again and again"
-          description: Its log says which one has ended, and how.
+          summary: "{{ $labels.instance }} restarts its processes repeatedly{{ if $labels.cause }} ({{ $labels.process }}: {{ $labels.cause }}){{ end }}"
+          description: "`danube-raft doctor` and the node's log show the full error."
+
+      - alert: DanubeRaftEtcdPortDown
+        # The port stays closed at feature level 1.
+        expr: danube_raft_process_up{process="etcd"} == 0 and on (job, instance) danube_raft_feature_level > 1
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "The etcd port of {{ $labels.instance }} does not listen"
+          description: "`danube-raft doctor` and /ready show the cause."
 
       - alert: DanubeRaftSnapshotsFail
         expr: increase(danube_raft_snapshots_failed_total[30m]) > 1
@@ -118,6 +130,13 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} cannot write a snapshot, so its log grows"
           description: Its log says why. Check its memory and its disk.
+
+      - alert: DanubeRaftDigestsFail
+        expr: increase(danube_raft_digests_failed_total[30m]) > 1
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} cannot compute a digest, so its state is not compared with other nodes"
+          description: Its log has the cause. Check its memory.
 
       - alert: DanubeRaftBackupIsOld
         expr: min by (job) (danube_raft_backup_age_seconds / danube_raft_backup_interval_seconds) > 2

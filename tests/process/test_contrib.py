@@ -82,7 +82,7 @@ def test_a_node_has_every_metric_and_label_that_the_dashboard_and_the_alerts_nam
         metrics = set(re.findall(r"danube_raft_\w+", query))
         assert metrics <= {each.name for each in samples}, query
         labels = {
-            *re.findall(r"\{\{ ?(?:\$labels\.)?(\w+) ?\}\}", query),
+            *re.findall(r"\{\{ ?(?!end )(?:\$labels\.)?(\w+) ?\}\}", query),
             *re.findall(r"(\w+)(?:=~|!~|=)\\", query),
         }
         labels.update(label for group in re.findall(r"by \((.*?)\)", query) for label in group.split(", "))
@@ -119,6 +119,11 @@ def test_prometheus_understands_all_queries(tmp_path):
         ({"up": (1, 1, 0), "danube_raft_has_leader": (1, 1)}, ["NodeDown"]),
         ({"up": (1, 0, 0), "danube_raft_has_leader": (0,)}, ["NodeDown", "MajorityDown", "NoLeader"]),
         ({"up": (1, 1, 1), "danube_raft_has_leader": (1, 1, 0)}, ["NodeCutOff"]),
+        (
+            {'danube_raft_process_up{process="etcd"}': (0, 1), "danube_raft_feature_level": (3, 3)},
+            ["EtcdPortDown"],
+        ),
+        ({'danube_raft_process_up{process="etcd"}': (0,), "danube_raft_feature_level": (1,)}, []),
         ({"danube_raft_alarm_active": (0, 1)}, ["AlarmActive"]),
         (
             {
@@ -150,7 +155,7 @@ def test_prometheus_understands_all_queries(tmp_path):
 )
 def test_which_alerts_fire_after_a_quarter_of_an_hour(tmp_path, metrics, firing):
     series = [
-        {"series": f'{name}{{job="danube-raft",instance="host{host}"}}', "values": f"{value}+0x15"}
+        {"series": series_of(name, host), "values": f"{value}+0x15"}
         for name, values in metrics.items()
         for host, value in enumerate(values)
     ]
@@ -159,6 +164,33 @@ def test_which_alerts_fire_after_a_quarter_of_an_hour(tmp_path, metrics, firing)
         "eval_time": "15m",
         "exp_samples": [{"labels": f'{{alertname="DanubeRaft{name}"}}', "value": 1} for name in firing],
     }
+    assert_promtool_finds(tmp_path, series, query)
+
+
+@needs_promtool
+def test_the_restart_alert_has_the_cause_if_the_node_exports_it(tmp_path):
+    series = [
+        {"series": series_of("danube_raft_restarts_total", host), "values": "0+6x15"} for host in (0, 1)
+    ]
+    cause = 'process="etcd",cause="PortInUse"'
+    series.append({"series": series_of(f"danube_raft_last_restart_info{{{cause}}}", 0), "values": "1+0x15"})
+    query = {
+        "expr": 'count by (instance, process, cause) (ALERTS{alertname="DanubeRaftRestarts"})',
+        "eval_time": "15m",
+        "exp_samples": [
+            {"labels": f'{{instance="host0",{cause}}}', "value": 1},
+            {"labels": '{instance="host1"}', "value": 1},
+        ],
+    }
+    assert_promtool_finds(tmp_path, series, query)
+
+
+def series_of(metric, host):
+    name, _, labels = metric.removesuffix("}").partition("{")
+    return f'{name}{{job="danube-raft",instance="host{host}",{labels}}}'
+
+
+def assert_promtool_finds(tmp_path, series, query):
     case = {
         "rule_files": [str(ALERTS)],
         "tests": [{"interval": "1m", "input_series": series, "promql_expr_test": [query]}],

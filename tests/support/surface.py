@@ -334,7 +334,13 @@ def _metrics():
     ]
     backup = {"backup_ms": 1, "backup_at_ms": 1, "backup_bytes": 1, "backups_failed": 0}
     view = SimpleNamespace(
-        identity=Identity(1, 2, 3), restarts=0, processes=processes[:3], etcd=processes[3:], backup=backup
+        identity=Identity(1, 2, 3),
+        restarts=0,
+        processes=processes[:3],
+        etcd=processes[3:],
+        backup=backup,
+        has_etcd_port=True,
+        last_restart=SimpleNamespace(process="etcd", cause="PortInUse"),
     )
     return {
         f"metric {sample.name}": {"type": family.type, "labels": sorted(sample.labels)}

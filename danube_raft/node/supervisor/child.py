@@ -21,6 +21,8 @@ from danube_raft.node.transport.local_edge import LocalEdge
 
 ENDING_S = 0.5
 """A process closes its standard input a moment before the system knows its exit code. The supervisor waits this long for it."""
+CAUSE_MS = 500
+"""How long to wait for the error report that explains why a process exited."""
 
 
 class Child:
@@ -50,6 +52,15 @@ class Child:
         how = f"killed by {signal.Signals(-code).name}" if code < 0 else f"exit code {code}"
         why = "" if self.error is None else f": {self.error.message}"
         return f"{self.name} (pid {self.process.pid}) ended: {how}{why}"
+
+    def failure(self) -> str:
+        """The cause for `Restart`, of a process that has exited or makes no progress."""
+        code = self.process.returncode
+        if code is None:
+            return "stuck"
+        if self.error is not None:
+            return type(self.error).__name__
+        return signal.Signals(-code).name if code < 0 else "crash" if code else "exit"
 
     def stop(self) -> None:
         """Let the process end in order."""

@@ -10,15 +10,14 @@ from __future__ import annotations
 
 import contextlib
 import logging
-import signal
 import subprocess
 from collections.abc import Callable
 
 from danube_raft import errors
 from danube_raft.node.boot import Boot
 from danube_raft.node.handler import ETCD, ETCD_LEVEL
-from danube_raft.node.supervisor.child import Child
-from danube_raft.node.supervisor.view import ProcessView
+from danube_raft.node.supervisor.child import CAUSE_MS, Child
+from danube_raft.node.supervisor.view import ProcessView, Restart
 from danube_raft.node.transport.local_edge import LocalEdge
 from danube_raft.node.transport.loop import drained
 from danube_raft.wire.local import (
@@ -68,30 +67,40 @@ class EtcdProcess:
         """Why the port keeps the node from being ready; empty if it does not. `serving_ms`: time since the node first served."""
         if not self._url or self._ready_at:
             return ""
-        if self.failure:
+        # Below ETCD_LEVEL the port does not listen anyway, so a process that runs again has recovered.
+        has_recovered = feature_level < ETCD_LEVEL and any(view.report for view in self.view)
+        if self.failure and not has_recovered:
             return f"the etcd port does not listen: {self.failure}"
         if feature_level >= ETCD_LEVEL:
             return "the etcd port does not listen yet"
         return f"the etcd port waits for feature level {ETCD_LEVEL}" if serving_ms < LEVEL_WAIT_MS else ""
 
-    def watch(self, now: int, start: Callable[[str, Boot, int], Child]) -> None:
+    def watch(self, now: int, start: Callable[[str, Boot, int], Child]) -> Restart | None:
         """Start the process if it does not run, and find out whether it still does. The supervisor calls this about once a second.
 
-        `start` starts a process: its name, what it gets, and after how many ms without progress it counts as stuck."""
+        `start` starts a process: its name, what it gets, and after how many ms without progress it counts as stuck.
+        Returns the restart that follows if the process has failed."""
         if not self._url or self.boot is None:
-            return
+            return None
         child = self._child
         if child is None:
             if now >= self._start_at:
                 self._child = start(ETCD, self.boot, STUCK_MS)
-            return
+            return None
+        has_exited = child.ended() is not None
         self._receive(child, now)
-        why = child.ended()
+        # The exit can be visible before the error report arrives.
+        if has_exited and child.process.returncode > 0 and child.error is None:
+            child.edge.socket.poll(CAUSE_MS)
+            self._receive(child, now)
+        why = child.ended() if has_exited else None
         if why is None and child.view.is_stuck(now):
-            child.process.send_signal(signal.SIGKILL)
             why = f"{ETCD} (pid {child.process.pid}) made no progress for {now - child.view.progress_at} ms"
-        if why is not None:
-            self._end(child, why, now)
+        if why is None:
+            return None
+        restart = Restart(why, process=ETCD, cause=child.failure())
+        self._end(child, why, now)
+        return restart
 
     def _end(self, child: Child, why: str, now: int) -> None:
         if self._ready_at and now - self._ready_at > PAUSE_MAX_MS:

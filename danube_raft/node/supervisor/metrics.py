@@ -178,8 +178,14 @@ class NodeCollector(Collector):
         yield lag
 
     def _processes(self) -> Iterator[Metric]:
-        restarts = "Restarts of the three processes."
+        restarts = "Restarts of the three processes, and of the etcd process."
         yield CounterMetricFamily(PREFIX + "restarts", restarts, value=self._view.restarts)
+        last = self._view.last_restart
+        yield InfoMetricFamily(
+            PREFIX + "last_restart",
+            "The process whose failure caused the last restart, and the cause: an error, a signal, stuck or crash.",
+            {"process": last.process, "cause": last.cause},
+        )
         up = GaugeMetricFamily(PREFIX + "process_up", "Whether the process is ready.", labels=["process"])
         memory = GaugeMetricFamily(
             PREFIX + "process_resident_memory_bytes", "Resident memory of the process.", labels=["process"]
@@ -188,7 +194,7 @@ class NodeCollector(Collector):
             PREFIX + "process_cpu_seconds", "Processor time of the process.", labels=["process"]
         )
         known = {process.name: process for process in (*self._view.processes, *self._view.etcd)}
-        for name in dict.fromkeys((LOG, CONSENSUS, KV, *known)):
+        for name in (LOG, CONSENSUS, KV, ETCD) if self._view.has_etcd_port else (LOG, CONSENSUS, KV):
             up.add_metric([name], int(name in known and known[name].ready))
         helpers = known[KV].report if KV in known else {}
         pids = {SUPERVISOR: self._supervisor_pid, **{name: view.pid for name, view in known.items()}}

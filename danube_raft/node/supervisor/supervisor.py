@@ -29,7 +29,7 @@ from danube_raft.config import Config
 from danube_raft.node.boot import Boot, next_boot
 from danube_raft.node.handler import CONSENSUS, KV, LOG, PROCESSES, SUPERVISOR
 from danube_raft.node.renewal import renew
-from danube_raft.node.supervisor.child import Child, cause, crashed, is_cause
+from danube_raft.node.supervisor.child import CAUSE_MS, Child, cause, crashed, is_cause
 from danube_raft.node.supervisor.etcd_process import EtcdProcess
 from danube_raft.node.supervisor.restarts import ROOM_AGAIN, Ending, FullDisk, Restarts
 from danube_raft.node.supervisor.systemd import Systemd
@@ -50,10 +50,12 @@ LONG_WORK_LOG_MS = 5_000
 """While a process does something long, the node logs this often how far it is."""
 LONG_WORK_MS = 2_000
 """Work that takes less is not logged."""
-CAUSE_MS = 500
-"""How long to wait for the error report that explains why the processes ended."""
 
 log = logging.getLogger("danube_raft.supervisor")
+
+
+def _wall_ms() -> int:
+    return time.time_ns() // 1_000_000
 
 
 def _print_line(line: str) -> None:
@@ -89,6 +91,8 @@ class Supervisor:
         self._stop_descriptors = stop_descriptors
         self._children: list[Child] = []
         self._failed: errors.DanubeRaftError | None = None
+        self._culprit = ("", "")
+        """The process that ended this boot epoch, and the cause, as in `Restart`."""
         self._lost = ""
         """Which promises the disk has lost: the next start gives the node a new id."""
         self._first_ready_at = 0
@@ -97,6 +101,7 @@ class Supervisor:
         self._ready_at = 0
         self._log_at = 0
         self._etcd = EtcdProcess(config.etcd_url, self._metrics)
+        view.has_etcd_port = bool(config.etcd_url)
         self._full_disk = FullDisk(config, data_dir.path)
         self._restarts = Restarts(config, self._full_disk)
         self._stuck_ms = {
@@ -109,7 +114,7 @@ class Supervisor:
         """Run one boot epoch after the other until the node is told to stop. Returns the exit code; raises Fatal."""
         try:
             while (ending := self._boot()) is not None:
-                self._view.ended(ending.reason, time.time_ns() // 1_000_000)
+                self._view.ended(ending.reason, _wall_ms(), *self._culprit)
                 self._systemd.status(f"restarting: {ending.reason}")
                 self._kill()
                 if isinstance(ending.error, errors.PromisesLost):
@@ -139,6 +144,7 @@ class Supervisor:
         """Start the processes and watch them, until the node is told to stop (None) or something goes wrong."""
         began, started = monotonic_ms(), False
         self._failed = None
+        self._culprit = ("", "")
         self._ready_at = 0
         self._told = {}
         try:
@@ -151,6 +157,7 @@ class Supervisor:
             reason = self._watch()
         except errors.Fatal as error:
             self._failed = error
+            self._culprit = (SUPERVISOR, type(error).__name__)
             reason = error.message
         if reason is None:
             return None
@@ -212,7 +219,8 @@ class Supervisor:
                 for view in (*(child.view for child in self._children), *self._etcd.view):
                     view.progress_at = now
             last = now
-            self._etcd.watch(now, self._start_child)
+            if restart := self._etcd.watch(now, self._start_child):
+                self._view.count_restart(restart._replace(wall_ms=_wall_ms()))
             self._view.etcd = self._etcd.view
             self._announce(now)
             dead = next((child for child in self._children if child.ended()), None)
@@ -222,6 +230,7 @@ class Supervisor:
                 return ROOM_AGAIN
             stuck = next((child for child in self._children if child.view.is_stuck(now)), None)
             if stuck is not None:
+                self._culprit = (stuck.name, stuck.failure())
                 return self._dump_stacks(stuck, now)
 
     def _why_ended(self, dead: Child) -> str:
@@ -234,7 +243,9 @@ class Supervisor:
             found = cause(self._children)
             left = deadline - monotonic_ms()
             if found is not None or left <= 0:
-                return f"{(found or crashed(self._children) or dead).ended()}"
+                culprit = found or crashed(self._children) or dead
+                self._culprit = (culprit.name, culprit.failure())
+                return f"{culprit.ended()}"
             self._await_event(left)
 
     def _await_event(
@@ -266,7 +277,7 @@ class Supervisor:
             if isinstance(message, ProgressReport):
                 child.view.progressed(now, message.doing)
             elif isinstance(message, StatusReport):
-                child.view.report = message.status
+                self._view.reported(child.view, message.status, _wall_ms())
             elif isinstance(message, Ready):
                 child.view.ready = True
                 child.view.progressed(now)

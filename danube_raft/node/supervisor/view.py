@@ -7,7 +7,7 @@ and its value never changes, so a reader always gets a consistent one.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any
+from typing import Any, NamedTuple
 
 from danube_raft.node.boot import Identity
 from danube_raft.node.handler import CONSENSUS, KV
@@ -23,9 +23,24 @@ STOPPING = "stopping"
 CERTIFICATE_FIELDS = ("etcd_certificate_expiry_seconds", "etcd_client_ca_expiry_seconds", "etcd_reload_error")
 """The fields of the etcd process's report that `diagnostics` includes."""
 
+FORKED_JOBS = ("snapshots", "digests")
+"""The work that the kv-server does in forked processes. Its report counts the failures of each as `<job>_failed`."""
+
 LOADING_MS = 20_000
 """A process reports no progress while it loads its modules. That takes 0.25 s of processor time; on two cores with a load
 of 15 it took more than 5 s."""
+
+
+class Restart(NamedTuple):
+    """Why the supervisor restarted the three processes, or the etcd process."""
+
+    reason: str = ""
+    """The full description, for people."""
+    wall_ms: int = 0
+    process: str = ""
+    """The process that failed; empty if none did."""
+    cause: str = ""
+    """One word from a small set, for a metric label: an error class, a signal, "stuck" or "crash"."""
 
 
 class ProcessView:
@@ -68,10 +83,13 @@ class NodeView:
         """The process for etcd's clients, where it runs. The node is healthy without it."""
         self.etcd_unready = ""
         """Why the etcd port keeps the node from being ready; empty if it does not."""
+        self.has_etcd_port = False
         self.restarts = 0
+        """Counts the restarts of the three processes and of the etcd process."""
+        self.last_restart = Restart()
         self.trouble = ""
-        """Why the processes ended the last time."""
-        self.trouble_at = 0
+        """Why the three processes last exited."""
+        self._jobs_failed_at: dict[str, int] = {}
         self.backup: dict[str, Any] = {}
         """The figures of the backups; empty: the node makes none."""
         self.waits_for: Callable[[], str] = str
@@ -85,12 +103,23 @@ class NodeView:
         self.processes = processes
         self.phase = RUNNING
 
-    def ended(self, why: str, wall_ms: int = 0) -> None:
+    def ended(self, why: str, wall_ms: int = 0, process: str = "", cause: str = "") -> None:
         """The processes have ended, and the supervisor will start them again."""
-        self.trouble, self.trouble_at = why, wall_ms
-        self.restarts += 1
+        self.trouble = why
+        self.count_restart(Restart(why, wall_ms, process, cause))
         self.phase = DOWN
         self.processes = ()
+
+    def count_restart(self, restart: Restart) -> None:
+        self.last_restart = restart
+        self.restarts += 1
+
+    def reported(self, process: ProcessView, report: dict[str, Any], wall_ms: int) -> None:
+        """Store the newest status of a process, and the time if it shows that a forked job has failed."""
+        for job in FORKED_JOBS:
+            if report.get(f"{job}_failed", 0) > process.report.get(f"{job}_failed", 0):
+                self._jobs_failed_at = self._jobs_failed_at | {f"{job}_failed_at_ms": wall_ms}
+        process.report = report
 
     def stopping(self) -> None:
         self.phase = STOPPING
@@ -112,8 +141,10 @@ class NodeView:
         """The part of `diagnostics` that only the supervisor knows."""
         return {
             "restarts": self.restarts,
-            "restart_reason": self.trouble,
-            "restart_at_ms": self.trouble_at,
+            "restart_reason": self.last_restart.reason,
+            "restart_at_ms": self.last_restart.wall_ms,
+            "etcd_unready": self.etcd_unready,
+            **self._jobs_failed_at,
             **self.backup,
             **{
                 name: each.report[name]

@@ -203,3 +203,12 @@ def test_buckets_are_cumulative_on_the_page(watched):
     assert (found["0.0001"], found["0.0025"], found["0.005"], found["1.0"], found["10.0"]) == (1, 1, 3, 4, 4)
     assert found["+Inf"] == watched.samples()["log_fsync_seconds_count"] == 5
     assert watched.samples()["log_fsync_seconds_sum"] == pytest.approx(60.706)
+
+
+def test_diagnostics_have_the_time_of_the_last_failed_snapshot(watched):
+    for wall_ms, failed in enumerate((0, 1, 2, 2), 100):
+        watched.view.reported(
+            watched.processes[2], {"snapshots_failed": failed, "digests_failed": 0}, wall_ms
+        )
+    assert watched.view.diagnostics()["snapshots_failed_at_ms"] == 102
+    assert "digests_failed_at_ms" not in watched.view.diagnostics()
