@@ -1,23 +1,27 @@
 """What `danube-raft doctor` and the page say about a survey of the nodes: for each check what is wrong and what to do, or that all is well.
 
 A *problem* costs clients something now. A *warning* may do so soon, or did a moment ago. A *note* is advice.
+
+Advice never includes a step that discards data, unless the survey shows that the step is needed. The checks of nodes and quorum are in
+`availability.py`.
 """
 
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 from danube_raft.config import MIB
 from danube_raft.kv.limits import FEATURE_LEVEL, MAX_STATE_BYTES
-from danube_raft.node.troubles import NOT_CAUGHT_UP, missing, unsound
 
+from .availability import majority, nodes
 from .election_log import election_lines
 from .output import shown_bytes, shown_time
-from .survey import HANGS, REFUSES, UNREACHABLE, UNRESOLVED, SeenNode, Survey
+from .remark import LEVELS, NOTE, OK, PROBLEM, WARNING, Remark, or_else
+from .survey import SeenNode, Survey
 
-PROBLEM, WARNING, NOTE, OK = LEVELS = ("problem", "warning", "note", "ok")
+__all__ = ["HANGS_MS", "LEVELS", "NOTE", "OK", "PROBLEM", "WARNING", "Result", "run_all"]
 
 NOW_MS = 30_000
 """Latencies are judged by this last time, if anything was measured in it."""
@@ -28,8 +32,6 @@ SYNC_MS = (25, 100)
 WRITE_MS = (100, 500)
 ROUND_TRIP_MS = (50, 250)
 HANGS_MS = 1_000
-STUCK_MS = 5_000
-"""A voter whose sync has taken this long is of no use for a majority."""
 CLOCK_MS = 1_000
 LAG_ENTRIES = 1_000
 FORGOTTEN_MS = 3_600_000
@@ -39,16 +41,8 @@ MEMORY_BYTES = 100 * MIB
 """Less memory than this is a problem. For a snapshot, a node should have this and as much again as its state."""
 
 
-class Remark(NamedTuple):
-    """One line of a check."""
-
-    level: str
-    text: str
-    step: str = ""
-
-
 class Result(NamedTuple):
-    """The same with the name of its check."""
+    """A `Remark` with the name of its check."""
 
     check: str
     level: str
@@ -56,131 +50,15 @@ class Result(NamedTuple):
     step: str
 
 
-_SILENCES = {
-    REFUSES: (
-        "its port refuses connections, so the node does not run",
-        "start it; its log says why it has ended",
-    ),
-    HANGS: (
-        "its port takes connections, so the node is paused or hangs",
-        "look at its processes (state T or D in `ps`) and its log; if it has a cluster.key, compare that",
-    ),
-    UNREACHABLE: ("its host is down or out of reach", "check the host, the network and the firewall"),
-    UNRESOLVED: ("its name cannot be resolved", "check the spelling, and the DNS settings of this host"),
-}
-
-
 def _level(figure: float, limits: tuple[int, int]) -> str:
     return PROBLEM if figure > limits[1] else WARNING if figure > limits[0] else OK
-
-
-def _or_else(found: list[Remark], fine: str) -> list[Remark]:
-    return found or [Remark(OK, fine)]
 
 
 def _diagnosed(survey: Survey) -> list[SeenNode]:
     return [node for node in survey.nodes if node.diagnostics]
 
 
-# ---------------------------------------------------------------- who answers
-
-
-def _silent(node: SeenNode) -> Remark:
-    if not node.silence:
-        return Remark(PROBLEM, f"{node.name} does not serve: {node.error}")
-    why, step = _SILENCES[node.silence]
-    if node.member.get("reachable") and node.silence not in (HANGS, REFUSES):
-        why, step = (
-            "but the leader reaches it",
-            "if it is not just starting, check client_advertise and the way from here to it",
-        )
-    return Remark(PROBLEM, f"{node.name} does not answer: {why}", step)
-
-
-def _unready(node: SeenNode, survey: Survey) -> Iterator[Remark]:
-    status = node.status
-    if not status.get("leader_id"):
-        first, *others = missing(status) or ["no leader"]
-        if survey.leader is None:
-            yield Remark(
-                PROBLEM,
-                f"{node.name}: {first}",
-                "start the nodes that are missing, or repair the network between the hosts",
-            )
-        else:
-            yield Remark(
-                PROBLEM,
-                f"{node.name} runs, but is cut off from the leader {survey.leader.name}",
-                f"check the network to and from its Raft port {node.member.get('raft_addr', '')}, and that it has the cluster.key of the others",
-            )
-        yield from (Remark(PROBLEM, f"{node.name}: {reason}") for reason in others)
-    elif status.get("serves") is False:
-        yield Remark(
-            PROBLEM,
-            f"{node.name}: {NOT_CAUGHT_UP.partition(':')[0]}",
-            "let it finish; its log shows how far it is",
-        )
-    elif node.member.get("reachable") is False:
-        yield Remark(
-            PROBLEM,
-            f"the leader hears nothing from {node.name}",
-            "check the network from that node to the leader",
-        )
-    for reason in unsound(status):
-        text, separator, step = reason.rpartition("; ")
-        yield Remark(PROBLEM, f"{node.name}: {text if separator else step}", step if separator else "")
-
-
-def nodes(survey: Survey) -> list[Remark]:
-    """Whether all answer and are ready, in the words of /ready."""
-    found = [
-        each for node in survey.nodes for each in (_unready(node, survey) if node.status else [_silent(node)])
-    ]
-    count, leader = len(survey.nodes), survey.leader
-    led = "" if leader is None else f"; {leader.name} leads term {leader.status['term']}"
-    return _or_else(found, f"{'the only node is' if count == 1 else f'all {count} are'} ready{led}")
-
-
-def majority(survey: Survey) -> list[Remark]:
-    """How many nodes may fail."""
-    voters = [node for node in survey.nodes if node.member.get("kind") == "voter"]
-    if not voters:
-        return []
-    working = [node for node in voters if _counts(node, survey)]
-    needed = len(voters) // 2 + 1
-    spare, counted = len(working) - needed, f"{len(working)} of {len(voters)} voters work, {needed} must"
-    if spare < 0:
-        return [
-            Remark(
-                PROBLEM,
-                f"{counted}: nothing can be written",
-                "bring nodes back; if they are lost for good, `danube-raft node recover`",
-            )
-        ]
-    may_fail = f"{counted}: {spare or 'none'} may fail"
-    if len(working) < len(voters):
-        return [Remark(WARNING, may_fail, "bring the others back before you stop any node")]
-    if not spare or len(voters) % 2 == 0:
-        return [
-            Remark(
-                NOTE,
-                may_fail,
-                f"with {len(voters) + 1 + len(voters) % 2} voters, one more could: `danube-raft members add`",
-            )
-        ]
-    return [Remark(OK, may_fail)]
-
-
-def _counts(node: SeenNode, survey: Survey) -> bool:
-    """Whether a voter is part of the majority, or could be."""
-    if node.status.get("read_only") or node.diagnostics.get("sync_waits_ms", 0) > STUCK_MS:
-        return False
-    reachable = node.member.get("reachable")
-    return (
-        bool(node.status)
-        if survey.leader is None or reachable is None
-        else bool(reachable and node.silence != REFUSES)
-    )
+# ---------------------------------------------------------------- members
 
 
 def learners(survey: Survey) -> list[Remark]:
@@ -197,9 +75,9 @@ def learners(survey: Survey) -> list[Remark]:
             found.append(Remark(
                 NOTE if age_ms is not None and age_ms < FORGOTTEN_MS else WARNING,
                 f"{node.name} has been a learner{since}, and has no vote",
-                f"unless it is meant to stay one: `danube-raft members promote {address}`, or `members remove`",
+                f"unless it is meant to stay one: `danube-raft members promote {address}`",
             ))  # fmt: skip
-    return _or_else(found, "none") if any(node.member for node in survey.nodes) else []
+    return or_else(found, "none") if any(node.member for node in survey.nodes) else []
 
 
 def lag(survey: Survey) -> list[Remark]:
@@ -218,7 +96,7 @@ def lag(survey: Survey) -> list[Remark]:
                     "check what else uses its processor",
                 )
             )
-    return _or_else(found, "no reachable node is far behind") if known else []
+    return or_else(found, "no reachable node is far behind") if known else []
 
 
 # ---------------------------------------------------------------- how fast
@@ -256,7 +134,7 @@ def disk(survey: Survey) -> list[Remark]:
     fine = (
         f"a sync takes {shown_time(max(means))} on the slowest node" if means else "no sync was measured yet"
     )
-    return _or_else(found, fine) if _diagnosed(survey) else []
+    return or_else(found, fine) if _diagnosed(survey) else []
 
 
 def round_trips(survey: Survey) -> list[Remark]:
@@ -274,9 +152,7 @@ def round_trips(survey: Survey) -> list[Remark]:
         for node_id, ms in trips
         if (level := _level(ms, ROUND_TRIP_MS)) != OK
     ]
-    return _or_else(
-        found, f"at most {max(1, *(ms for _, ms in trips))} ms from the leader to a node and back"
-    )
+    return or_else(found, f"at most {max(1, *(ms for _, ms in trips))} ms from the leader to a node and back")
 
 
 def writes(survey: Survey) -> list[Remark]:
@@ -297,7 +173,7 @@ def writes(survey: Survey) -> list[Remark]:
                 )
             )
     return (
-        _or_else(found, f"{rate:,.0f} requests per second; `danube-raft top` shows whose")
+        or_else(found, f"{rate:,.0f} requests per second; `danube-raft top` shows whose")
         if _diagnosed(survey)
         else []
     )
@@ -314,7 +190,13 @@ def space(survey: Survey) -> list[Remark]:
     size = max(status["state_bytes"] for status in known)
     text = f"the store has {shown_bytes(size)} of {shown_bytes(MAX_STATE_BYTES)}"
     if size > 0.8 * MAX_STATE_BYTES:
-        return [Remark(WARNING, text, "delete keys, or drop the history with `danube-raft compact`")]
+        return [
+            Remark(
+                WARNING,
+                text,
+                "save a backup, then delete unused keys or compact the history that you no longer need",
+            )
+        ]
     return [
         Remark(
             OK,
@@ -342,7 +224,7 @@ def memory(survey: Survey) -> list[Remark]:
             )
     if not known:
         return []
-    return _or_else(
+    return or_else(
         found,
         f"each node has {shown_bytes(min(node.diagnostics['memory_left_bytes'] for node in known))} or more left",
     )
@@ -362,7 +244,7 @@ def descriptors(survey: Survey) -> list[Remark]:
     fullest = max(_diagnosed(survey), key=lambda node: node.diagnostics["descriptors"], default=None)
     if fullest is None:
         return []
-    return _or_else(
+    return or_else(
         found, "at most {descriptors:,} of {descriptors_max:,} are open".format_map(fullest.diagnostics)
     )
 
@@ -401,8 +283,8 @@ def versions(survey: Survey) -> list[Remark]:
         text = f"{next(iter(found))}, with feature level {level} of {FEATURE_LEVEL}"
         holds = "the key /danube-raft/hold-feature-level"
         if level == 1:
-            holds += " or any key below /danube-raft/counters/"
-        step = f"upgrade all members and delete {holds}; the level then rises automatically, or with `danube-raft digest`"
+            holds += " or a key below /danube-raft/counters/"
+        step = f"the level rises automatically once all members are upgraded, unless {holds} exists; a downgrade is then impossible"
         return [Remark(NOTE, text, step)]
     return [Remark(OK, f"{version} on all nodes that answer") for version in found]
 
@@ -458,7 +340,25 @@ def restarts(survey: Survey) -> list[Remark]:
                     else "read its log",
                 )
             )
-    return _or_else(found, f"none in the last {shown_time(RECENT_MS)}") if _diagnosed(survey) else []
+    return or_else(found, f"none in the last {shown_time(RECENT_MS)}") if _diagnosed(survey) else []
+
+
+def jobs(survey: Survey) -> list[Remark]:
+    """Snapshots and digests whose forked process has failed recently."""
+    return [
+        Remark(
+            WARNING,
+            f"{node.name} failed to {work} {shown_time(age_ms)} ago",
+            "its log has the cause; check its memory and its disk",
+        )
+        for node in _diagnosed(survey)
+        for field, work in (
+            ("snapshots_failed_at_ms", "write a snapshot"),
+            ("digests_failed_at_ms", "compute a digest"),
+        )
+        if field in node.diagnostics
+        and (age_ms := node.diagnostics["wall_ms"] - node.diagnostics[field]) < RECENT_MS
+    ]
 
 
 def digests(survey: Survey) -> list[Remark]:
@@ -469,7 +369,7 @@ def digests(survey: Survey) -> list[Remark]:
         Remark(PROBLEM, text, "start all nodes that are down, then run `danube-raft digest`")
         for text in sorted(differences)
     ]
-    return _or_else(found, "the last comparison found no difference") if known else []
+    return or_else(found, "the last comparison found no difference") if known else []
 
 
 def backups(survey: Survey) -> list[Remark]:
@@ -500,7 +400,7 @@ def backups(survey: Survey) -> list[Remark]:
                 "if that stays so, check that backup_dir does not hang",
             )
         ]
-    return _or_else(
+    return or_else(
         found, f"the newest one is {shown_time(min(made)[0])} old, and has {shown_bytes(min(made)[1])}"
     )
 
@@ -518,7 +418,7 @@ def alarms(survey: Survey) -> list[Remark]:
         )
         for member, alarm in max(known, key=lambda status: status.get("applied_index", 0))["alarms"]
     ]
-    return _or_else(found, "none are active")
+    return or_else(found, "none are active")
 
 
 def certificates(survey: Survey) -> list[Remark]:
@@ -541,7 +441,7 @@ def certificates(survey: Survey) -> list[Remark]:
                 when = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(told[field]))
                 text = f"a certificate in {setting} of {node.name} {verb} on {when}"
                 found.append(Remark(level, text, "replace it; the node reloads the file automatically"))
-    return _or_else(found, f"the first expires in {int(min(days)):,} days") if days else found
+    return or_else(found, f"the first expires in {int(min(days)):,} days") if days else found
 
 
 def rights(survey: Survey) -> list[Remark]:
@@ -551,20 +451,20 @@ def rights(survey: Survey) -> list[Remark]:
     return [
         Remark(
             NOTE,
-            "disks, hosts and elections are not checked",
+            "disks, hosts, elections, restarts and etcd ports are not checked",
             "that needs the key of an admin, and nodes newer than 0.1.0",
         )
     ]
 
 
 CHECKS: tuple[Callable[[Survey], list[Remark]], ...] = (
-    nodes, majority, elections, restarts, lag, disk, round_trips, writes, space, memory, descriptors, clocks, versions, learners, digests, backups,
+    majority, nodes, elections, restarts, jobs, lag, disk, round_trips, writes, space, memory, descriptors, clocks, versions, learners, digests, backups,
     alarms, certificates, rights,
 )  # fmt: skip
 
 
 def run_all(survey: Survey) -> list[Result]:
-    """The results of all checks for which the nodes have told enough, the worst first."""
+    """The results of all checks for which the nodes have told enough, the worst first. Quorum loss precedes all other problems."""
     found = [
         Result(check.__name__.replace("_", " "), *verdict) for check in CHECKS for verdict in check(survey)
     ]

@@ -12,7 +12,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, TypeVar
 
 from danube_raft.client.endpoints import Endpoints
@@ -42,6 +42,10 @@ class SeenNode:
     error: str = ""
     silence: str = ""
     """Of a node that does not answer: what its port does. REFUSES, HANGS, UNREACHABLE or UNRESOLVED."""
+    raft_port: str = ""
+    """For a member whose client port refuses connections: the result of connecting to its Raft port, as in `silence`."""
+    advertised_port: str = ""
+    """For a member that responds at another endpoint than it advertises: the result of connecting to the advertised address."""
     is_foreign: bool = False
     """Whether it belongs to another cluster than most of the nodes."""
     answer_ms: float = 0.0
@@ -77,6 +81,16 @@ class Survey:
             (node for node in self.nodes if node.leads), key=lambda node: node.status["term"], default=None
         )
 
+    @property
+    def leader_name(self) -> str:
+        """The leader, even if only its followers respond; empty if no responding node has a leader."""
+        if self.leader is not None:
+            return self.leader.name
+        followers = [node.status for node in self.answering if node.status.get("leader_id")]
+        return (
+            self.name_of(max(followers, key=lambda status: status["term"])["leader_id"]) if followers else ""
+        )
+
     def name_of(self, node_id: int) -> str:
         """A member as people know it."""
         return next(
@@ -103,6 +117,14 @@ def _knock(endpoint: str) -> str:
     except (OSError, ValueError):
         return UNREACHABLE
     return HANGS
+
+
+def _probe_other_port(node: SeenNode) -> None:
+    """Check the member's other address where the endpoint alone would mislead."""
+    if node.silence == REFUSES:
+        node.raft_port = _knock(node.member["raft_addr"])
+    elif node.status and node.endpoint != node.name:
+        node.advertised_port = _knock(node.name)
 
 
 def _mark_foreign(nodes: list[SeenNode]) -> None:
@@ -135,6 +157,9 @@ class Surveyor:
             [row["client_addr"] for row in self._members if row["node_id"] not in by_id], asked
         )
         by_id |= {node.status["node_id"]: node for node in asked.values() if node.status}
+        if any(row["reachable"] and row["node_id"] not in by_id for row in self._members):
+            # The member may have exited just before the survey. The leader has had the time of our timeout to notice.
+            self._refresh_members(Survey(list(asked.values())))
         nodes = []
         for row in sorted(self._members, key=lambda row: row["client_addr"]):
             node = by_id.get(row["node_id"]) or asked[row["client_addr"]]
@@ -143,21 +168,33 @@ class Surveyor:
                     node.endpoint,
                     error=f"node {node.status['node_id']} answers there, and the member is node {row['node_id']}",
                 )
-            node.member = row
-            nodes.append(node)
+            # Several members may advertise one address.
+            nodes.append(replace(node, member=row))
+        if self._wants_diagnostics:
+            at_once(_probe_other_port, nodes)
+        listed = {node.endpoint for node in nodes}
         survey = Survey(
-            nodes
-            + [node for node in asked.values() if node.is_foreign and all(node is not each for each in nodes)]
+            nodes + [node for node in asked.values() if node.is_foreign and node.endpoint not in listed]
         )
         if survey.leader is not None and any(row["kind"] == "learner" for row in self._members):
             with suppress(DanubeRaftError):
                 survey.history = self._store.member_history()
         return survey
 
+    def _refresh_members(self, survey: Survey) -> None:
+        """Update what the leader reports about the known members."""
+        with suppress(DanubeRaftError):
+            leader = survey.leader
+            rows = (leader and self._store.status(leader.endpoint).get("members")) or self._store.members()
+            reachable = {row["node_id"]: row["reachable"] for row in rows}
+            self._members = [row | {"reachable": reachable.get(row["node_id"])} for row in self._members]
+
     def _find_members(self, survey: Survey) -> list[dict[str, Any]]:
         """As the leader knows them, or else as any node does."""
         best = survey.leader or max(
-            survey.answering, key=lambda node: node.status.get("commit_index", 0), default=None
+            survey.answering,
+            key=lambda node: (bool(node.status.get("leader_id")), node.status.get("commit_index", 0)),
+            default=None,
         )
         if best is not None and best.status.get("members") and (best.leads or not best.status["leader_id"]):
             return list(best.status["members"])

@@ -14,19 +14,31 @@ NOT_CAUGHT_UP = "this node has not caught up with a leader since it started: try
 """Why a node refuses a request that needs its newest state or the keys of its users."""
 
 
+def _finding(report: str) -> str:
+    """The first sentence of a report of consensus. The rest advises steps that discard data, which the finding alone does not justify."""
+    return report.partition(". ")[0]
+
+
 def missing(status: Mapping[str, Any]) -> list[str]:
     """Which members a node without a leader waits for."""
     if status.get("leader_id") or not status.get("missing"):
         return []
     reason = f"no leader: waiting for {status['missing']} to answer; a majority of the members must run and reach each other"
-    return [reason, status["lost"]] if status.get("lost") else [reason]
+    if not status.get("lost"):
+        return [reason]
+    return [
+        reason,
+        f"{_finding(status['lost'])}; check whether its data volume is mounted and data_dir is correct",
+    ]
 
 
 def unsound(status: Mapping[str, Any]) -> list[str]:
     """What is wrong although the node may have a leader."""
     reasons = []
     if status.get("other_cluster"):
-        reasons.append(status["other_cluster"])
+        reasons.append(
+            f"{_finding(status['other_cluster'])}; check seed_nodes, which must list the nodes of one cluster only"
+        )
     if status.get("read_only"):
         reasons.append(
             "no space: the disk is full, and the node serves stale and session reads only; make room on the disk, then "

@@ -1,6 +1,7 @@
 """`danube-raft doctor` and `top`: what they make of a real node, and of answers with one fault in them."""
 
 import copy
+import re
 import socket
 import time
 from types import SimpleNamespace
@@ -9,8 +10,9 @@ import pytest
 from real_node import at_newest_level, free_ports, own_node, until
 
 from danube_raft import MetadataStore
-from danube_raft_cli import checks, top
-from danube_raft_cli.survey import HANGS, REFUSES, Survey, Surveyor
+from danube_raft.errors import NoConnection
+from danube_raft_cli import availability, checks, top
+from danube_raft_cli.survey import HANGS, REFUSES, UNREACHABLE, UNRESOLVED, Survey, Surveyor
 
 
 @pytest.fixture(scope="module")
@@ -82,6 +84,22 @@ def test_a_sound_cluster_has_no_trouble(three):
             "etcd_client_ca_file of host2:7750 expires on 1970-01-02",
         ),
         ("diagnostics", {"etcd_reload_error": "mismatch"}, "certificates", "warning", "mismatch"),
+        (
+            "diagnostics",
+            {"etcd_unready": "the etcd port does not listen: x"},
+            "nodes",
+            "problem",
+            "etcd port",
+        ),
+        (
+            "diagnostics",
+            {"snapshots_failed_at_ms": 5, "wall_ms": 10**6, "digests_failed_at_ms": 999_000},
+            "jobs",
+            "warning",
+            "digest",
+        ),
+        ("diagnostics", {"snapshots_failed_at_ms": 999_000, "wall_ms": 10**6}, "jobs", "warning", "snapshot"),
+        ("__dict__", {"advertised_port": REFUSES}, "nodes", "warning", "nothing listens at its advertised"),
         ("status", {"alarms": [[2, "nospace"]], "applied_index": 1 << 40}, "alarms", "problem", "NOSPACE"),
         ("member", {"lag_entries": 5_000}, "lag", "warning", "5,000 entries"),
         ("status", {"version": "9.9"}, "versions", "warning", "9.9 on host2:7750"),
@@ -150,7 +168,7 @@ def test_doctor_tells_a_node_that_has_ended_from_one_that_hangs(run):
     assert done.code == 4
     for line, endpoint, silence in zip(done.out.splitlines(), endpoints, (REFUSES, HANGS), strict=True):
         assert line.startswith("PROBLEM")
-        assert f"{endpoint} does not answer: {checks._SILENCES[silence][0]}" in line
+        assert f"{endpoint} does not answer: {availability._SILENCES[silence][0]}" in line
 
 
 def test_top_names_the_busiest_prefix_and_prints_keys_as_text(tell, live, monkeypatch):
@@ -192,3 +210,95 @@ def test_an_endpoint_of_another_cluster_is_named(run, live, tmp_path):
 def test_a_voter_whose_disk_hangs_does_not_count(three):
     three.nodes[1].diagnostics["sync_waits_ms"] = 10_000
     assert "2 of 3 voters work, 2 must: none may fail" in [each.text for each in troubles(three)]
+
+
+def silence(node, how=REFUSES, raft_port="", reachable=None):
+    node.status, node.diagnostics, node.silence, node.raft_port = {}, {}, how, raft_port
+    node.member["reachable"] = reachable
+
+
+def assert_no_destructive_advice(survey):
+    for each in checks.run_all(survey):
+        assert not re.search(r"recover|remove|delete|move the data|compact", f"{each.text} {each.step}"), each
+
+
+@pytest.mark.parametrize("how", [REFUSES, HANGS, UNREACHABLE, UNRESOLVED])
+@pytest.mark.parametrize("silent", [(1, 2), (0, 1)], ids=["followers", "leader"])
+def test_voters_that_the_leader_reaches_count_and_client_advertise_is_named(three, how, silent):
+    for at in silent:
+        silence(three.nodes[at], how, reachable=True)
+    assert [(each.check, "client_advertise" in each.step) for each in troubles(three)] == [
+        ("nodes", True)
+    ] * 2
+    assert "3 of 3 voters work, 2 must: 1 may fail" in [each.text for each in checks.run_all(three)]
+    assert_no_destructive_advice(three)
+
+
+@pytest.mark.parametrize(
+    ("how", "raft_port", "ending"),
+    [
+        (REFUSES, REFUSES, "nothing can be written"),
+        (REFUSES, HANGS, "from this host; the state of 2 more is unknown"),
+        (UNREACHABLE, "", "from this host; the state of 2 more is unknown"),
+    ],
+)
+def test_quorum_loss_comes_first_and_is_certain_only_if_the_voters_are_down(three, how, raft_port, ending):
+    three.nodes[0].status |= {"role": "candidate", "leader_id": 0}
+    for node in three.nodes[1:]:
+        silence(node, how, raft_port)
+    first = troubles(three)[0]
+    assert (first.check, first.level) == ("majority", "problem")
+    assert first.text.endswith(ending)
+    assert_no_destructive_advice(three)
+
+
+def test_a_follower_with_a_leader_rules_out_quorum_loss(three):
+    for node in three.nodes[:2]:
+        silence(node, UNREACHABLE)
+    (found,) = [each for each in troubles(three) if each.check == "majority"]
+    assert found.level == "warning"
+    assert found.text.endswith("host1:7750 leads")
+
+
+def test_voters_that_respond_without_a_leader_are_no_quorum(three):
+    for node in three.nodes:
+        node.status |= {"role": "candidate", "leader_id": 0}
+    assert troubles(three)[0].text == "3 of 3 voters respond, but they have no leader: nothing can be written"
+
+
+def test_a_member_with_an_open_raft_port_may_wait_for_its_seeds(three):
+    silence(three.nodes[1], raft_port=HANGS, reachable=False)
+    found = troubles(three)[0]
+    assert "its Raft port is open" in found.text
+    assert "waiting for its seed nodes" in found.step
+
+
+def test_an_empty_node_a_foreign_seed_a_learner_and_a_held_level_get_no_destructive_advice(three):
+    three.nodes[1].status |= {
+        "leader_id": 0,
+        "missing": "host3:7650 (node 3)",
+        "lost": "The data of host3:7650 is lost: another, empty node answers there. If a majority has lost its data, run `node recover`",
+        "other_cluster": "the seed node host9:7650 belongs to another cluster (9). Decide which one is right, move the data directories",
+    }
+    three.nodes[2].member["kind"] = "learner"
+    for node in three.nodes:
+        node.status["feature_level"] = 1
+    steps = " ".join(each.step for each in checks.run_all(three))
+    assert all(words in steps for words in ("is mounted", "seed_nodes", "promote", "hold-feature-level"))
+    assert_no_destructive_advice(three)
+
+
+def test_a_member_that_has_just_exited_is_not_blamed_on_client_advertise(three):
+    leader, dead = three.nodes[:2]
+    dead.member["client_addr"], dead.member["raft_addr"] = (f"127.0.0.1:{port}" for port in free_ports(2))
+    leader.member["client_addr"] = leader.endpoint
+    contact = iter([True, False])
+
+    def status(endpoint):
+        if endpoint != leader.endpoint:
+            raise NoConnection("refused")
+        return leader.status | {"members": [leader.member, dead.member | {"reachable": next(contact)}]}
+
+    store = SimpleNamespace(status=status, diagnostics=lambda _: leader.diagnostics)
+    (found,) = availability.nodes(Surveyor(store, leader.endpoint).take())
+    assert found.text.endswith("its client port and its Raft port refuse connections")
