@@ -24,7 +24,6 @@ from __future__ import annotations
 
 import base64
 import os
-import pwd
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
@@ -36,6 +35,7 @@ from danube_raft.storage.durable_mark import Mark, MarkFile
 from danube_raft.storage.entry_format import newer_format
 from danube_raft.storage.files import DISK, make_private
 from danube_raft.storage.held_dir import HeldDir
+from danube_raft.storage.ownership import is_shared
 from danube_raft.storage.set_aside import NAME as SET_ASIDE
 from danube_raft.storage.set_aside import UNFINISHED, set_aside
 from danube_raft.wire.entry import Configuration, Founding, pack_configuration
@@ -79,8 +79,6 @@ _FIRST = frozenset(
     ("format.json", "identity.json", "boot_epoch.json", durable_mark.NAME, RECOVERED, RECOVERED_UNFINISHED)
 )
 """A node creates one of these before it creates anything but the lock. So without them, a directory `log` is not its own."""
-_SYSTEM = frozenset(map(Path, ("/", "/usr", "/usr/local", "/var")))
-"""These directories, and those directly in them, are for everybody."""
 _FORMAT_WAY_OUT = (
     "put the file back from a copy, or move everything out of the directory and start the node again: it joins its "
     "cluster as a new member"
@@ -349,17 +347,8 @@ class DataDir(HeldDir):
             raise ConfigInvalid(
                 f"data_dir = {str(self.path)!r} has {foreign[0]!r}, but is not the directory of a node: choose one for this node alone"
             )
-        if names <= _OWN and not self._is_shared():
+        if names <= _OWN and not is_shared(self.path):
             make_private(self.path)
         for name in names & {"log", SNAPSHOTS_DIR, SET_ASIDE}:
             make_private(self.path / name)
         return os.open(self.path / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
-
-    def _is_shared(self) -> bool:
-        """Whether the directory belongs to the system, or is somebody's home."""
-        place = self.path.resolve()
-        if place in _SYSTEM or place.parent in _SYSTEM:
-            return True
-        with suppress(KeyError):  # in a container, users often have no name
-            return place == Path(pwd.getpwuid(place.stat().st_uid).pw_dir)
-        return False

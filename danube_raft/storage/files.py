@@ -15,9 +15,10 @@ from pathlib import Path
 from typing import IO, Literal, Protocol
 
 from danube_raft.errors import DiskFailed, DiskFull
+from danube_raft.storage.ownership import wrong_owner
 
 _FULL = (errno.ENOSPC, errno.EDQUOT)
-_FORBIDDEN = (errno.EACCES, errno.EPERM)
+FORBIDDEN = (errno.EACCES, errno.EPERM)
 CHECK_DISK = "check the disk and its free space"
 CHECK_OWNER = "run this as the owner of the files, or give them to this user (chown)"
 """An operator who has run a command as root may have left files that the node cannot open."""
@@ -28,9 +29,15 @@ def disk_failed(error: OSError, said: str) -> DiskFailed:
     return DiskFull(said) if error.errno in _FULL else DiskFailed(said)
 
 
+def check_owner(path: str | Path | None) -> str:
+    """The remedy for a permission error at `path`, preceded by the wrong owner if that is the cause."""
+    cause = wrong_owner(Path(path)) if isinstance(path, str | Path) else ""
+    return f"{cause}; {CHECK_OWNER}" if cause else CHECK_OWNER
+
+
 def trouble(error: OSError) -> str:
     """What the system reports, and what to do about it: the end of an error's text."""
-    way_out = CHECK_OWNER if error.errno in _FORBIDDEN else CHECK_DISK
+    way_out = check_owner(error.filename) if error.errno in FORBIDDEN else CHECK_DISK
     return f"{error.strerror or error}; {way_out}"
 
 

@@ -14,6 +14,7 @@ import errno
 import fcntl
 import json
 import os
+import shlex
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -24,7 +25,8 @@ from zlib import crc32
 import psutil
 
 from danube_raft.errors import ConfigInvalid, Corrupt, DataDirInUse, DiskFull
-from danube_raft.storage.files import CHECK_DISK, CHECK_OWNER, DISK, disk_failed
+from danube_raft.storage.files import CHECK_DISK, CHECK_OWNER, DISK, FORBIDDEN, disk_failed
+from danube_raft.storage.ownership import foreign_obstacle, is_shared, user_name, wrong_owner
 
 SMALL_FILE_MAX_BYTES = 16384
 """Maximum size of a small file; the configuration fits in as base64."""
@@ -32,6 +34,7 @@ LOCK_POLL_MS = 20
 START_TOLERANCE_S = 2.0
 """If the start time of a process differs by more from the one in the lock, the system has reused the holder's pid."""
 
+_CHOOSE_ANOTHER = "choose a directory that this user can write to"
 _MISUSE = frozenset(
     (
         errno.EACCES,
@@ -161,9 +164,22 @@ class HeldDir:
             # If a node has run here, the directory was writable: the file system has turned read-only after an error.
             turned = error.errno == errno.EROFS and used
             if error.errno in _MISUSE and not turned:
-                way_out = CHECK_OWNER if used else "choose a directory that this user can write to"
+                way_out = self._ownership_advice(error) or (CHECK_OWNER if used else _CHOOSE_ANOTHER)
                 raise ConfigInvalid(f"{said}; {way_out}") from None
             raise disk_failed(error, f"{said}; {CHECK_DISK}") from None
+
+    def _ownership_advice(self, error: OSError) -> str:
+        """The wrong owner that has caused `error`, and the remedy; empty if the error has another cause."""
+        path = Path(error.filename) if isinstance(error.filename, str | Path) else self.path
+        obstacle = foreign_obstacle(path) if error.errno in FORBIDDEN else None
+        if obstacle is None:
+            return ""
+        cause, user, quoted = wrong_owner(path), user_name(os.geteuid()), shlex.quote(str(self.path))
+        if obstacle.is_relative_to(self.path) and not is_shared(self.path):
+            return f"{cause}; if the node runs as user {user}, run `chown -R {user} {quoted}` as root; otherwise run this as the node's user"
+        if obstacle in self.path.parents and os.access(obstacle, os.X_OK, effective_ids=True):
+            return f"{cause}; create the directory as root with `install -d -o {user} -m 0700 {quoted}`, or {_CHOOSE_ANOTHER}"
+        return f"{cause}; {_CHOOSE_ANOTHER}"
 
 
 class _Fields(dict[str, Any]):

@@ -7,6 +7,8 @@
 The rename of `recovered.tmp` to `recovered` decides. If `recover` is interrupted before it, the old files are untouched, and the
 next `recover` begins again. If it is interrupted later, the next one moves the rest. Meanwhile no node starts on the directory
 (`data_dir.py`).
+
+If root runs `recover`, the new files get the owner of the directory, so that the node can open them.
 """
 
 from __future__ import annotations
@@ -20,6 +22,7 @@ from danube_raft.errors import ConfigInvalid
 from danube_raft.storage import durable_mark, set_aside
 from danube_raft.storage.data_dir import RECOVERED, RECOVERED_UNFINISHED, DataDir
 from danube_raft.storage.files import sync_directory
+from danube_raft.storage.ownership import inherit_owner
 
 _IGNORED = frozenset(("lock", "lost+found", RECOVERED_UNFINISHED))
 """What an empty directory may have."""
@@ -41,6 +44,8 @@ class RecoveredDir(DataDir):
             self._check_names(empty)
             descriptor = self._open_lock()
         with self._locked(descriptor):
+            with self._disk("set the owner of its lock"):
+                inherit_owner(self.path / "lock")
             self._describe_holder(0)
             finished = (self.path / RECOVERED).is_dir()
             if finished:
@@ -61,6 +66,7 @@ class RecoveredDir(DataDir):
             yield new
             with self._disk("replace its files"):
                 (new / "lock").unlink(missing_ok=True)
+                inherit_owner(new)
                 sync_directory(new)
                 _move(new, self.path / RECOVERED)
         finally:
@@ -89,6 +95,7 @@ class RecoveredDir(DataDir):
             # If all were moved before a crash, the directory for them has yet to get its name.
             if old or (self.path / set_aside.UNFINISHED).exists():
                 set_aside.set_aside(self.path, old)
+                inherit_owner(self.path / set_aside.NAME)
             for name in names:
                 _move(new / name, self.path / name)
             new.rmdir()

@@ -7,6 +7,7 @@ methods in memory, where the disk can lose and refuse writes.
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Callable, Generator
 from pathlib import Path
 
@@ -15,7 +16,7 @@ from rocksdict import Rdict, WriteBatch
 
 from danube_raft.errors import Corrupt, DataDirInUse, DiskFailed, DiskFull, Fatal
 from danube_raft.storage import library_records
-from danube_raft.storage.files import CHECK_DISK, CHECK_OWNER, DISK, disk_failed, trouble
+from danube_raft.storage.files import CHECK_DISK, DISK, check_owner, disk_failed, trouble
 from danube_raft.storage.log_options import log_options
 from danube_raft.storage.set_aside import set_aside
 
@@ -139,12 +140,15 @@ class RocksDatabase:
         said = f"cannot {doing} in {self.path}: {' '.join(text.split())}"
         if "No space" in text or "quota exceeded" in text:
             return DiskFull(f"{said}; make room on that disk")
-        if "/LOCK:" in text:
+        if "/LOCK:" in text and "Permission denied" not in text:
             return DataDirInUse(f"{said}; another process has the log open: stop it")
         # A missing file stays missing: another start would not help. So this is damage.
         if text.startswith("Corruption:") or "No such file" in text:
             return Corrupt(f"{said}")
-        way_out = CHECK_OWNER if "Permission denied" in text else CHECK_DISK
+        way_out = CHECK_DISK
+        if "Permission denied" in text:
+            file = re.search(r"/([^/]+): Permission denied", text)
+            way_out = check_owner(self.path / file[1] if file and file[1] != self.path.name else self.path)
         return DiskFailed(f"{said}; {way_out}")
 
     def set_aside(self) -> None:

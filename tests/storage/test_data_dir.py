@@ -20,7 +20,7 @@ from zlib import crc32
 import pytest
 
 from danube_raft.errors import ConfigInvalid, Corrupt, DataDirInUse, DiskFailed, DiskFull, NewerFormat
-from danube_raft.storage import data_dir
+from danube_raft.storage import ownership
 from danube_raft.storage.data_dir import NODE_ID_LIMIT, DataDir
 from danube_raft.storage.durable_mark import Mark, MarkFile, slots_of
 from danube_raft.storage.files import Files
@@ -89,10 +89,10 @@ def test_a_directory_that_others_use_keeps_its_mode_and_the_node_its_secrets(pat
 def test_an_empty_directory_of_the_system_or_a_home_keeps_its_mode(path, monkeypatch):
     path.mkdir(parents=True)
     path.chmod(0o755)
-    monkeypatch.setattr(data_dir, "_SYSTEM", {path.parent.resolve()})
+    monkeypatch.setattr(ownership, "_SYSTEM", {path.parent.resolve()})
     taken(path).release()
     assert stat.S_IMODE(path.stat().st_mode) == 0o755
-    monkeypatch.setattr(data_dir, "_SYSTEM", set())
+    monkeypatch.setattr(ownership, "_SYSTEM", set())
     owner = pwd.getpwuid(os.getuid())
     monkeypatch.setattr(pwd, "getpwuid", lambda _: pwd.struct_passwd((*owner[:5], str(path.resolve()), "")))
     taken(path).release()
