@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shlex
 import sys
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
@@ -90,9 +91,9 @@ def recover(
         typer.Option(
             "--from",
             metavar="SNAPSHOT",
-            exists=True,
             dir_okay=False,
-            help="Start from a snapshot of danube-raft or etcd, or from etcd's member/snap/db. The data directory must be new or empty.",
+            readable=False,
+            help="Start from a snapshot of danube-raft or etcd, or from etcd's member/snap/db; `-` reads stdin. The data directory must be new or empty.",
         ),
     ] = None,
     yes: Annotated[
@@ -115,8 +116,9 @@ def recover(
 ) -> None:
     """Start a new cluster after quorum loss, or from etcd.
 
-    It begins with what the data directory of a stopped node holds, or with a saved snapshot. The command shows what that is,
-    and asks for the node id before it changes anything. Use the settings with which the node is started.
+    The new cluster starts from the data directory of a stopped node, or from a snapshot. The command summarizes that state, with
+    the users and credentials that become valid again, and asks for the node id before it replaces a node's data. Run it with the
+    node's settings and as the node's user.
     """
     node = _settings_of_node(given)
     _warn_of_unread_variables()
@@ -151,8 +153,10 @@ def _read(snapshot: Path, skip_unsupported: bool, bump_revision: bool) -> Left:
     from danube_raft.errors import InvalidArgument
     from danube_raft.offline.recover import read_snapshot
 
-    with ProgressBar("reading the snapshot"):
-        left = read_snapshot(snapshot, bump_revision)
+    from .snapshot import snapshot_path
+
+    with snapshot_path(snapshot) as whole, ProgressBar("reading the snapshot"):
+        left = read_snapshot(whole, bump_revision)
     if left.left_out and not skip_unsupported:
         for text in left.left_out:
             warn(printable(f"unsupported: {text}"))
@@ -167,6 +171,7 @@ def _recover(node: Config, left: Left | None, yes: str | None) -> None:
     import secrets
 
     from danube_raft.offline.recover import begin_cluster, read_data_dir
+    from danube_raft.storage.ownership import ROOT
     from danube_raft.storage.recovered_dir import RecoveredDir
 
     directory = RecoveredDir(node.data_dir)
@@ -191,6 +196,11 @@ def _recover(node: Config, left: Left | None, yes: str | None) -> None:
     )
     if (directory.path / "set-aside").exists():
         line(f"the old files are in {directory.path / 'set-aside'}")
+    if (directory.path / "identity.json").stat().st_uid == ROOT:
+        line(
+            "the files are owned by root: if the node runs as another user, first run "
+            f"`chown -R USER {shlex.quote(str(directory.path))}`"
+        )
     line("next: 1. start this node")
     line(
         "      2. on each other host, move the old data directory away and start the node: it logs the command that adds it"

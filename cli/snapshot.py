@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import sys
+from collections.abc import Iterator
 from dataclasses import replace
 from itertools import zip_longest
 from pathlib import Path
@@ -16,7 +17,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from .options import Settings, command_group, duration_ms, time_option, with_settings
-from .output import printable, show_fields, warn
+from .output import Format, printable, show_fields, warn
 from .progress import ProgressBar
 
 if TYPE_CHECKING:
@@ -26,7 +27,9 @@ app = command_group("snapshot", "Back up a cluster, check a backup.")
 
 SavedFile = Annotated[
     Path,
-    typer.Argument(metavar="FILE", dir_okay=False, help="File with a saved snapshot; `-` reads stdin."),
+    typer.Argument(
+        metavar="FILE", dir_okay=False, readable=False, help="File with a saved snapshot; `-` reads stdin."
+    ),
 ]
 
 
@@ -98,13 +101,40 @@ def _save(settings: Settings, file: Path, wait_ms: int) -> tuple[str, SnapshotMe
 @app.command()
 @with_settings("output")
 def status(settings: Settings, file: SavedFile) -> None:
-    """Verify a snapshot of danube-raft or etcd, and summarize it. Exit code 11 if it is corrupt."""
+    """Verify a snapshot of danube-raft or etcd, and summarize it. Exit code 11 if it is corrupt.
+
+    `time` is the time of the snapshot's last entry. If the snapshot does not record it, `not_before` may show a lower bound.
+    """
     from danube_raft.offline.saved_snapshot import load_any
 
-    from .stream import read
-
-    with read(file) as whole, ProgressBar("checking the snapshot", 100) as progress:
+    with snapshot_path(file) as whole, ProgressBar("checking the snapshot", 100) as progress:
         found = load_any(whole, report=progress.reach)
     for text in (*found.warnings, *[f"unsupported: {each}" for each in found.unsupported]):
         warn(printable(text))
-    show_fields(found.summary(), settings.format())
+    fields, how = found.summary(), settings.format()
+    if how is not Format.JSON:
+        fields["time"] = fields["time"] or "unknown"
+    show_fields(fields, how)
+
+
+@contextlib.contextmanager
+def snapshot_path(file: Path) -> Iterator[Path]:
+    """The path from which to read the snapshot `file`, which may be a pipe or `-`.
+
+    Raises typer.BadParameter if the file is missing or this user may not read it, and DiskFailed.
+    """
+    from danube_raft.storage.files import guarded
+    from danube_raft.storage.ownership import wrong_owner
+
+    from .stream import read
+
+    with guarded(file, "read"):
+        try:
+            with read(file) as whole:
+                whole.open("rb").close()
+                yield whole
+        except PermissionError as error:
+            cause = wrong_owner(file) or error.strerror
+            raise typer.BadParameter(
+                f"cannot read {file}: {cause}. Pass `-` as the file name, and redirect stdin from the file as its owner"
+            ) from None

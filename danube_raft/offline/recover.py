@@ -12,16 +12,19 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import closing
-from datetime import UTC, datetime
 from pathlib import Path
 from typing import NamedTuple
 
 from danube_raft.errors import Corrupt
+from danube_raft.etcd_file.buckets import shown
+from danube_raft.kv.accounts import NO_END, Account, Permission
 from danube_raft.kv.machine import Machine
-from danube_raft.kv.record import VALUE, successor
+from danube_raft.kv.record import CREATED_AT_MS, VALUE, successor
 from danube_raft.kv.relocation import STEP, relocate
 from danube_raft.kv.snapshot import encode
-from danube_raft.offline.saved_snapshot import load, load_any
+from danube_raft.kv.users import User, Users
+from danube_raft.offline.saved_snapshot import LoadedSnapshot, load, load_any
+from danube_raft.offline.state_time import StateTime
 from danube_raft.storage import durable_mark, snapshot_file
 from danube_raft.storage.auth_marker import AuthMarker
 from danube_raft.storage.data_dir import NODE_ID_LIMIT, SNAPSHOTS_DIR, DataDir, SavedIdentity
@@ -32,7 +35,7 @@ from danube_raft.storage.log_store import RocksLogStore
 from danube_raft.storage.mark_keeper import MarkKeeper
 from danube_raft.storage.recovered_dir import RecoveredDir
 from danube_raft.storage.recovery import Beginning, Point
-from danube_raft.storage.snapshot_file import NAME, SnapshotMeta
+from danube_raft.storage.snapshot_file import NAME
 from danube_raft.storage.snapshots import SnapshotDir
 from danube_raft.wire import local
 from danube_raft.wire.arguments import COUNTERS
@@ -41,19 +44,21 @@ from danube_raft.wire.entry import VOTER, Configuration, Founding, HardState, Me
 from danube_raft.wire.limits import MAX_INTEGER
 
 _OTHER_WAYS = "Use the data directory of another node, or a snapshot (--from)"
+_ACCESS_WARNING = (
+    "warning: the new cluster accepts the access keys and passwords that these users had in this state, and grants these permissions, "
+    "even if they were removed or replaced later. Repeat those changes after the node has started"
+)
 
 
 class Left(NamedTuple):
     """What is left of a cluster: the state after the entry at `point`.
 
-    `wall_ms` is the time of that entry, or, if only a snapshot has it, the time of the file. `left_out` names what could
-    not be used.
+    `left_out` names what could not be used.
     """
 
     machine: Machine
     point: Point
-    wall_ms: int
-    in_log: bool = False
+    time: StateTime
     left_out: tuple[str, ...] = ()
     warnings: tuple[str, ...] = ()
     keeps_revisions: bool = False
@@ -61,30 +66,65 @@ class Left(NamedTuple):
 
     def describe(self) -> list[str]:
         """Describe the state for an operator who has to decide whether it is good enough."""
-        time = datetime.fromtimestamp(self.wall_ms // 1000, UTC)
         return [
             f"last entry: {self.point.index} of term {self.point.term}",
-            f"time of {'that entry' if self.in_log else 'the snapshot'}: {time:%Y-%m-%d %H:%M:%S} UTC",
+            f"time of that entry: {self.time.describe()}",
             f"revision: {self.machine.revision}",
             f"keys: {len(self.machine.history.records)}",
+            *_describe_access(self.machine.users),
             *[f"left out: {text}" for text in self.left_out],
             *[f"warning: {text}" for text in self.warnings],
         ]
 
 
+def _describe_access(users: Users) -> list[str]:
+    """List all users and roles, without password hashes and token secrets.
+
+    A recovery undoes every later revocation. The list is complete because the state cannot show what was revoked after it.
+    """
+    accounts, names = users.accounts, users.names()
+    lines = [f"users: {len(names)}"]
+    for name in names:
+        details = _describe_user(users.by_name.get(name, User()), accounts.by_name.get(name, Account()))
+        lines.append(f"  {name}: {details}")
+    if accounts.roles:
+        lines.append(f"roles: {len(accounts.roles)}")
+    for role, permissions in sorted(accounts.roles.items()):
+        lines.append(f"  {role}: {'; '.join(map(_describe_permission, permissions)) or 'no permissions'}")
+    lines.append(f"auth enabled: {'yes' if accounts.is_enabled else 'no'}")
+    return [*lines, _ACCESS_WARNING] if names or accounts.roles else lines
+
+
+def _describe_user(user: User, account: Account) -> str:
+    parts = [f"access keys {', '.join(sorted(user.keys))}" if user.keys else "no access key"]
+    if account.password_hash:
+        parts.append("password")
+    if user.admin:
+        parts.append("admin")
+    lists = {"roles": account.roles, "read": user.read, "write": user.write}
+    return "; ".join(parts + [f"{label} {', '.join(items)}" for label, items in lists.items() if items])
+
+
+def _describe_permission(permission: Permission) -> str:
+    key, range_end, access = permission
+    if not range_end:
+        return f"{access} {shown(key)}"
+    return f"{access} from {shown(key)}" + ("" if range_end == NO_END else f" to {shown(range_end)}")
+
+
 def read_snapshot(file: Path, bump_revision: bool = False) -> Left:
     """Read a snapshot of danube-raft or etcd. With `bump_revision`, etcd's revisions are not continued. Raises the errors of `load_any`."""
     loaded = load_any(file)
-    return _left_by(file, loaded.meta, loaded.machine)._replace(
+    return _left_by(loaded)._replace(
         left_out=loaded.unsupported,
         warnings=loaded.warnings,
         keeps_revisions=loaded.is_from_etcd and not bump_revision,
     )
 
 
-def _left_by(file: Path, meta: SnapshotMeta, machine: Machine) -> Left:
-    written_ms = file.stat().st_mtime_ns // 1_000_000
-    return Left(machine, Point(meta.index, meta.term, meta.chain), written_ms)
+def _left_by(loaded: LoadedSnapshot) -> Left:
+    meta = loaded.meta
+    return Left(loaded.machine, Point(meta.index, meta.term, meta.chain), loaded.time())
 
 
 def read_data_dir(path: Path, node: SavedIdentity | None) -> Left:
@@ -95,12 +135,12 @@ def read_data_dir(path: Path, node: SavedIdentity | None) -> Left:
     if node is None:
         raise Corrupt(f"{path} does not show to which node and cluster it belongs. {_OTHER_WAYS}")
     left_out: list[str] = []
-    machine, point, wall_ms, in_log, *_ = _newest_snapshot(path / SNAPSHOTS_DIR, node.cluster_id, left_out)
+    machine, point, time, *_ = _newest_snapshot(path / SNAPSHOTS_DIR, node.cluster_id, left_out)
     if (path / "log").is_dir():
         try:
             for entry, place in entries_after(path / "log", point):
                 machine.apply(entry)
-                point, wall_ms, in_log = place, entry.wall_ms, True
+                point, time = place, time.after(entry.wall_ms)
         except Corrupt as error:
             left_out.append(f"{error.message}; so the log is used up to entry {point.index}")
     mark = MarkFile(path / durable_mark.NAME).known()
@@ -109,7 +149,7 @@ def read_data_dir(path: Path, node: SavedIdentity | None) -> Left:
     if not point.index:
         reasons = "; ".join(["", *left_out])
         raise Corrupt(f"{path} holds no state to begin with{reasons}. {_OTHER_WAYS}")
-    return Left(machine, point, wall_ms, in_log, tuple(left_out))
+    return Left(machine, point, time, tuple(left_out))
 
 
 def _newest_snapshot(directory: Path, cluster_id: int, left_out: list[str]) -> Left:
@@ -118,10 +158,10 @@ def _newest_snapshot(directory: Path, cluster_id: int, left_out: list[str]) -> L
         names = [file.name for file in directory.iterdir()] if directory.is_dir() else []
     for name in sorted(filter(NAME.fullmatch, names), reverse=True):
         try:
-            return _left_by(directory / name, *load(directory / name, cluster_id))
+            return _left_by(LoadedSnapshot(*load(directory / name, cluster_id)))
         except Corrupt as error:
             left_out.append(error.message)
-    return Left(Machine(), Point(), 0)
+    return Left(Machine(), Point(), StateTime())
 
 
 def begin_cluster(
@@ -145,10 +185,10 @@ def begin_cluster(
             members = pack_configuration(
                 Configuration((Member(node_id, VOTER, raft_address, client_address, key),))
             )
-            new.promise(Founding(cluster_id, node_id, members, left.wall_ms))
+            new.promise(Founding(cluster_id, node_id, members, left.time.wall_ms))
             identity = new.join_cluster(cluster_id)
             if left.keeps_revisions:
-                _take_over(left.machine, members, left.wall_ms)
+                _take_over(left.machine, members)
             else:
                 relocate(left.machine, members)
             _write_snapshot(path, left, cluster_id)
@@ -158,7 +198,7 @@ def begin_cluster(
             new.release()
 
 
-def _take_over(machine: Machine, configuration: bytes, wall_ms: int) -> None:
+def _take_over(machine: Machine, configuration: bytes) -> None:
     """Continue the revisions of an etcd cluster.
 
     If etcd was itself restored from a snapshot of danube-raft, the original cluster may have issued more ids after that snapshot. Counters and
@@ -170,7 +210,7 @@ def _take_over(machine: Machine, configuration: bytes, wall_ms: int) -> None:
         if machine.reserved.covers(history, key):
             old = history.records[key]
             last_id = min(int(old[VALUE] or 0) + STEP, MAX_INTEGER)
-            history.put(old, successor(old, key, b"%d" % last_id, revision, 0, wall_ms))
+            history.put(old, successor(old, key, b"%d" % last_id, revision, 0, old[CREATED_AT_MS]))
     machine.leases.next_id += STEP
     machine.configuration = configuration
 

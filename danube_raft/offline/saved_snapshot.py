@@ -21,6 +21,7 @@ from danube_raft.etcd_file.reader import read_etcd_file
 from danube_raft.kv.collector import collector_paused
 from danube_raft.kv.machine import Machine
 from danube_raft.kv.restorer import restore
+from danube_raft.offline.state_time import StateTime, time_of
 from danube_raft.storage import snapshot_file
 from danube_raft.storage.files import guarded
 from danube_raft.storage.snapshot_file import SnapshotMeta
@@ -44,9 +45,13 @@ class LoadedSnapshot(NamedTuple):
         """Whether etcd wrote the file. A node writes the same format for `etcdctl snapshot save`."""
         return self.has_etcd_format and not self.meta.cluster_id
 
+    def time(self) -> StateTime:
+        """The time of the last entry, as far as the content shows it. etcd records no time."""
+        return StateTime() if self.is_from_etcd else time_of(self.machine, members(self.machine))
+
     def summary(self) -> dict[str, Any]:
-        """The result of `summary`, with additional fields for etcd's format."""
-        fields = summary(self.meta, self.machine)
+        """The time and the result of `summary`, with additional fields for etcd's format."""
+        fields = summary(self.meta, self.machine) | self.time().fields()
         if self.has_etcd_format:
             users = self.machine.users
             fields |= {

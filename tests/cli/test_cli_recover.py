@@ -311,3 +311,8 @@ def identity_of_a_start(path):
         return identity(path).node_id
     except Corrupt:
         return 0
+
+
+def test_files_that_remain_owned_by_root_are_reported(run, backup, tmp_path):
+    done = run("node", "recover", "--from", str(backup), "--data-dir", str(tmp_path / "data"))
+    assert (f"`chown -R USER {tmp_path / 'data'}`" in done.out) == (os.geteuid() == 0)
