@@ -8,7 +8,7 @@
 #   docker build --file Containerfile --tag registry.example.com/danube-raft .
 #   docker push registry.example.com/danube-raft
 #
-# Before you apply this, make the keys, and keep admin.key for yourself:
+# Before you apply this, generate the keys. Keep admin.key for yourself, and a copy of cluster.key with your backups:
 #   danube-raft key new
 #   kubectl create secret generic danube-raft --from-file=cluster.key
 #
@@ -59,6 +59,12 @@ spec:
             allowPrivilegeEscalation: false
             capabilities: {drop: [ALL]}
             readOnlyRootFilesystem: true # the node writes to its volume only
+          # For a million keys with values of 256 bytes, and 500 puts per second that arrive one by one (docs/performance.md, "What a node
+          # needs"). Memory is twice the size of the keys plus 300 MiB, rounded up; a full store needs 6Gi.
+          # There is no CPU limit, because throttling delays heartbeats and can cause elections.
+          resources:
+            requests: {cpu: 500m, memory: 2Gi}
+            limits: {memory: 2Gi}
           env:
             - name: POD
               valueFrom: {fieldRef: {fieldPath: metadata.name}}

@@ -3,12 +3,14 @@
 `tests/process/test_containers.py` runs nodes with its settings.
 """
 
+import re
 from pathlib import Path
 
 import pytest
 import yaml
 
-EXAMPLE = Path(__file__).parents[1] / "examples" / "kubernetes.yaml"
+ROOT = Path(__file__).parents[1]
+EXAMPLE = ROOT / "examples" / "kubernetes.yaml"
 
 ALLOWED_VOLUMES = {
     "configMap", "csi", "downwardAPI", "emptyDir", "ephemeral", "persistentVolumeClaim", "projected", "secret",
@@ -66,3 +68,30 @@ def test_the_node_may_write_to_its_volume_and_read_its_key(pod):
     (keys,) = [volume["secret"] for volume in pod["volumes"] if volume["name"] == "keys"]
     assert pod["securityContext"]["fsGroup"] == pod["securityContext"]["runAsGroup"]
     assert keys["defaultMode"] == 0o440
+
+
+def test_the_memory_is_reserved_and_covers_a_million_keys_and_the_cpu_is_not_throttled(pod):
+    (container,) = pod["containers"]
+    requests, limits = container["resources"]["requests"], container["resources"]["limits"]
+    documented = re.search(r"([\d.]+) GiB for a million", (ROOT / "docs" / "performance.md").read_text())
+    assert float(requests["memory"].removesuffix("Gi")) >= float(documented[1])
+    assert limits == {"memory": requests["memory"]}
+    assert "cpu" in requests
+
+
+def test_the_recovery_pod_has_the_user_settings_and_volume_of_the_first_pod(objects, pod):
+    recovery = yaml.safe_load(EXAMPLE.with_name("kubernetes-recover.yaml").read_text())
+    assert "labels" not in recovery["metadata"], "the Service must not select it"
+    spec = recovery["spec"]
+    (node,), (container,) = pod["containers"], spec["containers"]
+    assert spec["securityContext"] == pod["securityContext"]
+    for field in ("image", "securityContext", "resources"):
+        assert container[field] == node[field]
+    settings = [each for each in node["env"] if "value" in each]
+    assert container["env"] == [
+        each | {"value": each["value"].replace("$(POD)", "danube-raft-0")} for each in settings
+    ]
+    assert container["volumeMounts"] == [*node["volumeMounts"], {"name": "tmp", "mountPath": "/tmp"}]
+    (claim,) = [each["metadata"]["name"] for each in objects["StatefulSet"]["volumeClaimTemplates"]]
+    data = {"name": claim, "persistentVolumeClaim": {"claimName": f"{claim}-danube-raft-0"}}
+    assert spec["volumes"] == [data, *pod["volumes"], {"name": "tmp", "emptyDir": {}}]

@@ -1,0 +1,50 @@
+# A temporary pod in which to run `danube-raft node recover` on the volume of danube-raft-0. docs/recover.md has the steps.
+#
+# The pod has the user, the cluster key and the addresses of that pod in kubernetes.yaml. It lacks the label `app: danube-raft`, because the
+# Service must not send clients to it. Use the same `image:` as there.
+apiVersion: v1
+kind: Pod
+metadata:
+  name: danube-raft-recover
+spec:
+  restartPolicy: Never
+  terminationGracePeriodSeconds: 1 # as process 1, `sleep` ignores SIGTERM
+  securityContext:
+    runAsNonRoot: true
+    runAsUser: 1000
+    runAsGroup: 1000
+    fsGroup: 1000
+    fsGroupChangePolicy: OnRootMismatch
+    seccompProfile: {type: RuntimeDefault}
+  containers:
+    - name: recover
+      image: registry.example.com/danube-raft
+      command: [sleep, infinity]
+      securityContext:
+        allowPrivilegeEscalation: false
+        capabilities: {drop: [ALL]}
+        readOnlyRootFilesystem: true
+      resources: # the command loads the whole state into memory, as a node does
+        requests: {cpu: 500m, memory: 2Gi}
+        limits: {memory: 2Gi}
+      env:
+        - {name: DANUBE_RAFT_DATA_DIR, value: /data/node}
+        - {name: DANUBE_RAFT_RAFT_LISTEN, value: "0.0.0.0:7650"}
+        - {name: DANUBE_RAFT_RAFT_ADVERTISE, value: "danube-raft-0.danube-raft:7650"}
+        - {name: DANUBE_RAFT_CLIENT_LISTEN, value: "0.0.0.0:7750"}
+        - {name: DANUBE_RAFT_CLIENT_ADVERTISE, value: "danube-raft-0.danube-raft:7750"}
+        - {name: DANUBE_RAFT_HEALTH_LISTEN, value: "0.0.0.0:7850"}
+        - name: DANUBE_RAFT_SEED_NODES
+          value: danube-raft-0.danube-raft:7650,danube-raft-1.danube-raft:7650,danube-raft-2.danube-raft:7650
+        - {name: DANUBE_RAFT_CLUSTER_KEY_FILE, value: /keys/cluster.key}
+      volumeMounts:
+        - {name: data, mountPath: /data}
+        - {name: keys, mountPath: /keys, readOnly: true}
+        - {name: tmp, mountPath: /tmp} # `--from -` buffers the backup here
+  volumes:
+    - name: data
+      persistentVolumeClaim: {claimName: data-danube-raft-0}
+    - name: keys
+      secret: {secretName: danube-raft, defaultMode: 0440}
+    - name: tmp
+      emptyDir: {}

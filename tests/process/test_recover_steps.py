@@ -1,0 +1,81 @@
+"""The restore steps of docs/recover.md, run by root for a node that has its own user, as docs/deployment.md sets it up."""
+
+import os
+import re
+import shutil
+import subprocess
+import sys
+import textwrap
+from pathlib import Path
+
+import pytest
+from other_user import USER, needs_root, public_directory
+from real_node import RealNode, at_newest_level
+
+PAGE = Path(__file__).parents[2] / "docs" / "recover.md"
+AS_USER = ("setpriv", f"--reuid={USER.pw_uid}", f"--regid={USER.pw_gid}", "--clear-groups")
+
+pytestmark = [
+    pytest.mark.process,
+    needs_root,
+    pytest.mark.skipif(not shutil.which("runuser") or not shutil.which("setpriv"), reason="needs util-linux"),
+]
+
+
+class Service(RealNode):
+    """A node that runs as USER."""
+
+    def command(self, *arguments):
+        return [*AS_USER, *super().command(*arguments)]
+
+
+@pytest.fixture
+def place():
+    with public_directory() as directory:
+        yield directory
+
+
+def steps(node, config):
+    """The page's commands, with this test's user and paths. The test starts and stops the node in place of systemd."""
+    pattern = rf"```sh not run: tests/process/{Path(__file__).name} does it\n(.*?) *```"
+    code = textwrap.dedent("".join(re.findall(pattern, PAGE.read_text(), re.DOTALL)))
+    for written, here in {
+        "/var/lib/danube-raft": node.data_dir,
+        "/etc/danube-raft.yaml": config,
+        "-o danube-raft -g danube-raft": f"-o {USER.pw_name} -g {USER.pw_gid}",
+        "-u danube-raft -- danube-raft": f"-u {USER.pw_name} -- {sys.executable} -m danube_raft_cli",
+        "systemctl": "true",
+    }.items():
+        assert written in code
+        code = code.replace(written, str(here))
+    return code
+
+
+def test_the_documented_restore_works_for_the_user_of_the_node(place):
+    node, config, home = Service(place / "data"), place / "node.yaml", place / "home"
+    if node.run("--help", cwd=place).returncode:
+        pytest.skip("other users cannot read this checkout or its Python")
+    config.write_text(
+        f"data_dir: {node.data_dir}\nraft_listen: {node.raft_endpoint}\nclient_listen: {node.endpoint}\n"
+    )
+    config.chmod(0o644)
+    home.mkdir(mode=0o700)
+    node.data_dir.mkdir(mode=0o700)
+    os.chown(node.data_dir, USER.pw_uid, USER.pw_gid)
+    usual = {"cwd": home, "env": node.environment, "capture_output": True, "text": True, "timeout": 60}
+    with node, node.store() as store:
+        at_newest_level(store)
+        store.put("/k", "saved")
+        save = ("snapshot", "save", "backup.snap", "--endpoints", node.endpoint)
+        subprocess.run([sys.executable, "-m", "danube_raft_cli", *save], check=True, **usual)
+        store.put("/k", "later")
+
+    by_name = node.run("node", "recover", "--config", str(config), "--from", "backup.snap", cwd=home)
+    assert by_name.returncode == 2
+    assert f"{home} is owned by user root (mode 0700), but this process runs as user nobody" in by_name.stderr
+
+    done = subprocess.run(["bash", "-euc", steps(node, config)], check=False, **usual)
+    assert (done.returncode, done.stderr) == (0, "")
+    assert "owned by root" not in done.stdout
+    with node, node.store() as store:
+        assert store.get("/k").value == "saved"
