@@ -2,6 +2,7 @@
 
 - The node freezes its state right after it has applied the entry that requests a digest. It makes one hash at a time, and skips
   digests that are requested meanwhile or before it has caught up. If a hash fails, the node logs that and reports nothing.
+- A client that requests a digest while this node is hashing receives the index of the digest in progress.
 - The leader requests a digest `digest_ms` after the last one that was applied here. One is in flight at a time.
 - A node compares only digests that were requested while this process served: its own report of an earlier start may describe
   a state that was replaced since.
@@ -247,12 +248,15 @@ class DigestService(Service):
     # ---------------------------------------------------------------- clients
 
     def _ask(self, request: ClientRequest, now: int) -> None:
-        """One at a time: rapid requests would remove each digest before it can be compared."""
-        if self._worker.busy:
+        """Start a digest, or join the digest in progress. A second digest would be skipped by every node that is still hashing."""
+        if not self._worker.busy:
+            self._writes.write(request, now)
+        elif self._hashed_index in self._compared:
+            self._replica.answer(request, (self._hashed_index,))
+        else:
             raise Overloaded(
-                f"the digest of index {self._hashed_index} is still being made; try again shortly"
+                f"the obsolete digest of index {self._hashed_index} has not finished yet; try again shortly"
             )
-        self._writes.write(request, now)
 
     def _answer_reports(self, request: ClientRequest, now: int) -> None:  # noqa: ARG002
         digests = self._replica.machine.digests

@@ -101,19 +101,46 @@ def test_one_at_a_time(tmp_path):
     assert [index for _, index, *_ in proposed(node)] == [4]
 
 
-def test_who_asks_for_one_while_one_is_made_is_refused(tmp_path):
+def test_a_request_during_a_digest_joins_it(tmp_path):
     """Otherwise many requests would push out each index before any node has hashed it."""
     node = serving(tmp_path)
     node.commit(digest(2))
     node.ask("digest", 8)
-    ((code, _, message, *_),) = node.replies(8)
-    assert code == Overloaded.code
-    assert "the digest of index 2 is still being made" in message
+    ((code, _, index),) = node.replies(8)
+    assert (code, index) == (STATUS_OK, 2)
+    assert proposed(node) == []
+    assert status(node)["request_errors"] == {}
     node.advance(20)
     proposed(node)
     node.commit(batch(3, b"", (1, 1, 1)))
     node.ask("digest", 9)
     assert proposed(node) == [("digest",)]
+
+
+def test_a_request_does_not_join_the_digest_of_a_replaced_state(tmp_path):
+    class Unkillable(Sliced):
+        def poll(self):
+            return None
+
+    node = serving(tmp_path)
+    digests(node)._worker._begin = Unkillable
+    node.commit(digest(2))
+    planted(tmp_path, state(members(1, 1, 2, 3), *puts(2, 9)))
+    node.hear(local.SnapshotInstalled(9, 1))
+    node.ask("digest", 8)
+    ((code, _, message, *_),) = node.replies(8)
+    assert code == Overloaded.code
+    assert "digest of index 2 has not finished" in message
+
+
+def test_a_digest_runs_while_a_snapshot_is_written(tmp_path):
+    node = serving(tmp_path)
+    node.kv.snapshots.request(node.now)
+    node.turn()
+    node.commit(digest(2))
+    node.advance(20)
+    assert node.kv.snapshots.busy
+    assert [command[:2] for command in proposed(node)] == [("digest_report", 2)]
 
 
 def test_a_hash_of_an_index_that_is_forgotten_is_told_to_people_alone(tmp_path, caplog):
