@@ -158,6 +158,8 @@ def top(
 
     Lists the load by client and by prefix, and the slowest requests. Needs the key of an admin.
 
+    Above 20 requests per second on a node, the figures are estimated from a random sample.
+
     On a terminal it goes on until Ctrl-C. Otherwise it measures for two seconds, and prints the result once.
 
     A client is a host and a user, with the port of its busiest connection and the number of its others: `ss -tnp` on that host names the program.

@@ -3,18 +3,24 @@
 - The kv-server counts only while somebody looks (`kv_server/admin.py`). Otherwise a request costs nothing here.
 - The figures are those of the present window and the one before it, so of the last five to ten seconds.
 - Every table has a limit. What does not fit is counted under a shorter prefix, or in one row for all others: the sums stay right.
+- Counts are exact up to `EXACT_PER_PERIOD` requests per second. Above that rate, they are estimated from a random sample (`sample_weights`).
+  Requests and responses are sampled independently, so nothing is stored for a request in flight.
+- Errors and large messages are always counted, because a sample would miss them when they are rare.
+- The slowest requests are chosen from the responses that were counted.
 """
 
 from __future__ import annotations
 
 import heapq
-from collections.abc import Callable, Iterable
+import itertools
+from collections.abc import Callable, Iterable, Iterator
+from random import Random
 from typing import Any, Final, NamedTuple
 
-from danube_raft.node.handler import Envelope, FromClient, behalf_of
+from danube_raft.node.handler import Envelope, behalf_of
 from danube_raft.wire.arguments import COUNTERS
-from danube_raft.wire.client import ARGS, OP, REQUEST_ID, Request
-from danube_raft.wire.declarations import WRITE
+from danube_raft.wire.client import ARGS, OP, Request
+from danube_raft.wire.declarations import WATCH, WRITE
 from danube_raft.wire.operations import OPERATIONS, POLLS
 
 WINDOW_MS = 5_000
@@ -23,8 +29,14 @@ ROWS_MAX = 500
 ROWS_TOLD = 100
 """The answer has the rows with the most requests, those with the most bytes and those with the most watches: this many of each."""
 CONNECTIONS_MAX = 20_000
-UNDER_WAY_MAX = 20_000
-"""Requests whose answers are expected. The answers to further ones count for their clients only."""
+PERIOD_MS = 1_000
+"""Sampling restarts after this time, so that the counts become exact again when the load drops."""
+EXACT_PER_PERIOD = 20
+"""Number of messages that are counted exactly at the start of a period."""
+WEIGHT_MAX = 64
+"""At high rates, one in this many messages is sampled."""
+LARGE_BYTES = 16 << 10
+"""A request or response of at least this size is always counted."""
 SLOWEST = 10
 KEY_CHARS = 200
 """Keys and prefixes are cut off here."""
@@ -41,12 +53,13 @@ _KEYED: Final = frozenset(
     for op, each in OPERATIONS.items()
     if each.arguments and each.arguments[0].name in ("key", "prefix", "path")
 ) | {"lock"}
-_UNANSWERED: Final = frozenset(("watch", "watch_key", "watch_credit", "watch_progress"))
-_WAITING: Final = POLLS | {"lock"}
+_WAITING: Final = POLLS | {"lock"} | {op for op, each in OPERATIONS.items() if each.kind == WATCH}
 """They take long on purpose."""
 _LOOKING: Final = frozenset(("usage", "diagnostics"))
 
 Row = list[int]
+Origin = tuple[Envelope, str, int, Request]
+"""A request with its source: the envelope, the public key whose permissions apply, the file descriptor, and the request's fields."""
 
 
 class Sender(NamedTuple):
@@ -57,6 +70,27 @@ class Sender(NamedTuple):
     """0: not known."""
     user: str
     is_etcd: bool
+
+
+def sample_weights(random: Random) -> Iterator[int]:
+    """Yield a weight for each message of a period: the number of messages that it represents, or 0 if it is not sampled.
+
+    The messages are split into consecutive blocks, which grow from 1 to `WEIGHT_MAX` messages. One message of each block is chosen at
+    random and gets the block's size as its weight (stratified sampling). Every message therefore has an expected weight of 1, whatever
+    the order of the requests. A fixed stride would always hit, or always miss, a client that sends every n-th request.
+    """
+
+    def blocks() -> Iterator[list[int]]:
+        seen = 0
+        while True:
+            size = min(1 + seen // EXACT_PER_PERIOD, WEIGHT_MAX)
+            block = [0] * size
+            block[int(random.random() * size)] = size
+            seen += size
+            yield block
+
+    # With `chain`, skipping a message runs no Python code.
+    return itertools.chain.from_iterable(blocks())
 
 
 def key_of(request: Request) -> str:
@@ -81,12 +115,12 @@ def key_of(request: Request) -> str:
     )
 
 
-def _folder(key: str, names: int) -> str:
-    """The beginning of a key up to the slash behind this many names, or behind fewer. A key without any stands for itself."""
-    end = 0
-    for _ in range(names):
-        end = max(end, key.find("/", end + 1))
-    return key[: end + 1] if end else key
+def _folder(key: str, *, is_nested: bool) -> str:
+    """The key up to the slash after its first name, or if `is_nested`, its second name. A key without such a slash is returned whole."""
+    end = key.find("/", 1) + 1
+    if not end:
+        return key
+    return key[: (is_nested and key.find("/", end) + 1) or end]
 
 
 class _Window:
@@ -110,11 +144,11 @@ class _Window:
         return row
 
     def of_key(self, key: str) -> Row:
-        prefix = _folder(key, 2) or NO_KEY
+        prefix = _folder(key, is_nested=True) or NO_KEY
         row = self.prefixes.get(prefix)
         if row is None:
             if len(self.prefixes) >= ROWS_MAX:
-                prefix = _folder(key, 1) or NO_KEY
+                prefix = _folder(key, is_nested=False) or NO_KEY
                 if len(self.prefixes) >= 2 * ROWS_MAX and prefix not in self.prefixes:
                     prefix = OTHERS
             row = self.prefixes.setdefault(prefix, [0] * len(FIGURES))
@@ -127,6 +161,9 @@ class Usage:
     `address_of` returns host and port at the other end of a file descriptor, `user_of` the user of a public key, `is_trusted` whether its
     holder may name another host as the client's, and `watch_of` the request that has opened a watch.
 
+    The caller draws a weight for each message from `request_weights` or `response_weights`. It reports only the messages that have a
+    weight, are large or are errors, because a method call for every message would cost too much.
+
     The tables have the hash of an envelope: a client can make the envelope itself as large as a frame.
     """
 
@@ -135,7 +172,7 @@ class Usage:
         address_of: Callable[[int], tuple[str, int]],
         user_of: Callable[[str], str],
         is_trusted: Callable[[str], bool],
-        watch_of: Callable[[Envelope, int], Request | None],
+        watch_of: Callable[[Envelope, int], Origin | None],
         now: int,
     ) -> None:
         self._address_of = address_of
@@ -144,24 +181,30 @@ class Usage:
         self._watch_of = watch_of
         self._window, self._before = _Window(now), _Window(now)
         self._senders: dict[int, Sender] = {}
-        self._under_way: dict[tuple[int, int], tuple[int, str, str]] = {}
-        """By envelope and id: when the request arrived, its operation and its key."""
         self._answered: list[tuple[int, str, str, Sender]] = []
-        """The same of this turn's answers, with the sender."""
+        """For each counted response of this turn: the arrival time, operation, key and sender of its request."""
+        self._random = Random(now)  # noqa: S311 -- sampling needs no secrecy
+        """Seeded from the handler's clock, so that simulated runs are reproducible."""
+        self._start_period(now)
 
-    def arrived(self, message: FromClient, key: str, request: Request, size: int, now: int) -> None:
-        """A request has arrived in this message. `key`: the public key whose rights count."""
+    def _start_period(self, now: int) -> None:
+        self._period_ends_at = now + PERIOD_MS
+        self.request_weights = sample_weights(self._random)
+        self.response_weights = sample_weights(self._random)
+
+    def count_request(self, origin: Origin, size: int, weight: int) -> None:
+        """Count a request of `size` bytes that is sampled with this weight, or is large."""
+        envelope, key, descriptor, request = origin
         op = request[OP]
-        about = key_of(request)
-        if op not in _UNANSWERED and len(self._under_way) < UNDER_WAY_MAX:
-            self._under_way[hash(message.envelope), request[REQUEST_ID]] = now, op, about
         if op in _LOOKING:
             return
-        sender = self._sender(message.envelope, key, message.descriptor)
-        for row in (self._window.of_client(sender), self._window.of_key(about)):
-            row[REQUESTS] += 1
-            row[WRITES] += op in _WRITES
-            row[RECEIVED] += size
+        if size >= LARGE_BYTES:
+            weight = 1
+        sender = self._sender(envelope, key, descriptor)
+        for row in (self._window.of_client(sender), self._window.of_key(key_of(request))):
+            row[REQUESTS] += weight
+            row[WRITES] += weight * (op in _WRITES)
+            row[RECEIVED] += weight * size
 
     def _sender(self, envelope: Envelope, key: str, descriptor: int) -> Sender:
         known = self._senders.get(hash(envelope))
@@ -178,32 +221,43 @@ class Usage:
         sender = self._senders[hash(envelope)] = Sender(host, port, self._user_of(key), bool(named))
         return sender
 
-    def answered(self, envelope: Envelope, request_id: int, status: int, size: int) -> None:
-        """An answer or a frame of a watch leaves in this turn."""
-        connection = hash(envelope)
-        sender, waiting = self._senders.get(connection), self._under_way.pop((connection, request_id), None)
-        if sender is None or (waiting is not None and waiting[1] in _LOOKING):
+    def count_response(self, origin: Origin, arrived_at: int, size: int, weight: int, is_error: bool) -> None:
+        """Count a response of `size` bytes that is sampled with this weight, is large, or is an error."""
+        envelope, key, descriptor, request = origin
+        op = request[OP]
+        if op in _LOOKING:
             return
-        rows = [self._window.of_client(sender)]
-        if waiting is not None:
-            since, op, key = waiting
-            rows.append(self._window.of_key(key))
-            if op not in _WAITING:
-                self._answered.append((since, op, key, sender))
-        elif (watch := self._watch_of(envelope, request_id)) is not None:
-            rows.append(self._window.of_key(key_of(watch)))
-        for row in rows:
+        if is_error or size >= LARGE_BYTES:
+            weight = 1
+        sender, about = self._sender(envelope, key, descriptor), key_of(request)
+        for row in (self._window.of_client(sender), self._window.of_key(about)):
+            row[SENT] += weight * size
+            row[ERRORS] += is_error
+        if op not in _WAITING:
+            self._answered.append((arrived_at, op, about, sender))
+
+    def count_frame(
+        self, envelope: Envelope, request_id: int, size: int, weight: int, is_error: bool
+    ) -> None:
+        """Like `count_response`, for a watch frame or another response that is sent without its request at hand."""
+        watch = self._watch_of(envelope, request_id)
+        if watch is not None:
+            self.count_response(watch, 0, size, weight, is_error)
+        elif is_error and (sender := self._senders.get(hash(envelope))) is not None:
+            row = self._window.of_client(sender)
             row[SENT] += size
-            row[ERRORS] += status != 0
+            row[ERRORS] += 1
 
     def turn(self, now: int) -> None:
         """The answers of this turn leave now."""
+        if now >= self._period_ends_at:
+            self._start_period(now)
         if now - self._window.began_at >= WINDOW_MS:
             self._before, self._window = self._window, _Window(now)
-            # Nobody answers a client that has gone.
-            self._under_way = {
-                key: each for key, each in self._under_way.items() if now - each[0] < 12 * WINDOW_MS
-            }
+        if self._answered:
+            self._rank_slowest(now)
+
+    def _rank_slowest(self, now: int) -> None:
         slowest = self._window.slowest
         for since, op, key, sender in self._answered:
             if len(slowest) < SLOWEST:
@@ -212,8 +266,8 @@ class Usage:
                 heapq.heapreplace(slowest, (now - since, op, key, sender))
         self._answered.clear()
 
-    def report(self, watches: Iterable[tuple[Envelope, str, int, Request]], now: int) -> dict[str, Any]:
-        """The result of `usage`. `watches`: envelope, public key, descriptor and request of each open one."""
+    def report(self, watches: Iterable[Origin], now: int) -> dict[str, Any]:
+        """The result of `usage`. `watches` has the request of each open watch."""
         total = _Window(self._before.began_at)
         for window in (self._before, self._window):
             for sender, row in window.clients.items():

@@ -50,6 +50,8 @@ def test_nodes_share_a_directory_and_a_backup_begins_a_new_cluster(tmp_path):
 
         for _, path in cluster.until(only_later_ones, "two more backups to replace the earlier ones"):
             assert sum(node.logged(f"{path.name} is written") for node in cluster.nodes) == 1
+        for node in cluster.nodes:
+            assert not cluster.status(node)["request_errors"].keys() & {"LeaseExists", "ProtocolVersion"}
         cluster.kill_everything()
     assert foreign <= {path.name for path in shared.iterdir()}
     newest = backups_in(shared, cluster_id)[-1][1]

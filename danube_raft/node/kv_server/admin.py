@@ -151,9 +151,7 @@ class UsageService(Service):
         replies = self._replica.replies
         usage = replies.usage = replies.usage or self._begin(now)
         self._until = now + LOOKING_MS
-        watches = [
-            (each.envelope, each.key, each.descriptor, each.fields) for each in self._watches.requests()
-        ]
+        watches = [each.origin for each in self._watches.requests()]
         self._queue.spend(len(watches) + USAGE_WORK, 0)
         self._replica.answer(request, (usage.report(watches, now),))
 

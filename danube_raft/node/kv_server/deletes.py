@@ -268,7 +268,9 @@ class DeleteService(Service):
         """Answer a request that was proposed as a whole."""
         pieces.update(self._replica.machine)
         fields = pieces.total(result)
-        self._replica.replies.add(request.envelope, request.fields[REQUEST_ID], STATUS_OK, revision, fields)
+        self._replica.replies.add(
+            request.envelope, request.fields[REQUEST_ID], STATUS_OK, revision, fields, request
+        )
 
     def _answer(self, delete: LargeDelete, pieces: Pieces, result: Result) -> None:
         """Answer with the total. `result` is that of the request itself."""
@@ -282,7 +284,9 @@ class DeleteService(Service):
         else:
             fields = explain(status, *fields), *fields
         request = delete.request
-        self._replica.replies.add(request.envelope, request.fields[REQUEST_ID], status, revision, fields)
+        self._replica.replies.add(
+            request.envelope, request.fields[REQUEST_ID], status, revision, fields, request
+        )
 
     def _refuse(self, delete: LargeDelete, why: str, error: DanubeRaftError | None = None) -> None:
         """Answer with an error: this one, if nothing is deleted."""

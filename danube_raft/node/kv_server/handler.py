@@ -56,6 +56,7 @@ from danube_raft.node.kv_server.snapshots import SnapshotService
 from danube_raft.node.kv_server.user_queries import UserQueries
 from danube_raft.node.kv_server.watches import WatchService
 from danube_raft.node.kv_server.writes import WriteService
+from danube_raft.node.usage import LARGE_BYTES
 from danube_raft.storage.auth_marker import AuthMarker
 from danube_raft.wire import local
 from danube_raft.wire.client import OP, REQUEST_ID, TIMEOUT_MS, check
@@ -261,6 +262,7 @@ class KvServer(Handler):
         replica = self.replica
         replica.requests += len(requests)
         replica.received_bytes += len(body)
+        usage = replica.replies.usage
         for raw, size in requests:
             try:
                 if is_checked:
@@ -271,11 +273,13 @@ class KvServer(Handler):
             except DanubeRaftError as error:
                 self._refuse(envelope, raw[REQUEST_ID], error)
             else:
-                if replica.replies.usage is not None:
-                    replica.replies.usage.arrived(message, key, fields, size, now)
+                if usage is not None and ((weight := next(usage.request_weights)) or size >= LARGE_BYTES):
+                    usage.count_request((envelope, key, descriptor, fields), size, weight)
                 timeout_ms = fields[TIMEOUT_MS]
                 allowed_ms = self._timeout_ms if timeout_ms is None else min(timeout_ms, REQUEST_MS)
-                self._serve(ClientRequest(fields, envelope, size, now + allowed_ms, key, descriptor), now)
+                self._serve(
+                    ClientRequest(fields, envelope, size, now + allowed_ms, key, descriptor, now), now
+                )
         if trouble:
             # The answer helps a person who writes a client.
             replica.counters["client_bodies_malformed"] += 1
@@ -291,11 +295,17 @@ class KvServer(Handler):
             self.admission.check_space(request)
             self._operations[request.fields[OP]](request, now)
         except DanubeRaftError as error:
-            self._refuse(request.envelope, request.fields[REQUEST_ID], error)
+            self._refuse(request.envelope, request.fields[REQUEST_ID], error, request)
 
-    def _refuse(self, envelope: Envelope, request_id: int, error: DanubeRaftError) -> None:
+    def _refuse(
+        self,
+        envelope: Envelope,
+        request_id: int,
+        error: DanubeRaftError,
+        request: ClientRequest | None = None,
+    ) -> None:
         self.replica.counters["client_requests_refused"] += 1
-        self.replica.replies.error(envelope, request_id, self.replica.machine.revision, error)
+        self.replica.replies.error(envelope, request_id, self.replica.machine.revision, error, request)
 
     # ---------------------------------------------------------------- consensus
 

@@ -4,18 +4,21 @@ from __future__ import annotations
 
 import logging
 from collections import Counter
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import msgpack
 
 from danube_raft.config import NEVER, Config
-from danube_raft.errors import BY_CODE, DanubeRaftError
-from danube_raft.node.handler import CLIENTS, Envelope
+from danube_raft.errors import BY_CODE, DanubeRaftError, LeaseExists
+from danube_raft.node.handler import CLIENTS, EVERYBODY, Envelope, behalf_of
 from danube_raft.node.logs import LineLimit
-from danube_raft.node.usage import Usage
+from danube_raft.node.usage import LARGE_BYTES, Usage
 from danube_raft.wire import codec
 from danube_raft.wire.client import OP, R_RESULT, STATUS_OK, TIMEOUT_MS, VERSION, Request, is_request
 from danube_raft.wire.limits import REQUEST_MS
+
+if TYPE_CHECKING:
+    from danube_raft.node.kv_server.service import ClientRequest
 
 REQUEST_ITEMS = 1_024
 """Items in one array of a request. The largest array is that of `lease_keep_alive`, with 1,000 leases."""
@@ -80,6 +83,14 @@ _FRAME_REPLY = bytes([0x90 | (R_RESULT + 4)])
 """MessagePack header of a reply with the four result fields of a watch frame."""
 
 
+def _is_lost_race(envelope: Envelope, status: int) -> bool:
+    """Whether a response means that another node holds the backup lease, which is routine and not counted as an error.
+
+    The backup scheduler (`supervisor/backups.py`) is the only part of a node that requests a lease on the node's own behalf.
+    """
+    return status == LeaseExists.code and behalf_of(envelope)[0] == EVERYBODY
+
+
 class Replies:
     """Collects the answers of one turn, so that each connection gets them in as few messages as possible.
 
@@ -102,15 +113,29 @@ class Replies:
         self._pack = codec.packer()
 
     def add(
-        self, envelope: Envelope, request_id: int, status: int, revision: int, result: tuple[Any, ...]
+        self,
+        envelope: Envelope,
+        request_id: int,
+        status: int,
+        revision: int,
+        result: tuple[Any, ...],
+        request: ClientRequest | None = None,
     ) -> None:
+        """Add a response. `request` attributes it to a client and a prefix in `usage`; a watch is found by its ID instead."""
         answer = self._pack(
             (VERSION, request_id, status, self._cluster_id, self._node_id, self.term, revision, *result)
         )
-        if status:
+        is_error = status != STATUS_OK and not _is_lost_race(envelope, status)
+        if is_error:
             self.errors[BY_CODE.get(status, DanubeRaftError).__name__] += 1
-        if self.usage is not None:
-            self.usage.answered(envelope, request_id, status, len(answer))
+        usage = self.usage
+        if usage is not None and (
+            (weight := next(usage.response_weights)) or is_error or len(answer) >= LARGE_BYTES
+        ):
+            if request is None:
+                usage.count_frame(envelope, request_id, len(answer), weight, is_error)
+            else:
+                usage.count_response(request.origin, request.arrived_at, len(answer), weight, is_error)
         waiting = self._waiting.get(envelope)
         if waiting is None:
             self._waiting[envelope] = [answer]
@@ -122,12 +147,20 @@ class Replies:
         head = (VERSION, request_id, STATUS_OK, self._cluster_id, self._node_id, self.term, revision)
         self.frames += 1
         reply = _FRAME_REPLY + self._pack(head)[1:] + frame
-        if self.usage is not None:
-            self.usage.answered(envelope, request_id, STATUS_OK, len(reply))
+        usage = self.usage
+        if usage is not None and ((weight := next(usage.response_weights)) or len(reply) >= LARGE_BYTES):
+            usage.count_frame(envelope, request_id, len(reply), weight, False)
         self._waiting.setdefault(envelope, []).append(reply)
 
-    def error(self, envelope: Envelope, request_id: int, revision: int, error: DanubeRaftError) -> None:
-        self.add(envelope, request_id, error.code, revision, (error.message, error.details))
+    def error(
+        self,
+        envelope: Envelope,
+        request_id: int,
+        revision: int,
+        error: DanubeRaftError,
+        request: ClientRequest | None = None,
+    ) -> None:
+        self.add(envelope, request_id, error.code, revision, (error.message, error.details), request)
 
     def take(self, outbox: list[tuple[str, Any]]) -> None:
         """Move all answers to `outbox`, as messages to clients."""

@@ -22,6 +22,7 @@ from danube_raft.kv.machine import Machine
 from danube_raft.node.boot import Identity
 from danube_raft.node.handler import CONSENSUS, Envelope
 from danube_raft.node.kv_server.requests import Replies, SlowRequests
+from danube_raft.node.usage import Origin
 from danube_raft.wire import local
 from danube_raft.wire.client import REQUEST_ID, STATUS_OK, Request
 from danube_raft.wire.entry import Entry
@@ -41,6 +42,8 @@ class ClientRequest(NamedTuple):
     """The public key of the sender, as in `FromClient`."""
     descriptor: int = -1
     """That of its connection."""
+    arrived_at: int = 0
+    """In monotonic ms."""
     then: Callable[[ClientRequest, int, tuple[Any, ...]], None] | None = None
     """Of a write: gets the revision and the result once the write is applied. None: the client gets them."""
 
@@ -48,6 +51,11 @@ class ClientRequest(NamedTuple):
     def owner(self) -> str | bytes:
         """Whose share of the quota the request takes: that of the key, or without keys that of the connection."""
         return self.key or self.envelope[0]
+
+    @property
+    def origin(self) -> Origin:
+        """The parts of the request that `Usage` needs."""
+        return self.envelope, self.key, self.descriptor, self.fields
 
 
 class Pace:
@@ -165,11 +173,13 @@ class Replica:
                 self.refuse(request, error)
                 return
         self.replies.add(
-            request.envelope, request.fields[REQUEST_ID], STATUS_OK, self.machine.revision, result
+            request.envelope, request.fields[REQUEST_ID], STATUS_OK, self.machine.revision, result, request
         )
 
     def refuse(self, request: ClientRequest, error: DanubeRaftError) -> None:
-        self.replies.error(request.envelope, request.fields[REQUEST_ID], self.machine.revision, error)
+        self.replies.error(
+            request.envelope, request.fields[REQUEST_ID], self.machine.revision, error, request
+        )
 
 
 OWNERS_SHARE = 4

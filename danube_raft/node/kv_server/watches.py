@@ -32,7 +32,8 @@ from danube_raft.kv.watches import Watches
 from danube_raft.node.handler import Envelope, behalf_of
 from danube_raft.node.kv_server.reads import ReadQueue
 from danube_raft.node.kv_server.service import ClientRequest, Quota, Replica, Service, Waiting
-from danube_raft.wire.client import ARGS, FRAME_PROGRESS, OP, REQUEST_ID, STATUS_OK, Request
+from danube_raft.node.usage import Origin
+from danube_raft.wire.client import ARGS, FRAME_PROGRESS, OP, REQUEST_ID, STATUS_OK
 from danube_raft.wire.limits import REQUEST_MS
 from danube_raft.wire.needs import shared_prefix
 
@@ -120,10 +121,10 @@ class WatchService(Service):
         """Open watches and waiting polls."""
         return len(self._open) + len(self._polls)
 
-    def request_of(self, envelope: Envelope, request_id: int) -> Request | None:
+    def request_of(self, envelope: Envelope, request_id: int) -> Origin | None:
         """The request that has opened this watch, if it is one."""
         watch = self._open.get((envelope, request_id))
-        return None if watch is None else watch.request.fields
+        return None if watch is None else watch.request.origin
 
     def requests(self) -> list[ClientRequest]:
         """The requests of all open watches and waiting polls."""

@@ -383,7 +383,7 @@ class WriteService(Service):
         def answer(request: ClientRequest, now: int) -> None:  # noqa: ARG001
             self._queue.spend(0, size)
             self._replica.replies.add(
-                request.envelope, request.fields[REQUEST_ID], STATUS_OK, revision, result
+                request.envelope, request.fields[REQUEST_ID], STATUS_OK, revision, result, request
             )
 
         if size > LARGE_BYTES:
@@ -460,7 +460,7 @@ class WriteService(Service):
                 elif waiter.then is not None:
                     waiter.then(waiter, revision, result)
                     continue
-                add(waiter.envelope, waiter.fields[REQUEST_ID], status, revision, result)
+                add(waiter.envelope, waiter.fields[REQUEST_ID], status, revision, result, waiter)
             elif waiter is not None:
                 waiter()
 

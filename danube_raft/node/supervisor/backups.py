@@ -154,9 +154,11 @@ class Backups:
     @contextmanager
     def _turn(self) -> Iterator[None]:
         """No other node makes a backup during this block. Raises LeaseExists."""
-        with suppress(errors.NoSpace, errors.ProtocolVersion):
-            self._ask("lease_grant", LEASE_MS, LEASE)
-            self._renew_at = time.monotonic() + LEASE_MS / 4_000
+        # Feature level 1 rejects a lease with a chosen ID, and the rejection would count as a request error.
+        if self._ask("status")[0]["feature_level"] > 1:
+            with suppress(errors.NoSpace):
+                self._ask("lease_grant", LEASE_MS, LEASE)
+                self._renew_at = time.monotonic() + LEASE_MS / 4_000
         try:
             yield
         finally:

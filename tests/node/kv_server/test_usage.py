@@ -1,15 +1,18 @@
 """`usage`: who puts load on a node. It is counted in bounded tables, and only while somebody looks."""
 
 import sys
+from random import Random
 
 import pytest
 from keyed_kv import ADMIN, KeyedKv
 from stepped import SteppedNode
 
-from danube_raft.errors import PermissionDenied
+from danube_raft.errors import LeaseExists, PermissionDenied
+from danube_raft.kv import limits
 from danube_raft.node import usage
-from danube_raft.node.handler import CLIENTS, Credentials, FromClient, on_behalf
+from danube_raft.node.handler import CLIENTS, EVERYBODY, Credentials, FromClient, on_behalf
 from danube_raft.node.kv_server.admin import LOOKING_MS
+from danube_raft.node.supervisor.backups import LEASE
 from danube_raft.wire.client import pack_request
 
 
@@ -82,7 +85,7 @@ def test_a_late_answer_counts_when_it_leaves_and_waiting_is_not_slow(node):
 
 
 def test_the_tables_are_bounded_and_their_sums_are_right(node, monkeypatch):
-    for limit, value in (("ROWS_MAX", 10), ("ROWS_TOLD", 2), ("CONNECTIONS_MAX", 50)):
+    for limit, value in (("ROWS_MAX", 10), ("ROWS_TOLD", 2), ("CONNECTIONS_MAX", 50), ("WEIGHT_MAX", 1)):
         monkeypatch.setattr(usage, limit, value)
     for number in range(200):
         node.send("get", f"/{number}/a/b", envelope=host(f"host{number}"))
@@ -134,3 +137,84 @@ def test_only_admins_look_and_no_user_passes_for_another_host(tmp_path):
         "": ("billing (host)", False),
         "host7": ("billing", True),
     }
+
+
+def test_losing_the_race_for_the_backup_lease_is_not_an_error(node):
+    node.machine.feature_level = limits.FEATURE_LEVEL
+    scheduler = b"backups", on_behalf(EVERYBODY), b""
+    for envelope in (scheduler, scheduler, host("client")):
+        node.send("lease_grant", 60_000, LEASE, envelope=envelope)
+    node.settle()
+    assert [reply[2] for reply in node.replies[scheduler]] == [0, LeaseExists.code]
+    assert node.kv.report(node.now)["request_errors"] == {"LeaseExists": 1}
+    assert rows(look(node), "clients", "errors") == {"": (0,), "client": (1,)}
+
+
+# ---------------------------------------------------------------- sampling
+
+
+def test_counts_are_exact_at_a_low_rate_also_after_a_burst(node):
+    for _ in range(2_000):
+        node.send("get", "/burst/a")
+    for _ in range(3):
+        node.advance(usage.PERIOD_MS)
+        for number in range(15):
+            node.send("get", f"/{number}/a")
+    counts = rows(look(node), "prefixes", "requests")
+    assert [counts[f"/{number}/"] for number in range(15)] == [(3,)] * 15
+    assert abs(counts["/burst/"][0] - 2_000) < usage.WEIGHT_MAX
+
+
+@pytest.mark.parametrize("period", [2, 3, 16, usage.WEIGHT_MAX - 1, usage.WEIGHT_MAX, 2 * usage.WEIGHT_MAX])
+def test_every_position_of_a_periodic_pattern_gets_its_share(period):
+    weights, sums = usage.sample_weights(Random(period)), [0] * period
+    rounds = 10_000
+    for _ in range(rounds):
+        for position in range(period):
+            sums[position] += next(weights)
+    # A sum has a standard deviation of at most 8 % of `rounds`.
+    assert all(abs(each - rounds) < 0.32 * rounds for each in sums)
+    assert abs(sum(sums) - rounds * period) < usage.WEIGHT_MAX
+
+
+def test_a_high_rate_is_estimated_and_rare_errors_and_large_messages_are_exact(node):
+    for number in range(4_000):
+        node.send("put", "/hot/a" if number % 4 else "/warm/a", bytes(100), envelope=host("writer"))
+        if number % 1_000 == 999:
+            node.send("put", "/large/a", bytes(usage.LARGE_BYTES), envelope=host("uploader"))
+            node.settle()
+            node.send("get", "/large/a", envelope=host("downloader"))
+            node.send("get", "/future/a", 1_000_000, envelope=host("mistaken"))
+    found = look(node)
+    prefixes = rows(found, "prefixes", "requests", "writes", "received_bytes")
+    assert prefixes["/hot/"] == pytest.approx((3_000, 3_000, 3_000 * 125), rel=0.2)
+    assert prefixes["/warm/"] == pytest.approx((1_000, 1_000, 1_000 * 125), rel=0.4)
+    clients = rows(found, "clients", "writes", "errors", "sent_bytes")
+    assert clients["uploader"][0] == clients["mistaken"][1] == 4
+    assert clients["downloader"][2] == pytest.approx(4 * usage.LARGE_BYTES, rel=0.01)
+
+
+def calls_for_puts(node, count):
+    """The number of function calls that the kv-server and its peers make for `count` puts, in batches of 50 at 10,000 per second."""
+    calls = 0
+
+    def on_event(_frame, event, _argument):
+        nonlocal calls
+        calls += event in ("call", "c_call")
+
+    for first in range(0, count, 50):
+        for number in range(first, first + 50):
+            node.send("put", f"/topics/{number % 50}/a", b"v", envelope=(b"%d" % (number % 300), b""))
+        before = sys.getprofile()
+        sys.setprofile(on_event)
+        try:
+            node.advance(5)
+        finally:
+            sys.setprofile(before)
+    return calls
+
+
+def test_counting_adds_few_function_calls_to_a_put(node):
+    """Drawing the two weights and measuring the response are three cheap calls. The samples add the rest."""
+    count = 5_000
+    assert calls_for_puts(node, count) - calls_for_puts(SteppedNode(), count) < 6 * count
