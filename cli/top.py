@@ -50,7 +50,7 @@ def _weight(row: dict[str, Any], order: Order) -> tuple[float, float, int]:
 
 def gather(store: MetadataStore, survey: Survey, order: Order = Order.REQUESTS) -> dict[str, Any]:
     """The load on all nodes that answer. Raises the error of a node if none tells it."""
-    from danube_raft.errors import DanubeRaftError, NoConnection
+    from danube_raft.errors import DanubeRaftError, NoConnection, PermissionDenied
 
     from .survey import SeenNode, at_once
 
@@ -58,6 +58,9 @@ def gather(store: MetadataStore, survey: Survey, order: Order = Order.REQUESTS) 
         try:
             if node.status and "version" not in node.status:
                 return DanubeRaftError(f"{node.name} runs 0.1.0, which does not count its load: update it")
+            if node.status and "counters" not in node.status:
+                # Only admins receive the counters. The web UI polls, and each rejected request would count as an error on the node.
+                return PermissionDenied("cannot read the load: this requires the access key of an admin")
             return store.usage(node.endpoint) if node.status else NoConnection(node.error)
         except DanubeRaftError as error:
             return error
