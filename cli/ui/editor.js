@@ -8,6 +8,8 @@ import {fill, h, remark, say, switcher} from "./dom.js";
 import {formatJson, isJson, mergeJson, mergeText, tokenize} from "./layout.js";
 
 const LINE_PX = 20, HIGHLIGHT_CHARACTERS_MAX = 5000;
+// A textarea lays out all its lines, so JSON with more lines than this is formatted densely to keep typing responsive.
+const EXPANDED_LINES_MAX = 5000;
 
 function highlight(line) {
   if (line.length > HIGHLIGHT_CHARACTERS_MAX) return line;
@@ -26,11 +28,11 @@ function textBox(text, {isHighlighted, readonly, oninput}) {
   const painted = h("div", {class: "painted", "aria-hidden": "true"}), gutter = h("div", {class: "gutter", "aria-hidden": "true"});
   const element = h("div", {class: "code editor json"}, painted, gutter, area);
   let lines = area.value.split("\n");
+  element.style.setProperty("--gutter", `${String(lines.length).length + 3}ch`);
   const paint = () => {
     const first = Math.max(0, Math.floor(area.scrollTop / LINE_PX)), shown = lines.slice(first, first + Math.ceil(area.clientHeight / LINE_PX) + 1);
     fill(painted, shown.map(line => [highlight(line), "\n"]));
     gutter.textContent = shown.map((_, at) => first + at + 1).join("\n");
-    element.style.setProperty("--gutter", `${String(lines.length).length + 2}ch`);
     painted.style.translate = `${-area.scrollLeft}px ${first * LINE_PX - area.scrollTop}px`;
     gutter.style.translate = `0 ${first * LINE_PX - area.scrollTop}px`;
   };
@@ -41,6 +43,23 @@ function textBox(text, {isHighlighted, readonly, oninput}) {
   area.onscroll = paint;
   new ResizeObserver(paint).observe(area);
   return {area, element};
+}
+
+const lineAt = (text, offset) => text.slice(0, offset).split("\n").length - 1;
+
+// The caret as the number of visible characters before it, because formatting a saved value again may change its whitespace.
+function positionIn({value, selectionStart, scrollTop}) {
+  return {characters: value.slice(0, selectionStart).replace(/\s/g, "").length, line: lineAt(value, selectionStart), scrollTop};
+}
+
+function moveTo(area, {characters, line, scrollTop}) {
+  const text = area.value;
+  let caret = 0;
+  for (let left = characters; left > 0 && caret < text.length; caret++) left -= /\S/.test(text[caret]);
+  area.setSelectionRange(caret, caret);
+  area.focus({preventScroll: true});
+  const above = Math.max(0, Math.min(line * LINE_PX - scrollTop, area.clientHeight - 2 * LINE_PX));
+  area.scrollTop = area.wrap === "off" ? lineAt(text, caret) * LINE_PX - above : scrollTop;
 }
 
 // `value` is {text, encoding} from the server. `content()` returns the text to save, in the same encoding.
@@ -59,7 +78,7 @@ export function valueEditor(value, {readonly, oninput}) {
       return fill(element, bytes ? binaryView(bytes) : remark("problem", "The edited text is not valid base64."));
     }
     const isFormatted = view === "Formatted" && isJson(base);
-    const box = textBox(isFormatted ? formatJson(base) : base, {isHighlighted: view === "Formatted", readonly, oninput});
+    const box = textBox(isFormatted ? formatJson(base, EXPANDED_LINES_MAX) : base, {isHighlighted: view === "Formatted", readonly, oninput});
     [area, shown, merge] = [box.area, box.area.value, isFormatted ? mergeJson : mergeText];
     fill(element, box.element);
   };
@@ -67,6 +86,8 @@ export function valueEditor(value, {readonly, oninput}) {
   return {
     element, content,
     switcher: views.length > 1 && switcher("Value format", views, show),
+    position: () => area && positionIn(area),
+    moveTo: position => area && moveTo(area, position),
     hasEdits: () => base !== value.text || isTouched(),
   };
 }

@@ -7,7 +7,7 @@
 import {align} from "./diff.js";
 
 const TOKEN = /"[^"\\\n]*(?:\\.[^"\\\n]*)*"|[{}[\],:]|[^ \t\r\n\ufeff{}[\],:]+/gs;
-const INDENT_MAX = 40;
+const INDENT_MAX = 40, DENSE_COLUMNS = 100;
 const opens = token => token === "{" || token === "[";
 const closes = token => token === "}" || token === "]";
 
@@ -47,10 +47,35 @@ function positions(tokens) {
 }
 const startsLine = kind => kind === "first" || kind === "next" || kind === "close";
 
-export function formatJson(text) {
-  const {tokens} = tokenize(text);
-  return positions(tokens).map(({kind, depth}, at) =>
-    (startsLine(kind) ? "\n" + "  ".repeat(Math.min(depth, INDENT_MAX)) : kind === "value" ? " " : "") + tokens[at]).join("");
+// For each opening bracket whose content fits in DENSE_COLUMNS, the index of its closing bracket.
+function shortContainers(tokens) {
+  const ends = new Map(), unclosed = [];
+  let column = 0;
+  tokens.forEach((token, at) => {
+    if (opens(token)) unclosed.push([at, column]);
+    column += token.length + (token === "," || token === ":");
+    if (!closes(token)) return;
+    const [start, startColumn] = unclosed.pop();
+    if (column - startColumn <= DENSE_COLUMNS) ends.set(start, at);
+  });
+  return ends;
+}
+
+// Valid JSON with one member or item per line. If that takes more than `linesMax` lines, short objects and arrays stay on one line,
+// and the scalars of a long array share lines.
+export function formatJson(text, linesMax = Infinity) {
+  const {tokens} = tokenize(text), places = positions(tokens);
+  const isDense = places.filter(({kind}) => startsLine(kind)).length > linesMax, ends = isDense ? shortContainers(tokens) : new Map();
+  let inlineUntil = -1, column = 0;
+  return places.map(({kind, depth}, at) => {
+    const token = tokens[at], followsScalarItem = kind === "next" && ["first", "next"].includes(places[at - 2].kind);
+    const isInline = at <= inlineUntil || (isDense && followsScalarItem && !opens(token) && column + token.length < DENSE_COLUMNS);
+    const breaks = startsLine(kind) && !isInline;
+    const gap = breaks ? "\n" + "  ".repeat(Math.min(depth, INDENT_MAX)) : kind === "value" || kind === "next" ? " " : "";
+    inlineUntil = Math.max(inlineUntil, ends.get(at) ?? -1);
+    column = (breaks ? 0 : column) + gap.length + token.length;
+    return gap + token;
+  }).join("");
 }
 
 // Returns a function that gives the gap for a new token, in the style of the stored text.

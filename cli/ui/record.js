@@ -25,7 +25,7 @@ function facts({record, lease}) {
 
 // Sends a write, and reopens the key if it succeeds. The card is inert until then, because the reopening would drop later keystrokes.
 async function write(what, change, outcome) {
-  const card = open;
+  const card = open, focused = document.activeElement, position = what === "put" && card.editor.position();
   fill(outcome);
   $("record").inert = true;
   try {
@@ -36,6 +36,8 @@ async function write(what, change, outcome) {
     const isListed = markDeleted(change.key_id, what === "delete");
     if (open !== card) return;
     await showKey(change.key_id, {put: "Saved.", delete: "Deleted.", restore: "Restored."}[what]);
+    $("record").inert = false;
+    if (position && open.id === change.key_id) open.editor?.moveTo(position);
     if (place().view !== "keys") return;
     if (card.id === "new") location.replace(`#keys/${foldersOf(change.key_id).at(-1)}/${change.key_id}`);
     if (!isListed && !card.exists) showList(place().folder, {reload: true});
@@ -43,7 +45,7 @@ async function write(what, change, outcome) {
     fill(outcome, failure(error));
   } finally {
     $("record").inert = false;
-    if (document.activeElement === document.body) $("record").querySelector("h2")?.focus();
+    if (document.activeElement === document.body) (focused.isConnected ? focused : $("record").querySelector("h2"))?.focus();
   }
 }
 
@@ -79,6 +81,7 @@ function showCard(card, found, done) {
   const restore = (version, revision) => mayDiscard() && confirm(`Restore ${key.text} to its value of revision ${version.mod_revision}?`) &&
     write("restore", {key_id: key.id, at: String(version.at), revision: String(revision)}, outcome);
   const choose = tab => {
+    if (record) fill(outcome);
     past.hidden = tab !== "History";
     value.element.hidden = value.formats.hidden = !past.hidden;
     if (past.hidden) return;

@@ -13,6 +13,9 @@ from real_node import at_newest_level
 
 from danube_raft import MetadataStore
 from danube_raft.errors import DanubeRaftError
+from danube_raft.kv.accounts import Permission
+from danube_raft.kv.permissions import Rights
+from danube_raft.wire.arguments import READ_ACCESS, WRITE_ACCESS
 from danube_raft_cli.checks import Result
 from danube_raft_cli.ui import answers as module
 from danube_raft_cli.ui import search
@@ -191,6 +194,20 @@ def test_a_search_finds_every_match_once_in_bounded_requests(answers, store, mon
     assert found == [key for key in keys if b"ab" in key.lower()]
     assert sum(page["scanned"] for page in pages) == len(keys)
     assert all(page["scanned"] <= scan and len(page["entries"]) <= matches for page in pages)
+
+
+def test_a_search_scans_overlapping_permissions_once_and_nothing_else(answers, store, monkeypatch):
+    for name in ("a", "b", "c", "c/1", "d", "e", "f", "g"):
+        store.put(f"/ui/{name}", b"1")
+    role = [
+        Permission(b"/ui/b", b"/ui/e", READ_ACCESS),
+        Permission(b"/ui/f", b"", WRITE_ACCESS),
+        Permission(b"/ui/g", b"", READ_ACCESS),
+    ]
+    monkeypatch.setattr(answers, "_rights", lambda: ({}, Rights(read=("/ui/c",), roles={"app": role})))
+    found, pages = search_all(answers, text="ui")
+    assert found == [b"/ui/b", b"/ui/c", b"/ui/c/1", b"/ui/d", b"/ui/g"]
+    assert sum(page["scanned"] for page in pages) == len(found)
 
 
 def test_a_deleted_key_is_listed_and_restored_only_if_it_is_still_as_shown(answers, store):

@@ -119,8 +119,11 @@ def test_large_json_is_formatted_edited_compared_and_restored(page, store):
     store.put("/config/services", LARGE)
     visit(page, "/config/", "services")
     expect(page.locator(".painted .t-number").first).to_have_text("12345678901234567890")
-    assert editor(page).input_value() == json.dumps(json.loads(LARGE), indent=2)
-    assert editor(page).bounding_box()["height"] > WIDE["height"] * 0.55
+    lines = editor(page).input_value().split("\n")
+    assert lines[3:-2] == [f"    {json.dumps(each)}{',' * (each is not SERVICES[-1])}" for each in SERVICES]
+    box = editor(page).bounding_box()
+    assert box["height"] > 300
+    assert WIDE["height"] - (box["y"] + box["height"]) < 100
     check_layouts(page, "json")
     editor(page).press("Control+End")
     expect(page.locator(".painted")).to_contain_text('"service-4266"')
@@ -130,6 +133,7 @@ def test_large_json_is_formatted_edited_compared_and_restored(page, store):
     save(page)
     edited = LARGE.replace(b'"port":8002', b'"port":443,"path":"/v2"').replace(b"service-4000", b"gateway")
     assert store.get("/config/services").raw == edited
+    expect(page.locator(".painted")).to_contain_text('"gateway"')
 
     click(page, "History")
     expect(page.locator(".diff .removed")).to_contain_text(['"port": 8002', "service-4000"])
@@ -158,6 +162,19 @@ def test_saving_changes_only_the_edited_bytes(page, store):
         retype(page, old, new)
         save(page)
         assert store.get(f"/exact/{number}").raw.decode() == wanted
+
+
+def test_json_is_formatted_densely_only_above_the_line_limit(page):
+    value = {"empty": [], "point": {"x": [1, 2]}, "numbers": list(range(100)), "last": "a, [b"}
+    formats = """async text => {
+      const {formatJson} = await import("./layout.js");
+      return [formatJson(text, 200), formatJson(text, 50)];
+    }"""
+    expanded, dense = page.evaluate(formats, json.dumps(value))
+    assert expanded == json.dumps(value, indent=2)
+    assert json.loads(dense) == value
+    assert '\n  "point": {"x": [1, 2]},\n  "numbers": [\n    0, 1, 2,' in dense
+    assert max(map(len, dense.split("\n"))) <= 101
 
 
 def test_random_edits_of_irregular_json_keep_all_whitespace(page):
@@ -248,6 +265,7 @@ def test_the_list_keeps_its_position_and_a_search_can_be_stopped(page, store, mo
     page.unroute_all(behavior="ignoreErrors")
     click(page, "More")
     expect(page.locator("#listed")).to_have_text("12 found in 150 keys")
+    visit(page, "/many/")
     check_layouts(page, "search")
 
 
