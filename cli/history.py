@@ -44,13 +44,13 @@ def history(
     limit: Annotated[int | None, count_option("Print only the newest N lines.")] = None,
     keys_only: KeysOnlyOption = False,
 ) -> None:
-    """List the retained changes of a key or a prefix, oldest first, including deletes.
+    """List the retained changes of a key or a prefix.
 
     \b
       danube-raft history /config/limits
       danube-raft history /topics/ --prefix --deletes --summary
 
-    To undo the change at revision N, run `danube-raft restore` with revision N-1.
+    Changes are listed oldest first, including deletes. To undo the change at revision N, run `danube-raft restore` with revision N-1.
     """
     how = settings.format()
     with settings.store() as store:

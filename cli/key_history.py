@@ -51,7 +51,7 @@ def changes(
         try:
             with store.watch(
                 key, from_revision=first, keys_only=keys_only, puts=puts, exact=not prefix
-            ) as watch:  # type: ignore[arg-type]  # a watch also accepts a binary key
+            ) as watch:
                 while (reached := watch.revision) < last:
                     for event in watch.changes(STALLED_MS, up_to=last):
                         if event.revision <= last:

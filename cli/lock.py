@@ -136,7 +136,8 @@ def _show_holder(settings: Settings, name: str, break_: bool) -> None:
 
 
 def _show(holder: Record, waiting: int, how: Format, *, broken: bool) -> None:
-    since = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(holder.created_at_ms / 1_000))
+    created = time.localtime(holder.created_at_ms / 1_000)
+    since = time.strftime("%Y-%m-%d %H:%M:%S", created) if holder.created_at_ms else "an unknown time"
     name = plain_value(holder.raw)
     shown: dict[str, Any] = {
         "holder": name,

@@ -27,14 +27,14 @@ def restore(
     dry_run: Annotated[bool, plain_option(None, "List every change and write nothing.", "--dry-run")] = False,
     yes: Annotated[bool, plain_option(None, "Do not ask for confirmation.", "--yes", "-y")] = False,
 ) -> None:
-    """Return the keys below a prefix to an earlier revision or to a backup, in a running cluster.
+    """Return keys to an earlier revision or to a backup.
 
     \b
       danube-raft history /topics/ --prefix --summary
       danube-raft restore /topics/ --revision 4711
       danube-raft restore /topics/ --from backup.snap --only-missing
 
-    Shows a preview and asks for confirmation. Keys created since that revision are deleted, unless you pass --only-missing. The changes
+    Works on a running cluster. Shows a preview and asks for confirmation. Keys created since that revision are deleted, unless you pass --only-missing. The changes
     are ordinary writes, in several transactions. If the command is interrupted, run it again.
 
     Skips users, locks, keys whose lease has expired, and counters that would move back. Exit code 1 if you decline, or if a key was

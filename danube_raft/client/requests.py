@@ -216,7 +216,7 @@ class Requests:
 
     def watch(
         self,
-        prefixes: str | Sequence[str],
+        prefixes: str | bytes | Sequence[str | bytes],
         *,
         from_revision: int | None = None,
         prev: bool = False,

@@ -13,7 +13,6 @@ decreases, and the record of a user follows the user's roles in etcd.
 from __future__ import annotations
 
 import fcntl
-import os
 import re
 from collections.abc import Callable, Mapping
 from typing import Final, NamedTuple
@@ -67,7 +66,7 @@ def read_etcd_file(descriptor: int, report: Callable[[int], None] = lambda _: No
         raise DataDirInUse(
             "a running etcd has locked the file; stop etcd, or take a snapshot with `etcdctl snapshot save`"
         ) from None
-    return _Reading(BoltReader(descriptor, report), os.fstat(descriptor).st_mtime_ns // 1_000_000).run()
+    return _Reading(BoltReader(descriptor, report)).run()
 
 
 def _integer(meta: Mapping[bytes, bytes], name: bytes) -> int:
@@ -88,11 +87,10 @@ def _check_version(meta: Mapping[bytes, bytes]) -> None:
 
 
 class _Reading:
-    def __init__(self, file: BoltReader, wall_ms: int) -> None:
+    def __init__(self, file: BoltReader) -> None:
         if not (file.has(buckets.KEYS) and file.has(buckets.META)):
             raise Corrupt("it is a bbolt file without etcd's buckets")
         self._file = file
-        self._wall_ms = max(0, wall_ms)
         has_supplement = file.has(supplement.BUCKET)
         self._extra = read_supplement(file.items(supplement.BUCKET)) if has_supplement else Supplement()
         self._is_original = has_supplement and file.meta.transaction <= INITIAL_TRANSACTION
@@ -151,7 +149,7 @@ class _Reading:
                 )
 
     def _history(self, compaction_revision: int) -> History:
-        reader = RevisionReader(self._extra.revision, dict(self._extra.created_ms), self._wall_ms)
+        reader = RevisionReader(self._extra.revision, dict(self._extra.created_ms))
         history = reader.read(self._file.items(buckets.KEYS), compaction_revision)
         self._unsupported += [f"key {shown(key)}: {reason}" for key, reason in reader.unsupported.items()]
         if past := reader.skipped_versions - len(reader.unsupported):
@@ -211,7 +209,7 @@ class _Reading:
             if new is None:
                 history.delete(() if old is None else (key,), revision)
             elif old is None or (old[VALUE], old[LEASE]) != (new, 0):
-                history.put(old, successor(old, key, new, revision, 0, self._wall_ms))
+                history.put(old, successor(old, key, new, revision, 0, 0))
 
     def _check_reserved(self, known: Mapping[AnyKey, object]) -> None:
         for prefix in (USERS, MARKS):

@@ -62,13 +62,12 @@ class RevisionReader:
     """Builds the history from the bucket.
 
     Reserved keys are accepted up to `trusted_revision`, because danube-raft wrote those. In etcd they are ordinary keys, so any writer
-    could make itself an admin with one. `created_ms` maps a create revision to its time, with `default_ms` for the others.
+    could make itself an admin with one. `created_ms` maps a create revision to its time. Other keys get 0, which means unknown.
     """
 
-    def __init__(self, trusted_revision: int, created_ms: Mapping[int, int], default_ms: int) -> None:
+    def __init__(self, trusted_revision: int, created_ms: Mapping[int, int]) -> None:
         self._trusted_revision = trusted_revision
         self._created_ms = created_ms
-        self._default_ms = default_ms
         self._revision = 1
         self.unsupported: dict[bytes, str] = {}
         """By key: why its present version is left out."""
@@ -125,7 +124,7 @@ class RevisionReader:
                 self.skipped_versions += 1
                 yield tombstone(key_of(key), revision)
             else:
-                created_ms = self._created_ms.get(created, self._default_ms)
+                created_ms = self._created_ms.get(created, 0)
                 yield key_of(key), value, created, revision, version, lease, created_ms
 
     def _why_unsupported(self, key: bytes, value: bytes, revision: int) -> str:

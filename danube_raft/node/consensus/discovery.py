@@ -67,8 +67,7 @@ class Discovery:
             if is_rival:
                 return (
                     f"the seed node {address} belongs to another cluster ({cluster}), which has a leader; this node belongs to "
-                    f"cluster {self._me.cluster_id}. Decide which one is right, move the data directories of the other one away, and "
-                    "start its nodes again: they log the commands that add them"
+                    f"cluster {self._me.cluster_id}"
                 )
         return ""
 

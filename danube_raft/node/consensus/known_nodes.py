@@ -288,7 +288,7 @@ class KnownNodes:
         return " and ".join(silent)
 
     def lost(self) -> str:
-        """The members whose data is gone, and what to do, as text for people; empty: none is known."""
+        """A sentence that names the members at whose address an empty node responds; empty if there is none."""
         addresses = [
             member.raft_addr
             for member in self.configuration.members
@@ -296,10 +296,7 @@ class KnownNodes:
         ]
         if not addresses:
             return ""
-        return (
-            f"The data of {' and '.join(addresses)} is lost: another, empty node answers there. If a majority has lost its data, "
-            "stop all nodes and run `danube-raft node recover` on the one that has most"
-        )
+        return f"The data of {' and '.join(addresses)} is lost: an empty node with another ID responds there"
 
     def rows(self, core: Core, now: int) -> list[dict[str, Any]]:
         """One row per member, for `status` and `members`."""
