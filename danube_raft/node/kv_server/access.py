@@ -23,7 +23,8 @@ from danube_raft.errors import DanubeRaftError, NoLeader, PermissionDenied, Unau
 from danube_raft.kv.permissions import Rights
 from danube_raft.kv.users import INVALID_TOKEN, NO_CREDENTIALS, Holder, User, key_of_user, why_unknown
 from danube_raft.node.handler import EVERYBODY, Credentials, Envelope, behalf_of
-from danube_raft.node.kv_server.service import ClientRequest, Replica, Service
+from danube_raft.node.kv_server.requests import ClientRequest
+from danube_raft.node.kv_server.service import Replica, Service
 from danube_raft.node.kv_server.tokens import Tokens
 from danube_raft.node.logs import LINES_MAX, LineLimit
 from danube_raft.node.troubles import NOT_CAUGHT_UP

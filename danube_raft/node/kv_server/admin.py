@@ -14,7 +14,8 @@ from danube_raft.node.histogram import Histogram, Samples
 from danube_raft.node.host import Host
 from danube_raft.node.kv_server.access import Access
 from danube_raft.node.kv_server.reads import ReadQueue
-from danube_raft.node.kv_server.service import ClientRequest, Quota, Replica, Service, Waiting
+from danube_raft.node.kv_server.requests import ClientRequest
+from danube_raft.node.kv_server.service import Quota, Replica, Service, Waiting
 from danube_raft.node.kv_server.watches import WatchService
 from danube_raft.node.kv_server.writes import WriteService
 from danube_raft.node.usage import Usage

@@ -28,7 +28,8 @@ from danube_raft.kv.machine import Machine
 from danube_raft.kv.results import Result, explain
 from danube_raft.kv.sessions import Owner
 from danube_raft.node.kv_server.housekeeping import EXPIRE
-from danube_raft.node.kv_server.service import ClientRequest, Pace, Quota, Replica, Service, Waiting
+from danube_raft.node.kv_server.requests import ClientRequest
+from danube_raft.node.kv_server.service import Pace, Quota, Replica, Service, Waiting
 from danube_raft.node.kv_server.writes import WriteService
 from danube_raft.wire.byte_key import below
 from danube_raft.wire.client import ARGS, OP, REQUEST_ID, STATUS_OK

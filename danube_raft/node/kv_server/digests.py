@@ -33,7 +33,8 @@ from danube_raft.kv.reserved import own_count
 from danube_raft.kv.snapshot import FORMAT
 from danube_raft.node.background import ABANDONED, Begin, Encode, Failed, Outcome, Work, Worker
 from danube_raft.node.kv_server.admission import Admission
-from danube_raft.node.kv_server.service import ClientRequest, Replica, Service
+from danube_raft.node.kv_server.requests import ClientRequest
+from danube_raft.node.kv_server.service import Replica, Service
 from danube_raft.node.kv_server.writes import WriteService
 from danube_raft.storage.snapshots import SnapshotDir
 from danube_raft.wire.arguments import OWN

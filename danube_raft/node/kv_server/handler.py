@@ -49,8 +49,8 @@ from danube_raft.node.kv_server.digests import DigestService
 from danube_raft.node.kv_server.housekeeping import Housekeeping
 from danube_raft.node.kv_server.locks import LockService
 from danube_raft.node.kv_server.reads import ReadQueue, ReadService
-from danube_raft.node.kv_server.requests import Bodies
-from danube_raft.node.kv_server.service import ClientRequest, Replica, Service
+from danube_raft.node.kv_server.requests import Bodies, ClientRequest
+from danube_raft.node.kv_server.service import Replica, Service
 from danube_raft.node.kv_server.snapshot_files import SnapshotFiles
 from danube_raft.node.kv_server.snapshots import SnapshotService
 from danube_raft.node.kv_server.user_queries import UserQueries

@@ -18,7 +18,8 @@ from danube_raft.errors import LeaseNotFound, Overloaded, Rejected, Uncertain
 from danube_raft.kv.locks import LIST_WORK, age, all_held, place_of, queue
 from danube_raft.kv.record import CREATE_REVISION, KEY, Record, wire_bytes
 from danube_raft.node.kv_server.reads import ReadQueue
-from danube_raft.node.kv_server.service import ClientRequest, Quota, Replica, Service, Waiting
+from danube_raft.node.kv_server.requests import ClientRequest
+from danube_raft.node.kv_server.service import Quota, Replica, Service, Waiting
 from danube_raft.node.kv_server.writes import WriteService
 from danube_raft.wire.byte_key import AnyKey
 from danube_raft.wire.client import ARGS, MIN_REVISION

@@ -22,8 +22,8 @@ from typing import Any
 
 from danube_raft.errors import DanubeRaftError, NoLeader, Timeout
 from danube_raft.kv import reads as pages
-from danube_raft.node.kv_server.requests import APPLY, READ_INDEX, REVISION
-from danube_raft.node.kv_server.service import ClientRequest, Quota, Replica, Service, Waiting
+from danube_raft.node.kv_server.requests import APPLY, READ_INDEX, REVISION, ClientRequest
+from danube_raft.node.kv_server.service import Quota, Replica, Service, Waiting
 from danube_raft.wire.client import CONSISTENCY, LINEARIZABLE, MIN_REVISION, OP, STALE
 from danube_raft.wire.declarations import READ
 from danube_raft.wire.limits import MAX_READ_RECORDS

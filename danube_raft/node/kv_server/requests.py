@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import logging
 from collections import Counter
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable
+from typing import Any, NamedTuple
 
 import msgpack
 
@@ -12,16 +13,42 @@ from danube_raft.config import NEVER, Config
 from danube_raft.errors import BY_CODE, DanubeRaftError, LeaseExists
 from danube_raft.node.handler import CLIENTS, EVERYBODY, Envelope, behalf_of
 from danube_raft.node.logs import LineLimit
-from danube_raft.node.usage import LARGE_BYTES, Usage
+from danube_raft.node.usage import LARGE_BYTES, Origin, Usage
 from danube_raft.wire import codec
 from danube_raft.wire.client import OP, R_RESULT, STATUS_OK, TIMEOUT_MS, VERSION, Request, is_request
 from danube_raft.wire.limits import REQUEST_MS
 
-if TYPE_CHECKING:
-    from danube_raft.node.kv_server.service import ClientRequest
-
 REQUEST_ITEMS = 1_024
 """Items in one array of a request. The largest array is that of `lease_keep_alive`, with 1,000 leases."""
+
+
+class ClientRequest(NamedTuple):
+    """A checked request of a client."""
+
+    fields: Request
+    envelope: Envelope
+    size: int
+    """The bytes of the request."""
+    deadline: int
+    """In monotonic ms."""
+    key: str = ""
+    """The public key of the sender, as in `FromClient`."""
+    descriptor: int = -1
+    """That of its connection."""
+    arrived_at: int = 0
+    """In monotonic ms."""
+    then: Callable[[ClientRequest, int, tuple[Any, ...]], None] | None = None
+    """Of a write: gets the revision and the result once the write is applied. None: the client gets them."""
+
+    @property
+    def owner(self) -> str | bytes:
+        """Whose share of the quota the request takes: that of the key, or without keys that of the connection."""
+        return self.key or self.envelope[0]
+
+    @property
+    def origin(self) -> Origin:
+        """The parts of the request that `Usage` needs."""
+        return self.envelope, self.key, self.descriptor, self.fields
 
 
 class Bodies:

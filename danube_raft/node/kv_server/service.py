@@ -14,48 +14,18 @@ import heapq
 import itertools
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
-from typing import Any, Generic, NamedTuple, Protocol, TypeVar
+from typing import Any, Generic, Protocol, TypeVar
 
 from danube_raft.config import NEVER, Config
 from danube_raft.errors import DanubeRaftError, Overloaded
 from danube_raft.kv.machine import Machine
 from danube_raft.node.boot import Identity
-from danube_raft.node.handler import CONSENSUS, Envelope
-from danube_raft.node.kv_server.requests import Replies, SlowRequests
-from danube_raft.node.usage import Origin
+from danube_raft.node.handler import CONSENSUS
+from danube_raft.node.kv_server.requests import ClientRequest, Replies, SlowRequests
 from danube_raft.wire import local
-from danube_raft.wire.client import REQUEST_ID, STATUS_OK, Request
+from danube_raft.wire.client import REQUEST_ID, STATUS_OK
 from danube_raft.wire.entry import Entry
 from danube_raft.wire.limits import REQUEST_MS
-
-
-class ClientRequest(NamedTuple):
-    """A checked request of a client."""
-
-    fields: Request
-    envelope: Envelope
-    size: int
-    """The bytes of the request."""
-    deadline: int
-    """In monotonic ms."""
-    key: str = ""
-    """The public key of the sender, as in `FromClient`."""
-    descriptor: int = -1
-    """That of its connection."""
-    arrived_at: int = 0
-    """In monotonic ms."""
-    then: Callable[[ClientRequest, int, tuple[Any, ...]], None] | None = None
-    """Of a write: gets the revision and the result once the write is applied. None: the client gets them."""
-
-    @property
-    def owner(self) -> str | bytes:
-        """Whose share of the quota the request takes: that of the key, or without keys that of the connection."""
-        return self.key or self.envelope[0]
-
-    @property
-    def origin(self) -> Origin:
-        """The parts of the request that `Usage` needs."""
-        return self.envelope, self.key, self.descriptor, self.fields
 
 
 class Pace:

@@ -35,7 +35,8 @@ from danube_raft.kv.machine import Machine
 from danube_raft.node.background import ABANDONED, Begin, Encode, Failed, Outcome, Work, Worker
 from danube_raft.node.histogram import Histogram
 from danube_raft.node.kv_server.reads import ReadQueue
-from danube_raft.node.kv_server.service import ClientRequest, Replica, Service
+from danube_raft.node.kv_server.requests import ClientRequest
+from danube_raft.node.kv_server.service import Replica, Service
 from danube_raft.node.kv_server.snapshot_files import SnapshotFiles
 from danube_raft.storage.snapshot_file import SnapshotMeta
 from danube_raft.wire import codec, local

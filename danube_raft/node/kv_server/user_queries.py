@@ -15,7 +15,8 @@ from danube_raft.kv.users import User
 from danube_raft.node.handler import EVERYBODY, behalf_of
 from danube_raft.node.kv_server.access import Access
 from danube_raft.node.kv_server.reads import Query
-from danube_raft.node.kv_server.service import ClientRequest, Replica
+from danube_raft.node.kv_server.requests import ClientRequest
+from danube_raft.node.kv_server.service import Replica
 from danube_raft.wire.client import ARGS
 
 Answer = tuple[tuple[Any, ...], int]

@@ -31,7 +31,8 @@ from danube_raft.kv.events import MAX_SCANNED_EVENTS, EventOptions, Selection, c
 from danube_raft.kv.watches import Watches
 from danube_raft.node.handler import Envelope, behalf_of
 from danube_raft.node.kv_server.reads import ReadQueue
-from danube_raft.node.kv_server.service import ClientRequest, Quota, Replica, Service, Waiting
+from danube_raft.node.kv_server.requests import ClientRequest
+from danube_raft.node.kv_server.service import Quota, Replica, Service, Waiting
 from danube_raft.node.usage import Origin
 from danube_raft.wire.client import ARGS, FRAME_PROGRESS, OP, REQUEST_ID, STATUS_OK
 from danube_raft.wire.limits import REQUEST_MS

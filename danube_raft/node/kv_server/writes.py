@@ -36,8 +36,8 @@ from danube_raft.node.handler import behalf_of
 from danube_raft.node.histogram import Histogram
 from danube_raft.node.kv_server.access import Access
 from danube_raft.node.kv_server.reads import ReadQueue
-from danube_raft.node.kv_server.requests import APPLY, COMMIT, LEADER, SlowRequests
-from danube_raft.node.kv_server.service import ClientRequest, Quota, Replica, Service
+from danube_raft.node.kv_server.requests import APPLY, COMMIT, LEADER, ClientRequest, SlowRequests
+from danube_raft.node.kv_server.service import Quota, Replica, Service
 from danube_raft.wire import codec
 from danube_raft.wire.client import ARGS, OP, REQUEST_ID, STATUS_OK
 from danube_raft.wire.commands import NAME, NO_SESSION, Command, command_of, pack_batch

@@ -7,7 +7,7 @@ from payloads import command, payload
 
 from danube_raft.config import NEVER, Config
 from danube_raft.errors import NoLeader, Overloaded, Timeout, Uncertain
-from danube_raft.node.kv_server.service import ClientRequest
+from danube_raft.node.kv_server.requests import ClientRequest
 from danube_raft.node.kv_server.writes import BatchQueue
 from danube_raft.wire.client import VERSION
 from danube_raft.wire.commands import pack_batch

@@ -10,7 +10,7 @@ from stepped_kv import SteppedKv, put
 
 from danube_raft.config import Config
 from danube_raft.node.handler import CONSENSUS, KV, LOG
-from danube_raft.node.kv_server.service import ClientRequest
+from danube_raft.node.kv_server.requests import ClientRequest
 from danube_raft.node.kv_server.writes import BatchQueue
 from danube_raft.node.logs import LINES_MAX, WINDOW_MS
 from danube_raft.wire.local import ReadIndex, ReadReady, Role
