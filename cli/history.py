@@ -66,7 +66,7 @@ def history(
             printed = _show_summaries(list(deque(_summaries(events), limit)), how)
         else:
             printed = _show_events(deque(events, limit) if limit else events, how)
-        compacted = compaction_revision(store, key)
+        compacted = compaction_revision(store)
     if not printed:
         hint = "; for all keys that start with it, use --prefix" if not prefix else ""
         print(f"no retained changes match {shown_key(key)}{hint}", file=sys.stderr)

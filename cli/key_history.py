@@ -17,16 +17,9 @@ STALLED_MS = 30_000
 """The read fails if the watch makes no progress for this long."""
 
 
-def compaction_revision(store: MetadataStore, key: str | bytes) -> int:
-    """The newest revision whose changes are compacted; 0 if there is none. Needs read permission on `key` only."""
-    from danube_raft.errors import Compacted
-
-    try:
-        # The empty key does not exist, but it is a valid prefix.
-        store.get(key or "/", revision=1)
-    except Compacted as error:
-        return int(error.details)
-    return 0
+def compaction_revision(store: MetadataStore) -> int:
+    """The newest revision whose changes are compacted; 0 if there is none. Nodes of 0.2.0 report it only to admins."""
+    return int(store.status().get("compaction_revision", 0))
 
 
 def changes(
@@ -46,7 +39,7 @@ def changes(
     from danube_raft.errors import Compacted, Timeout
 
     last = store.revision(consistency="linearizable")
-    first, has_started = max(since, 1), False
+    first, has_started = max(since, compaction_revision(store) + 1), False
     while first <= last:
         try:
             with store.watch(

@@ -14,7 +14,7 @@ export function time(ms) {
   const [unit, step] = ms < 1e3 ? ["ms", 1] : ms < 12e4 ? ["s", 1e3] : ms < 72e5 ? ["min", 6e4] : ms < 1728e5 ? ["h", 36e5] : ["days", 864e5];
   return `${count(ms / step)} ${unit}`;
 }
-export const moment = ms => new Date(ms).toLocaleString("sv");
+export const moment = ms => ms ? new Date(ms).toLocaleString("sv") : "at an unknown time";
 // Commands stand between backticks.
 export const prose = text => text.split("`").map((part, place) => place % 2 ? h("code", {}, part) : part);
 export const failure = error => remark("problem", prose(error.message));

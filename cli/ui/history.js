@@ -10,7 +10,6 @@ const CONTEXT_LINES = 3, CONTEXT_CHARACTERS = 120, ROWS_PER_STEP = 500;
 const MISSING = {
   limit: "Older versions are not listed.",
   compacted: "Older versions were compacted.",
-  permission: "Versions before a delete are listed only with permission to read the key as a prefix.",
 };
 const ABSENT = {text: "", encoding: "text"};
 

@@ -15,7 +15,7 @@ from typing import Any
 
 from danube_raft.client.record import DELETE, PUT, Record
 from danube_raft.client.store import MetadataStore
-from danube_raft.errors import Compacted, InvalidArgument, PermissionDenied
+from danube_raft.errors import Compacted, InvalidArgument
 
 from ..key_history import changes
 from .fields import key_json, record_json
@@ -32,33 +32,15 @@ def _entry(kind: str, record: Record, at: int) -> dict[str, Any]:
     return {"kind": kind, "at": at, **record_json(record, PREVIEW_CHARACTERS)}
 
 
-def _versions_since_creation(store: MetadataStore, record: Record | None) -> dict[str, Any]:
-    """The versions of an existing key, from reads at past revisions. These reads cannot find what preceded a delete."""
-    versions: list[dict[str, Any]] = []
-    at = 0
-    while record is not None and len(versions) < VERSIONS:
-        versions.append(_entry(PUT, record, at))
-        at = record.mod_revision - 1
-        try:
-            record = store.get(record.key, revision=at) if record.version > 1 else None
-        except Compacted:
-            return {"versions": versions, "ends": "compacted"}
-    return {"versions": versions, "ends": "permission" if record is None else "limit"}
-
-
 def versions_of(store: MetadataStore, key: str | bytes) -> dict[str, Any]:
     """The newest versions and deletes of a key, newest first. `ends` names the reason if older ones may be missing."""
     # This read precedes the scan, so a write in between appears among the changes.
     current = store.get(key)
     found: deque[dict[str, Any]] = deque(maxlen=VERSIONS)
     total = 0
-    try:
-        for event in changes(store, key):
-            found.appendleft(_entry(event.kind, event.record, event.revision))
-            total += 1
-    except PermissionDenied:
-        # A watch covers a prefix, but the user may read only this key.
-        return _versions_since_creation(store, current)
+    for event in changes(store, key):
+        found.appendleft(_entry(event.kind, event.record, event.revision))
+        total += 1
     versions = list(found)
     # The write of the oldest value may be compacted, while the value is still readable just before the change that replaced it.
     at = versions[-1]["at"] - 1 if versions else 0

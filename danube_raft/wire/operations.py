@@ -164,7 +164,7 @@ OPERATIONS: dict[str, Operation] = {
     "digest": Operation(
         WRITE,
         (),
-        "index of the log at which every node hashes its state; digest_reports returns the hashes",
+        "index of the log at which every node hashes its state; digest_reports returns the hashes. A node that is already hashing returns the index of that digest",
         needs.admin,
     ),
     "user_set": Operation(
@@ -335,7 +335,7 @@ OPERATIONS: dict[str, Operation] = {
     "usage": Operation(
         ADMIN,
         (),
-        "map: the load of the last seconds by client and by prefix, and the slowest requests. The first request begins the counting",
+        "map: the load of the last seconds by client and by prefix, and the slowest requests. The first request starts the counting. Above 20 requests per second, counts are estimated from a sample",
         needs.admin,
     ),
     "lock_list": Operation(

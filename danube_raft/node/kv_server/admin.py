@@ -39,6 +39,7 @@ FOR_USERS = (
     "leader_id",
     "term",
     "revision",
+    "compaction_revision",
     "commit_index",
     "applied_index",
     "version",
