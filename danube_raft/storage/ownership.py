@@ -63,14 +63,15 @@ def wrong_owner(path: Path) -> str:
 def inherit_owner(path: Path) -> None:
     """If this process is root, give root's files at and below `path` to the owner of the directory that contains `path`.
 
-    Symbolic links are not followed. Raises OSError.
+    Symbolic links are not followed. A file with several hard links is skipped, because it may also exist outside `path`. Raises OSError.
     """
     parent = path.parent.stat()
     if os.geteuid() != ROOT or parent.st_uid == ROOT:
         return
 
     def give(name: str | Path, directory: int | None = None) -> None:
-        if os.lstat(name, dir_fd=directory).st_uid == ROOT:
+        found = os.lstat(name, dir_fd=directory)
+        if found.st_uid == ROOT and (found.st_nlink == 1 or stat.S_ISDIR(found.st_mode)):
             os.chown(name, parent.st_uid, parent.st_gid, dir_fd=directory, follow_symlinks=False)
 
     # Root may lack CAP_CHOWN in a container. The files then stay root's, and the node reports that when it starts.

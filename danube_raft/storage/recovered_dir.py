@@ -26,6 +26,8 @@ from danube_raft.storage.ownership import inherit_owner
 
 _IGNORED = frozenset(("lock", "lost+found", RECOVERED_UNFINISHED))
 """What an empty directory may have."""
+_NEVER_LINKS = ("lock", RECOVERED, RECOVERED_UNFINISHED, set_aside.UNFINISHED)
+"""`recover` overwrites or moves their content, so a link would make it destroy files outside the data directory."""
 
 
 class RecoveredDir(DataDir):
@@ -42,6 +44,7 @@ class RecoveredDir(DataDir):
         with self._disk("create or open it"):
             # Check before the lock file is created: the directory may belong to something else.
             self._check_names(empty)
+            self._check_links()
             descriptor = self._open_lock()
         with self._locked(descriptor):
             with self._disk("set the owner of its lock"):
@@ -85,6 +88,13 @@ class RecoveredDir(DataDir):
             )
         if not empty and not names & {"identity.json", durable_mark.NAME}:
             raise ConfigInvalid(f"{self.path} is not the data directory of a node: it has no identity.json")
+
+    def _check_links(self) -> None:
+        for path in (self.path / name for name in _NEVER_LINKS):
+            if path.is_symlink():
+                raise ConfigInvalid(
+                    f"cannot recover into {self.path}: {path} is a symbolic link; remove the link"
+                )
 
     def _move_in(self) -> None:
         """Set the old files aside and move the new ones to their places. May be repeated after a crash at any point."""

@@ -118,3 +118,24 @@ def test_the_target_of_a_symbolic_link_keeps_its_owner(place, path):
     ownership.inherit_owner(path / "link")
     ownership.inherit_owner(path / "log")
     assert (outside.stat().st_uid, (outside / "file").stat().st_uid) == (0, 0)
+
+
+def test_a_file_with_a_hard_link_outside_keeps_its_owner(place, path):
+    (place / "outside").touch()
+    (path / "log" / "link").hardlink_to(place / "outside")
+    ownership.inherit_owner(path / "log")
+    assert (place / "outside").stat().st_uid == 0
+
+
+@pytest.mark.parametrize(
+    ("name", "target"), [("lock", "file"), ("recovered", ""), ("recovered.tmp", ""), ("set-aside.tmp", "")]
+)
+def test_recovery_rejects_a_symbolic_link_and_leaves_its_target_unchanged(place, path, name, target):
+    outside = place / "outside"
+    outside.mkdir()
+    (outside / "file").write_text("content")
+    (path / name).unlink(missing_ok=True)
+    (path / name).symlink_to(outside / target)
+    with pytest.raises(ConfigInvalid, match=f"{name} is a symbolic link"):
+        RecoveredDir(path).hold(empty=False)
+    assert (outside / "file").read_text() == "content"
