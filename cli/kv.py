@@ -258,13 +258,15 @@ def put(
         lines += [] if old is None else [text_value(old.raw)]
     show(settings.format(), shown, header, [row], lines)
     if value == "-" and not written.renewed:
-        _warn_if_empty(key, data, raw, written.revision)
+        _warn_if_empty(settings, key, data, raw, written.revision)
 
 
-def _warn_if_empty(key: str | bytes, data: bytes, raw: bool, revision: int) -> None:
+def _warn_if_empty(settings: Settings, key: str | bytes, data: bytes, raw: bool, revision: int) -> None:
     """Warn about an empty value from stdin, which usually means that the previous command in the pipeline has failed."""
     if data == (b"" if raw else b'""'):
-        options = f"--exact --revision {revision - 1}"
+        options = f"--exact --revision {revision - 1} --endpoints {shell_word(settings.endpoints)}"
+        if settings.key_file is not None:
+            options += f" --key-file {shell_word(settings.key_file)}"
         argument = shell_word(key)
         command = f"{options} -- {argument}" if argument.startswith("-") else f"{argument} {options}"
         warn(
@@ -339,7 +341,7 @@ def cas(
     if not result.swapped:
         raise typer.Exit(FAILED)
     if values[-1] == "-":
-        _warn_if_empty(key, given[-1], raw, result.revision)
+        _warn_if_empty(settings, key, given[-1], raw, result.revision)
 
 
 def _show_swapped(key: str, result: Swapped, how: Format) -> None:

@@ -339,3 +339,12 @@ def test_an_empty_stdin_is_stored_with_a_warning_whose_command_undoes_it(
     program, name, *arguments = shlex.split(done.err.partition("run: ")[2])
     assert (program, tell(name, "--yes", *arguments).code, store.get(key).raw) == ("danube-raft", 0, b"1")
     assert tell("put", "--", key, "").err == ""
+
+
+def test_the_undo_command_names_the_cluster_that_was_written(tell, other, typing):
+    endpoint, store = other
+    store.put("/k", b"1")
+    typing(b"")
+    done = tell("put", "/k", "-", "--endpoints", endpoint)
+    _, *arguments = shlex.split(done.err.partition("run: ")[2])
+    assert (tell(*arguments, "--yes").code, store.get("/k").raw) == (0, b"1")
