@@ -149,6 +149,11 @@ def _compare_counter(plan: Plan, change: KeyRestore) -> None:
         plan.counters[key.removeprefix(_COUNTERS).decode()] = int(old.value)
 
 
+def is_lock_key(key: bytes, lease: int) -> bool:
+    """Whether the last segment of `key` is its lease ID: decimal for the locks of native clients, hexadecimal for etcd's."""
+    return lease != 0 and key.endswith((b"/%d" % lease, b"/%x" % lease))
+
+
 def _obstacle(change: KeyRestore, leases: LeaseRule) -> Skip | None:
     key, old, new = change
     for version in (old, new):
@@ -156,8 +161,7 @@ def _obstacle(change: KeyRestore, leases: LeaseRule) -> Skip | None:
             continue
         if key.startswith(_USERS) or (key.startswith(_USER_COPIES) and is_user(version.value)):
             return Skip.USER
-        # The last segment of a lock key is its lease ID: decimal for the native clients, hexadecimal for etcd's.
-        if version.lease and key.endswith((b"/%d" % version.lease, b"/%x" % version.lease)):
+        if is_lock_key(key, version.lease):
             return Skip.LOCK
     if old is None:
         return None

@@ -28,6 +28,7 @@ from ..checks import HANGS_MS, LEVELS, Result, run_all
 from ..election_log import election_lines
 from ..json_text import value_of
 from ..output import shown_key
+from ..restore.plan import is_lock_key
 from ..survey import SeenNode, Survey, Surveyor
 from ..top import Order, gather
 from .fields import Query, key_field, key_json, number, record_json
@@ -310,6 +311,10 @@ class Answers:
         old = version_at(self._store, key, number(change.get("at", "")))
         if revision:
             step = Key(key).put(old.raw or b"", keep_lease=True)
+        elif is_lock_key(bytes_of(key), old.lease):
+            raise InvalidArgument(
+                "cannot restore this version: the key belongs to a lock or an election, and no client would release it"
+            )
         else:
             step = Key(key).put(old.raw or b"", lease=old.lease)
         try:

@@ -268,6 +268,16 @@ def test_a_restore_keeps_a_live_lease_and_does_not_revive_an_expired_one(answers
     assert (store.get("/ui/a").raw, store.get("/ui/a").lease) == (b"1", 0)
 
 
+def test_a_restore_does_not_queue_a_released_lock_again(answers, store):
+    lease = store.lease_grant(60_000)
+    key = f"/ui/lock/{lease}"
+    at = store.put(key, b"1", lease=lease).revision
+    store.delete(key)
+    with pytest.raises(DanubeRaftError, match="belongs to a lock"):
+        answers.restore({"key": key, "at": str(at)})
+    assert store.get(key) is None
+
+
 def test_a_restore_does_not_move_a_counter_back(answers, store):
     store.allocate_monotonic_id("ui")
     last = store.allocate_monotonic_id("ui")
