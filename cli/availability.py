@@ -117,7 +117,7 @@ def _unready(node: SeenNode, survey: Survey) -> Iterator[Remark]:
         # An address that this host cannot reach is normal behind a tunnel or outside a container network.
         yield Remark(
             WARNING if node.advertised_port == REFUSES else NOTE,
-            f"{node.name} responds at {node.endpoint}, but {_ADDRESS_FAULTS[node.advertised_port]}",
+            f"the node at {node.endpoint} advertises {node.name}, but {_ADDRESS_FAULTS[node.advertised_port]}",
             f"unless you connect through a tunnel, {_CHECK_ADVERTISED}",
         )
 

@@ -329,7 +329,7 @@ def restarts(survey: Survey) -> list[Remark]:
         age_ms = told["wall_ms"] - told.get("restart_at_ms", 0)
         if age_ms < RECENT_MS:
             times = "once" if told["restarts"] == 1 else f"{told['restarts']} times"
-            text = f"{node.name} has restarted its processes {times}, last {shown_time(age_ms)} ago: {told['restart_reason']}"
+            text = f"{node.name} has restarted a process {times}; the cause {shown_time(age_ms)} ago was: {told['restart_reason']}"
             is_killed = "SIGKILL" in told["restart_reason"]
             found.append(
                 Remark(

@@ -40,7 +40,8 @@ def export(
       danube-raft export /topics/ --revision 4711
       danube-raft export /topics/ --from backup.snap
 
-    --from needs no running cluster. To take a backup, use `danube-raft snapshot save`, which also includes users and leases.
+    --from needs no running cluster. The output includes the records of users (names, permissions and public keys) and of locks, which `import`
+    skips. To take a backup, use `danube-raft snapshot save`.
     """
     if backup is not None:
         _print(Backup(backup, revision).records(prefix), lambda: 0)

@@ -54,6 +54,8 @@ def history(
     """
     how = settings.format()
     with settings.store() as store:
+        if from_revision and from_revision > (current := store.revision(consistency="linearizable")) + 1:
+            raise typer.BadParameter(f"--from-revision {from_revision}: the cluster is at revision {current}")
         events = changes(
             store,
             key,
@@ -67,8 +69,9 @@ def history(
         else:
             printed = _show_events(deque(events, limit) if limit else events, how)
         compacted = compaction_revision(store)
+        may_be_prefix = not printed and not prefix and store.get(key) is None
     if not printed:
-        hint = "; for all keys that start with it, use --prefix" if not prefix else ""
+        hint = "; for all keys that start with it, use --prefix" if may_be_prefix else ""
         print(f"no retained changes match {shown_key(key)}{hint}", file=sys.stderr)
     if compacted >= (from_revision or 1):
         print(f"changes up to revision {compacted} are compacted and not listed", file=sys.stderr)

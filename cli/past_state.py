@@ -67,6 +67,11 @@ class Backup:
         from danube_raft.offline.saved_snapshot import load_any
 
         with stream.read(file) as path, ProgressBar("reading the backup", 100) as progress:
+            with path.open("rb") as content:
+                if content.read(16).lstrip(b"\xef\xbb\xbf\xff\xfe\0 \t\r\n").startswith(b"{"):
+                    raise typer.BadParameter(
+                        f"{file} is JSON, not a backup: load the output of `export` or etcdctl with `danube-raft import`"
+                    )
             loaded = load_any(path, progress.reach)
         for text in (*loaded.warnings, *(f"not read from the backup: {each}" for each in loaded.unsupported)):
             warn(text)

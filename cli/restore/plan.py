@@ -45,13 +45,11 @@ class Action(StrEnum):
 class Skip(StrEnum):
     """Why a key that differs from the source is left as it is."""
 
-    EXPIRED_LEASE = "their lease has expired or is not available in this cluster"
+    EXPIRED_LEASE = "the lease has expired, belongs to another cluster, or belongs to another user (which an admin can restore)"
     COUNTER = "a counter never moves back"
-    COUNTER_CONFLICT = (
-        "the counter cannot be advanced: its name is taken by an ordinary key, or its value is too high"
-    )
-    LOCK = "they belong to a lock or an election"
-    USER = "they describe users; use `danube-raft user`"
+    COUNTER_CONFLICT = "the counter's name is taken by an ordinary key, or its value is too high to reach"
+    LOCK = "a restore never changes locks and elections"
+    USER = "a restore never changes users; use `danube-raft user`"
     TOO_LARGE = "the key or its value exceeds the size limit"
 
 

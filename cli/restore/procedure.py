@@ -136,7 +136,7 @@ def _write(settings: Settings, scope: Scope, source: RestoreSource, plan: Plan, 
     if source.checkpoint is not None and len(plan.changes) > 1:
         source.checkpoint.save(source.versions)
     before = scope.store.revision(consistency="linearizable")
-    print(f"the revision before this restore is {before}", file=sys.stderr)
+    print(f"the revision before this run is {before}", file=sys.stderr)
     try:
         with ProgressBar("restoring", len(plan.changes), "keys") as progress:
             write(scope, plan, result, progress.reach)
@@ -144,7 +144,7 @@ def _write(settings: Settings, scope: Scope, source: RestoreSource, plan: Plan, 
             counters.advance(settings, plan.counters)
     except (DanubeRaftError, KeyboardInterrupt):
         warn(
-            f"the restore stopped after {sum(result.done.values()):,} of {len(plan.changes):,} keys; run the same command again to "
+            f"the restore stopped after at least {sum(result.done.values()):,} of {len(plan.changes):,} keys; run the same command again to "
             "continue"
         )
         raise

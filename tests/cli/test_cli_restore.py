@@ -196,7 +196,7 @@ def test_an_interrupted_restore_continues_after_its_revision_is_compacted(
         patch.setattr(procedure, "write", lambda scope, plan, result, _: write(scope, plan, result, fail))
         done = run(*command)
     assert (done.code, store.count("/k/")) == (4, 128)
-    assert "stopped after 128 of 500 keys; run the same command again" in done.err
+    assert "stopped after at least 128 of 500 keys; run the same command again" in done.err
     store.compact(store.revision())
     (checkpoint,) = checkpoints.iterdir()
     assert stat.S_IMODE(checkpoint.stat().st_mode) == 0o600
@@ -290,6 +290,11 @@ def test_an_exported_revision_can_be_imported(tell, store, p, tmp_path):
         (("export", "/a", "--revision", "999999999"), "is at revision"),
         (("restore", "/a", "--from", "/no/such/file"), "does not exist"),
         (("export", "--from", __file__), __file__),
+        (
+            ("export", "--from", str(etcd_files.FILES.parent.parent / "data/0.2.0/surface.json")),
+            "danube-raft import",
+        ),
+        (("history", "/a", "--from-revision", "999999999"), "is at revision"),
     ],
 )
 def test_a_bad_source_is_named_and_prints_no_result(tell, arguments, cause):
