@@ -131,12 +131,15 @@ class Core:
         to = to or transfer.successor(state, unreported=not state.low_space)
         return transfer.begin(state, to)
 
-    def read_index(self, id: ReadId, now: int) -> None:  # noqa: A002 -- the wire's name for it
-        """Request the index that a linearizable read must wait for. The reply is in `Output.read_answers`."""
+    def read_index(self, id: ReadId, now: int, witnessed_term: int = 0) -> None:  # noqa: A002 -- the wire's name for it
+        """Request the index that a linearizable read must wait for. The reply is in `Output.read_answers`.
+
+        `witnessed_term` is the term in which node `id[0]` forwarded the read, or 0 if that node must not be counted.
+        """
         state = self._state
         state.enter(now)
         if state.role == LEADER:
-            leader.read_index(state, id)
+            leader.read_index(state, id, id[0] if witnessed_term == state.term else 0)
         else:
             state.read_answers.append((id, NOT_LEADER))
 

@@ -10,6 +10,8 @@
   reads wait for it, and a few ms later to the others.
 - New entries go at once to the quorum that is ahead of the others, and to the peers whose clients wait for them. The others get them a few
   ms later, together with what has come since. If one of that quorum is slow, the others overtake it by then, and take its place.
+- A round of reads goes only to the quorum that replied first to an earlier round. If the round is still unconfirmed a few ms later, it goes to
+  the other peers too. This affects only who is asked: a round still needs the replies of a quorum.
 - It steps down if a quorum of voters was silent for an election timeout (check-quorum), or if its own disk
   did not respond for as long. Otherwise a leader that is cut off, or whose disk hangs, would keep the other
   nodes from electing a new one.
@@ -17,6 +19,8 @@
 """
 
 from __future__ import annotations
+
+from collections.abc import Container
 
 from danube_raft.config import NEVER
 from danube_raft.raft import change, quorum, transfer
@@ -70,10 +74,25 @@ def propose(state: RaftState, origin: tuple[int, int, int], payload: bytes, wall
     return None
 
 
-def read_index(state: RaftState, read: ReadId) -> None:
-    """Confirm leadership for `read` with the next round of heartbeats."""
-    if not state.leading.reads.add(read):
+def read_index(state: RaftState, read: ReadId, witness: int) -> None:
+    """Confirm leadership for `read`: at once if this node and `witness` are a quorum, or else with the next round of heartbeats.
+
+    `witness` is a node that was in this term after the read arrived, or 0.
+    """
+    lead, membership = state.leading, state.membership
+    if (
+        witness
+        and state.commit_index >= lead.first_of_term
+        and quorum.agreed(membership.voters, membership.outgoing, {state.node_id: 1, witness: 1})
+    ):
+        _answer_read(state, lead, read, state.commit_index)
+    elif not lead.reads.add(read):
         state.read_answers.append((read, NOT_LEADER))
+
+
+def _answer_read(state: RaftState, lead: LeaderState, read: ReadId, index: int) -> None:
+    state.read_answers.append((read, index))
+    _let_wait(lead, read[0], index)
 
 
 def timer(state: RaftState) -> None:
@@ -88,7 +107,8 @@ def timer(state: RaftState) -> None:
     # Rounds of reads do not postpone this timer. If they did, a leader that is cut off would go on leading
     # under steady reads.
     lead.heartbeat_at = state.now + state.config.heartbeat_ms
-    _heartbeat(state, lead)
+    lead.confirmers = None
+    _heartbeat(state, lead, lead.peers)
     transfer.tick(state, lead)
 
 
@@ -233,11 +253,14 @@ def flush(state: RaftState) -> None:
     lead = state.leading
     if lead.changing:
         change.advance(state, lead)
-    if lead.reads.waiting:
-        _advance_reads(state, lead)
     last, commit = state.log.last_index, state.commit_index
     due, lead.later_at = lead.later_at, NEVER
     is_due = state.now >= due
+    if lead.reads.waiting:
+        _send_round(state, lead, is_due)
+        _confirm_reads(state, lead)
+        if lead.reads.waiting and lead.confirmers is not None:
+            lead.later_at = state.now + LATER_MS if is_due else min(due, state.now + LATER_MS)
     if is_due:
         lead.late = None
     lead.needs_snapshot = False
@@ -285,15 +308,28 @@ def _not_needed(state: RaftState, lead: LeaderState) -> set[int]:
     return held.keys() - quorum.first(state.membership.voters, state.membership.outgoing, order)
 
 
-def _advance_reads(state: RaftState, lead: LeaderState) -> None:
+def _send_round(state: RaftState, lead: LeaderState, is_due: bool) -> None:
+    """Start a round if reads wait for one. `is_due`: the confirmers have had their time, so every peer gets the newest round."""
+    asked = lead.confirmers
+    if is_due:
+        lead.confirmers = None
     if lead.reads.start(state.commit_index):
-        _heartbeat(state, lead)
-    rounds = {to: progress.round for to, progress in lead.peers.items()}
-    rounds[state.node_id] = lead.reads.number
+        _heartbeat(state, lead, lead.peers if lead.confirmers is None else lead.confirmers)
+    elif is_due and asked is not None:
+        _heartbeat(state, lead, lead.peers.keys() - asked)
+
+
+def _confirm_reads(state: RaftState, lead: LeaderState) -> None:
+    rounds = {state.node_id: lead.reads.number}
+    for to, progress in lead.peers.items():
+        rounds[to] = progress.round
     number = quorum.agreed(state.membership.voters, state.membership.outgoing, rounds)
-    for read, index in lead.reads.confirmed(number, state.commit_index):
-        state.read_answers.append((read, index))
-        _let_wait(lead, read[0], index)
+    answers = lead.reads.confirmed(number, state.commit_index)
+    for read, index in answers:
+        _answer_read(state, lead, read, index)
+    if answers and lead.confirmers is None:
+        order = sorted(rounds, key=rounds.__getitem__, reverse=True)
+        lead.confirmers = quorum.first(state.membership.voters, state.membership.outgoing, order)
 
 
 def _replicate(state: RaftState, to: int, progress: PeerProgress) -> None:
@@ -338,15 +374,16 @@ def _send_entries(state: RaftState, to: int, progress: PeerProgress, entries: tu
         progress.sent(prev + len(entries), size)
 
 
-def _heartbeat(state: RaftState, lead: LeaderState) -> None:
+def _heartbeat(state: RaftState, lead: LeaderState, receivers: Container[int]) -> None:
     time_ms = state.clock.time_ms
     # Report low space only if no voter can take over. One that has not reported its space yet may be able to:
     # wait for its reply.
     low_space = state.low_space and not transfer.successor(state, unreported=True)
     for to, progress in lead.peers.items():
-        state.send(to, peer.Heartbeat(lead.reads.number, state.commit_index, time_ms, low_space))
-        if progress.match_index >= state.commit_index:
-            progress.commit_sent = state.commit_index
+        if to in receivers:
+            state.send(to, peer.Heartbeat(lead.reads.number, state.commit_index, time_ms, low_space))
+            if progress.match_index >= state.commit_index:
+                progress.commit_sent = state.commit_index
 
 
 def _prefix(entries: tuple[Entry, ...], max_bytes: int) -> tuple[Entry, ...]:

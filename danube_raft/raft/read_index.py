@@ -7,6 +7,18 @@
   Before that, a new leader does not know which entries its predecessors committed.
 - The caller counts replies once per voter, only those of this term, and none of a passive node.
 - When leadership ends, every waiting read is answered with -1.
+
+Invariant: each node of a quorum was in the leader's term at some time after the read arrived. A newer leader needs a vote from
+one of these nodes, so it was elected after the read arrived, and the commit index covers every write that was complete by then.
+
+A follower forwards a read after the read has arrived, and the message carries its term. So the request proves what a heartbeat
+reply would prove, and the follower is the *witness* of that read. If the leader and the witness are a quorum, as with three
+voters, the read needs no round (`leader.read_index`).
+
+- A witness counts only for its own read. A late or duplicate request says nothing about reads that arrived after it was sent.
+- A request of any other term has no witness. A node that votes in an election or a leadership transfer enters the newer term
+  first, and a vote is durable before it is sent, so a restart cannot take the node back to the older term.
+- The quorum is that of the leader's active configuration, joint or not, as for a round. Learners and a removed leader do not count.
 """
 
 from __future__ import annotations

@@ -76,6 +76,8 @@ class LeaderState:
         """Index of the no-op that opened the term. The leader commits nothing before it by counting acks (Figure
         8 of the Raft paper), and answers no read before it is committed."""
         self.reads = ReadRounds(first_of_term, max_reads)
+        self.confirmers: set[int] | None = None
+        """The peers that get the heartbeats of a round of reads at once. None: all do, and the first quorum to reply is chosen."""
         self.heartbeat_at = heartbeat_at
         """Moves only with the heartbeats themselves. The leader then also checks whether it must step down, and
         no client request may postpone that."""
@@ -89,8 +91,8 @@ class LeaderState:
         self.late: set[int] | None = None
         """The peers that get new entries later. None: to be chosen with the next entry, so that a slow node does not stay needed."""
         self.later_at = NEVER
-        """When the peers that nothing waits for get what they have not been sent yet: entries that others commit sooner, and the
-        commit index. With steady writes it travels with the next entries instead."""
+        """When the peers that nothing waits for get what they have not been sent yet: entries that others commit sooner, an
+        unconfirmed round of reads, and the commit index. With steady writes the commit index travels with the next entries instead."""
 
 
 class RaftState:

@@ -192,6 +192,8 @@ class ForwardReadIndex(NamedTuple):
     """Request of a follower for a read index; `id` is (node, boot epoch, counter)."""
 
     id: tuple[int, int, int]
+    counted: bool = False
+    """Whether the request confirms the leader of its term for this read, as a counted HeartbeatReply would."""
 
 
 class ForwardReadReply(NamedTuple):

@@ -22,7 +22,7 @@ PEER: list[peer.Message] = [
     peer.TimeoutNow(),
     peer.ForwardBatch((7, 2, 5), b"abc"),
     peer.ForwardRejected((7, 2, 5), "overloaded", 0),
-    peer.ForwardReadIndex((7, 2, 5)),
+    peer.ForwardReadIndex((7, 2, 5), True),
     peer.ForwardReadReply((7, 2, 5), -1),
     peer.GetNodeInfo(9),
     peer.NodeInfo(1, 77, "a:1", "a:2", ("b:1",), True, 1, 9),

@@ -66,7 +66,7 @@ class Forwarding:
             if core is None:
                 self.read_confirmed(read, NOT_LEADER)
             elif leader_id:
-                self._send(leader_id, peer.ForwardReadIndex(read))
+                self._send(leader_id, peer.ForwardReadIndex(read, not core.passive))
             else:
                 core.read_index(read, now)
         elif isinstance(message, local.LeaderRequest):
@@ -86,7 +86,7 @@ class Forwarding:
         if isinstance(message, peer.ForwardBatch) and message.origin[:2] == theirs:
             self.batches.append((message.origin, message.payload))
         elif isinstance(message, peer.ForwardReadIndex) and message.id[:2] == theirs:
-            core.read_index(message.id, now)
+            core.read_index(message.id, now, header.term if message.counted else 0)
         elif isinstance(message, peer.AskLeader) and message.id[:2] == theirs:
             answer = self._answer(core, codec.unpack(message.question), now)
             self._send(header.sender, peer.LeaderReply(message.id, codec.pack(answer)))

@@ -88,7 +88,7 @@ def test_a_follower_asks_the_leader_for_a_read_index():
     node = SteppedConsensus()
     node.follow(1)
     node.receive(KV, local.ReadIndex(8))
-    assert node.to_peers(peer.ForwardReadIndex) == [(1, peer.ForwardReadIndex((2, 4, 8)))]
+    assert node.to_peers(peer.ForwardReadIndex) == [(1, peer.ForwardReadIndex((2, 4, 8), counted=True))]
     node.hear(1, peer.ForwardReadReply((2, 4, 8), 17))
     node.hear(1, peer.ForwardReadReply((2, 3, 9), 18))
     assert node.take(local.ReadReady) == [local.ReadReady(8, 17)]
@@ -121,6 +121,31 @@ def test_a_leader_confirms_a_read_of_another_with_a_round_of_heartbeats():
     assert not node.to_peers(peer.ForwardReadReply)
     node.hear(3, peer.HeartbeatReply(1, 2, 2, True))
     assert node.to_peers(peer.ForwardReadReply) == [(3, peer.ForwardReadReply((3, 1, 1), 2))]
+
+
+def test_a_forwarded_read_of_the_current_term_needs_no_round_with_three_voters():
+    node = SteppedConsensus()
+    node.lead()
+    node.hear(3, peer.AppendReply(True, 2, 0, 0, True))
+    node.hear(3, peer.ForwardReadIndex((3, 1, 1), counted=True))
+    assert node.to_peers(peer.ForwardReadReply) == [(3, peer.ForwardReadReply((3, 1, 1), 2))]
+    assert not node.to_peers(peer.Heartbeat)
+
+
+def test_a_forwarded_read_of_a_newer_term_does_not_confirm_the_leader():
+    node = SteppedConsensus()
+    node.lead()
+    node.hear(3, peer.AppendReply(True, 2, 0, 0, True))
+    node.term += 1
+    node.hear(3, peer.ForwardReadIndex((3, 1, 1), counted=True))
+    assert not node.to_peers(peer.ForwardReadReply)
+
+
+def test_a_passive_follower_is_no_witness_of_its_reads():
+    node = SteppedConsensus(read_only=True)
+    node.follow(1)
+    node.receive(KV, local.ReadIndex(8))
+    assert node.to_peers(peer.ForwardReadIndex) == [(1, peer.ForwardReadIndex((2, 4, 8), counted=False))]
 
 
 def test_status_is_answered_while_the_log_is_recovered():
