@@ -9,7 +9,8 @@
     │   ├── MemberNotFound, MemberExists, ClusterIdMismatch
     │   └── PermissionDenied, Unauthenticated, ProtocolVersion
     ├── Uncertain           may have been applied: repeat it with the same session and serial
-    │   └── StaleSerial     the session has forgotten the result: repeating it is of no use
+    │   ├── StaleSerial     the session has forgotten the result: repeating it is of no use
+    │   └── Incomplete      a bulk write stopped early: it lists which items were applied
     └── Fatal               this node or this data cannot be used
         ├── Corrupt, DiskFailed (DiskFull), StateLost
         └── ConfigInvalid, PortInUse, DataDirInUse, NewerFormat, CrashLoop
@@ -289,3 +290,27 @@ def from_wire(code: int, message: str, details: Any = None) -> DanubeRaftError:
     if kind is None:
         kind = Rejected if code < Uncertain.code else Uncertain if code < Fatal.code else Fatal
     return kind(message, details)
+
+
+class Incomplete(Uncertain):
+    """`put_many` or `txn_many` stopped before the end of its input. Only clients raise this, so it has no wire code of its own.
+
+    The first `attempted` items were applied, except for those in `failures`. Later items were not sent. `__cause__` is the error that
+    stopped the call.
+    """
+
+    attempted: int
+    failures: list[tuple[int, Any, DanubeRaftError]]
+    """(position in the input, item, error) of each failed item, in input order."""
+
+    @classmethod
+    def of(
+        cls, attempted: int, failures: list[tuple[int, Any, DanubeRaftError]], cause: DanubeRaftError
+    ) -> Incomplete:
+        """Create the error with its message."""
+        failed = (
+            f", of which {len(failures)} failed (the first at index {failures[0][0]})" if failures else ""
+        )
+        error = cls(f"the bulk write stopped after {attempted} items{failed}: {cause.message}")
+        error.attempted, error.failures = attempted, failures
+        return error

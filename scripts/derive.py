@@ -15,6 +15,7 @@ CLIENT = Path(__file__).parent.parent / "danube_raft" / "client"
 TWINS = {
     "requests": "How the synchronous store sends its requests and opens its watches.",
     "administration": "The methods of the synchronous store for operators.",
+    "bulk": "The methods of the synchronous store that take many items.",
     "store": "The synchronous store: what a Python program uses.",
     "election": "Elections of the synchronous store: locks whose value shows who leads.",
 }

@@ -1,12 +1,9 @@
 """The connections of the asynchronous store: one per endpoint, shared by all requests.
 
-Requests that are made in the same turn of the event loop leave in one message. Replies come in any order and find their
-request by its id. The task that makes a request also drives its `Call`. The callbacks here only send, receive and wake
-the task, so an error of ours ends in the task that it belongs to. If a task is cancelled, its request leaves the queue
-and its ids leave the table, and a late reply is dropped.
+Requests that are made in the same event-loop iteration leave in one frame. `multiplexer.py` drives their calls from the callbacks of the
+loop, and a task wakes only once, for the outcome. If a task is cancelled, its request leaves the queue, and a late reply is dropped.
 
-If a connection is refused or lost, every task whose request was sent there, or waits there, is woken. The descriptors of
-a link are edge-triggered, so its state is read after each send and receive (`_Line._turn`). The store belongs to the
+The descriptors of a link are edge-triggered, so its state is read after each send and receive (`_Line.turn`). The store belongs to the
 event loop that first used it, as its timers and futures do.
 
 At most WRITES_MAX writes, LOCKS_MAX requests for locks and OTHERS_MAX others are in flight. More wait for a place, within
@@ -17,24 +14,31 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import inspect
+import math
 import threading
-from collections.abc import Awaitable, Callable
-from typing import Any, Protocol, TypeVar
+from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Iterable
+from functools import partial
+from typing import Any, Protocol, TypeAlias, TypeVar
 from weakref import WeakSet
 
 import zmq
 
-from danube_raft.client.call import TOO_FAR_AHEAD, Attempt, Call
+from danube_raft.client.async_permits import AsyncPermits
+from danube_raft.client.call import TOO_FAR_AHEAD, Call
 from danube_raft.client.callback import callbacks
 from danube_raft.client.endpoints import Endpoints
 from danube_raft.client.keyring import Keyring
-from danube_raft.client.link import Inquiry, Link, Owner, now_ms, open_context
+from danube_raft.client.link import AT_ONCE, Link, Owner, now_ms, open_context
+from danube_raft.client.multiplexer import Flight, Multiplexer
+from danube_raft.client.pipeline import Pipeline
 from danube_raft.client.session import ClientSession
-from danube_raft.errors import DanubeRaftError, Overloaded, Rejected
-from danube_raft.wire import codec, limits
-from danube_raft.wire.client import R_REQUEST_ID, needs_serial, unpack_replies
+from danube_raft.errors import Overloaded, Rejected
+from danube_raft.wire import limits
+from danube_raft.wire.client import needs_serial
 
 T = TypeVar("T")
+AsyncItems: TypeAlias = Iterable[T] | AsyncIterable[T]
 
 WRITES_MAX = 256
 """Writes in flight at the same time. With many more, large writes would wait in the node until their attempts time out
@@ -43,11 +47,6 @@ OTHERS_MAX = 1_024
 """Reads and other requests in flight at the same time."""
 LOCKS_MAX = 16_384
 """Requests for locks in flight at the same time. They may wait for long, and must not keep the renewals of leases from being sent."""
-BATCH_BYTES = 1 << 20
-BATCH_REQUESTS = 1_000
-"""Limits of one message. Every node accepts as much (`limits.FRAME_BYTES`, `limits.FRAME_REQUESTS`)."""
-RECEIVES_MAX = 64
-"""Messages received in one turn, before other callbacks of the loop run."""
 
 
 async def in_thread(function: Callable[..., T], *args: Any) -> T:
@@ -66,96 +65,53 @@ def set_once(future: asyncio.Future[None]) -> None:
         future.set_result(None)
 
 
-async def _take_place(places: asyncio.Semaphore | asyncio.Lock, timeout_ms: float) -> bool:
-    """Take a place, and release it later. Returns False if none is free in time."""
-    if not places.locked():
-        return await places.acquire()
-    with contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(timeout_ms / 1000):
-            return await places.acquire()
-    return False
+async def each_of(items: AsyncItems[T]) -> AsyncIterator[T]:
+    """Iterate over any iterable, and let other tasks run now and then."""
+    count = 0
+    if isinstance(items, AsyncIterable):
+        async for item in items:
+            yield item
+            if not (count := count + 1) % AT_ONCE:
+                await pause(0)
+    else:
+        for item in items:
+            yield item
+            if not (count := count + 1) % AT_ONCE:
+                await pause(0)
 
 
-class _Flight:
-    """One call under way, and the replies to it."""
+async def notify(callback: Callable[..., object], *args: Any) -> None:
+    """Call a function or a coroutine function of the application."""
+    result = callback(*args)
+    if result is not None and inspect.isawaitable(result):
+        await result
 
-    __slots__ = (
-        "_loop", "_until", "_waiter", "call", "endpoint", "error", "ids", "line", "lost", "refusal", "replies",
-    )  # fmt: skip
 
-    def __init__(self, call: Call, loop: asyncio.AbstractEventLoop) -> None:
-        self.call = call
-        self.line: _Line | None = None
-        """The connection on which the request waits to be sent."""
-        self.endpoint = ""
-        """The endpoint of the last attempt."""
-        self.lost = False
-        """Whether the connection to that endpoint was refused or lost."""
-        self.refusal: asyncio.Future[str] | None = None
-        """If its handshake has failed: why. All flights of a connection share the answer."""
-        self.ids: list[int] = []
-        self.replies: list[tuple[Any, ...]] = []
-        self.error: Rejected | None = None
-        self._loop = loop
-        self._until = 0.0
-        self._waiter: asyncio.Future[None] | None = None
-
-    def wake(self) -> None:
-        """End a pause: something has happened."""
-        if self._waiter is not None:
-            set_once(self._waiter)
-
-    def sent(self, now: float) -> None:
-        """Record that the request was sent."""
-        self.line = None
-        self.call.sent(now)
-        if self.call.wait_until < self._until:
-            self.wake()
-
-    async def pause(self, until: float) -> None:
-        """Wait until something happens, at most until the time `until`."""
-        if self.replies or self.lost or self.error is not None:
-            return
-        self._until = until
-        waiter = self._waiter = self._loop.create_future()
-        timer = self._loop.call_later(max(0.0, until - now_ms()) / 1000, set_once, waiter)
-        try:
-            await waiter
-        finally:
-            timer.cancel()
-            self._waiter = None
+def _wake(landed: asyncio.Future[None], _: Flight) -> None:
+    if not landed.done():
+        landed.set_result(None)
 
 
 class _Line:
-    """The connection to one endpoint, and the requests that wait to be sent. Calls `ended` when it is refused or lost."""
+    """Connects the link to one endpoint with the event loop. Calls `served` after each turn, and `ended` when the link is refused or lost."""
 
     def __init__(
         self,
         link: Link,
         loop: asyncio.AbstractEventLoop,
-        deliver: Callable[[bytes], None],
-        ended: Callable[[str, Inquiry | None], None],
+        multiplexer: Multiplexer,
+        served: Callable[[], None],
+        ended: Callable[[Link], None],
     ) -> None:
         self._link = link
         self._loop = loop
-        self._deliver = deliver
+        self._multiplexer = multiplexer
+        self._served = served
         self._ended = ended
-        self._queue: dict[_Flight, bytes] = {}
         self._scheduled = self._closed = False
         self._descriptors = link.descriptors()
         for descriptor in self._descriptors:
-            loop.add_reader(descriptor, self._turn)
-
-    def put(self, flight: _Flight, body: bytes) -> None:
-        """Send a request at the end of this turn of the loop, or as soon as there is a connection."""
-        flight.line = self
-        self._queue[flight] = body
-        self._soon()
-
-    def withdraw(self, flight: _Flight) -> None:
-        """Remove a request that was not sent yet."""
-        flight.line = None
-        del self._queue[flight]
+            loop.add_reader(descriptor, self.turn)
 
     def close(self) -> None:
         """Close the connection. There are no callbacks after this."""
@@ -164,44 +120,26 @@ class _Line:
             self._loop.remove_reader(descriptor)
         self._link.close()
 
-    def _soon(self) -> None:
+    def soon(self) -> None:
+        """Take a turn after the tasks that are ready have run."""
         if not self._scheduled:
             self._scheduled = True
-            self._loop.call_soon(self._turn)
+            self._loop.call_soon(self.turn)
 
-    def _turn(self) -> None:
+    def turn(self) -> None:
+        """Send and receive."""
         self._scheduled = False
         if self._closed:
             return
-        lost = self._link.lost
-        self._flush()
-        for _ in range(RECEIVES_MAX):
-            body = self._link.receive()
-            if body is None:
-                if lost:
-                    # Everything that had arrived was received.
-                    self._ended(self._link.endpoint, self._link.inquiry())
-                    return
-                break
-            self._deliver(body)
-        if self._link.ready(zmq.POLLIN | zmq.POLLOUT if self._queue else zmq.POLLIN):
-            self._soon()
-
-    def _flush(self) -> None:
-        while self._queue and self._link.connected:
-            batch: dict[_Flight, bytes] = {}
-            size = 0
-            for flight, body in self._queue.items():
-                size += len(body)
-                if batch and (size > BATCH_BYTES or len(batch) == BATCH_REQUESTS):
-                    break
-                batch[flight] = body
-            if not self._link.send(b"".join(batch.values())):
-                return
-            now = now_ms()
-            for flight in batch:
-                del self._queue[flight]
-                flight.sent(now)
+        link, multiplexer = self._link, self._multiplexer
+        lost = link.lost
+        multiplexer.flush(link)
+        if multiplexer.receive(link) and lost:
+            # Everything that had arrived was received.
+            self._ended(link)
+        elif link.ready(zmq.POLLIN | zmq.POLLOUT if multiplexer.queues.get(link.endpoint) else zmq.POLLIN):
+            self.soon()
+        self._served()
 
 
 class AsyncCloses(Protocol):
@@ -231,19 +169,26 @@ class AsyncPool:
         self.revoking: dict[asyncio.Task[None], None] = {}
         """The tasks that revoke lost leases, in the order of their start. Closing the store cancels them."""
         self._lines: dict[str, _Line] = {}
-        self._flights: dict[int, _Flight] = {}
-        self._under_way: dict[_Flight, None] = {}
-        """In the order of their beginning, in which they also wake: a simulated world must repeat itself."""
+        self._multiplexer = Multiplexer(self._prepare)
+        self._timer: asyncio.TimerHandle | None = None
+        self._timer_at = math.inf
+        self._active = 0
+        """The number of requests and pipelines in flight."""
         self._idle: asyncio.Future[None] | None = None
         self._ending: asyncio.Future[None] | None = None
-        self._writes = asyncio.Semaphore(WRITES_MAX)
-        self._serials = asyncio.Semaphore(limits.SESSION_SERIALS)
-        self._locks = asyncio.Semaphore(LOCKS_MAX)
-        self._others = asyncio.Semaphore(OTHERS_MAX)
+        self._writes = AsyncPermits(WRITES_MAX)
+        self.serials = AsyncPermits(limits.SESSION_SERIALS)
+        self._locks = AsyncPermits(LOCKS_MAX)
+        self._others = AsyncPermits(OTHERS_MAX)
 
     async def begin_search(self, timeout_ms: float) -> bool:
         """Take `finding`, to release it later. Returns False if others hold it all that time."""
-        return await _take_place(self.finding, timeout_ms)
+        if not self.finding.locked():
+            return await self.finding.acquire()
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(timeout_ms / 1000):
+                return await self.finding.acquire()
+        return False
 
     def connect(self, endpoint: str) -> Link:
         """Open a link."""
@@ -289,98 +234,122 @@ class AsyncPool:
             room, limit = self._writes, WRITES_MAX
         elif op == "lock":
             room, limit = self._locks, LOCKS_MAX
-        if not await _take_place(room, timeout_ms):
+        if not room.try_take() and not await room.take(timeout_ms):
             raise Overloaded(f"{limit} requests of this store are waiting already")
+        permits = 0
         try:
-            if is_write and not await _take_place(self._serials, started + timeout_ms - now_ms()):
-                raise Overloaded(TOO_FAR_AHEAD)
-            places = 1
-            try:
+            if is_write:
+                if not self.serials.try_take() and not await self.serials.take(
+                    started + timeout_ms - now_ms()
+                ):
+                    raise Overloaded(TOO_FAR_AHEAD)
+                permits = 1
+            if self.owner.closed:
                 self.check_usable()
-                call = Call(
-                    self.session, endpoints, op, args, started, timeout_ms, consistency, once, cluster_id,
-                    is_quiet=not self._under_way and not self._open,
-                )  # fmt: skip
-                try:
-                    await self._fly(_Flight(call, loop))
-                except DanubeRaftError as error:
-                    callbacks().explain(error, started)
-                    raise
-                finally:
-                    places = call.close()
+            is_quiet = not self._active and not self._open
+            call = Call(
+                self.session,
+                endpoints,
+                op,
+                args,
+                started,
+                timeout_ms,
+                consistency,
+                once,
+                cluster_id,
+                is_quiet,
+            )
+            landed: asyncio.Future[None] = loop.create_future()
+            flight = Flight(call, partial(_wake, landed))
+            self._active += 1
+            try:
+                self._multiplexer.start(flight, now_ms())
+                if flight.queue is None:
+                    self._arm()
+                await landed
             finally:
-                for _ in range(places if is_write else 0):
-                    self._serials.release()
+                self._multiplexer.cancel(flight)
+                permits = call.close()
+                self._deactivate()
         finally:
-            room.release()
+            if permits:
+                self.serials.give(permits)
+            room.give()
+        if flight.error is not None:
+            callbacks().explain(flight.error, started)
+            raise flight.error
         return call
 
-    async def _fly(self, flight: _Flight) -> None:
-        call = flight.call
-        self._under_way[flight] = None
+    async def run_pipeline(self, pipeline: Pipeline) -> None:
+        """Drive a pipeline until it has results to report."""
+        loop, multiplexer = self.check_usable(), self._multiplexer
+        self._active += 1
         try:
-            until = 0.0
-            while call.result is None:
-                if flight.line is None:
-                    attempt = call.next(now_ms())
-                    if attempt is not None:
-                        self._put(flight, attempt)
-                        until = attempt.connect_until
-                await flight.pause(call.wait_until if flight.line is None else until)
-                if flight.error is not None:
-                    raise call.unable(flight.error)
-                replies, flight.replies = flight.replies, []
-                for reply in replies:
-                    call.receive(reply, now_ms())
-                if flight.lost or (flight.line is not None and now_ms() >= until):
-                    if flight.line is not None:
-                        flight.line.withdraw(flight)
-                    refusal = "" if flight.refusal is None else await asyncio.shield(flight.refusal)
-                    flight.lost, flight.refusal = False, None
-                    call.unreachable(flight.endpoint, now_ms(), refusal)
+            while pipeline.is_running:
+                pipeline.advance(multiplexer)
+                if pipeline.is_starved:
+                    pipeline.waited(multiplexer, await self.serials.take(pipeline.timeout_ms))
+                self._arm()
+                if pipeline.must_wait:
+                    landed: asyncio.Future[None] = loop.create_future()
+                    pipeline.wake = partial(set_once, landed)
+                    await landed
+                else:
+                    await pause(0)
         finally:
-            self._forget(flight)
+            pipeline.cancel(multiplexer)
+            self._deactivate()
 
-    def _put(self, flight: _Flight, attempt: Attempt) -> None:
-        line = self._lines.get(attempt.endpoint)
+    def _deactivate(self) -> None:
+        self._active -= 1
+        if self._idle is not None and not self._active:
+            set_once(self._idle)
+
+    def _prepare(self, endpoint: str) -> None:
+        line = self._lines.get(endpoint)
         if line is None:
             assert self._loop is not None
-            try:
-                link = self.connect(attempt.endpoint)
-            except Rejected as error:
-                raise flight.call.unable(error) from None
-            line = self._lines[attempt.endpoint] = _Line(link, self._loop, self._deliver, self._ended)
-        flight.endpoint, flight.lost = attempt.endpoint, False
-        flight.ids.append(attempt.request_id)
-        self._flights[attempt.request_id] = flight
-        line.put(flight, attempt.body)
+            line = _Line(self.connect(endpoint), self._loop, self._multiplexer, self._arm, self._ended)
+            self._lines[endpoint] = line
+        line.soon()
 
-    def _deliver(self, body: bytes) -> None:
-        # If the body is malformed, no node is at this endpoint. The attempts time out, and the next endpoint gets them.
-        with contextlib.suppress(codec.Malformed):
-            for reply in unpack_replies(body):
-                flight = self._flights.get(reply[R_REQUEST_ID])
-                if flight is not None:
-                    flight.replies.append(reply)
-                    flight.wake()
+    def _arm(self) -> None:
+        """Set the store's only timer, unless it already fires early enough."""
+        wake_at = self._multiplexer.wake_at
+        if wake_at < self._timer_at:
+            assert self._loop is not None
+            if self._timer is not None:
+                self._timer.cancel()
+            self._timer_at = wake_at
+            self._timer = self._loop.call_later(max(0.0, wake_at - now_ms()) / 1000, self._expire)
 
-    def _ended(self, endpoint: str, inquiry: Inquiry | None) -> None:
+    def _expire(self) -> None:
+        now = now_ms()
+        for line in list(self._lines.values()):
+            line.turn()
+        self._multiplexer.expire(now)
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer, self._timer_at = None, math.inf
+        self._arm()
+
+    def _ended(self, link: Link) -> None:
         assert self._loop is not None
-        self._lines.pop(endpoint).close()
-        flights = [flight for flight in self._under_way if flight.endpoint == endpoint]
-        refusal = self._loop.run_in_executor(None, inquiry) if inquiry and flights else None
-        for flight in flights:
-            flight.lost, flight.refusal = True, refusal
-            flight.wake()
+        inquiry = link.inquiry()
+        self._lines.pop(link.endpoint).close()
+        parked = self._multiplexer.park(link.endpoint)
+        if inquiry is None or not parked:
+            self._multiplexer.resume(parked)
+        else:
+            self._loop.run_in_executor(None, inquiry).add_done_callback(partial(self._inquired, parked))
 
-    def _forget(self, flight: _Flight) -> None:
-        if flight.line is not None:
-            flight.line.withdraw(flight)
-        for request_id in flight.ids:
-            del self._flights[request_id]
-        del self._under_way[flight]
-        if self._idle is not None and not self._under_way:
-            set_once(self._idle)
+    def _inquired(self, parked: list[Flight], refusal: asyncio.Future[str]) -> None:
+        cause = ""
+        try:
+            cause = refusal.result()
+        finally:
+            self._multiplexer.resume(parked, cause)
+            self._arm()
 
     def opened(self, what: AsyncCloses) -> None:
         """Record a watch or handle, so that the store closes it."""
@@ -410,7 +379,7 @@ class AsyncPool:
                 task.cancel()
             if self.revoking:
                 await asyncio.wait(self.revoking)
-            while self._under_way:
+            while self._active:
                 if self._idle is None or self._idle.done():
                     self._idle = loop.create_future()
                 await asyncio.shield(self._idle)
@@ -432,9 +401,9 @@ class AsyncPool:
             return ended
 
     def _release(self) -> None:
-        for flight in self._under_way:
-            flight.error = Rejected("the store is closed")
-            flight.wake()
+        self._multiplexer.abort("the store is closed")
+        if self._timer is not None:
+            self._timer.cancel()
         for line in self._lines.values():
             line.close()
         self._lines.clear()

@@ -15,6 +15,7 @@ from typing import Any, Literal, SupportsIndex, TypeVar, overload
 
 from danube_raft.client import comparison, operation
 from danube_raft.client.async_administration import AsyncAdministration
+from danube_raft.client.async_bulk import AsyncBulk
 from danube_raft.client.async_election import AsyncElection
 from danube_raft.client.async_leadership import AsyncLeadershipHandle
 from danube_raft.client.async_lease import AsyncLease, AsyncLock
@@ -39,10 +40,7 @@ from danube_raft.client.record import (
     lease_id,
 )
 from danube_raft.client.transaction import Outcome, Txn
-from danube_raft.errors import (
-    Compacted,
-    Timeout,
-)
+from danube_raft.errors import Compacted
 from danube_raft.wire.client import SESSION
 
 T = TypeVar("T")
@@ -50,7 +48,7 @@ MIRROR_BYTES = 256 << 20
 """Memory that a mirror may take, unless the program sets another limit."""
 
 
-class AsyncMetadataStore(AsyncAdministration):
+class AsyncMetadataStore(AsyncBulk, AsyncAdministration):
     """A client of the store, which can use any of its nodes.
 
     `endpoints` is `host:port,host:port` or a sequence of `host:port`. `timeout_ms` is the deadline of a request with all
@@ -254,7 +252,7 @@ class AsyncMetadataStore(AsyncAdministration):
                 return result
             left_ms = round(deadline - now_ms())
             if left_ms < 1:
-                raise Timeout(f"others changed the same keys for {self._timeout_ms} ms; nothing was written")
+                raise comparison.contended(self._timeout_ms)
             try:
                 call = await self._call(request, SESSION, None, left_ms, cluster_id)
             except Compacted as error:

@@ -17,8 +17,8 @@ from __future__ import annotations
 import queue
 import threading
 import time
-from collections.abc import Callable
-from typing import Any, Protocol, TypeVar
+from collections.abc import Callable, Iterable
+from typing import Any, Protocol, TypeAlias, TypeVar
 from weakref import WeakValueDictionary
 
 import zmq
@@ -27,6 +27,8 @@ from danube_raft.client.call import TOO_FAR_AHEAD, Attempt, Call
 from danube_raft.client.endpoints import Endpoints
 from danube_raft.client.keyring import Keyring
 from danube_raft.client.link import Connect, Link, Owner, now_ms, open_context, whole_ms
+from danube_raft.client.multiplexer import Multiplexer
+from danube_raft.client.pipeline import Pipeline
 from danube_raft.client.poller import new_poller
 from danube_raft.client.session import ClientSession
 from danube_raft.errors import DanubeRaftError, Overloaded, Rejected
@@ -34,6 +36,7 @@ from danube_raft.wire import codec, limits
 from danube_raft.wire.client import needs_serial, unpack_replies
 
 T = TypeVar("T")
+Items: TypeAlias = Iterable[T]
 
 CHANNELS_MAX = 128
 """Requests of one store at the same time. More threads wait for a channel."""
@@ -50,6 +53,16 @@ def in_thread(function: Callable[..., T], *args: Any) -> T:
 def pause(ms: float) -> None:
     """Wait for a time; not at all if it is negative."""
     time.sleep(max(0.0, ms) / 1000)
+
+
+def each_of(items: Items[T]) -> Items[T]:
+    """The items themselves: unlike a task, a thread need not let others run."""
+    return items
+
+
+def notify(callback: Callable[..., object], *args: Any) -> None:
+    """Call a function of the application."""
+    callback(*args)
 
 
 class Channel:
@@ -75,6 +88,47 @@ class Channel:
             raise
         self.interrupted = False
         return result
+
+    def run_pipeline(self, pipeline: Pipeline, serials: Permits) -> None:
+        """Drive a pipeline until it has results to report."""
+        self.interrupted = True
+        for link in list(self._links.values()):
+            if link.lost:
+                self._close(link.endpoint)
+        multiplexer = Multiplexer(lambda endpoint: endpoint in self._links or self._open(endpoint))
+        try:
+            while pipeline.is_running:
+                pipeline.advance(multiplexer)
+                if pipeline.is_starved:
+                    pipeline.waited(multiplexer, serials.take(pipeline.timeout_ms))
+                self._exchange(multiplexer, pipeline.must_wait)
+        finally:
+            pipeline.cancel(multiplexer)
+        self.interrupted = False
+
+    def _exchange(self, multiplexer: Multiplexer, waits: bool) -> None:
+        """Send and receive on all links. With `waits`, first block until a link is ready or a call is due."""
+        if waits:
+            poller = new_poller()
+            for endpoint, link in self._links.items():
+                poller.register(
+                    link.socket, zmq.POLLIN | (zmq.POLLOUT if multiplexer.queues.get(endpoint) else 0)
+                )
+                poller.register(link.monitor, zmq.POLLIN)
+            left_ms = whole_ms(multiplexer.wake_at - now_ms())
+            if self._links:
+                poller.poll(left_ms)
+            else:
+                pause(left_ms)
+        now = now_ms()
+        for link in list(self._links.values()):
+            lost = link.lost
+            multiplexer.flush(link)
+            if multiplexer.receive(link) and lost:
+                inquiry = link.inquiry()
+                self._close(link.endpoint)
+                multiplexer.resume(multiplexer.park(link.endpoint), inquiry() if inquiry else "")
+        multiplexer.expire(now)
 
     def _drive(self, call: Call) -> tuple[Any, ...]:
         while call.result is None:
@@ -178,6 +232,14 @@ class Permits:
             return False
         return True
 
+    def try_take(self) -> bool:
+        """Take a permit if one is free."""
+        try:
+            self._free.get_nowait()
+        except queue.Empty:
+            return False
+        return True
+
     def give(self, number: int = 1) -> None:
         """Return permits."""
         for _ in range(number):
@@ -213,7 +275,7 @@ class Pool:
         self._ending = threading.Lock()
         """Taken by the thread that closes the context, and never released."""
         self._room = Permits(CHANNELS_MAX)
-        self._serials = Permits(limits.SESSION_SERIALS)
+        self.serials = Permits(limits.SESSION_SERIALS)
 
     def begin_search(self, timeout_ms: float) -> bool:
         """Take `finding`, to release it later. Returns False if others hold it all that time."""
@@ -242,7 +304,7 @@ class Pool:
         self.owner.check_usable()
         started = now_ms()
         is_write = needs_serial(op)
-        if is_write and not self._serials.take(timeout_ms):
+        if is_write and not self.serials.take(timeout_ms):
             raise Overloaded(TOO_FAR_AHEAD)
         permits = 1
         try:
@@ -261,8 +323,17 @@ class Pool:
                 self._give(channel, 1 if endpoints.leader is None or len(self._busy) > FEW else 2)
         finally:
             if is_write:
-                self._serials.give(permits)
+                self.serials.give(permits)
         return call
+
+    def run_pipeline(self, pipeline: Pipeline) -> None:
+        """Drive a pipeline on one channel until it has results to report."""
+        self.owner.check_usable()
+        channel = self._take(pipeline.timeout_ms)
+        try:
+            channel.run_pipeline(pipeline, self.serials)
+        finally:
+            self._give(channel, 1)
 
     def _take(self, timeout_ms: float) -> Channel:
         """A channel for the calling thread. Raises Overloaded if none is free in time."""

@@ -18,7 +18,7 @@ from danube_raft.client.operation import Range, Request
 from danube_raft.client.record import Swapped
 from danube_raft.client.transaction import Condition, Nested, Outcome, Txn
 from danube_raft.client.value import Codec, are_equal, stores_json
-from danube_raft.errors import Compacted, InvalidArgument
+from danube_raft.errors import Compacted, InvalidArgument, Timeout
 from danube_raft.wire.client import check_call
 from danube_raft.wire.transactions import EMPTY, EXISTS, RELATIONS
 
@@ -27,6 +27,11 @@ RequestSequence = Generator[Request[Any], tuple[Any, int], T]
 
 ROUNDS = 10
 """How often `_in_rounds` tries to be faster than those who change the same records."""
+
+
+def contended(timeout_ms: int) -> Timeout:
+    """The error of a plan that has not finished by its deadline."""
+    return Timeout(f"others changed the same keys for {timeout_ms} ms; nothing was written")
 
 
 def compare_and_swap(

@@ -11,6 +11,7 @@ from typing import Any, Literal, SupportsIndex, TypeVar, overload
 
 from danube_raft.client import comparison, operation
 from danube_raft.client.administration import Administration
+from danube_raft.client.bulk import Bulk
 from danube_raft.client.comparison import RequestSequence
 from danube_raft.client.election import Election
 from danube_raft.client.leadership import LeadershipHandle
@@ -35,10 +36,7 @@ from danube_raft.client.record import (
 )
 from danube_raft.client.requests import Consistency
 from danube_raft.client.transaction import Outcome, Txn
-from danube_raft.errors import (
-    Compacted,
-    Timeout,
-)
+from danube_raft.errors import Compacted
 from danube_raft.wire.client import SESSION
 
 T = TypeVar("T")
@@ -46,7 +44,7 @@ MIRROR_BYTES = 256 << 20
 """Memory that a mirror may take, unless the program sets another limit."""
 
 
-class MetadataStore(Administration):
+class MetadataStore(Bulk, Administration):
     """A client of the store, which can use any of its nodes.
 
     `endpoints` is `host:port,host:port` or a sequence of `host:port`. `timeout_ms` is the deadline of a request with all
@@ -250,7 +248,7 @@ class MetadataStore(Administration):
                 return result
             left_ms = round(deadline - now_ms())
             if left_ms < 1:
-                raise Timeout(f"others changed the same keys for {self._timeout_ms} ms; nothing was written")
+                raise comparison.contended(self._timeout_ms)
             try:
                 call = self._call(request, SESSION, None, left_ms, cluster_id)
             except Compacted as error:

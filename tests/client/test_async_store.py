@@ -7,7 +7,7 @@ import pytest
 from fake_node import HOLD, LOST, NODE_ID, put_event
 
 from danube_raft import AsyncMetadataStore, errors
-from danube_raft.client import async_channel, call, endpoints, watch_protocol
+from danube_raft.client import async_channel, call, endpoints, multiplexer, watch_protocol
 from danube_raft.client.async_channel import WRITES_MAX
 from danube_raft.client.link import Link
 from danube_raft.wire import client as wire
@@ -40,10 +40,11 @@ def nothing_left(store):
     """Whether no request has left anything behind."""
     pool = store._pool
     return not (
-        pool._flights
-        or pool._under_way
+        pool._multiplexer._by_request
+        or pool._multiplexer.flights
+        or pool._active
         or pool.session.low_water != pool.session._next_serial
-        or any(line._queue for line in pool._lines.values())
+        or any(pool._multiplexer.queues.values())
     )
 
 
@@ -74,7 +75,7 @@ async def test_a_thousand_puts_at_once_share_one_connection_and_few_messages(nod
 async def test_messages_stay_below_what_a_node_takes(node):
     async with AsyncMetadataStore(node.endpoint, raw=True) as store:
         await asyncio.gather(*(store.put(f"/k/{number}", bytes(400_000)) for number in range(8)))
-    assert max(node.bodies) <= async_channel.BATCH_BYTES
+    assert max(node.bodies) <= multiplexer.BATCH_BYTES
     assert len(node.bodies) == 4, "two fit into one message"
 
 
