@@ -19,10 +19,15 @@ use crate::line::{Expects, Line, Message, News, Ticket};
 use crate::session::{locked, Session};
 use crate::state;
 use crate::wire::zmtp::Failure;
-use crate::wire::Arguments;
+use crate::wire::{payload_bytes, Arguments};
 
-/// Writes under way at the same time. With many more, large ones would wait in the node until their attempts time out and are repeated.
-const WRITES_MAX: usize = 256;
+/// The total weight of the writes in flight. A node appends the writes that arrive together as one entry, so a wide window saves CPU time.
+const WRITES_MAX: usize = 1_024;
+/// The weight of a write that is large or may touch many keys. With more than 256 such writes in flight, attempts would time out while they
+/// wait in the node.
+const HEAVY_WRITE: u32 = 4;
+/// A write is large if its key and values together exceed this size.
+const LIGHT_WRITE_BYTES: usize = 1_024;
 /// Requests for locks may wait for long, and must not keep the renewals of leases from being sent.
 const LOCKS_MAX: usize = 16_384;
 const OTHERS_MAX: usize = 1_024;
@@ -227,12 +232,12 @@ impl Requests {
             let text = "too many requests of this client are waiting already".to_owned();
             Error::Rejected(Reason::Overloaded, text)
         };
-        let room = match request.op {
-            _ if request.is_write() => &self.writes,
-            "lock" => &self.locks,
-            _ => &self.others,
+        let permits = match request.op {
+            _ if request.is_write() => self.writes.acquire_many(weight(request)),
+            "lock" => self.locks.acquire_many(1),
+            _ => self.others.acquire_many(1),
         };
-        let _place = timeout_at(deadline, room.acquire()).await.map_err(overloaded)?;
+        let _permits = timeout_at(deadline, permits).await.map_err(overloaded)?;
         let write = if request.is_write() {
             Some(
                 timeout_at(deadline, self.session.begin_write())
@@ -316,6 +321,19 @@ impl Drop for Queued {
     }
 }
 
+/// The share of `WRITES_MAX` that a write takes.
+fn weight(write: &Request) -> u32 {
+    let has_one_key = matches!(
+        write.op,
+        "put" | "put_with_ttl" | "delete" | "compare_and_swap" | "allocate_id"
+    );
+    if has_one_key && payload_bytes(&write.arguments) <= LIGHT_WRITE_BYTES {
+        1
+    } else {
+        HEAVY_WRITE
+    }
+}
+
 fn left(deadline: Instant) -> Duration {
     deadline
         .saturating_duration_since(Instant::now())
@@ -328,6 +346,7 @@ mod tests {
 
     use futures_util::FutureExt as _;
     use tokio::net::TcpListener;
+    use tokio::task::unconstrained;
     use tokio::time::timeout;
 
     use super::*;
@@ -384,6 +403,33 @@ mod tests {
         assert_eq!(result.unwrap().cluster_id, CLUSTER);
         assert_eq!(all.len(), 1);
         assert_eq!(all[0].0, "get");
+    }
+
+    /// Starts 2,000 copies of a write, and counts those that get a serial while no response arrives.
+    async fn admitted(op: &'static str, arguments: Arguments) -> u64 {
+        let (_port, endpoint) = listen().await;
+        let requests = requests(&[&endpoint], LIMIT);
+        let request = requests.request(op, arguments);
+        let mut writes: Vec<_> = (0..2_000)
+            .map(|_| Box::pin(unconstrained(requests.run(&requests.endpoints, &request, LIMIT))))
+            .collect();
+        assert!(writes.iter_mut().all(|write| write.now_or_never().is_none()));
+        drop(writes);
+        assert_eq!(
+            requests.writes.available_permits(),
+            WRITES_MAX,
+            "cancelled writes free the window"
+        );
+        requests.session.low_water() - 1
+    }
+
+    #[tokio::test]
+    async fn the_window_admits_more_light_writes_than_heavy_writes() {
+        let put = |bytes| vec!["/k".into(), Value::Binary(vec![0; bytes])];
+        assert_eq!(admitted("put", put(LIGHT_WRITE_BYTES - 2)).await, 1_024);
+        assert_eq!(admitted("put", put(LIGHT_WRITE_BYTES - 1)).await, 256);
+        assert_eq!(admitted("delete", vec!["/k".into()]).await, 1_024);
+        assert_eq!(admitted("delete_prefix", vec!["/k".into()]).await, 256);
     }
 
     #[tokio::test]

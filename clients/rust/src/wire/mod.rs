@@ -64,6 +64,11 @@ pub(crate) fn encode(into: &mut Vec<u8>, op: &str, head: &Head, arguments: &[Val
     }
 }
 
+/// The total size of the string and binary arguments, excluding nested ones.
+pub(crate) fn payload_bytes(arguments: &[Value]) -> usize {
+    arguments.iter().filter_map(Value::as_slice).map(<[u8]>::len).sum()
+}
+
 /// `nil` stands for an argument that is not given.
 pub(crate) fn nil_or(value: Option<impl Into<Value>>) -> Value {
     value.map_or(Value::Nil, Into::into)
