@@ -20,7 +20,7 @@ use crate::endpoints::Endpoints;
 use crate::error::{Error, Reason, Refusal, Result, FUTURE_REVISION, OTHER_CLUSTER, STALE_SERIAL};
 use crate::session::{random, Session, Write};
 use crate::wire::zmtp::Failure;
-use crate::wire::{encode, Answer, Arguments, Fields, Head, REQUEST_BYTES};
+use crate::wire::{encode, payload_bytes, Answer, Arguments, Fields, Head, REQUEST_BYTES};
 
 /// If an endpoint is silent for this long, or for half of the timeout, the next one gets the request.
 const ATTEMPT: Duration = Duration::from_secs(1);
@@ -38,6 +38,8 @@ const WRITE_RETRY: Duration = Duration::from_secs(180);
 /// After this time, a node that still deletes a very large prefix reports how many keys are gone. As long as that number grows, the request
 /// goes on beyond its deadline.
 const DELETE: Duration = Duration::from_secs(2);
+/// A typical request needs at most this many bytes besides its key and value.
+const HEAD_BYTES: usize = 96;
 /// Place of the time to wait among the arguments of `lock`.
 const LOCK_WAIT: usize = 2;
 
@@ -362,7 +364,7 @@ impl<'a> Call<'a> {
             seen,
             session,
         };
-        let mut body = Vec::new();
+        let mut body = Vec::with_capacity(HEAD_BYTES + payload_bytes(&arguments));
         encode(&mut body, self.request.op, &head, &arguments);
         if body.len() <= REQUEST_BYTES {
             return Ok(body);

@@ -25,12 +25,14 @@ const CONNECT_MAX: Duration = Duration::from_secs(2);
 const VANISHED: Duration = Duration::from_secs(4);
 
 /// What a request learns about itself.
+///
+/// The payloads are boxed because each request has its own channel, which allocates 32 slots at once.
 #[derive(Debug)]
 pub(crate) enum News {
     Sent,
-    Answer(Answer),
+    Answer(Box<Answer>),
     /// The connection that this request needs was refused or lost.
-    Lost(u64, Failure),
+    Lost(u64, Box<Failure>),
 }
 
 /// How many answers a message gets.
@@ -101,10 +103,10 @@ async fn serve(endpoint: Arc<str>, keyring: Arc<Keyring>, mut messages: Unbounde
     tracing::debug!("{endpoint}: {failure:?}");
     messages.close();
     for (id, (news, _)) in locked(&waiting.0).answers.drain() {
-        let _ = news.send(News::Lost(id, failure.clone()));
+        let _ = news.send(News::Lost(id, failure.clone().into()));
     }
     let lose = |message: Message| {
-        let _ = message.news.send(News::Lost(message.id, failure.clone()));
+        let _ = message.news.send(News::Lost(message.id, failure.clone().into()));
     };
     held.into_iter().for_each(lose);
     while let Some(message) = messages.recv().await {
@@ -195,7 +197,7 @@ impl Waiting {
         let is_last = match table.answers.get(&id) {
             Some((news, expects)) => {
                 let is_last = *expects == Expects::One || answer.result.is_err();
-                news.send(News::Answer(answer)).is_err() || is_last
+                news.send(News::Answer(answer.into())).is_err() || is_last
             }
             None => false,
         };
@@ -359,7 +361,10 @@ mod tests {
         let (news, mut arriving) = unbounded_channel();
         assert!(open("a..b:7750").send(message(1, 1, &news)));
         match next(&mut arriving).await {
-            News::Lost(1, Failure::Lost(why)) => assert!(why.starts_with("cannot resolve \"a..b\""), "{why}"),
+            News::Lost(1, failure) => assert!(
+                matches!(&*failure, Failure::Lost(why) if why.starts_with("cannot resolve \"a..b\"")),
+                "{failure:?}"
+            ),
             other => panic!("{other:?}"),
         }
     }

@@ -123,15 +123,17 @@ impl Requests {
     }
 
     /// Make a request, in the right cluster.
+    ///
+    /// The rare steps are boxed to keep the future small, because every put and get allocates one.
     pub async fn call(&self, mut request: Request) -> Result<Reply> {
         let deadline = Instant::now() + request.timeout;
         if self.endpoints.checked() && self.endpoints.is_time_to_look(Instant::now()) {
             // Before the request: the node that answers it may have been cut off from the others.
-            self.find_members(request.timeout / 2).await;
+            Box::pin(self.find_members(request.timeout / 2)).await;
         }
         loop {
             if !self.endpoints.checked() {
-                self.find_cluster(deadline).await?;
+                Box::pin(self.find_cluster(deadline)).await?;
             }
             request.timeout = left(deadline);
             let result = self.run(&self.endpoints, &request, CONNECT).await;
@@ -275,7 +277,7 @@ impl Requests {
                         news: news.clone(),
                     };
                     if !self.line(&endpoint).send(message) {
-                        let _ = news.send(News::Lost(id, Failure::Lost(String::new())));
+                        let _ = news.send(News::Lost(id, Failure::Lost(String::new()).into()));
                     }
                 }
             }
@@ -288,13 +290,13 @@ impl Requests {
                     call.sent(now);
                 }
                 Some(News::Answer(answer)) => {
-                    if let Some(reply) = call.receive(answer, now)? {
+                    if let Some(reply) = call.receive(*answer, now)? {
                         return Ok(reply);
                     }
                 }
                 Some(News::Lost(id, failure)) => {
                     queued = queued.filter(|queued| queued.id != id);
-                    call.unreachable(id, failure, now)?;
+                    call.unreachable(id, *failure, now)?;
                 }
                 None => {
                     // If it was just taken to be sent, the news of that are about to arrive.

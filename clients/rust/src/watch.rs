@@ -480,8 +480,13 @@ impl Following {
         }
         // Until there is a connection.
         match timeout_at(Instant::now() + self.patience, arriving.recv()).await {
-            Ok(Some(News::Lost(_, Failure::Refused(why)))) => return End::Refused(why),
-            Ok(Some(News::Lost(..)) | None) => return End::Lost,
+            Ok(Some(News::Lost(_, failure))) => {
+                return match *failure {
+                    Failure::Refused(why) => End::Refused(why),
+                    Failure::Lost(_) => End::Lost,
+                }
+            }
+            Ok(None) => return End::Lost,
             Ok(Some(_)) => self.patience = CONNECT,
             Err(_) => {
                 // The node or its name server may be far away.
@@ -514,7 +519,7 @@ impl Following {
                 () = self.changes.closed() => return End::Dropped,
                 arrived = arriving.recv() => {
                     let answer = match arrived {
-                        Some(News::Answer(answer)) => answer,
+                        Some(News::Answer(answer)) => *answer,
                         Some(News::Sent) => continue,
                         Some(News::Lost(..)) | None => return End::Lost,
                     };
