@@ -40,8 +40,16 @@ _SETTINGS = b"".join(
 class Http2(Streams):
     """The server's end of a connection."""
 
-    def __init__(self, write: Callable[[bytes], None], serve: Serve, caller: Caller = UNKNOWN) -> None:
+    def __init__(
+        self,
+        write: Callable[[bytes], None],
+        serve: Serve,
+        caller: Caller = UNKNOWN,
+        write_later: Callable[[bytes], None] | None = None,
+    ) -> None:
+        """`write_later` is like `write`, but its bytes may wait a moment for the next write."""
         super().__init__(write, caller)
+        self._write_later = write_later or write
         self._control_frames = 0
         """Since the last check."""
         self._resets_left = limits.RESET_BURST
@@ -285,16 +293,18 @@ class Http2(Streams):
         raise ConnectionFault(Code.PROTOCOL_ERROR, "clients do not push")
 
     def _ping_frame(self, flags: int, number: int, payload: bytes) -> None:
-        # To choose their windows, gRPC's clients send a ping after nearly every answer.
-        if not self.has_sent:
+        # To choose their windows, gRPC's clients send a ping after nearly every response. The ack of that ping leaves with the next
+        # response, because a packet of its own would cost both ends as much as the response.
+        follows_response, self.has_sent = self.has_sent, False
+        if not follows_response:
             self._count_control()
-        self.has_sent = False
         if number:
             raise ConnectionFault(Code.PROTOCOL_ERROR, "a ping belongs to the connection")
         if len(payload) != 8:
             raise ConnectionFault(Code.FRAME_SIZE_ERROR, "a ping has eight bytes")
         if not flags & ACK:
-            self.write(frame(Kind.PING, ACK, 0, payload))
+            write = self._write_later if follows_response else self.write
+            write(frame(Kind.PING, ACK, 0, payload))
 
     def _goaway_frame(self, flags: int, number: int, payload: bytes) -> None:  # noqa: ARG002
         if number:

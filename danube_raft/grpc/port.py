@@ -19,6 +19,8 @@ CHECK_S = 1.0
 """How often the port looks at its connections."""
 TURN_BYTES = 1 << 20
 """More than this leaves before the end of the turn, so that the transport can tell when it has enough."""
+LATER_S = 0.1
+"""The longest time that the ack of a ping waits for a response to leave with. Keepalive timeouts of clients are seconds."""
 
 log = logging.getLogger("danube_raft.etcd")
 
@@ -31,6 +33,8 @@ class HttpConnection(asyncio.Protocol):
         self._loop = asyncio.get_running_loop()
         self._out: list[bytes] = []
         self._out_bytes = 0
+        self._is_due = False
+        """Whether `_out` leaves at the end of this turn."""
         self._first = b""
         self._speaks: Http1 | Http2 | None = None
         self._began_at = self._moved_at = self._loop.time()
@@ -69,7 +73,7 @@ class HttpConnection(asyncio.Protocol):
         host, *_ = self._transport.get_extra_info("peername") or ("",)
         caller = Caller(self._port.user_of(self._transport.get_extra_info("ssl_object")), host)
         if data.startswith(PREFACE[:4]):
-            return Http2(self.write, self._port.serve, caller)
+            return Http2(self.write, self._port.serve, caller, self.write_later)
         return Http1(self.write, self._port.serve, caller, self.close)
 
     def pause_writing(self) -> None:
@@ -88,16 +92,22 @@ class HttpConnection(asyncio.Protocol):
 
     def write(self, data: bytes) -> None:
         """Send bytes at the end of this turn."""
-        if not self._out:
+        if not self._is_due:
+            self._is_due = True
             self._port.flush_soon(self)
         self._out.append(data)
         self._out_bytes += len(data)
         if self._out_bytes > TURN_BYTES:
             self.flush()
 
+    def write_later(self, data: bytes) -> None:
+        """Send a few bytes with the next write, or within `LATER_S`."""
+        self._out.append(data)
+        self._port.flush_later(self)
+
     def flush(self) -> None:
         """Send what was written."""
-        out, self._out, self._out_bytes = self._out, [], 0
+        out, self._out, self._out_bytes, self._is_due = self._out, [], 0, False
         if out and not self._transport.is_closing():
             self._transport.write(b"".join(out))
 
@@ -165,6 +175,7 @@ class GrpcPort:
         self._connections_max = connections_max
         self._refused = 0
         self._written: list[HttpConnection] = []
+        self._postponed: set[HttpConnection] = set()
         self._server: Listener | None = None
         self._checks: asyncio.TimerHandle | None = None
 
@@ -189,6 +200,17 @@ class GrpcPort:
     def _flush(self) -> None:
         written, self._written = self._written, []
         for connection in written:
+            connection.flush()
+
+    def flush_later(self, connection: HttpConnection) -> None:
+        """Let a connection send within `LATER_S`. One timer serves all connections."""
+        if not self._postponed:
+            asyncio.get_running_loop().call_later(LATER_S, self._flush_postponed)
+        self._postponed.add(connection)
+
+    def _flush_postponed(self) -> None:
+        postponed, self._postponed = self._postponed, set()
+        for connection in postponed:
             connection.flush()
 
     def _check(self) -> None:

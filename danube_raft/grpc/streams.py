@@ -229,6 +229,8 @@ class Streams:
 
     def resume(self) -> None:
         """Send what waits: the transport or the client takes more."""
+        if not self._blocked:
+            return
         blocked, self._blocked = self._blocked, {}
         # Short messages, such as events and renewals of leases, overtake long answers.
         for stream in sorted(blocked.values(), key=Stream.is_long):

@@ -3,10 +3,13 @@
 import asyncio
 import socket
 
+import pytest
 from h2.connection import H2Connection
+from h2.events import DataReceived, PingAckReceived, StreamEnded
 from http2_client import REQUEST
 
 from danube_raft.grpc import limits
+from danube_raft.grpc import port as port_module
 from danube_raft.grpc.port import GrpcPort
 
 
@@ -57,6 +60,48 @@ async def test_clients_that_read_nothing_share_one_limit(monkeypatch):
         assert [each.is_over for each in exchanges] == [False, False, False, True, True]
         for writer in writers:
             writer.close()
+        await port.leave(0)
+
+
+@pytest.mark.parametrize("has_next_response", [True, False])
+async def test_the_ack_of_a_ping_after_a_response_leaves_with_the_next_response_or_after_a_delay(
+    monkeypatch, has_next_response
+):
+    monkeypatch.setattr(port_module, "LATER_S", 3_600 if has_next_response else 0.001)
+    served, client = asyncio.Queue(), H2Connection()
+
+    async def events_until(kind):
+        events = []
+        while kind not in events:
+            events += map(type, client.receive_data(await asyncio.wait_for(reader.read(1 << 16), 30)))
+        return events
+
+    async def request(number):
+        client.send_headers(number, REQUEST, end_stream=True)
+        writer.write(client.data_to_send())
+        return await served.get()
+
+    def respond(exchange):
+        exchange.begin(200, {})
+        exchange.write(b"response")
+        exchange.finish()
+
+    with socket.socket() as bound:
+        bound.bind(("127.0.0.1", 0))
+        port = GrpcPort(served.put_nowait, 10)
+        await port.listen(bound)
+        reader, writer = await asyncio.open_connection(*bound.getsockname())
+        client.initiate_connection()
+        respond(await request(1))
+        await events_until(StreamEnded)
+        client.ping(bytes(8))
+        second = await request(3)
+        if has_next_response:
+            (connection,) = port.connections
+            assert connection._out, "the ack has left in a packet of its own"
+            respond(second)
+        assert (DataReceived in await events_until(PingAckReceived)) == has_next_response
+        writer.close()
         await port.leave(0)
 
 
