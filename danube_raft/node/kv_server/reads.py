@@ -85,6 +85,16 @@ class ReadQueue(Service):
         else:
             read(request, now)
 
+    def resume(self, request: ClientRequest, read: Read, now: int) -> None:
+        """As `serve`, for a request that has waited for something else. It is within the quota already, and an error is its response."""
+        if self._waiting or self._is_spent():
+            self.add(request, read)
+            return
+        try:
+            read(request, now)
+        except DanubeRaftError as error:
+            self._replica.refuse(request, error)
+
     def add(self, request: ClientRequest, read: Read) -> None:
         """Serve a request that has waited for something else already: in this turn, if the budget allows."""
         self._closed.discard(request.envelope[0])
@@ -150,20 +160,16 @@ class ReadService(Service):
         """Answer now, or let the read wait. Raises an error if the read is refused."""
         level = request.fields[CONSISTENCY]
         if level == LINEARIZABLE:
-            self._wait((0, self._next_round), request)
+            self._waiting.add((0, self._next_round), request)
             self._joined += 1
             self.wake()
             return
         minimum = request.fields[MIN_REVISION]
         if level != STALE and minimum is not None and minimum[1] > self._replica.machine.revision:
-            self._wait((minimum[1], 0), request)
+            self._waiting.add((minimum[1], 0), request)
+            self.wake()
             return
         self._queue.serve(request, self._answer, now)
-
-    def _wait(self, need: Need, request: ClientRequest) -> None:
-        self._waiting.add(need, request)
-        self.listen()
-        self.wake(request.deadline)
 
     # ---------------------------------------------------------------- rounds
 
@@ -218,15 +224,14 @@ class ReadService(Service):
         machine = self._replica.machine
         ready = {number for number, (index, _) in self._answers.items() if index <= machine.applied_index}
         ready.add(0)
-        for (revision, number), request in self._waiting.take(
-            lambda need: need[0] <= machine.revision and need[1] in ready
-        ):
-            if revision:
-                self._replica.slow.waited(request.fields, request.deadline, now, REVISION)
-            else:
-                stages = ((READ_INDEX, self._answers[number][1]), (APPLY, now))
-                self._replica.slow.passed(request.fields, request.deadline, now, stages)
-            self._queue.add(request, self._answer)
+        revision, slow = machine.revision, self._replica.slow
+        for (_, number), request in self._waiting.take(lambda need: need[0] <= revision and need[1] in ready):
+            if now - request.arrived_at >= slow.limit_ms:
+                stages = (
+                    ((READ_INDEX, self._answers[number][1]), (APPLY, now)) if number else ((REVISION, now),)
+                )
+                slow.completed(request.fields[OP], request.arrived_at, now, stages)
+            self._queue.resume(request, self._answer, now)
         for number in ready - {0}:
             del self._answers[number]
 

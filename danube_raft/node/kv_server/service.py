@@ -70,7 +70,8 @@ class Service:
     def wake(self, at: int = 0) -> None:
         """Call `turn` at this time at the latest; by default in this turn of the process."""
         timers = self._replica.timers
-        timers[self] = min(timers[self], at)
+        if at < timers[self]:  # noqa: PLR1730 -- without a call
+            timers[self] = at
 
     def listen(self, on: bool = True) -> None:
         """Whether to call `applied` for each entry from now on."""

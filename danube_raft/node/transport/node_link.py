@@ -262,8 +262,10 @@ class NodeLink:
         self._window.count(len(self._waiting) - self._polls)
         while zmq.zmq_poll(self._readable, 0):
             frame = self._socket.recv(zmq.NOBLOCK, copy=False)
-            if not frame.more:
-                self._take(frame.bytes)
+            # The parts of a message arrive together, and each poll costs three system calls.
+            while frame.more:
+                frame = self._socket.recv(zmq.NOBLOCK, copy=False)
+            self._take(frame.bytes)
         if self._is_blocked and not self._is_due and self._events():
             # The socket takes more, or this query has taken the report of a message away. The next batch handles both.
             self._send_soon()
