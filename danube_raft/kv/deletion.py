@@ -60,9 +60,8 @@ def next_piece(
         else:
             steps.append(("delete_prefix", part))
             end = prefix_end(part)
-            keys = reserved.other_keys(history, part, end)
-            left -= len(keys)
-            last = keys[-1]
+            left -= reserved.other_count(history, part, end)
+            last = next(key for key in history.keys(part, end, True) if not reserved.covers(history, key))
             key = None if end is None else first_from(end)
     assert last is not None, "there are some keys"
     return ("create_revision", last, history.records[last][CREATE_REVISION]), tuple(steps)

@@ -22,10 +22,9 @@ from heapq import merge
 from operator import is_not, itemgetter
 from typing import Any
 
-from sortedcontainers import SortedList
-
 from danube_raft.errors import Compacted, FutureRevision
 from danube_raft.kv.collector import ByKey
+from danube_raft.kv.key_index import KeyIndex
 from danube_raft.kv.record import KEY, MOD_REVISION, OVERHEAD_BYTES, VALUE, Record, cost, tombstone
 from danube_raft.wire.byte_key import AnyKey
 
@@ -36,15 +35,11 @@ _value = itemgetter(VALUE)
 PROGRESS_KEYS = 1_000
 """A change that deletes or compacts millions of keys takes seconds. It goes through them in parts of this size, which fit into the
 processor's cache, and reports its progress after each."""
-AT_ONCE = 2_000
+AT_ONCE = 10_000
 """No compaction drops more events than this, unless they share a revision: all other writes wait for it."""
 HUGE = 4
 """The history does not keep a revision that is this many times larger than its limits. Otherwise a transaction that deletes everything
 in a full store would leave it full."""
-MANY = 8
-"""If more than this fraction (1/n) of the keys is deleted, their index is made anew: to remove them one by one would take longer."""
-FEW = 100
-"""Up to this many keys are moved in the index of deleted keys one by one. For more, the index is made anew."""
 
 
 def _total_cost(versions: Collection[Record]) -> int:
@@ -81,9 +76,9 @@ class History:
         """Called now and then during a long change, so that the supervisor does not take this process for stuck."""
         self._oldest = (0, 0, 0)
         """The revision of the oldest event, the number of its events, and their size."""
-        self._live: Any = SortedList()
-        self._dead: Any = SortedList()
-        """The deleted keys that have a chain; None: the next read of the past makes it anew. A large delete in pieces would change it each time."""
+        self._live = KeyIndex()
+        self._dead = KeyIndex()
+        """The deleted keys that have a chain."""
 
     @classmethod
     def restore(
@@ -107,8 +102,8 @@ class History:
         restored.event_bytes = _total_cost(events)
         restored.state_bytes = _total_cost(records.values())
         restored.state_bytes += sum(sum(map(cost, chain)) for chain in chains.values())
-        restored._live = SortedList(records)
-        restored._dead = None
+        restored._live = KeyIndex(records)
+        restored._dead = KeyIndex(key for key in chains if key not in records)
         return restored
 
     # ---------------------------------------------------------------- changes
@@ -119,7 +114,7 @@ class History:
         assert value is not None
         chain = self.chains.get(key)
         if old is None:
-            if chain is not None and self._dead is not None:
+            if chain is not None:
                 self._dead.remove(key)
             self._live.add(key)
         elif chain is None:
@@ -142,20 +137,8 @@ class History:
             if start:
                 self.progress()
             removed += self._remove(keys[start : start + PROGRESS_KEYS], revision)
-        if len(keys) * MANY > len(self._live):
-            first = self._live.bisect_left(keys[0])
-            after = first + len(keys)
-            if self._live[after - 1] == keys[-1]:
-                del self._live[first:after]
-            else:
-                self._live = SortedList(filter(self.records.__contains__, self._live))
-        else:
-            for key in keys:
-                self._live.remove(key)
-        if len(keys) > FEW:
-            self._dead = None
-        elif self._dead is not None:
-            self._dead.update(keys)
+        self._live.remove_sorted(keys)
+        self._dead.add_sorted(keys)
         self.revision = revision
         return removed
 
@@ -216,11 +199,15 @@ class History:
             self._trim(self.events[start : min(cut, start + PROGRESS_KEYS)], gone)
         del self.events[:cut]
         self.compaction_revision = revision
-        if len(gone) > FEW:
-            self._dead = None
-        elif self._dead is not None:
-            for key in gone:
-                self._dead.remove(key)
+        self._dead.remove_sorted(sorted(gone))
+
+    def shrink_tables(self) -> None:
+        """Reallocate the hash tables at their current size, because a dict does not shrink when keys are removed."""
+        tables: tuple[dict[AnyKey, Any], ...] = (self.records, self.chains)
+        for table in tables:
+            items = dict(table)
+            table.clear()
+            table.update(items)
 
     def _trim(self, dropped: list[Record], gone: list[AnyKey]) -> None:
         """Drop the versions that these events have superseded. Adds the deleted keys of which nothing is left to `gone`.
@@ -327,8 +314,6 @@ class History:
         """The keys that exist now or existed at a kept revision. Arguments and order are those of `keys`."""
         if end is not None and end <= start:
             return iter(())
-        if self._dead is None:
-            self._dead = SortedList(key for key in self.chains if key not in self.records)
         gone = self._dead.irange(start, end, (True, False), reverse)
         return merge(self.keys(start, end, reverse), gone, reverse=reverse)
 

@@ -39,7 +39,7 @@ from danube_raft.wire.limits import SESSION_SERIALS
 DELETE_PREFIX = "delete_prefix"
 FEW = 10
 """A request that deletes no more keys than this waits for no other."""
-PIECES = 50
+PIECES = 10
 """A piece has at most this fraction (1/n) of `delete_max_keys` keys. Smaller requests are proposed together up to as many."""
 HISTORY_FULL = 2
 """While the history has this many times its limit of events, no piece is proposed: compaction comes first."""

@@ -20,7 +20,7 @@ from danube_raft.wire.client import pack_request
 from danube_raft.wire.commands import NAME, unpack_batch
 
 CONFIG = replace(Config(), delete_max_keys=20)
-PIECE = 1
+PIECE = 2
 MANY = 90
 
 
@@ -285,7 +285,7 @@ def test_no_refusal_is_told_once_keys_are_deleted(tmp_path):
     node.write("user_remove", "first")
     node.settle()
     (reply,) = node.replies(1)
-    assert (reply[0], reply[3]) == (Uncertain.code, 1)
+    assert (reply[0], reply[3]) == (Uncertain.code, PIECE)
 
 
 def test_a_node_that_does_not_know_the_keys_yet_returns_the_total(cluster):

@@ -1,0 +1,79 @@
+"""The sorted index of keys: bulk changes against a plain set, and their cost."""
+
+import random
+
+import pytest
+from kv_driver import Driver
+
+from danube_raft.kv import key_index
+from danube_raft.kv.history import History
+from danube_raft.kv.key_index import KeyIndex
+from danube_raft.kv.record import successor
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_bulk_changes_match_a_set_and_keep_the_invariants_of_the_library(seed, monkeypatch):
+    monkeypatch.setattr(key_index, "FEW", 2)
+    source, index, model = random.Random(seed), KeyIndex(), set()
+    index._reset(8)
+    for _ in range(300):
+        start, density = source.randrange(-100, 300), source.choice((0.1, 0.5, 1, 1))
+        numbers = range(max(0, start), min(300, start + source.choice((3, 30, 400))))
+        keys = {f"{number:03}" for number in numbers if source.random() < density}
+        if source.random() < 0.5:
+            index.add_sorted(sorted(keys - model))
+            model |= keys
+        else:
+            index.remove_sorted(sorted(keys & model))
+            model -= keys
+        index._check()
+        assert list(index) == sorted(model)
+        assert index.bisect_left("150") == sum(key < "150" for key in model)
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_past_keys_are_the_keys_with_a_record_or_a_chain(seed):
+    source, store = random.Random(seed), Driver()
+    history = store.machine.history
+    for _ in range(40):
+        for number in source.sample(range(300), source.choice((1, 100))):
+            store.do("put", f"/{number:03}", b"")
+        store.do("delete_prefix", source.choice(("/", "/0", "/1", "/15", "/2")))
+        if source.random() < 0.4:
+            store.do("compact", source.randint(history.compaction_revision, history.revision))
+        assert list(history.past_keys("", None)) == sorted({*history.records, *history.chains})
+
+
+class CountedKey(str):
+    """A key that counts how often it is compared or hashed."""
+
+    __slots__ = ()
+    uses = 0
+
+    def __lt__(self, other):
+        CountedKey.uses += 1
+        return str.__lt__(self, other)
+
+    def __hash__(self):
+        CountedKey.uses += 1
+        return str.__hash__(self)
+
+
+def work_of_a_delete(size):
+    """Key operations to delete, read in the past and compact 200 keys, beside `size` live and `size` deleted keys."""
+    history, keys = History(), [CountedKey(f"/{number:06}") for number in range(2 * size + 400)]
+    for key in keys:
+        history.put(None, successor(None, key, b"", history.revision + 1, 0, 0))
+    history.compact(history.revision)
+    history.delete(keys[:200], oldest := history.revision + 1)
+    history.delete(keys[200 : 200 + size], history.revision + 1)
+    CountedKey.uses = 0
+    history.delete(keys[-400:-200], history.revision + 1)
+    assert next(history.past_keys("", None)) == keys[0]
+    history.compact(oldest)
+    assert next(history.past_keys("", None)) == keys[200]
+    return CountedKey.uses
+
+
+def test_the_work_of_a_delete_and_of_the_next_past_read_does_not_grow_with_the_history():
+    assert work_of_a_delete(10_000) < 1.2 * work_of_a_delete(1_000)
