@@ -53,6 +53,11 @@ def chain_of(encoded: bytes) -> bytes:
     return blake2b(encoded, digest_size=CHAIN_BYTES).digest()
 
 
+def identity_of(encoded: bytes) -> bytes:
+    """The head and the CRC of a stored entry, which distinguish it from every other entry."""
+    return encoded[: _HEAD.size] + encoded[-_CRC.size :]
+
+
 def verify(index: int, data: bytes) -> tuple[int, int, int, bytes]:
     """Check a stored entry without decoding it, and return (term, kind, stamp_ms, previous chain).
 

@@ -141,6 +141,9 @@ class InspectedLog(LogStore):
     def __init__(self, path: str | Path, report: Callable[[], None] = lambda: None) -> None:
         super().__init__(_InspectedDatabase(path, lambda _: report()))
 
+    def _cached_chain(self, index: int, data: bytes) -> None:
+        """An inspection computes every hash."""
+
 
 class _DamagedDatabase(_InspectedDatabase):
     """The database in `path`, opened read-only up to the first damaged record of its write-ahead log."""

@@ -1,7 +1,7 @@
 """The log on disk: entries, hard state, purge point and snapshot pointer in one key-value database.
 
 There are two families of keys: `log` (8-byte big-endian index → entry, see `entry_format`) and `meta` (a few small
-values, each with a CRC32). `write` returns when everything in the call is durable. It is one batch and one sync.
+values, each with a CRC32, and the `chain_cache`). `write` returns when everything in the call is durable. It is one batch and one sync.
 So a crash leaves all or nothing of a batch, and never a later batch without the earlier ones.
 
 Invariants: purged ≤ last; the log is purged+1 … last without a gap; terms never fall; the hard state's term is at
@@ -26,7 +26,7 @@ from zlib import crc32
 from rocksdict import WriteBatch
 
 from danube_raft.errors import Corrupt, Fatal
-from danube_raft.storage import entry_format
+from danube_raft.storage import chain_cache, entry_format
 from danube_raft.storage.entry_format import CHAIN_BYTES, newer_format
 from danube_raft.storage.recovery import Beginning, Point, Recovery, is_older, recover
 from danube_raft.storage.rocks_database import RocksDatabase
@@ -243,7 +243,9 @@ class LogStore:
             beginning = Beginning(*self._meta(_BEGINNING_KEY))
             with closing(self.database.scan(_key(purged.index + 1))) as found:
                 stored = ((int.from_bytes(key, "big"), data) for key, data in found)
-                recovery, damage = recover(hard_state, purged, snapshot, beginning, stored)
+                recovery, damage = recover(
+                    hard_state, purged, snapshot, beginning, stored, self._cached_chain
+                )
             if not version and (recovery.last.index or hard_state != HardState()):
                 raise Corrupt(
                     f"the log in {self.database.path} is damaged: it has entries but no format number"
@@ -253,6 +255,11 @@ class LogStore:
                 self._put_meta(batch, _FORMAT_KEY, (FORMAT,))
                 self.database.write(batch, synced=True)
             return recovery, damage
+
+    def _cached_chain(self, index: int, data: bytes) -> bytes | None:
+        if len(data) < chain_cache.MIN_ENTRY_BYTES:
+            return None
+        return chain_cache.decode(data, self.database.get_meta(chain_cache.key(index)))
 
     def _truncate(self, batch: WriteBatch, first: int, last: Point, staged: dict[int, Point]) -> Point:
         """Delete the entries from `first` on, and return the point before them.
@@ -276,11 +283,16 @@ class LogStore:
             data = entry_format.encode(entry, last.chain)
             batch.put(_key(entry.index), data, self.database.log_family)
             last = staged[entry.index] = Point(entry.index, entry.term, entry_format.chain_of(data))
+            if len(data) >= chain_cache.MIN_ENTRY_BYTES:
+                cached = chain_cache.encode(data, last.chain)
+                batch.put(chain_cache.key(entry.index), cached, self.database.meta_family)
         return last
 
     def _forget(self, batch: WriteBatch, index: int) -> None:
         if index > self._purged.index:
             batch.delete_range(_key(self._purged.index + 1), _key(index + 1), self.database.log_family)
+            # From 0, because a truncation or an older version may have left values behind.
+            batch.delete_range(chain_cache.key(0), chain_cache.key(index + 1), self.database.meta_family)
 
     def _put_meta(self, batch: WriteBatch, key: bytes, fields: Iterable[Any], rest: bytes = b"") -> None:
         data = _META[key].pack(*fields) + rest

@@ -6,7 +6,7 @@ one before, and terms never fall and never exceed the hard state's.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import NamedTuple
 
 from danube_raft.errors import Corrupt
@@ -61,9 +61,11 @@ def recover(
     snapshot: Point,
     beginning: Beginning,
     stored: Iterable[tuple[int, bytes]],
+    cached_chain: Callable[[int, bytes], bytes | None] = lambda _index, _data: None,
 ) -> tuple[Recovery, Corrupt | None]:
     """Check the whole log, given as (index, bytes) from the first key on.
 
+    `cached_chain` returns the hash of an entry with a verified CRC, or None if it must be computed (`chain_cache.py`).
     Returns what is intact, from the beginning on, and the first damage. Raises NewerFormat.
     """
     last, last_stamp_ms = purged, beginning.stamp_ms
@@ -80,7 +82,7 @@ def recover(
                 runs.append((found, term))
             if kind == KIND_CONFIGURATION:
                 configurations.append((found, entry_format.payload_of(data)))
-            last = Point(found, term, entry_format.chain_of(data))
+            last = Point(found, term, cached_chain(found, data) or entry_format.chain_of(data))
         if runs and last.term > hard_state.term:
             damage = Corrupt(
                 f"log entry {last.index} has term {last.term}, but the stored term is only {hard_state.term}: the hard state "
