@@ -24,6 +24,7 @@ nil replaces each of them. A retry still gets the revision and the version of th
 
 from __future__ import annotations
 
+import gc
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator
 from typing import final
@@ -31,6 +32,7 @@ from typing import final
 from danube_raft.errors import Overloaded, StaleSerial
 from danube_raft.kv import limits
 from danube_raft.kv.results import Result, nested_bytes, without_records
+from danube_raft.wire import codec
 from danube_raft.wire import limits as shared
 
 Owner = int | tuple[str, int]
@@ -84,14 +86,17 @@ class Sessions:
     def restore(cls, sessions: Iterable[tuple[Owner, int, int, dict[int, Result]]]) -> Sessions:
         """The sessions of a snapshot, as `each` yields them. Their sizes are computed here."""
         restored = cls()
+        restored._insert(sessions)
+        return restored
+
+    def _insert(self, sessions: Iterable[tuple[Owner, int, int, dict[int, Result]]]) -> None:
         for owner, used_ms, floor, results in sessions:
             session = SessionState(used_ms, floor)
             for serial, result in results.items():
-                restored._add(session, serial, result)
-            restored._by_owner[owner] = _slim(session)
+                self._add(session, serial, result)
+            self._by_owner[owner] = _slim(session)
             if type(owner) is tuple:
-                restored._shares[owner[0]] += 1
-        return restored
+                self._shares[owner[0]] += 1
 
     def __len__(self) -> int:
         return len(self._by_owner)
@@ -104,6 +109,23 @@ class Sessions:
                 yield owner, used_ms, serial, {serial: result}
             else:
                 yield owner, session.used_ms, session.floor, session.results
+
+    def reallocate(self) -> None:
+        """Replace every session by an equal copy, so that the memory of deleted records can be released.
+
+        Python frees an arena of 1 MiB only when no object is left in it. Results that were kept while a large state was being deleted
+        are scattered over its arenas. The copies are allocated after the originals are freed, so they fill arenas that are in use anyway.
+        """
+        packed = [codec.pack((*head, *results.items())) for *head, results in self.each()]
+        self._by_owner.clear()
+        self._shares.clear()
+        self.kept_bytes = 0
+        # Only a full collection empties the interpreter's free lists, from which the copies would get the same addresses again.
+        gc.collect()
+        self._insert(
+            (owner, used_ms, floor, dict(results))
+            for owner, used_ms, floor, *results in map(codec.unpack, packed)
+        )
 
     def drop_idle(self, now_ms: int) -> None:
         """Drop the sessions without a write for `SESSION_IDLE_MS` of cluster time."""

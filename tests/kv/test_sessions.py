@@ -10,6 +10,7 @@ from danube_raft.errors import Overloaded, StaleSerial
 from danube_raft.kv import limits
 from danube_raft.kv.machine import Machine
 from danube_raft.kv.restorer import restore
+from danube_raft.kv.sessions import Sessions
 from danube_raft.kv.snapshot import encode
 from danube_raft.wire.entry import KIND_BATCH, Entry
 from danube_raft.wire.limits import REQUEST_MS, SESSION_SERIALS, WRITE_RETRY_MS, WRITE_SETTLED_MS
@@ -220,3 +221,23 @@ def test_a_replica_that_has_loaded_a_snapshot_does_the_same(seed, monkeypatch):
         entry = Entry(index, 1, KIND_BATCH, stamp, 0, (1, 1, index), put)
         assert one.apply(entry) == other.apply(entry)
         assert list(encode(one)) == list(encode(other))
+
+
+def test_reallocating_the_sessions_changes_neither_the_state_nor_a_retry():
+    sessions, record = Sessions(), ("/k", b"v", 2, 2, 1, 0, 0)
+    writes = [
+        (1, 1, 1, (0, 2, (2, 1, None))),
+        (2, 1, 1, (0, 3, (3, 2, record))),
+        (2, 2, 1, (0, 4, (True, ((7,), (8,))))),
+        (("public key", 1), 5, 5, (0, 5, (1,))),
+    ]
+    for now_ms, (owner, serial, low_water, result) in enumerate(writes):
+        assert sessions.recall(owner, serial, low_water, now_ms) is None
+        sessions.keep(owner, serial, result, now_ms)
+    before = list(sessions.each()), sessions.kept_bytes, dict(sessions._shares)
+    sessions.reallocate()
+    assert (list(sessions.each()), sessions.kept_bytes, sessions._shares) == before
+    for owner, serial, low_water, result in writes:
+        kept = sessions.recall(owner, serial, low_water, 10)
+        assert kept == result
+        assert kept is not result

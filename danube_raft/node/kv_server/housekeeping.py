@@ -9,11 +9,14 @@ expiry now and then. Otherwise the leases of an idle store would get their time 
 
 Cluster time is estimated here from the last role and the last applied stamp. After a pause of the leader the estimate may be too
 high. Then the expiry has no effect, and the stamp of its entry corrects the estimate.
+
+Every node, whatever its role, also releases unused memory here (`memory.py`).
 """
 
 from __future__ import annotations
 
 from danube_raft.config import NEVER
+from danube_raft.node.kv_server.memory import MemoryRelease
 from danube_raft.node.kv_server.service import Pace, Replica, Service
 from danube_raft.node.kv_server.writes import WriteService
 from danube_raft.wire.entry import Entry
@@ -37,6 +40,7 @@ class Housekeeping(Service):
         self._expiry_lost_at = 0
         """When the expiry that is in flight counts as lost; 0: none is."""
         self._compactions = Pace()
+        self._memory = MemoryRelease()
 
     @property
     def _leads(self) -> bool:
@@ -44,21 +48,24 @@ class Housekeeping(Service):
 
     def state_replaced(self, now: int) -> None:
         self._time_base_ms, self._time_at_ms = self._replica.machine.cluster_ms, now
+        self.listen(True)
 
     def role_changed(self, now: int) -> None:  # noqa: ARG002
         role = self._replica.role
         self._time_base_ms, self._time_at_ms = role.time_base_ms, role.time_at_ms
         self._expiry_lost_at = self._check_at = 0
         self._compactions = Pace()
-        self.listen(self._leads)
         self.wake()
 
     def applied(self, entry: Entry, now: int) -> None:
         """See Service. The stamp of the entry corrects the estimate of cluster time. What the entry makes due can wait a moment."""
         self._time_base_ms, self._time_at_ms = entry.stamp_ms, now
-        self.wake(now + DUE_MS)
+        if self._memory.is_due(self._replica.machine) or self._leads:
+            self.wake(now + DUE_MS)
 
     def turn(self, now: int) -> None:
+        if self._memory.is_due(self._replica.machine):
+            self._memory.release(self._replica.machine)
         if not self._leads:
             return
         self._compact(now)

@@ -5,6 +5,9 @@ snapshot, whichever is more, and the pause after the last one is over (`backoff_
 log, so all snapshots would be due at once: each node waits for its turn, in the order of the members. The pause is counted from
 when the last snapshot was due, not from when the node's turn came, so that the nodes stay apart.
 
+A snapshot is also due after the pause if the state has shrunk to a quarter, and by at least `snapshot_log_bytes`. A prefix delete takes
+few bytes in the log, but without a new snapshot every restart would load all deleted keys and delete them again.
+
 A node makes one snapshot at a time. It gives up after `snapshot_max_ms`, and when a snapshot of the leader replaces the state. A
 failure, even a full disk, costs nothing but the snapshot: the node logs it and tries again after `snapshot_backoff_max_ms`, not
 sooner. A node that was started on a full disk makes none.
@@ -34,6 +37,7 @@ from danube_raft.kv.collector import collector_paused
 from danube_raft.kv.machine import Machine
 from danube_raft.node.background import ABANDONED, Begin, Encode, Failed, Outcome, Work, Worker
 from danube_raft.node.histogram import Histogram
+from danube_raft.node.kv_server.memory import Shrinkage
 from danube_raft.node.kv_server.reads import ReadQueue
 from danube_raft.node.kv_server.requests import ClientRequest
 from danube_raft.node.kv_server.service import Replica, Service
@@ -41,7 +45,7 @@ from danube_raft.node.kv_server.snapshot_files import SnapshotFiles
 from danube_raft.storage.snapshot_file import SnapshotMeta
 from danube_raft.wire import codec, local
 from danube_raft.wire.client import ARGS
-from danube_raft.wire.entry import unpack_configuration
+from danube_raft.wire.entry import Entry, unpack_configuration
 from danube_raft.wire.local import Applied, Chain, GetChain, SnapshotDone, SnapshotUnusable
 
 SNAPSHOT_CHILD = b"dr-snapshot"
@@ -147,6 +151,7 @@ class SnapshotService(Service):
         """The hub wakes this service when `Replica.applied_bytes` reaches this."""
         self._since_bytes = 0
         """Value of `Replica.applied_bytes` where the log begins that counts for the next snapshot."""
+        self._shrinkage = Shrinkage(replica.config.snapshot_log_bytes)
         self._last_due_at = 0
         self._backoff_ms = replica.config.snapshot_backoff_max_ms
         self._paused_until = 0
@@ -190,7 +195,14 @@ class SnapshotService(Service):
             self._replica.send(_done(meta, machine.cluster_ms, machine.configuration))
         machine = self._replica.machine
         self._replica.send(Applied(machine.applied_index, machine.feature_level))
+        self._shrinkage.reset(machine.history.state_bytes)
+        self.listen(True)
         self.wake()
+
+    def applied(self, entry: Entry, now: int) -> None:  # noqa: ARG002
+        """See Service: wake up when the state has shrunk enough for a snapshot."""
+        if self._has_shrunk:
+            self.wake(self._backoff_ends)
 
     # ---------------------------------------------------------------- requests
 
@@ -252,6 +264,7 @@ class SnapshotService(Service):
         machine = self._replica.machine
         if self._full and now >= self._backoff_ends:
             self._since_bytes = self._replica.applied_bytes
+            self._shrinkage.reset(machine.history.state_bytes)
             self._last_due_at = now
             self._due_at = min(self._due_at, now + self._wait_ms(machine))
         if now < self._due_at:
@@ -279,7 +292,11 @@ class SnapshotService(Service):
 
     @property
     def _full(self) -> bool:
-        return self._replica.applied_bytes >= self._full_at
+        return self._replica.applied_bytes >= self._full_at or self._has_shrunk
+
+    @property
+    def _has_shrunk(self) -> bool:
+        return self._shrinkage.observe(self._replica.machine.history.state_bytes)
 
     def _wait_ms(self, machine: Machine) -> int:
         """How long the members before this node need for their snapshots."""

@@ -3,7 +3,8 @@
 from dataclasses import replace
 
 import pytest
-from stepped_kv import SteppedKv, chain, members, puts
+from payloads import payload
+from stepped_kv import SteppedKv, batch, chain, members, put, puts
 
 from danube_raft.config import Config
 from danube_raft.node.kv_server.snapshots import BACKOFF_MIN_MS, GUESS_MIN_MS, SHARE, backoff_ms, guessed_ms
@@ -99,3 +100,16 @@ def test_the_turns_of_all_nodes_fit_into_a_short_rest(tmp_path, node_id):
     node.advance(FIRST_MS)
     all_due_at = node.now
     assert due_at(node) == all_due_at + (node_id - 1) * (FIRST_MS // 9)
+
+
+@pytest.mark.parametrize(("prefix", "snapshots"), [("/", 1), ("/1", 0)], ids=["all keys", "half of the keys"])
+def test_a_snapshot_is_due_after_most_of_the_state_was_deleted(node, prefix, snapshots):
+    """The delete takes few bytes in the log, but each restart would load the keys and delete them again."""
+    node.commit(*(put(index, f"/{index % 2}/{index}") for index in range(1, 101)))
+    due_at(node)
+    taken(node, 20)
+    node.commit(batch(101, payload("delete_prefix", prefix)))
+    node.commit(batch(102, payload("compact", node.machine.revision)))
+    assert not node.peek(local.GetChain), "the pause after the last snapshot is not over"
+    node.advance(MOST_MS)
+    assert len(node.peek(local.GetChain)) == snapshots

@@ -1,0 +1,68 @@
+"""Detects that most of the state was deleted and compacted, and returns the unused memory to the operating system.
+
+Freeing the records is not enough, for three reasons:
+
+- A dict keeps its hash table when keys are removed.
+- Python releases an arena of small objects only when it is empty. Kept results and the interpreter's free lists occupy a little of
+  almost every arena (`Sessions.reallocate`).
+- Objects above 512 bytes come from `malloc`, and glibc releases only the top of its heap until `malloc_trim` is called. Other C libraries
+  lack that function.
+
+The replicated state does not change, so each node decides by itself when to release memory.
+"""
+
+from __future__ import annotations
+
+import ctypes
+
+from danube_raft.config import MIB
+from danube_raft.kv.machine import Machine
+
+FACTOR = 4
+"""The state has shrunk when it is this many times smaller than its peak."""
+MIN_BYTES = 8 * MIB
+"""Memory is released only after the state has shrunk by at least this much."""
+MAX_BYTES = 128 * MIB
+"""Memory is released only from a state up to this size, because the node serves no requests while it copies its hash tables."""
+
+_malloc_trim = getattr(ctypes.CDLL(None), "malloc_trim", None)
+
+
+class Shrinkage:
+    """Tracks the peak size of a state. A decrease of less than `min_bytes` is ignored."""
+
+    def __init__(self, min_bytes: int) -> None:
+        self._min_bytes = min_bytes
+        self._peak_bytes = 0
+        self._has_shrunk = False
+
+    def reset(self, state_bytes: int) -> None:
+        """Forget the peak, and continue from this size."""
+        self._peak_bytes, self._has_shrunk = state_bytes, False
+
+    def observe(self, state_bytes: int) -> bool:
+        """Record the current size. Returns whether the state has shrunk at any time since the last reset."""
+        if state_bytes >= self._peak_bytes:
+            self._peak_bytes = state_bytes
+        elif state_bytes * FACTOR <= self._peak_bytes and self._peak_bytes - state_bytes >= self._min_bytes:
+            self._has_shrunk = True
+        return self._has_shrunk
+
+
+class MemoryRelease:
+    """Decides when to release memory, and releases it."""
+
+    def __init__(self) -> None:
+        self._shrinkage = Shrinkage(MIN_BYTES)
+
+    def is_due(self, machine: Machine) -> bool:
+        """Whether to call `release`. Call this after each applied entry, so that it sees the peak size."""
+        return self._shrinkage.observe(machine.history.state_bytes) and machine.state_bytes <= MAX_BYTES
+
+    def release(self, machine: Machine) -> None:
+        """Release the memory that `machine` no longer uses."""
+        self._shrinkage.reset(machine.history.state_bytes)
+        machine.history.shrink_tables()
+        machine.sessions.reallocate()
+        if _malloc_trim is not None:
+            _malloc_trim(ctypes.c_size_t(0))
