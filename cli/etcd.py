@@ -133,17 +133,22 @@ def _report(found: Export, written: int, how: Format) -> None:
 
 
 def _write(store: MetadataStore, entries: list[KeyChange], ttl_ms: int, progress: ProgressBar) -> None:
-    """Put all keys. The new leases are renewed until the last key is written."""
+    """Put all keys: first those without an order, in bulk. The new leases are renewed until the last key is written."""
     from danube_raft.client.transaction import Key, when
     from danube_raft.wire.byte_key import key_of
     from danube_raft.wire.limits import MAX_EXPIRED_LEASES
 
     from .revision_order import batches, rank, replay
 
+    def count(*_: object) -> None:
+        progress.done += 1
+
+    store.put_many(
+        ((key_of(entry.key), entry.value) for entry in entries if not rank(entry)), on_result=count
+    )
     leases: dict[int, int] = {}
     renewed_at = time.monotonic()
-    changes = [*(entry for entry in entries if not rank(entry)), *replay(filter(rank, entries))]
-    for batch in batches(changes):
+    for batch in batches(replay(filter(rank, entries))):
         if leases and time.monotonic() > renewed_at + ttl_ms / 1_000 / RENEWALS:
             renewed_at, granted = time.monotonic(), list(leases.values())
             for at in range(0, len(granted), MAX_EXPIRED_LEASES):

@@ -32,11 +32,16 @@ class KeyChange(NamedTuple):
     mod_revision: int = 0
 
 
+def is_queue_item(key: bytes) -> bool:
+    """Whether `key` is named like an item of etcd's queue recipe."""
+    return _QUEUE_ITEM.search(key) is not None
+
+
 def rank(change: KeyChange) -> tuple[str, int] | None:
     """Ranked puts may share a transaction only if this is equal. None: the change may share any transaction."""
     if change.value is None:
         return None
-    if _QUEUE_ITEM.search(change.key):
+    if is_queue_item(change.key):
         return "revision", change.mod_revision
     return ("lease", change.lease) if change.lease else None
 

@@ -1,25 +1,25 @@
 """The cluster's side of a restore: reads the keys below the prefix, and writes the plan.
 
-Each write is a nested transaction that compares the key's `mod_revision` with the previewed one. A key that a client has
-changed since the preview is therefore left alone, while the rest of its batch is applied. Batches are small and sequential, so that
-other clients' writes pass between them.
+Each key is written by its own transaction, which compares the key's `mod_revision` with the previewed one. A key that a client has
+changed since the preview is therefore left alone. The transactions are pipelined.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterator
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
-from itertools import chain
+from itertools import chain, count
 
 from danube_raft.client.record import Record
 from danube_raft.client.store import MetadataStore
-from danube_raft.client.transaction import Key, Txn, when
-from danube_raft.errors import LeaseNotFound, PermissionDenied
+from danube_raft.client.transaction import Key, Outcome, Txn, when
+from danube_raft.errors import DanubeRaftError, LeaseNotFound, PermissionDenied
 from danube_raft.wire.arguments import COUNTERS, MARKS
 from danube_raft.wire.byte_key import AnyKey, begins, bytes_of, key_of, next_key, prefix_end
 
-from ..revision_order import KeyChange, batches, rank
+from ..revision_order import is_queue_item
 from .plan import Action, KeyRestore, Plan, Skip, Version
 
 PAGE_KEYS = 2_000
@@ -93,53 +93,46 @@ class Scope:
 
 
 def write(scope: Scope, plan: Plan, result: Tally, report: Callable[[int], None]) -> None:
-    """Write the changes of `plan`, and update `result` after each batch. `report` receives the number of processed keys."""
-    processed = 0
-    for batch in _batches(plan.changes):
-        processed += len(batch)
-        while batch:
-            try:
-                outcome = scope.store.txn(when().then(*map(_guarded, batch)))
-            except LeaseNotFound:
-                remaining = _without_expired(batch, scope.alive_leases(), plan)
-                if len(remaining) == len(batch):
-                    raise
-                batch = remaining
-                continue
-            for change, is_written in zip(batch, outcome.results, strict=True):
-                if is_written:
-                    result.done[change.action] += 1
-                else:
-                    result.conflicts.append(change.key)
-            break
-        report(processed)
+    """Write the changes of `plan`, and keep `result` up to date. `report` receives the number of processed keys."""
+    in_flight: deque[KeyRestore] = deque()
+    processed = count(1)
+
+    def transactions(changes: Iterable[KeyRestore]) -> Iterator[Txn]:
+        for change in changes:
+            in_flight.append(change)
+            yield _guarded(change)
+
+    def on_result(_: Txn, is_written: Outcome) -> None:
+        change = in_flight.popleft()
+        if is_written:
+            result.done[change.action] += 1
+        else:
+            result.conflicts.append(change.key)
+        report(next(processed))
+
+    def on_error(_: Txn, error: DanubeRaftError) -> None:
+        if not isinstance(error, LeaseNotFound):
+            raise error
+        plan.skip(Skip.EXPIRED_LEASE, in_flight.popleft().key)
+        report(next(processed))
+
+    for group in _groups(plan.changes):
+        scope.store.txn_many(transactions(group), on_result=on_result, on_error=on_error)
 
 
-def _batches(changes: list[KeyRestore]) -> Iterator[list[KeyRestore]]:
-    """Split the changes into transactions. The items of a queue come last, in their original order."""
-    by_key = {change.key: change for change in changes}
-    writes = [
-        KeyChange(key, None)
-        if wanted is None
-        else KeyChange(key, wanted.value, mod_revision=wanted.mod_revision)
-        for key, wanted, _ in changes
-    ]
-    writes.sort(key=lambda each: each.mod_revision if rank(each) else 0)
-    for batch in batches(writes):
-        yield [by_key[each.key] for each in batch]
+def _groups(changes: list[KeyRestore]) -> Iterator[list[KeyRestore]]:
+    """Split the changes into groups that may be applied in any order. The items of a queue come last, in their original order."""
+    unordered, queued = [], []
+    for change in changes:
+        if change.wanted is not None and is_queue_item(change.key):
+            queued.append((change.wanted.mod_revision, change))
+        else:
+            unordered.append(change)
+    yield unordered
+    yield from ([change] for _, change in sorted(queued))
 
 
 def _guarded(change: KeyRestore) -> Txn:
     key, wanted, current = Key(key_of(change.key)), change.wanted, change.current
     guard = key.is_absent() if current is None else key.has(mod_revision=current.mod_revision)
     return when(guard).then(key.delete() if wanted is None else key.put(wanted.value, lease=wanted.lease))
-
-
-def _without_expired(batch: list[KeyRestore], alive: set[int], plan: Plan) -> list[KeyRestore]:
-    remaining = []
-    for change in batch:
-        if change.wanted is not None and change.wanted.lease and change.wanted.lease not in alive:
-            plan.skip(Skip.EXPIRED_LEASE, change.key)
-        else:
-            remaining.append(change)
-    return remaining

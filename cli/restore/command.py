@@ -35,7 +35,7 @@ def restore(
       danube-raft restore /topics/ --from backup.snap --only-missing
 
     Works on a running cluster. Shows a preview and asks for confirmation. Keys created since that revision are deleted, unless you pass --only-missing. The changes
-    are ordinary writes, in several transactions. If the command is interrupted, run it again.
+    are ordinary writes, one for each key. If the command is interrupted, run it again.
 
     Skips users, locks, keys whose lease has expired, and counters that would move back. Exit code 1 if you decline, or if a key was
     skipped because it changed after the preview.

@@ -7,7 +7,7 @@ import random
 import shlex
 import stat
 import sys
-from itertools import count
+from itertools import count, islice
 
 import etcd_files
 import pytest
@@ -86,7 +86,7 @@ def test_restore_writes_ordinary_revisions_that_a_watch_receives(tell, store, p,
     typing(b"Yes\r\n")
     with store.watch(p) as watch:
         done = tell("restore", p, "--revision", revision)
-        events = {(event.kind, event.key) for event in watch.changes(5_000)}
+        events = {(event.kind, event.key) for event in islice(watch, 4)}
     assert (done.code, state(store, p)) == (0, before)
     assert done.out.splitlines() == [
         f"create  {p}gone  gone",
@@ -192,11 +192,13 @@ def test_an_interrupted_restore_continues_after_its_revision_is_compacted(
     def fail(_):
         raise NoLeader("no leader")
 
+    monkeypatch.setattr("danube_raft.client.pipeline.BATCH_ITEMS", 128)
+
     with monkeypatch.context() as patch:
         patch.setattr(procedure, "write", lambda scope, plan, result, _: write(scope, plan, result, fail))
         done = run(*command)
     assert (done.code, store.count("/k/")) == (4, 128)
-    assert "stopped after at least 128 of 500 keys; run the same command again" in done.err
+    assert "stopped after at least 1 of 500 keys; run the same command again" in done.err
     store.compact(store.revision())
     (checkpoint,) = checkpoints.iterdir()
     assert stat.S_IMODE(checkpoint.stat().st_mode) == 0o600
