@@ -31,6 +31,7 @@ from danube_raft.client.endpoints import Endpoints
 from danube_raft.client.keyring import Keyring
 from danube_raft.client.link import AT_ONCE, Link, Owner, now_ms, open_context
 from danube_raft.client.multiplexer import Flight, Multiplexer
+from danube_raft.client.operation import size_of
 from danube_raft.client.pipeline import Pipeline
 from danube_raft.client.session import ClientSession
 from danube_raft.errors import Overloaded, Rejected
@@ -40,9 +41,15 @@ from danube_raft.wire.client import needs_serial
 T = TypeVar("T")
 AsyncItems: TypeAlias = Iterable[T] | AsyncIterable[T]
 
-WRITES_MAX = 256
-"""Writes in flight at the same time. With many more, large writes would wait in the node until their attempts time out
-and are repeated."""
+WRITES_MAX = 2_048
+"""Permits for writes in flight."""
+PERMIT_BYTES = 2_048
+PERMITS_MAX = 8
+"""A write takes one more permit for each PERMIT_BYTES, up to PERMITS_MAX in all. With thousands of large writes in flight, they would wait
+in the node until their attempts time out and are retried."""
+SEND_AT = 128
+"""This many queued requests are sent without waiting for the end of the event-loop iteration, so that the node and the client work in
+parallel."""
 OTHERS_MAX = 1_024
 """Reads and other requests in flight at the same time."""
 LOCKS_MAX = 16_384
@@ -125,6 +132,11 @@ class _Line:
         if not self._scheduled:
             self._scheduled = True
             self._loop.call_soon(self.turn)
+
+    def flush(self) -> None:
+        """Send the queued requests. A turn must be scheduled, because sending may consume an event of the descriptor."""
+        assert self._scheduled
+        self._multiplexer.flush(self._link)
 
     def turn(self) -> None:
         """Send and receive."""
@@ -229,13 +241,15 @@ class AsyncPool:
         started = now_ms()
         loop = self.check_usable()
         is_write = needs_serial(op)
-        room, limit = self._others, OTHERS_MAX
+        room, weight = self._others, 1
         if is_write:
-            room, limit = self._writes, WRITES_MAX
+            room, weight = self._writes, min(1 + size_of(args) // PERMIT_BYTES, PERMITS_MAX)
         elif op == "lock":
-            room, limit = self._locks, LOCKS_MAX
-        if not room.try_take() and not await room.take(timeout_ms):
-            raise Overloaded(f"{limit} requests of this store are waiting already")
+            room = self._locks
+        if not room.try_take(weight) and not await room.take(timeout_ms, weight):
+            raise Overloaded(
+                f"{op} was not sent within {timeout_ms} ms: too many requests of this store are waiting already"
+            )
         permits = 0
         try:
             if is_write:
@@ -266,6 +280,8 @@ class AsyncPool:
                 self._multiplexer.start(flight, now_ms())
                 if flight.queue is None:
                     self._arm()
+                elif len(flight.queue) == SEND_AT:
+                    self._lines[flight.endpoint].flush()
                 await landed
             finally:
                 self._multiplexer.cancel(flight)
@@ -274,7 +290,7 @@ class AsyncPool:
         finally:
             if permits:
                 self.serials.give(permits)
-            room.give()
+            room.give(weight)
         if flight.error is not None:
             callbacks().explain(flight.error, started)
             raise flight.error

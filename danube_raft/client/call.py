@@ -16,7 +16,6 @@ is a `result`, or when `next` raises. The synchronous and the asynchronous store
 
 from __future__ import annotations
 
-from collections import Counter
 from typing import Any, NamedTuple
 
 from danube_raft import errors
@@ -25,6 +24,7 @@ from danube_raft.client.session import ClientSession
 from danube_raft.wire import client as wire
 from danube_raft.wire import codec, limits
 from danube_raft.wire.declarations import WRITE
+from danube_raft.wire.operations import OPERATIONS
 from danube_raft.wire.tcp import unresolved
 
 TIMEOUT_MS = 5_000
@@ -88,6 +88,13 @@ class Call:
     """One request. With `once`, it ends with its first attempt, which may take until the deadline. `cluster_id`: it continues what
     was begun in that cluster, so it is not sent to another one. `is_quiet`: see `Endpoints.first`."""
 
+    __slots__ = (
+        "_args", "_attempt_ms", "_attempts", "_backoff_ms", "_begun", "_consistency", "_current", "_deadline", "_endpoints",
+        "_error", "_has_effect", "_leader", "_once", "_op", "_passed_over", "_patient_until", "_place", "_progress_at",
+        "_refusal", "_refusals", "_removed", "_serial", "_session", "_started", "_timeout_ms", "_unsettled", "cluster_id",
+        "is_write", "node_id", "result", "revision", "wait_until",
+    )  # fmt: skip
+
     def __init__(
         self,
         session: ClientSession,
@@ -112,7 +119,7 @@ class Call:
         """The cluster that the request is for; 0: not known yet."""
         self.wait_until = now
         self.is_write = wire.needs_serial(op)
-        self._has_effect = wire.kind_of(op) == WRITE or op == "change_members"
+        self._has_effect = OPERATIONS[op].kind == WRITE or op == "change_members"
         self._session = session
         self._endpoints = endpoints
         self._op = op
@@ -129,24 +136,25 @@ class Call:
         """Until then, a node may wait for a lock. Each attempt names the time that is left, or its answer would come too late."""
         self._once = once
         self._attempt_ms = timeout_ms if once else ATTEMPT_MS
-        if not once and len(endpoints.names) > 1:
+        if timeout_ms < 2 * ATTEMPT_MS and not once and len(endpoints.names) > 1:
             # Even a short timeout leaves time for a second endpoint, since the first one may be frozen.
-            self._attempt_ms = min(ATTEMPT_MS, max(1, timeout_ms // 2))
+            self._attempt_ms = max(1, timeout_ms // 2)
         # With `members`, a store finds out whether the node that it reads from has been cut off.
         self._place = endpoints.place if op == "members" else endpoints.first(self.is_write, is_quiet, now)
         self._leader = None if self._place == endpoints.place else self._place
         """The place of the leader, if the request begins there instead of at the endpoint that the store prefers."""
         self._attempts: dict[int, int] = {}
         """The place of the endpoint by request id, for every attempt that was sent."""
-        self._unsettled: set[int] = set()
+        self._unsettled: tuple[int, ...] = ()
+        """The request ids of the attempts that were sent and not rejected."""
         self._current = 0
         """Request id of the current attempt, which may not be sent yet; 0 in a pause."""
         self._begun = False
         self._backoff_ms = BACKOFF_MIN_MS
         self._passed_over = 0
         """How many refusals have led to another endpoint because they may hold for one node only."""
-        self._refusals: Counter[int] = Counter()
-        """By the place of the endpoint: how often it has refused the key."""
+        self._refusals: tuple[int, ...] = ()
+        """The place of the endpoint for each rejection of the access key."""
         self._refusal = ""
         """Why it was refused the last time."""
         self._error: errors.DanubeRaftError | None = None
@@ -158,7 +166,7 @@ class Call:
 
     def next(self, now: float) -> Attempt | None:
         """What to send now; None: wait until `wait_until`. If the request has failed, raises its error."""
-        if now >= min(self.wait_until, self._deadline) and self._current in self._attempts:
+        if self._current in self._attempts and now >= min(self.wait_until, self._deadline):
             self._endpoints.silent(self._place)
         if now >= self._deadline:
             raise self._failure()
@@ -185,7 +193,7 @@ class Call:
     def sent(self, now: float) -> None:
         """Record that the last `Attempt` was sent."""
         self._attempts[self._current] = self._place
-        self._unsettled.add(self._current)
+        self._unsettled += (self._current,)
         self.wait_until = min(max(now, self._patient_until) + self._attempt_ms, self._deadline)
 
     def unreachable(self, endpoint: str, now: float, refusal: str = "") -> None:
@@ -203,12 +211,14 @@ class Call:
     def _key_refused(self, refusal: str) -> bool:
         """Count a refusal. Returns whether the endpoint does not accept the key. Raises Unauthenticated if no other one can help."""
         self._refusal = refusal
-        self._refusals[self._place] += 1
-        if self._refusals[self._place] < REFUSALS_MAX:
+        self._refusals += (self._place,)
+        if self._refusals.count(self._place) < REFUSALS_MAX:
             return False
         # If the store has had answers, an endpoint that is down may come back.
         places = range(len(self._endpoints.names))
-        if not self._endpoints.answered or all(self._refusals[place] >= REFUSALS_MAX for place in places):
+        if not self._endpoints.answered or all(
+            self._refusals.count(place) >= REFUSALS_MAX for place in places
+        ):
             raise self.unable(errors.Unauthenticated(refusal))
         return True
 
@@ -231,7 +241,7 @@ class Call:
             place = self._attempts[request_id]
             self._endpoints.served(place, place == self._leader, self.is_write, now - self._started, now)
             if self._op not in _OF_ANY_CLUSTER:
-                self._session.observe(self.cluster_id, self.revision)
+                self._session.seen.observe(self.cluster_id, self.revision)
             return
         if self._session.token is not None:
             # The next attempt of a `lock` tells how much its client has seen.
@@ -240,8 +250,9 @@ class Call:
 
     def _check_cluster(self, cluster_id: int) -> None:
         """Raise an error if the request is for that cluster, and the store uses another one now."""
-        used = self._session.cluster_id
-        if cluster_id in (0, used) or not used or self._op in _OF_ANY_CLUSTER:
+        token = self._session.seen.token
+        used = 0 if token is None else token[0]
+        if cluster_id == used or not cluster_id or not used or self._op in _OF_ANY_CLUSTER:
             return
         text = f"{self._op} was for cluster {cluster_id}, but the store uses cluster {used} now"
         if self._has_effect and self._unsettled:
@@ -252,23 +263,23 @@ class Call:
         left = self._deadline - now
         # A node need not answer a read after the attempt has ended. It should answer a write until shortly before the deadline, since a
         # late success counts.
-        waits_ms = max(0, round(self._patient_until - now))
+        args, waits_ms = self._args, 0
+        if self._op == "lock":
+            waits_ms = max(0, round(self._patient_until - now))
+            args = (*args[:_WAIT_PLACE], waits_ms, *args[_WAIT_PLACE + 1 :])
         if self.is_write:
             left = min(left - min(ANSWER_MS, left / 10), limits.REQUEST_MS)
         else:
             left = min(left, self._attempt_ms + waits_ms)
         if self._op == "delete_prefix":
             left = min(left / 2, DELETE_MS)
-        args = self._args
-        if self._op == "lock":
-            args = (*args[:_WAIT_PLACE], waits_ms, *args[_WAIT_PLACE + 1 :])
-        token = None if self._op in _OF_ANY_CLUSTER else self._session.token
+        token = None if self._op in _OF_ANY_CLUSTER else self._session.seen.token
         if token is not None:
             self.cluster_id = token[0]
         session: tuple[int | None, ...] = (None, None, None)
         if self._serial is not None:
             session = (self._session.client_id, self._serial, self._session.low_water)
-        head = (wire.VERSION, self._op, self._current, max(1, round(left)), self._consistency, token)
+        head = (wire.VERSION, self._op, self._current, round(left) or 1, self._consistency, token)
         body = codec.pack((*head, *session, *args))
         if len(body) > limits.REQUEST_BYTES:
             # An earlier attempt may have been sent: its request id was lower, which may take fewer bytes.
@@ -281,7 +292,7 @@ class Call:
 
     def _refused(self, request_id: int, error: errors.DanubeRaftError, now: float) -> None:
         if isinstance(error, errors.Rejected):
-            self._unsettled.discard(request_id)
+            self._unsettled = tuple([each for each in self._unsettled if each != request_id])
         elif type(error.details) is int and self._op == "delete_prefix" and error.details > self._removed:
             self._removed = error.details
             # It was not applied before this reply, so every node still has its session.
@@ -291,7 +302,7 @@ class Call:
             # One node at a time is enough.
             self._attempt_ms = DELETE_MS + ATTEMPT_MS
         if self.is_write and self._unsettled and isinstance(error, _SETTLES_ALL):
-            self._unsettled.clear()
+            self._unsettled = ()
         if request_id != self._current:
             return
         self._error = error

@@ -72,6 +72,18 @@ def number(result: Result) -> int:
     return found
 
 
+def size_of(fields: tuple[Any, ...]) -> int:
+    """The approximate size of arguments or results in bytes."""
+    size = 8 * len(fields)
+    for field in fields:
+        kind = type(field)
+        if kind is bytes or kind is str:
+            size += len(field)
+        elif kind is tuple:
+            size += size_of(field)
+    return size
+
+
 def check_option(option: MetaOptions) -> None:
     """Raise InvalidArgument unless `option` is one of MetaOptions."""
     if not isinstance(option, MetaOptions):

@@ -21,7 +21,7 @@ from danube_raft.client.call import TOO_FAR_AHEAD, Call
 from danube_raft.client.comparison import RequestSequence
 from danube_raft.client.link import now_ms
 from danube_raft.client.multiplexer import Flight, Multiplexer
-from danube_raft.client.operation import Request
+from danube_raft.client.operation import Request, size_of
 from danube_raft.client.record import MetaOptions
 from danube_raft.client.value import Codec
 from danube_raft.errors import Compacted, DanubeRaftError, InvalidArgument, Overloaded
@@ -60,7 +60,7 @@ class Job:
         self.error: DanubeRaftError | None = None
         try:
             prepare(self)
-            self.size = _size(self.request.args)
+            self.size = size_of(self.request.args)
         except DanubeRaftError as error:
             self.error = error
 
@@ -104,18 +104,6 @@ def prepare_txn(codec: Codec, job: Job) -> None:
     """Prepare a job whose item is a transaction."""
     job.plan = comparison.transact(codec, job.item)
     job.request = next(job.plan)
-
-
-def _size(fields: tuple[Any, ...]) -> int:
-    """The approximate size of arguments or results in bytes."""
-    size = 8 * len(fields)
-    for field in fields:
-        kind = type(field)
-        if kind is bytes or kind is str:
-            size += len(field)
-        elif kind is tuple:
-            size += _size(field)
-    return size
 
 
 class SerialPermits(Protocol):
@@ -255,7 +243,7 @@ class Pipeline:
             job, call = self._flying.pop(flight), flight.call
             self._permits.give(call.close())
             self._request_bytes -= job.size
-            size = _size(call.result or ())
+            size = size_of(call.result or ())
             self._result_bytes += size
             self._expected_bytes = max(size, self._expected_bytes * FORGETTING)
             try:

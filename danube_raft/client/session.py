@@ -5,7 +5,6 @@ from __future__ import annotations
 import itertools
 import random
 import threading
-from contextlib import suppress
 
 from danube_raft.wire import limits
 
@@ -109,9 +108,12 @@ class ClientSession:
         """
         freed = 0
         self._ended.add(serial)
-        with suppress(KeyError):  # another thread has removed it
-            while (lowest := self.low_water) in self._ended:
+        while (lowest := self.low_water) in self._ended:
+            try:
                 self._ended.remove(lowest)
-                self.low_water = lowest + 1
-                freed += 1
+            except KeyError:
+                # Another thread has removed it.
+                break
+            self.low_water = lowest + 1
+            freed += 1
         return freed

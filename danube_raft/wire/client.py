@@ -39,6 +39,8 @@ OP, REQUEST_ID, TIMEOUT_MS, CONSISTENCY, MIN_REVISION, CLIENT_ID, SERIAL, LOW_WA
 # Places in a reply.
 R_REQUEST_ID, R_STATUS, R_CLUSTER_ID, R_NODE_ID, R_TERM, R_REVISION, R_RESULT = range(1, 8)
 
+_REPLY_TYPES = (int,) * R_RESULT
+
 STATUS_OK = 0
 
 SESSION = "session"
@@ -177,11 +179,12 @@ def pack_request(
 def unpack_replies(body: bytes) -> Iterator[tuple[Any, ...]]:
     """Yield the replies in a body. Raises `codec.Malformed` for anything else."""
     for reply in codec.unpack_stream(body):
-        codec.expect(
-            type(reply) is tuple
-            and len(reply) >= R_RESULT
-            and reply[0] == VERSION
-            and all(type(field) is int for field in reply[1:R_RESULT]),
-            "a reply is [version, request id, status, cluster id, node id, term, revision, result…]",
-        )
+        if (
+            type(reply) is not tuple
+            or tuple(map(type, reply[:R_RESULT])) != _REPLY_TYPES
+            or reply[0] != VERSION
+        ):
+            raise codec.Malformed(
+                "a reply is [version, request id, status, cluster id, node id, term, revision, result…]"
+            )
         yield reply
