@@ -41,11 +41,11 @@ from danube_raft.wire.client import needs_serial
 T = TypeVar("T")
 AsyncItems: TypeAlias = Iterable[T] | AsyncIterable[T]
 
-WRITES_MAX = 2_048
+WRITES_MAX = 1_024
 """Permits for writes in flight."""
-PERMIT_BYTES = 2_048
-PERMITS_MAX = 8
-"""A write takes one more permit for each PERMIT_BYTES, up to PERMITS_MAX in all. With thousands of large writes in flight, they would wait
+PERMIT_BYTES = 4_096
+PERMITS_MAX = 4
+"""A write takes one more permit for each PERMIT_BYTES, up to PERMITS_MAX in all. With a thousand large writes in flight, they would wait
 in the node until their attempts time out and are retried."""
 SEND_AT = 128
 """This many queued requests are sent without waiting for the end of the event-loop iteration, so that the node and the client work in

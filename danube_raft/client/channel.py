@@ -1,9 +1,12 @@
 """The connections of the synchronous store, and which thread may use them.
 
-A ZeroMQ socket must not be used by two threads at the same time. So a thread that makes a request takes a whole channel,
+A ZeroMQ socket must not be used by two threads at the same time. So a thread that makes a request normally takes a whole channel,
 sends and waits on it, and returns it. There is no background thread, and no reply passes from one thread to another:
 that is the shortest way. The pool hands out the channel that was used last. Its queue of permits makes what one thread
 has done visible to the next.
+
+If many threads have requests in flight, they use one `SharedChannel` instead, because a frame per request then costs more than passing
+replies between threads.
 
 A channel can be used again after any request: replies that come too late are recognised by their request id and dropped.
 
@@ -14,12 +17,14 @@ with `SimpleQueue`, which is made for this.
 
 from __future__ import annotations
 
+import os
 import queue
 import threading
 import time
+from collections import deque
 from collections.abc import Callable, Iterable
 from typing import Any, Protocol, TypeAlias, TypeVar
-from weakref import WeakValueDictionary
+from weakref import WeakValueDictionary, finalize
 
 import zmq
 
@@ -27,11 +32,11 @@ from danube_raft.client.call import TOO_FAR_AHEAD, Attempt, Call
 from danube_raft.client.endpoints import Endpoints
 from danube_raft.client.keyring import Keyring
 from danube_raft.client.link import Connect, Link, Owner, now_ms, open_context, whole_ms
-from danube_raft.client.multiplexer import Multiplexer
+from danube_raft.client.multiplexer import Flight, Multiplexer
 from danube_raft.client.pipeline import Pipeline
-from danube_raft.client.poller import new_poller
+from danube_raft.client.poller import has_greenlets, new_poller
 from danube_raft.client.session import ClientSession
-from danube_raft.errors import DanubeRaftError, Overloaded, Rejected
+from danube_raft.errors import DanubeRaftError, Overloaded, Rejected, Uncertain
 from danube_raft.wire import codec, limits
 from danube_raft.wire.client import needs_serial, unpack_replies
 
@@ -43,6 +48,8 @@ CHANNELS_MAX = 128
 FEW = 8
 """Up to so many requests at the same time, each channel keeps two connections. Otherwise threads that take turns would connect again for
 every other request."""
+SHARE_FROM = 12
+"""From this many concurrent requests on, threads share a channel. Sharing costs CPU time with 8 threads, and saves it with 16."""
 
 
 def in_thread(function: Callable[..., T], *args: Any) -> T:
@@ -95,29 +102,40 @@ class Channel:
         for link in list(self._links.values()):
             if link.lost:
                 self._close(link.endpoint)
-        multiplexer = Multiplexer(lambda endpoint: endpoint in self._links or self._open(endpoint))
+        multiplexer = Multiplexer(self.prepare)
         try:
             while pipeline.is_running:
                 pipeline.advance(multiplexer)
                 if pipeline.is_starved:
                     pipeline.waited(multiplexer, serials.take(pipeline.timeout_ms))
-                self._exchange(multiplexer, pipeline.must_wait)
+                self.exchange(multiplexer, pipeline.must_wait)
         finally:
             pipeline.cancel(multiplexer)
         self.interrupted = False
 
-    def _exchange(self, multiplexer: Multiplexer, waits: bool) -> None:
-        """Send and receive on all links. With `waits`, first block until a link is ready or a call is due."""
+    def prepare(self, endpoint: str) -> None:
+        """Open a link to an endpoint, unless there is one."""
+        if endpoint not in self._links:
+            self._open(endpoint)
+
+    def exchange(self, multiplexer: Multiplexer, waits: bool) -> bool:
+        """Send and receive on all links. With `waits`, first block until a link or `wake` is ready, or a call is due.
+
+        Returns whether `wake` was readable.
+        """
+        woken = False
         if waits:
             poller = new_poller()
+            if self._wake is not None:
+                poller.register(self._wake, zmq.POLLIN)
             for endpoint, link in self._links.items():
                 poller.register(
                     link.socket, zmq.POLLIN | (zmq.POLLOUT if multiplexer.queues.get(endpoint) else 0)
                 )
                 poller.register(link.monitor, zmq.POLLIN)
             left_ms = whole_ms(multiplexer.wake_at - now_ms())
-            if self._links:
-                poller.poll(left_ms)
+            if poller.sockets:
+                woken = self._wake in dict(poller.poll(left_ms))
             else:
                 pause(left_ms)
         now = now_ms()
@@ -129,6 +147,7 @@ class Channel:
                 self._close(link.endpoint)
                 multiplexer.resume(multiplexer.park(link.endpoint), inquiry() if inquiry else "")
         multiplexer.expire(now)
+        return woken
 
     def _drive(self, call: Call) -> tuple[Any, ...]:
         while call.result is None:
@@ -217,6 +236,112 @@ class Channel:
             self._links.popitem()[1].close()
 
 
+def _close_all(*descriptors: int) -> None:
+    for descriptor in descriptors:
+        os.close(descriptor)
+
+
+class SharedChannel:
+    """A channel on which the requests of concurrent threads share frames (the leader/followers pattern).
+
+    One of the waiting threads is the *driver*: it sends and receives for all of them until its own call ends, and then wakes a successor.
+    So there is no extra thread to start or stop. The main thread never takes part, because a signal handler could block it while it drives.
+    Neither do greenlets, which can be killed at any wait.
+    """
+
+    def __init__(self, connect: Connect) -> None:
+        self._wake, self._bell = os.pipe()
+        """A byte written to the bell ends the driver's poll."""
+        self._close_pipe = finalize(self, _close_all, self._wake, self._bell)
+        self._close_pipe.atexit = False
+        self._channel = Channel(connect, self._wake)
+        self._multiplexer = Multiplexer(self._channel.prepare)
+        self._driving = threading.Lock()
+        self._driver: int | None = None
+        self._is_polling = False
+        self._arrivals: deque[Flight] = deque()
+        """Flights that the driver has yet to start."""
+        self._waiters: dict[Flight, queue.SimpleQueue[None]] = {}
+        """How to wake the thread of each flight that has not landed."""
+
+    @property
+    def is_driven_by_caller(self) -> bool:
+        """Whether a finalizer has interrupted the driver. Its request must use another channel."""
+        return self._driver == threading.get_ident()
+
+    def run(self, call: Call) -> None:
+        """Wait until the call has a result, or raise its error."""
+        flight = Flight(call, self._landed)
+        woken = self._waiters[flight] = queue.SimpleQueue()
+        try:
+            self._arrivals.append(flight)
+            while flight in self._waiters:
+                if self._driving.acquire(blocking=False):
+                    self._drive(flight)
+                else:
+                    self._ring()
+                    woken.get()
+        finally:
+            self._waiters.pop(flight, None)
+            if not self._driving.locked():
+                # Without a driver, the remaining threads would wait forever.
+                for successor in self._waiters.copy().values():
+                    successor.put(None)
+                    break
+        if flight.error is not None:
+            raise flight.error
+
+    def _drive(self, own: Flight) -> None:
+        finished = False
+        try:
+            self._driver = threading.get_ident()
+            while own in self._waiters:
+                self._turn(own)
+            finished = True
+        finally:
+            if not finished:
+                self._reset()
+            self._driver, self._is_polling = None, False
+            self._driving.release()
+
+    def _turn(self, own: Flight) -> None:
+        now = now_ms()
+        while self._arrivals:
+            flight = self._arrivals.popleft()
+            if flight in self._waiters:
+                self._multiplexer.start(flight, now)
+        # A thread first adds its flight and then reads the flag, so either it rings or the driver sees its flight.
+        self._is_polling = True
+        if self._channel.exchange(self._multiplexer, waits=not self._arrivals and own in self._waiters):
+            os.read(self._wake, 4_096)
+        self._is_polling = False
+
+    def _reset(self) -> None:
+        """Fail all requests after an exception in the driver, which may have left anything half done."""
+        self._multiplexer = Multiplexer(self._channel.prepare)
+        for flight in self._waiters.copy():
+            flight.error = Uncertain(
+                "the thread that was sending the request was interrupted; a write may be applied"
+            )
+            self._landed(flight)
+        self._channel.close()
+
+    def _ring(self) -> None:
+        if self._is_polling:
+            self._is_polling = False
+            os.write(self._bell, b"x")
+
+    def _landed(self, flight: Flight) -> None:
+        woken = self._waiters.pop(flight, None)
+        if woken is not None:
+            woken.put(None)
+
+    def close(self) -> None:
+        """Close all connections. No thread may be in `run`."""
+        self._channel.close()
+        self._close_pipe()
+
+
 class Permits:
     """A semaphore that a signal handler can use, whatever it has interrupted."""
 
@@ -270,6 +395,10 @@ class Pool:
         self.beginning = threading.RLock()
         """Held by the thread that begins it."""
         self._idle: list[Channel] = []
+        self._shared: list[SharedChannel] = []
+        """Only the first one is used. Threads that race to open it may add others."""
+        self._requests: list[None] = []
+        """One for each request in flight."""
         self._busy: list[None] = []
         """One for each `hold` without a `release`."""
         self._ending = threading.Lock()
@@ -308,19 +437,21 @@ class Pool:
             raise Overloaded(TOO_FAR_AHEAD)
         permits = 1
         try:
-            channel = self._take(started + timeout_ms - now_ms())
+            self._enter(started + timeout_ms - now_ms())
             try:
                 call = Call(
                     self.session, endpoints, op, args, started, timeout_ms, consistency, once, cluster_id,
                     is_quiet=len(self._busy) == 1 and not self._open and self.background is None,
                 )  # fmt: skip
                 try:
-                    channel.run(call)
+                    if len(self._requests) >= SHARE_FROM and not once and (shared := self._shared_channel()):
+                        shared.run(call)
+                    else:
+                        self._run_alone(call, endpoints)
                 finally:
                     permits = call.close()
             finally:
-                # A store with few requests at a time writes at the leader, whenever there is only one, and reads elsewhere.
-                self._give(channel, 1 if endpoints.leader is None or len(self._busy) > FEW else 2)
+                self._leave()
         finally:
             if is_write:
                 self.serials.give(permits)
@@ -329,14 +460,37 @@ class Pool:
     def run_pipeline(self, pipeline: Pipeline) -> None:
         """Drive a pipeline on one channel until it has results to report."""
         self.owner.check_usable()
-        channel = self._take(pipeline.timeout_ms)
+        self._enter(pipeline.timeout_ms)
         try:
-            channel.run_pipeline(pipeline, self.serials)
+            channel = self._take()
+            try:
+                channel.run_pipeline(pipeline, self.serials)
+            finally:
+                self._give(channel, 1)
         finally:
-            self._give(channel, 1)
+            self._leave()
 
-    def _take(self, timeout_ms: float) -> Channel:
-        """A channel for the calling thread. Raises Overloaded if none is free in time."""
+    def _shared_channel(self) -> SharedChannel | None:
+        """The shared channel, if the calling thread may use it."""
+        if threading.get_ident() == threading.main_thread().ident or has_greenlets():
+            return None
+        if not self._shared:
+            try:
+                self._shared.append(SharedChannel(self.connect))
+            except OSError:
+                return None
+        return None if self._shared[0].is_driven_by_caller else self._shared[0]
+
+    def _run_alone(self, call: Call, endpoints: Endpoints) -> None:
+        channel = self._take()
+        try:
+            channel.run(call)
+        finally:
+            # A store with few requests at a time writes at the leader, whenever there is only one, and reads elsewhere.
+            self._give(channel, 1 if endpoints.leader is None or len(self._busy) > FEW else 2)
+
+    def _enter(self, timeout_ms: float) -> None:
+        """Admit a request, until `_leave`. Raises Overloaded if too many others are in flight for all that time."""
         if not self._room.take(timeout_ms):
             raise Overloaded(f"{CHANNELS_MAX} requests of this store are waiting already")
         try:
@@ -344,6 +498,14 @@ class Pool:
         except Rejected:
             self._room.give()
             raise
+        self._requests.append(None)
+
+    def _leave(self) -> None:
+        self._requests.pop()
+        self._room.give()
+        self.release()
+
+    def _take(self) -> Channel:
         try:
             return self._idle.pop()
         except IndexError:
@@ -355,8 +517,6 @@ class Pool:
         else:
             channel.rest(links)
             self._idle.append(channel)
-        self._room.give()
-        self.release()
 
     def hold(self) -> None:
         """Keep the context open until `release`: the caller opens sockets in it. Raises Rejected if the store is closed."""
@@ -400,5 +560,7 @@ class Pool:
         if self.owner.closed and not self._busy and self._ending.acquire(blocking=False):
             while self._idle:
                 self._idle.pop().close()
+            while self._shared:
+                self._shared.pop().close()
             # Ctrl-C may have interrupted a request that opened or closed a socket. `term` would wait for that for ever.
             self.context.destroy()

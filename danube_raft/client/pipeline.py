@@ -33,7 +33,10 @@ BATCH_BYTES = 16 << 20
 WINDOW_FIRST = 64
 WINDOW_REQUESTS = 2_048
 WINDOW_BYTES = 4 << 20
-"""Limits of what is in flight. The window grows by one with each response. It leaves half of the session's serials to other writers."""
+"""Limits of what is in flight. The window leaves half of the session's serials to other writers."""
+SLOW_MS = 400
+"""The window grows by one with each faster response, and shrinks by one with each slower response, down to WINDOW_FIRST. Otherwise requests
+would queue in a slow cluster until they are retried, which adds to its load."""
 STARTS_MAX = 256
 """Requests that start before they are sent, so that the node works while the client prepares the next frame."""
 FORGETTING = 0.99
@@ -169,9 +172,9 @@ class Pipeline:
 
     def advance(self, multiplexer: Multiplexer) -> None:
         """Process the flights that have landed, and refill the window."""
-        self._collect()
-        self.is_starved = self._can_start = False
         now = now_ms()
+        self._collect(now)
+        self.is_starved = self._can_start = False
         for _ in range(STARTS_MAX):
             queue = self._next()
             if not queue or self._is_full():
@@ -237,12 +240,14 @@ class Pipeline:
             self.wake()
         self._landed.append(flight)
 
-    def _collect(self) -> None:
+    def _collect(self, now: float) -> None:
         landed, self._landed = self._landed, []
+        slow_before = now - min(SLOW_MS, self.timeout_ms / 4)
         for flight in landed:
             job, call = self._flying.pop(flight), flight.call
             self._permits.give(call.close())
             self._request_bytes -= job.size
+            self._window += -1 if job.deadline - self.timeout_ms < slow_before else 1
             size = size_of(call.result or ())
             self._result_bytes += size
             self._expected_bytes = max(size, self._expected_bytes * FORGETTING)
@@ -251,7 +256,7 @@ class Pipeline:
                     self._continuing.append(job)
             except DanubeRaftError as error:
                 self._fail(job, error)
-        self._window = min(self._window + len(landed), WINDOW_REQUESTS)
+        self._window = min(max(self._window, WINDOW_FIRST), WINDOW_REQUESTS)
 
     def _fail(self, job: Job, error: DanubeRaftError) -> None:
         job.error = error

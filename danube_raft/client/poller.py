@@ -14,10 +14,15 @@ import sys
 import zmq
 
 
+def has_greenlets() -> bool:
+    """Whether gevent has patched the standard library."""
+    monkey = sys.modules.get("gevent.monkey")
+    return monkey is not None and bool(monkey.is_module_patched("select"))
+
+
 def new_poller() -> zmq.Poller:
     """A poller for the threads of this program."""
-    monkey = sys.modules.get("gevent.monkey")
-    if monkey is None or not monkey.is_module_patched("select"):
+    if not has_greenlets():
         return zmq.Poller()
     from zmq import green  # noqa: PLC0415 -- it needs gevent
 

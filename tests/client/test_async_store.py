@@ -8,12 +8,13 @@ from fake_node import HOLD, LOST, NODE_ID, put_event
 
 from danube_raft import AsyncMetadataStore, errors
 from danube_raft.client import async_channel, call, endpoints, multiplexer, watch_protocol
-from danube_raft.client.async_channel import WRITES_MAX
+from danube_raft.client.async_permits import AsyncPermits
 from danube_raft.client.link import Link
 from danube_raft.wire import client as wire
 
 NOWHERE = "127.0.0.1:1"
 LIMIT_S = 10.0
+WRITES_MAX = 256
 
 
 async def until(node, condition):
@@ -34,6 +35,12 @@ async def ended(task):
 @pytest.fixture(autouse=True)
 def impatient():
     """Real values here: an attempt is given up after a second, so that a busy machine makes none."""
+
+
+@pytest.fixture(autouse=True)
+def small_window(monkeypatch):
+    """The fake node is too slow to serve a full window before the first retry."""
+    monkeypatch.setattr(async_channel, "WRITES_MAX", WRITES_MAX)
 
 
 def nothing_left(store):
@@ -458,3 +465,29 @@ async def test_a_write_that_was_sent_stays_uncertain_when_there_is_no_room_for_a
         with pytest.raises(errors.Overloaded, match="no socket"):
             await store.get("/a")
         assert nothing_left(store)
+
+
+async def test_large_writes_take_several_permits_and_small_ones_do_not_overtake_them(node, monkeypatch):
+    monkeypatch.setattr(async_channel, "WRITES_MAX", 2 * async_channel.PERMITS_MAX + 1)
+    async with AsyncMetadataStore(node.endpoint, raw=True, timeout_ms=30_000) as store:
+        node.script += [HOLD] * 2
+        values = [*[bytes(100_000)] * 3, b"small"]
+        puts = [asyncio.create_task(store.put("/a", value)) for value in values]
+        await until(node, lambda: len(node.of("put")) >= 2)
+        await store.get("/a")
+        assert {put[wire.SERIAL] for put in node.of("put")} == {1, 2}
+        puts[2].cancel()
+        assert (await puts[3]).version == 3
+        await asyncio.to_thread(node.release)
+        await asyncio.gather(*puts[:2])
+        assert store._pool._writes._free == async_channel.WRITES_MAX
+
+
+async def test_a_task_cancelled_just_after_it_got_its_permit_returns_the_permit():
+    permits = AsyncPermits(0)
+    waiting = asyncio.create_task(permits.take(60_000))
+    await async_channel.pause(0)
+    permits.give()
+    waiting.cancel()
+    assert isinstance(await ended(waiting), asyncio.CancelledError)
+    assert permits.try_take()

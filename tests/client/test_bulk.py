@@ -86,6 +86,16 @@ def test_the_window_is_limited_by_bytes(store, node, monkeypatch):
     assert max(put[wire.SERIAL] - put[wire.LOW_WATER] for put in node.of("put")) == 4
 
 
+@pytest.mark.parametrize("slow_ms", [0, 10_000])
+def test_the_window_grows_only_while_responses_are_fast(make, node, monkeypatch, slow_ms):
+    monkeypatch.setattr(pipeline, "WINDOW_FIRST", 4)
+    monkeypatch.setattr(pipeline, "WINDOW_REQUESTS", 32)
+    monkeypatch.setattr(pipeline, "SLOW_MS", slow_ms)
+    with make(node.endpoint, timeout_ms=60_000) as store:
+        store.put_many(pairs(200))
+    assert 1 + max(put[wire.SERIAL] - put[wire.LOW_WATER] for put in node.of("put")) == (32 if slow_ms else 4)
+
+
 @pytest.mark.parametrize("seed", range(3))
 def test_retries_apply_each_put_once_and_the_last_put_of_a_key_wins(store, node, seed):
     source = random.Random(seed)
@@ -245,3 +255,9 @@ async def test_an_interrupted_call_releases_its_serials(node, how):
         assert is_settled(store)
         assert not store._pool._multiplexer.flights
     assert len(node.records) == pipeline.WINDOW_FIRST
+
+
+def test_a_retry_does_not_overwrite_a_later_put_of_the_same_key(store, node):
+    node.script += [PROBE, refuse(errors.NoLeader("none"))]
+    store.put_many([("/a", 1), (b"/a", 2)])
+    assert store.get("/a").value == 2
