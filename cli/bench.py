@@ -1,4 +1,4 @@
-"""`danube-raft bench`: measure how fast a cluster is, with the same work as the etcd baseline. `load.py` generates the load."""
+"""`danube-raft bench`: measure the server capacity of a cluster. `load.py` generates the load."""
 
 from __future__ import annotations
 
@@ -69,7 +69,10 @@ def bench(
         typer.Option("--keep", help="Leave the keys for the next run with --keep, which overwrites them."),
     ] = False,
 ) -> None:
-    """Measure throughput, latency and processor time of a cluster.
+    """Measure the server capacity of a cluster: throughput, latency and CPU time.
+
+    The load generator encodes its requests in advance and batches those of many clients. An application that uses a client
+    library reaches less, so do not compare these figures with a benchmark of another store's client.
 
     Writes keys below /danube-raft-bench/, and deletes them at the end. Exit code 1 if a request failed or a watcher missed an event.
 
@@ -107,7 +110,7 @@ def bench(
         )
         with contextlib.nullcontext() if keep else deleted_at_the_end(settings, load, path):
             measured, events = benchmark.run(mode, read_at, watchers or WATCHERS)
-    shown |= events | summary(measured, cost)
+    shown |= events | summary(measured, cost) | {"measures": "server-capacity"}
     _show(shown, settings.format())
     _judge(shown, measured)
 
@@ -142,7 +145,7 @@ def _load(settings: Settings, names: Sequence[str], connections: int) -> Load:
 
 
 def _draws(clients: int, total: int, keys: int) -> list[list[int]]:
-    """The random keys of each client. Each client has its own seed, as in the etcd baseline."""
+    """The random keys of each client. Each client has its own seed, so runs are repeatable."""
     return [
         random.Random(seed).choices(range(keys), k=total // clients)  # noqa: S311 -- repeatable, not secret
         for seed in range(clients)
@@ -245,7 +248,7 @@ class Benchmark:
 
 
 def summary(measured: Measured, cost: ProcessorTime) -> dict[str, Any]:
-    """The figures of the etcd baseline, the number of errors, and the processor time per operation. None: not known."""
+    """Throughput, latencies, the number of errors, and the CPU time per operation. None: not known."""
     ordered = sorted(measured.latencies)
     number = len(ordered)
 

@@ -20,6 +20,7 @@ from danube_raft_cli.load import Load
 
 FIGURES = {
     "system",
+    "measures",
     "mode",
     "clients",
     "connections",
@@ -70,6 +71,7 @@ def test_puts_carry_sessions_and_the_workload_of_the_baseline(ask, node):
     assert (done.code, done.err) == (0, "")
     shown = done.json
     assert set(shown) == FIGURES
+    assert shown["measures"] == "server-capacity"
     assert (shown["system"], shown["mode"], shown["clients"], shown["connections"]) == (
         "danube-raft",
         "put",

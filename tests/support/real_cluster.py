@@ -101,12 +101,18 @@ class ClusterNode(RealNode):
         self.number = number
         self.name = f"n{number}"
         self.arguments = ()
+        self.python = sys.executable
+        self.advertised = None
+        """The address of an external proxy through which peers reach the node. Call `seed` after setting it."""
         self.disk_failed_at = None
         """When its disk failed the last time, as far as its running supervisor can know."""
 
     def command(self, *arguments):
         """With what a member of a cluster is told beside the rest."""
-        return super().command(*arguments, *(self.arguments if arguments[:2] == ("node", "start") else ()))
+        _, *rest = super().command(
+            *arguments, *(self.arguments if arguments[:2] == ("node", "start") else ())
+        )
+        return [self.python, *rest]
 
     def spawn(self):
         self.disk_failed_at = None
@@ -183,12 +189,14 @@ class RealCluster:
         addresses = [self.raft_address(node) for node in self.nodes]
         seeds = ("--seed-nodes", ",".join(addresses))
         for node in self.nodes:
-            advertised = ("--raft-advertise", self.raft_address(node)) if self.proxies else ()
+            advertised = (
+                ("--raft-advertise", self.raft_address(node)) if self.proxies or node.advertised else ()
+            )
             node.arguments = (*advertised, *(seeds if len(addresses) > 1 else ()))
 
     def raft_address(self, node):
         """Where peers reach the node."""
-        return self.proxies[node.name].endpoint if self.proxies else node.raft_endpoint
+        return self.proxies[node.name].endpoint if self.proxies else node.advertised or node.raft_endpoint
 
     # ---------------------------------------------------------------- observation
 

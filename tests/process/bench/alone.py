@@ -1,4 +1,4 @@
-"""What `scripts/bench --compare` measures of danube-raft without etcd beside it."""
+"""The cases of `scripts/bench --compare` that have no counterpart in etcd. They run only if they are named."""
 
 from __future__ import annotations
 
@@ -16,10 +16,12 @@ from real_node import RealNode
 
 from danube_raft.client.keyring import Keyring
 from danube_raft_cli.load import Load as Connections
+from tests.process.bench.clients import GO, Load, fill, run
 from tests.process.bench.danube import Danube
-from tests.process.bench.systems import Figures, Load, Scale, fill, run_warm
+from tests.process.bench.systems import Figures, Scale
 
-PUTS = Load("put", clients=300, connections=30, total=100_000)
+PUTS = Load("put", clients=300)
+PUTS_S = 10.0
 KEYS = 1_000_000
 WATCHERS = 10_000
 WATCHER_CONNECTIONS = 100
@@ -32,20 +34,24 @@ COMMANDS = 5
 def many_keys(directory: Path, scale: Scale) -> Figures:
     """The throughput with a million keys, of that with a thousand on the same nodes."""
     with Danube(directory) as nodes:
-        few = run_warm(nodes, PUTS, scale)
+        few = _puts(nodes, PUTS, scale)
         keys = max(PUTS.keys, scale.of(KEYS))
         fill(nodes, keys)
-        many = run_warm(nodes, PUTS._replace(keys=keys), scale)
+        many = _puts(nodes, PUTS._replace(keys=keys), scale)
     return _kept(few, many)
 
 
 def idle_watchers(directory: Path, scale: Scale) -> Figures:
     """The throughput while watchers wait for changes of other keys, of that without them."""
     with Danube(directory) as nodes:
-        without = run_warm(nodes, PUTS, scale)
+        without = _puts(nodes, PUTS, scale)
         with _watching(nodes, scale.of(WATCHERS)):
-            beside = run_warm(nodes, PUTS, scale)
+            beside = _puts(nodes, PUTS, scale)
     return _kept(without, beside)
+
+
+def _puts(nodes: Danube, load: Load, scale: Scale) -> Figures:
+    return run(nodes, GO, load, max(1.0, PUTS_S * scale.share))
 
 
 def _kept(before: Figures, after: Figures) -> Figures:

@@ -1,87 +1,112 @@
-"""`scripts/bench --compare`: the same work on danube-raft and on etcd in turn, each time on a fresh cluster of three nodes."""
+"""`scripts/bench --compare`: the same work on danube-raft and on etcd, through clients that a user could choose between.
+
+Each round starts one cluster of each store for each network, and runs all cases of that network on them. The stores alternate
+within each case, so both meet the machine in nearly the same state. The store that goes first changes with each round.
+"""
 
 from __future__ import annotations
 
+import subprocess
+import sys
 import tempfile
 from collections.abc import Collection, Sequence
+from contextlib import ExitStack
 from pathlib import Path
+from typing import NamedTuple
 
-from tests.process.bench.alone import ALONE
-from tests.process.bench.danube import Danube
+from tests.process.bench import clients
+from tests.process.bench.clients import GENERATOR, GO, PYTHON, RUST, Load
 from tests.process.bench.record import Record, Run
-from tests.process.bench.systems import Figures, Load, Scale, System, run_warm
-from tests.process.bench.table import Row, alone, caption, compared
+from tests.process.bench.systems import DANUBE, System
 
-LOADS = {
-    "put-1": Load("put", clients=1, connections=1, total=5_000),
-    "put-30": Load("put", clients=30, connections=3, total=50_000),
-    "put-300": Load("put", clients=300, connections=30, total=150_000),
-    "put-1000": Load("put", clients=1_000, connections=10, total=300_000),
-    "steady": Load("mixed", clients=100, connections=3, total=20_000, rate=1_000),
-    "get-linearizable": Load("get-linearizable", clients=300, connections=30, total=300_000),
-    "get-session": Load("get-session", clients=300, connections=30, total=500_000),
-    "watch": Load("watch", clients=30, connections=10, total=15_000, watchers=100),
+
+class Case(NamedTuple):
+    """A load, and the figure that its row compares."""
+
+    title: str
+    load: Load
+    figure: str = "ops_per_s"
+
+
+CASES = {
+    "next-write": Case(
+        "seconds to the next write after the leader is killed", Load("next-write"), "next_write_s"
+    ),
+    "put-1": Case("puts/s, 1 client", Load("put")),
+    "put-30": Case("puts/s, 30 clients", Load("put", 30)),
+    "put-300": Case("puts/s, 300 clients", Load("put", 300)),
+    "put-1000": Case("puts/s, 1,000 clients", Load("put", 1_000)),
+    "put-spread": Case("puts/s, 1,000 clients on 90 connections", Load("put", 1_000, instances=30)),
+    "get-1": Case("gets/s, 1 client", Load("get")),
+    "get-linearizable": Case("gets/s, 300 clients", Load("get", 300)),
+    "get-1000": Case("gets/s, 1,000 clients", Load("get", 1_000)),
+    "watch": Case("events/s, 100 watchers, 30 writers", Load("watch", 30, instances=10), "events_per_s"),
+    "capacity": Case("puts/s, 1,000 requests in flight", Load("put", 1_000, instances=10)),
+    "put-large": Case("puts/s of 64 KiB, 30 clients", Load("put", 30, value_bytes=64 << 10)),
 }
-KILLS = 3
-NEXT_WRITE = "next-write"
-CASES = (*LOADS, NEXT_WRITE, *ALONE)
+"""In the order in which they run. The failover is first because a node with little data restarts quickly. Large values are last
+because they leave work in the background."""
 
-CPU, RATE = "nodes_cpu_us_per_op", "ops_per_s"
-ROWS = (
-    Row("processor time per put, 1 client", "µs", "put-1", CPU, 2_200, 1_200),
-    Row("processor time per put, 300 clients", "µs", "put-300", CPU, 60, 35),
-    Row("processor time per put, 1,000 clients", "µs", "put-1000", CPU, 32, 20),
-    Row("steady 1,000 operations/s, half writes", "cores", "steady", "nodes_cores", 0.4, 0.2),
-    Row("put, 1,000 clients", "/s", "put-1000", RATE, 3.3, 4.5, relative=True, more=True),
-    Row("put, 300 clients", "/s", "put-300", RATE, 2.6, 3.7, relative=True, more=True),
-    Row("put, 30 clients", "/s", "put-30", RATE, 1.6, 2.5, relative=True, more=True),
-    Row("put, 1 client, p50", "ms", "put-1", "p50_ms", 1 / 1.6, 1, relative=True),
-    Row("linearizable get, 300 clients", "/s", "get-linearizable", RATE, 2.5, 4, relative=True, more=True),
-    Row("session get, 300 clients", "/s", "get-session", RATE, 3.3, 4, relative=True, more=True),
-    Row(
-        "watch, 100 watchers, 30 writers", "events/s", "watch", "events_per_s", 2, 3, relative=True, more=True
-    ),
-    Row("leader's processes killed, next write", "s", NEXT_WRITE, "next_write_s", 1.0, 0.4),
-)
-ALONE_ROWS = (
-    Row("put with 1,000,000 keys, of that with 1,000", "%", "many-keys", "kept_percent", 85, more=True),
-    Row(
-        "put with 10,000 idle watchers, of that without", "%", "idle-watchers", "kept_percent", 90, more=True
-    ),
-    Row("three idle nodes", "% of a core", "idle", "core_percent", 2),
-    Row("an empty node serves after", "s", "empty-node", "ready_s", 0.6),
-    Row("danube-raft get takes", "s", "get-command", "took_s", 0.3),
-)
+_NATIVE = ("put-1", "put-1000", "get-1", "get-1000")
+_DELAYED = {
+    GO: ("put-1", "put-300", "get-linearizable"),
+    PYTHON: ("put-1", "put-1000"),
+    RUST: ("put-1", "put-1000"),
+}
+PLAN: dict[int, dict[str, Collection[str]]] = {
+    0: {
+        GO: CASES.keys() - {"get-1000", "capacity"},
+        PYTHON: _NATIVE,
+        RUST: _NATIVE,
+        GENERATOR: ("capacity",),
+    },
+    2: _DELAYED,
+    60: _DELAYED,
+}
+"""The cases, by the round trip between the nodes in ms, and by client."""
 
 
-def measure(system: type[System], case: str, directory: Path, scale: Scale) -> Figures:
-    """Run one case on nodes that are started for it."""
-    if case in ALONE:
-        return ALONE[case](directory, scale)
-    with system(directory) as nodes:
-        return nodes.fail_over(scale.of(KILLS)) if case == NEXT_WRITE else run_warm(nodes, LOADS[case], scale)
+class Step(NamedTuple):
+    """One case with one client on one network: a row of a table."""
+
+    delay_ms: int
+    client: str
+    case: str
+
+
+def steps(cases: Collection[str], chosen_clients: Collection[str], delays_ms: Collection[int]) -> list[Step]:
+    """The selected part of the plan, in the order in which it runs."""
+    return [
+        Step(delay_ms, client, case)
+        for delay_ms, planned in PLAN.items()
+        for case in CASES
+        for client in planned
+        if case in planned[client] and case in cases and client in chosen_clients and delay_ms in delays_ms
+    ]
 
 
 def compare(
-    record: Record, cases: Collection[str], rounds: int, scale: Scale, systems: Sequence[type[System]]
+    record: Record, plan: Sequence[Step], rounds: int, systems: Sequence[type[System]], tree: Path
 ) -> None:
-    """Run all cases, round by round. The systems take turns within each case, so both meet the machine in the same state."""
+    """Run the plan. A run whose load program fails is recorded without figures, and the comparison continues."""
     for number in range(1, rounds + 1):
-        for case in cases:
-            for system in (Danube,) if case in ALONE else systems:
-                with tempfile.TemporaryDirectory() as directory:
-                    figures = measure(system, case, Path(directory), scale)
-                record.add(Run(case, system.name, figures), f"round {number}")
+        for delay_ms in dict.fromkeys(step.delay_ms for step in plan):
+            with tempfile.TemporaryDirectory() as directory, ExitStack() as stack:
+                clusters = [
+                    stack.enter_context(system(Path(directory, system.name), delay_ms, tree))
+                    for system in (systems if number % 2 else reversed(systems))
+                ]
+                for step in plan:
+                    for nodes in clusters:
+                        if step.delay_ms == delay_ms and (step.client != GENERATOR or nodes.name == DANUBE):
+                            _measure(record, step, nodes, number)
 
 
-def tables(record: Record) -> str:
-    """The rows whose cases were measured, below what the figures depend on."""
-    known = {run.case for run in record.runs}
-    both, own = ([row for row in rows if row.case in known] for rows in (ROWS, ALONE_ROWS))
-    found = [compared(record, both)] * bool(both) + [alone(record, own)] * bool(own)
-    return "\n\n".join([caption(record), *found])
-
-
-def missed(record: Record) -> bool:
-    """Whether a target was missed."""
-    return any(row.missed(record) for row in (*ROWS, *ALONE_ROWS))
+def _measure(record: Record, step: Step, nodes: System, number: int) -> None:
+    try:
+        figures = clients.run(nodes, step.client, CASES[step.case].load, record.conditions["seconds"])
+    except subprocess.SubprocessError as error:
+        print(f"error: {error}", file=sys.stderr)
+        figures = {}
+    run = Run(step.case, nodes.name, figures, step.delay_ms, step.client, number)
+    record.add(run, f"round {number}, {step.delay_ms} ms, {step.client}")

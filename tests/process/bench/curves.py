@@ -1,5 +1,5 @@
 """`scripts/bench --curves`: how the speed of both systems changes with the number of clients, keys and watchers, and with the
-size of values. `--draw` makes the pictures."""
+size of values. etcd's Go client measures both. `--draw` makes the pictures."""
 
 from __future__ import annotations
 
@@ -7,32 +7,20 @@ import tempfile
 from collections.abc import Collection, Sequence
 from pathlib import Path
 
+from tests.process.bench.clients import GO, Load, fill, run
 from tests.process.bench.drawing import Picture, draw
 from tests.process.bench.record import Record, Run
-from tests.process.bench.systems import Load, Scale, System, fill, run_warm
+from tests.process.bench.systems import Scale, System
 
 CURVES: dict[str, dict[int, Load]] = {
-    "clients": {
-        clients: Load(
-            "put", clients, connections=min(30, -(-clients // 10)), total=min(200_000, 3_000 * clients)
-        )
-        for clients in (1, 3, 10, 30, 100, 300, 1_000, 2_000)
-    },
-    "keys": {
-        keys: Load("put", clients=300, connections=30, total=100_000, keys=keys)
-        for keys in (1_000, 10_000, 100_000, 1_000_000)
-    },
+    "clients": {clients: Load("put", clients) for clients in (1, 3, 10, 30, 100, 300, 1_000, 2_000)},
+    "keys": {keys: Load("put", 300, keys=keys) for keys in (1_000, 10_000, 100_000, 1_000_000)},
     "watchers": {
-        watchers: Load(
-            "watch", clients=30, connections=10, total=min(20_000, 2_000_000 // watchers), watchers=watchers
-        )
+        watchers: Load("watch", 30, instances=10, watchers=watchers)
         for watchers in (1, 10, 100, 1_000, 10_000)
     },
     "values": {
-        size: Load(
-            "put", clients=30, connections=30, total=min(50_000, (400 << 20) // size), value_bytes=size
-        )
-        for size in (64, 1 << 10, 16 << 10, 128 << 10, 1 << 20)
+        size: Load("put", 30, value_bytes=size) for size in (64, 1 << 10, 16 << 10, 128 << 10, 1 << 20)
     },
 }
 
@@ -67,13 +55,13 @@ def measure_curves(
                 for system in systems:
                     with tempfile.TemporaryDirectory() as directory, system(Path(directory)) as nodes:
                         fill(nodes, load.keys)
-                        figures = run_warm(nodes, load, scale)
+                        figures = run(nodes, GO, load, record.conditions["seconds"])
                     record.add(Run(name, system.name, figures, x), f"round {number}, {x:,} {name}")
 
 
 def draw_all(record: Record, directory: Path) -> list[Path]:
     """Write a picture for everything that was measured; returns the files."""
-    known = {run.case for run in record.runs}
+    known = {each.case for each in record.runs}
     directory.mkdir(parents=True, exist_ok=True)
     files = []
     for picture in PICTURES:

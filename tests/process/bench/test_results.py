@@ -1,62 +1,71 @@
-"""What `scripts/bench --compare` and `--curves` make of their figures: medians, ranges, targets, and pictures."""
+"""What `scripts/bench --compare` and `--curves` make of their figures: medians, ranges, ratios, targets, and pictures."""
 
 from xml.etree import ElementTree as ET
 
 import pytest
 
-from tests.process.bench import comparison, curves
+from tests.process.bench import comparison, curves, table
+from tests.process.bench.alone import ALONE
+from tests.process.bench.comparison import Step
 from tests.process.bench.drawing import Picture, draw, ticks
+from tests.process.bench.programs import ROOT
 from tests.process.bench.record import Record, Run
-from tests.process.bench.systems import until_written
 from tests.process.bench.table import Row, alone, compared
 
-RATE = Row("put", "/s", "put", "ops_per_s", 2, 4, relative=True, more=True)
-LATENCY = Row("put, p50", "ms", "put", "p50_ms", 1 / 1.6, 1, relative=True)
-COST = Row("cost", "µs", "put", "cpu", 60, 35)
+PUT = Step(0, "go", "put-1")
 
 
-def recorded(own, etcd, figure, path=None):
+def recorded(own, etcd, figure, path=None, step=PUT):
+    """A record with one round for each value. None stands for a failed run."""
     record = Record(path)
     for system, values in (("danube-raft", own), ("etcd", etcd)):
-        for value in values:
-            record.add(Run("put", system, {figure: value}), "here")
+        for number, value in enumerate(values, 1):
+            figures = {} if value is None else {figure: value}
+            record.add(Run(step.case, system, figures, step.delay_ms, step.client, number), "here")
     return record
 
 
-def cells(table):
+def cells(text):
     """Of the first row below the head."""
-    return [cell.strip() for cell in table.splitlines()[2].strip("|").split("|")]
+    return [cell.strip() for cell in text.splitlines()[2].strip("|").split("|")]
 
 
-@pytest.mark.parametrize(
-    ("row", "own", "etcd", "wanted"),
-    [
-        (
-            RATE,
-            [9_000, 7_000, 30_000],
-            [3_000, 3_100, 2_900],
-            ["3.0 × better", "2.0 × better", "4.0 × better", ""],
-        ),
-        (RATE, [3_000], [6_000], ["2.0 × worse", "2.0 × better", "4.0 × better", "MISSED"]),
-        (LATENCY, [1.5], [1.0], ["1.5 × worse", "1.6 × worse", "as good", ""]),
-        (LATENCY, [1.7], [1.0], ["1.7 × worse", "1.6 × worse", "as good", "MISSED"]),
-        (COST, [61.0], [610.0], ["10.0 × better", "60.0", "35.0", "MISSED"]),
-        (COST, [59.0], [], ["–", "60.0", "35.0", ""]),
-    ],
-)
-def test_the_table_compares_medians_with_each_other_and_with_the_target(row, own, etcd, wanted):
-    record = recorded(own, etcd, row.figure)
-    assert cells(compared(record, [row]))[4:] == wanted
-    assert row.missed(record) == (wanted[-1] == "MISSED")
+def test_ratios_are_computed_within_each_round():
+    record = recorded([100, 400, 900], [200, 100, 300], "ops_per_s")
+    assert cells(compared(record, [PUT]))[4] == "3.00 (0.50–4.00)"
+
+
+def test_a_shorter_time_gives_a_ratio_above_one():
+    step = Step(0, "go", "next-write")
+    assert table.ratios(recorded([0.5], [1.5], "next_write_s", step=step), step) == [3]
+
+
+def test_a_failed_run_is_reported_and_has_no_ratio():
+    record = recorded([None, 400], [200, 100], "ops_per_s")
+    assert table.ratios(record, PUT) == [4]
+    assert "FAILED: put-1 on danube-raft (go, 0 ms, round 1)." in table.tables(record)
+
+
+def test_runs_of_other_clients_and_networks_stay_out_of_a_row():
+    record = recorded([100], [], "ops_per_s")
+    record.add(Run("put-1", "danube-raft", {"ops_per_s": 1}, 60, "go", 1), "here")
+    record.add(Run("put-1", "etcd", {"ops_per_s": 2}, 0, "rust", 1), "here")
+    assert cells(compared(record, [PUT]))[2:5] == ["–", "100", "–"]
+
+
+def test_the_generator_is_never_compared_with_etcd():
+    step = Step(0, "generator", "capacity")
+    text = table.tables(recorded([40_000], [], "ops_per_s", step=step)).partition("**Server capacity")[2]
+    assert ("40,000" in text, "etcd" in text, "ratio" in text) == (True, False, False)
 
 
 def test_a_cell_has_the_median_and_the_range():
-    record = recorded([9_000, 7_000, 30_000], [1.234], RATE.figure)
-    assert cells(compared(record, [RATE]))[2:4] == ["1.23", "9,000 (7,000 to 30,000)"]
+    record = recorded([9_000, 7_000, 30_000], [1.234], "ops_per_s")
+    assert cells(compared(record, [PUT]))[2:4] == ["1.23", "9,000 (7,000–30,000)"]
 
 
 def test_a_percentage_below_its_target_is_missed():
-    row = Row("kept", "%", "put", "kept", 85, more=True)
+    row = Row("kept", "%", "put-1", "kept", 85, more=True)
     assert cells(alone(recorded([84.0], [], "kept"), [row])) == [
         "kept",
         "%",
@@ -74,8 +83,12 @@ def test_a_record_is_the_same_after_it_was_read_again(tmp_path):
 
 def test_every_row_has_a_case_and_every_case_a_row():
     """Else a figure would be measured for nobody, or a row would stay empty."""
-    rows = (*comparison.ROWS, *comparison.ALONE_ROWS)
-    assert {row.case for row in rows} == set(comparison.CASES)
+    planned = comparison.steps(comparison.CASES, table.TITLES, comparison.PLAN)
+    assert {step.case for step in planned} == set(comparison.CASES)
+    assert len(planned) == sum(
+        len(cases) for network in comparison.PLAN.values() for cases in network.values()
+    )
+    assert {row.case for row in table.ALONE_ROWS} == set(ALONE)
     assert {picture.curve for picture in curves.PICTURES} == set(curves.CURVES)
 
 
@@ -107,13 +120,6 @@ def test_a_picture_has_a_line_for_each_system_inside_of_its_frame():
     assert {"puts < all", "1,000", "etcd"} <= {text.text for text in root.iter(f"{name}text")}
 
 
-def test_the_next_write_is_the_first_that_succeeds():
-    """The first attempts go to a leader that is gone."""
-    left = iter([OSError("refused")] * 3)
-
-    def write():
-        for error in left:
-            raise error
-
-    assert until_written(write) > 0
-    assert next(left, None) is None
+def test_the_documentation_shows_the_recorded_comparison():
+    record = Record.read(ROOT / "docs" / "performance" / "comparison.json")
+    assert table.tables(record) in (ROOT / "docs" / "performance.md").read_text()

@@ -1,0 +1,75 @@
+"""Load through the asyncio client of danube-raft or through aetcd.
+
+`../clients.py` describes the argument and the output. All tasks share one client. Each client library is installed in its own
+environment, so this program imports only the library that it measures.
+"""
+
+import asyncio
+import json
+import sys
+import time
+
+
+def connect(store, endpoints):
+    """An asynchronous context manager for a client with `put(key, value)` and a linearizable `get(key)`."""
+    if store == "etcd":
+        import aetcd
+
+        host, port = endpoints[0].split(":")  # aetcd accepts only one endpoint
+        return aetcd.Client(host, int(port))
+    import danube_raft
+
+    return danube_raft.AsyncMetadataStore(endpoints, raw=True, consistency="linearizable")
+
+
+async def measure(store, load):
+    """Run the load, and return the latencies and the number of requests between "begin" and "end"."""
+    keys = [f"/bench/{number}" for number in range(load["keys"])]
+    if load["store"] == "etcd":
+        keys = [key.encode() for key in keys]
+    value, reads = b"v" * load["value_bytes"], load["mode"] == "get"
+    await asyncio.gather(*(store.put(key, value) for key in (keys if reads else keys[:1])))
+    begin = time.monotonic() + load["warm_up_s"]
+    end = begin + load["seconds"]
+    latencies, requests = [], 0.0
+
+    async def client(number):
+        nonlocal requests
+        sent = time.monotonic()
+        while sent < end:
+            key = keys[number % len(keys)]
+            if not reads:
+                await store.put(key, value)
+            elif await store.get(key) is None:
+                raise KeyError(key)
+            now = time.monotonic()
+            requests += max(0, min(now, end) - max(sent, begin)) / (now - sent)
+            if begin <= now < end:
+                latencies.append(now - sent)
+            number, sent = number + load["clients"], now
+
+    def finish():
+        print("end", flush=True)
+        ended.set()
+
+    loop, ended = asyncio.get_running_loop(), asyncio.Event()
+    loop.call_at(begin, lambda: print("begin", flush=True))
+    loop.call_at(end, finish)
+    async with asyncio.TaskGroup() as tasks:
+        for number in range(load["clients"]):
+            tasks.create_task(client(number))
+    await ended.wait()
+    return sorted(latencies), requests
+
+
+async def main(load):
+    async with connect(load["store"], load["endpoints"].split(",")) as store:
+        latencies, requests = await measure(store, load)
+    if not latencies:
+        sys.exit("no response arrived during the measurement")
+    figures = {f"p{percent}_ms": latencies[len(latencies) * percent // 100] * 1e3 for percent in (50, 99)}
+    print(json.dumps({"ops_per_s": requests / load["seconds"], **figures}), flush=True)
+
+
+if __name__ == "__main__":
+    asyncio.run(main(json.loads(sys.argv[1])))

@@ -1,0 +1,141 @@
+//! Load through the Rust client of danube-raft or through the `etcd-client` crate.
+//!
+//! `../clients.py` describes the argument and the output. All tasks share one client.
+
+use std::error::Error;
+use std::time::{Duration, Instant};
+
+use danube_raft_client::Consistency;
+use serde_json::{json, Value};
+use tokio::task::JoinSet;
+
+type Result<T> = std::result::Result<T, Box<dyn Error + Send + Sync>>;
+
+#[derive(Clone)]
+enum Store {
+    Danube(danube_raft_client::Client),
+    Etcd(Box<etcd_client::KvClient>),
+}
+
+impl Store {
+    async fn connect(name: &str, endpoints: &str) -> Result<Store> {
+        if name == "etcd" {
+            let endpoints: Vec<&str> = endpoints.split(',').collect();
+            let client = etcd_client::Client::connect(endpoints, None).await?;
+            return Ok(Store::Etcd(Box::new(client.kv_client())));
+        }
+        let builder = danube_raft_client::Client::builder(endpoints).consistency(Consistency::Linearizable);
+        Ok(Store::Danube(builder.build()?))
+    }
+
+    async fn put(&mut self, key: &str, value: &[u8]) -> Result<()> {
+        match self {
+            Store::Danube(client) => drop(client.put(key, value).await?),
+            Store::Etcd(client) => drop(client.put(key, value, None).await?),
+        }
+        Ok(())
+    }
+
+    async fn get(&mut self, key: &str) -> Result<()> {
+        let found = match self {
+            Store::Danube(client) => client.get(key).await?.is_some(),
+            Store::Etcd(client) => !client.get(key, None).await?.kvs().is_empty(),
+        };
+        found.then_some(()).ok_or_else(|| format!("{key} is missing").into())
+    }
+}
+
+/// The work of a run. Responses count if they arrive between `begin` and `end`.
+#[derive(Clone, Copy)]
+struct Work {
+    reads: bool,
+    clients: usize,
+    keys: &'static [String],
+    value: &'static [u8],
+    begin: Instant,
+    end: Instant,
+}
+
+async fn fill(store: &Store, keys: &'static [String], value: &'static [u8]) -> Result<()> {
+    let mut tasks = JoinSet::new();
+    for key in keys {
+        let mut store = store.clone();
+        tasks.spawn(async move { store.put(key, value).await });
+    }
+    tasks.join_all().await.into_iter().collect()
+}
+
+/// Sends one request at a time, and returns the latencies and the number of requests that count.
+async fn client(mut store: Store, number: usize, work: Work) -> Result<(Vec<Duration>, f64)> {
+    let (mut latencies, mut next, mut sent) = (Vec::new(), number, Instant::now());
+    let mut requests = 0.0;
+    loop {
+        let key = &work.keys[next % work.keys.len()];
+        if work.reads {
+            store.get(key).await?;
+        } else {
+            store.put(key, work.value).await?;
+        }
+        let now = Instant::now();
+        let inside = now.min(work.end).saturating_duration_since(sent.max(work.begin));
+        requests += inside.div_duration_f64(now - sent);
+        if now >= work.end {
+            return Ok((latencies, requests));
+        }
+        if now >= work.begin {
+            latencies.push(now - sent);
+        }
+        (next, sent) = (next + work.clients, now);
+    }
+}
+
+#[tokio::main]
+async fn main() -> Result<()> {
+    let load: Value = serde_json::from_str(&std::env::args().nth(1).ok_or("the load is missing")?)?;
+    let text = |name: &str| load[name].as_str().ok_or(format!("{name} is missing"));
+    let number = |name: &str| load[name].as_f64().ok_or(format!("{name} is missing"));
+    let mut store = Store::connect(text("store")?, text("endpoints")?).await?;
+    let keys: Vec<String> = (0..number("keys")? as usize)
+        .map(|key| format!("/bench/{key}"))
+        .collect();
+    let (keys, value) = (&*keys.leak(), &*vec![b'v'; number("value_bytes")? as usize].leak());
+    let reads = text("mode")? == "get";
+    store.put(&keys[0], value).await?;
+    if reads {
+        fill(&store, keys, value).await?;
+    }
+
+    let begin = Instant::now() + Duration::from_secs_f64(number("warm_up_s")?);
+    let end = begin + Duration::from_secs_f64(number("seconds")?);
+    let clients = number("clients")? as usize;
+    let work = Work {
+        reads,
+        clients,
+        keys,
+        value,
+        begin,
+        end,
+    };
+    let mut tasks = JoinSet::new();
+    for number in 0..clients {
+        tasks.spawn(client(store.clone(), number, work));
+    }
+    for (moment, line) in [(begin, "begin"), (end, "end")] {
+        tokio::time::sleep_until(moment.into()).await;
+        println!("{line}");
+    }
+    let (mut latencies, mut requests) = (Vec::new(), 0.0);
+    for result in tasks.join_all().await {
+        let (own, count) = result?;
+        latencies.extend(own);
+        requests += count;
+    }
+    if latencies.is_empty() {
+        return Err("no response arrived during the measurement".into());
+    }
+    latencies.sort_unstable();
+    let ms = |percent: usize| latencies[latencies.len() * percent / 100].as_secs_f64() * 1e3;
+    let rate = requests / number("seconds")?;
+    println!("{}", json!({"ops_per_s": rate, "p50_ms": ms(50), "p99_ms": ms(99)}));
+    Ok(())
+}
