@@ -27,7 +27,7 @@ from tests.process.bench import programs
 from tests.process.bench.systems import ETCD, Figures, System
 
 GO, PYTHON, RUST, GENERATOR = "go", "python", "rust", "generator"
-SECONDS = 2.0
+SECONDS = 1.75
 WARM_UP_S = 0.75
 OVERTIME_S = 300.0
 """A load program is killed if it takes this much longer than its measurement."""
