@@ -2,7 +2,8 @@
 
 Watches and the long poll share this module. A `Selection` is a set of prefixes with options. A wire event is an
 event as `wire/client.py` defines it. `scan` and `poll` read the history's list of events from a given place on, in
-revision order. They stop where the reader can continue without a gap:
+revision order, and use `event_index.py` to skip the events of other keys. They stop where
+the reader can continue without a gap:
 
 - A frame of a watch may end inside a revision. A flag in the frame then shows that more of that revision follows.
 - A poll returns whole revisions only, however large one is.
@@ -12,19 +13,23 @@ The position and the credit of each watch belong to `kv/watches.py`.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import NamedTuple, TypeAlias
 
 from danube_raft.errors import Compacted
+from danube_raft.kv.event_index import EventIndex
 from danube_raft.kv.history import History
 from danube_raft.kv.record import KEY, MOD_REVISION, VALUE, Record, wire_bytes, without_value
 from danube_raft.kv.reserved import readable
-from danube_raft.kv.spans import Span, contains
+from danube_raft.kv.spans import Span, contains, overlap
 from danube_raft.wire import codec
-from danube_raft.wire.byte_key import AnyKey, begins
+from danube_raft.wire.byte_key import AnyKey, begins, below, next_key
 from danube_raft.wire.client import DELETE_EVENT, FRAME_EVENTS, PUT_EVENT
 
 MAX_SCANNED_EVENTS = 50_000
-"""Past events that one call scans, which takes about 5 ms. The next call continues after them."""
+"""Past events that one call visits. The next call continues after them."""
+UNINDEXED_EVENTS = 128
+"""A reader that lags by at most this many events visits all of them, which is cheaper than sorting the newest run of the index."""
 
 WireEvent: TypeAlias = tuple[int, Record, Record | None]
 """(kind, record, previous record or None)"""
@@ -49,6 +54,18 @@ class EventOptions(NamedTuple):
 
 ALL = EventOptions()
 """Puts and deletes, with values and without previous records."""
+
+
+class Scanned(NamedTuple):
+    """The result of `scan`."""
+
+    events: list[WireEvent]
+    place: int
+    """Where to continue in the history's list."""
+    is_split: bool
+    """Whether the revision of the last event continues at that place."""
+    work: int
+    """The number of events that were visited."""
 
 
 class Selection:
@@ -84,6 +101,12 @@ class Selection:
         if self.is_text and isinstance(key, str):
             return key.startswith(self.prefixes)  # type: ignore[arg-type]  # all of them are strings
         return begins(key, self.prefixes)
+
+    def spans(self) -> list[Span]:
+        """Disjoint spans that contain exactly the selected keys."""
+        exact, span = self.options.exact, self.options.span
+        spans = [(prefix, next_key(prefix)) if exact else below(prefix) for prefix in self.prefixes]
+        return spans if span is None else overlap(spans, span)
 
     def wire_event(self, history: History, event: Record) -> WireEvent:
         """Convert an event to a wire event, before compaction can drop its previous version."""
@@ -125,50 +148,57 @@ def pack_frame(events: list[WireEvent], more: bool) -> bytes:
     return codec.pack((FRAME_EVENTS, events, revision_of(events[-1]), more))[1:]
 
 
-def scan(
-    history: History, selection: Selection, place: int, budget: int, max_bytes: int
-) -> tuple[list[WireEvent], int, bool]:
+def scan(index: EventIndex, selection: Selection, place: int, budget: int, max_bytes: int) -> Scanned:
     """The selected events from `place` in the history's list on, as many as fit one frame.
 
-    Returns (events, place to continue from, whether the revision of the last event continues there). Scans `budget`
-    events, and then the rest of the revision that it has reached.
+    Visits about `budget` events, and then the rest of the revision that it has reached.
     """
-    events, matches = history.events, selection.matches
+    history, matches = index.history, selection.matches
+    events = history.events
     found: list[WireEvent] = []
-    stop = place + budget
-    while place < len(events):
-        event = events[place]
-        if place >= stop and event[MOD_REVISION] != events[place - 1][MOD_REVISION]:
-            break
-        if matches(history, event):
-            made = selection.wire_event(history, event)
-            max_bytes -= event_bytes(made)
-            if found and max_bytes < 0:
-                return found, place, revision_of(found[-1]) == event[MOD_REVISION]
-            found.append(made)
-        place += 1
-    return found, place, False
+    stop, work = len(events), 0
+    spans = selection.spans() if stop - place > UNINDEXED_EVENTS else []
+    candidates: Sequence[int]
+    while place < stop:
+        if stop - place > UNINDEXED_EVENTS:
+            candidates, place, cost = index.find(spans, place, stop)
+        else:
+            cost = min(stop - place, max(budget, 1))
+            candidates, place = range(place, place + cost), place + cost
+        work += cost
+        for candidate in candidates:
+            event = events[candidate]
+            if matches(history, event):
+                made = selection.wire_event(history, event)
+                max_bytes -= event_bytes(made)
+                if found and max_bytes < 0:
+                    return Scanned(found, candidate, revision_of(found[-1]) == event[MOD_REVISION], work)
+                found.append(made)
+        if work >= budget:
+            stop = history.position(events[place - 1][MOD_REVISION] + 1)
+    return Scanned(found, place, False, work)
 
 
 def poll(
-    history: History, selection: Selection, after_revision: int, max_bytes: int
-) -> tuple[list[WireEvent], int, bool]:
-    """Events after a revision, in whole revisions: (events, `after_revision` of the next poll, more is available now).
+    index: EventIndex, selection: Selection, after_revision: int, max_bytes: int
+) -> tuple[list[WireEvent], int, bool, int]:
+    """Events after a revision, in whole revisions: (events, `after_revision` of the next poll, more is available now, events visited).
 
     A revision is never split, however large it is. If the store has nothing after `after_revision` yet, there are no
     events, and the next poll uses the same revision. Raises Compacted.
     """
+    history = index.history
     if after_revision < history.compaction_revision:
         raise compacted(history)
     if after_revision >= history.revision:
-        return [], after_revision, False
+        return [], after_revision, False, 0
     start = history.position(after_revision + 1)
-    found, place, split = scan(history, selection, start, MAX_SCANNED_EVENTS, max_bytes)
-    if split:
+    found, place, is_split, work = scan(index, selection, start, MAX_SCANNED_EVENTS, max_bytes)
+    if is_split:
         place = _make_whole(history, selection, found, place)
     if place == len(history.events):
-        return found, history.revision, False
-    return found, history.events[place][MOD_REVISION] - 1, True
+        return found, history.revision, False, work
+    return found, history.events[place][MOD_REVISION] - 1, True, work
 
 
 def _make_whole(history: History, selection: Selection, found: list[WireEvent], place: int) -> int:

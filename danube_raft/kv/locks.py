@@ -37,7 +37,7 @@ def place_of(name: str, lease: int) -> str:
 
 def check_room(history: History, name: str) -> None:
     """Raise InvalidArgument unless there may be one more key below the name."""
-    if len(_keys(history, name)) >= limits.MAX_LOCK_KEYS:
+    if history.count(*below(name + "/")) >= limits.MAX_LOCK_KEYS:
         raise InvalidArgument(explain(InvalidArgument.code, TOO_MANY_KEYS), TOO_MANY_KEYS)
 
 

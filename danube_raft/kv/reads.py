@@ -11,7 +11,8 @@ come from such a read is refused.
 A page of the past may have to look at many keys that did not exist then, so the number of keys that it looks at is limited, too. If
 it has found nothing among them, the `rest` of its answer tells where to continue, and the caller does that before it answers.
 
-A range over the present visits only its matches. `count_only` counts the present without visiting any key.
+A range over the present visits only its matches. `count_only` counts the present without visiting any key, and the past as
+`counts.py` describes.
 """
 
 from __future__ import annotations
@@ -20,12 +21,12 @@ from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
 from danube_raft.errors import InvalidArgument
+from danube_raft.kv.counts import count_at
 from danube_raft.kv.history import History
-from danube_raft.kv.limits import FEATURE_LEVEL
 from danube_raft.kv.record import KEY, VALUE, VERSION, Record, wire_bytes, without_value
 from danube_raft.kv.reserved import readable
 from danube_raft.kv.spans import contains, span_of_prefix
-from danube_raft.kv.transaction import Draft
+from danube_raft.kv.transaction import ReadDraft
 from danube_raft.wire import codec, transactions
 from danube_raft.wire.byte_key import AnyKey, key_of, next_key
 from danube_raft.wire.client import ARGS, OP, Request
@@ -50,6 +51,8 @@ class Bounds(NamedTuple):
     max_bytes: int
     max_keys: int = 10_000
     """Keys to look at."""
+    max_count_keys: int = 20_000
+    """The work that a count of the past may take in one step, in keys. This covers a full history with the default settings."""
 
 
 class ReadPage(NamedTuple):
@@ -110,9 +113,13 @@ def read_page(history: History, span: Wanted, bounds: Bounds, keys_only: bool = 
 
 
 def count_page(history: History, span: Wanted, bounds: Bounds) -> ReadPage:
-    """Count keys: those of the present at once, those of the past in pages of `bounds.max_records` keys."""
-    if span.revision in (None, history.revision) and span.token is None and span.limit is None:
-        return ReadPage([], None, history.revision, history.count(span.start, span.end))
+    """Count keys. With a limit, or far back in a very long history, the count comes in pages of `bounds.max_records` keys."""
+    if span.token is None and span.limit is None:
+        revision = history.revision if span.revision is None else span.revision
+        history.check_revision(revision)
+        total, work = count_at(history, span[:2], revision, bounds.max_count_keys)
+        if total is not None:
+            return ReadPage([], None, revision, total, work)
     revision, keys = _open(history, span)
     most = min(bounds.max_records, span.limit or bounds.max_records)
     looked = count = 0
@@ -208,9 +215,8 @@ def _get(history: History, arguments: tuple[Any, ...], bounds: Bounds) -> Answer
     return (record if value else readable(history, record),), 1, len(value or b""), None
 
 
-def _read_txn(history: History, arguments: tuple[Any, ...], bounds: Bounds) -> Answer:  # noqa: ARG001 -- one shape for all
-    # No replica repeats this work, so the limits do not depend on the cluster's feature level.
-    draft = Draft(history, FEATURE_LEVEL, 0)
+def _read_txn(history: History, arguments: tuple[Any, ...], bounds: Bounds) -> Answer:
+    draft = ReadDraft(history, bounds.max_count_keys)
     fields = draft.nested(*arguments)
     return fields, draft.records_spent + sum(map(transactions.size, arguments[1:])), draft.bytes_spent, None
 
@@ -224,8 +230,10 @@ def _range(history: History, arguments: tuple[Any, ...], bounds: Bounds) -> Answ
     fields = page.records, page.token, page.revision, page.count
     if not total:
         return _answer(page, fields)
-    is_present = page.revision == history.revision
-    return _answer(page, (*fields, history.count(span.start, span.end) if is_present else None))
+    if token is None and page.token is None:
+        return _answer(page, (*fields, page.count))
+    count, work = count_at(history, span[:2], page.revision, bounds.max_count_keys)
+    return _answer(page._replace(keys=page.keys + work), (*fields, count))
 
 
 def _children(history: History, arguments: tuple[Any, ...], bounds: Bounds) -> Answer:

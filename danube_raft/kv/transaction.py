@@ -13,7 +13,9 @@ from operator import itemgetter
 from typing import Any, ClassVar
 
 from danube_raft.errors import InvalidArgument, RequestTooLarge
+from danube_raft.kv.counts import count_at
 from danube_raft.kv.history import PROGRESS_KEYS, History
+from danube_raft.kv.limits import FEATURE_LEVEL
 from danube_raft.kv.record import (
     CREATE_REVISION,
     KEY,
@@ -382,3 +384,16 @@ class Draft:
         TXN: nested,
     }
     """By name: what takes the step. With bound methods each draft would refer to itself, and wait for the garbage collector."""
+
+
+class ReadDraft(Draft):
+    """A transaction that only reads. No replica repeats its work, so its limits and its methods do not depend on the feature level."""
+
+    def __init__(self, history: History, max_count_keys: int) -> None:
+        super().__init__(history, FEATURE_LEVEL, 0)
+        self._max_count_keys = max_count_keys
+
+    def _count(self, span: Span, revision: int | None) -> int:
+        count, work = count_at(self._history, span, revision or self._history.revision, self._max_count_keys)
+        self._spend(0, work)
+        return super()._count(span, revision) if count is None else count

@@ -11,7 +11,8 @@ skips events silently.
   match costs nothing. A huge revision is distributed in several calls of `collect`. Until that is done, nothing is sent to
   the watches in front, and none joins them.
 - All other watches are *behind*. Their group keeps them by cursor: (next revision, how many events of that
-  revision they have passed).
+  revision they have passed). The groups that can advance take turns. The others are *stalled*, and cost nothing until they get
+  credit, the store reaches a cursor, or the history is compacted.
 - A watch gets a frame if its credit is above 0. The size of the frame is subtracted, even if the credit becomes
   negative. So a single event that is larger than the whole credit still gets through.
 - One call of `collect` sends a limited number of bytes and scans a limited number of past events. Watches that it has no room for
@@ -21,11 +22,12 @@ skips events silently.
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import OrderedDict
 from collections.abc import Hashable, Iterable
 from typing import NamedTuple, TypeAlias
 
 from danube_raft.errors import InvalidArgument
+from danube_raft.kv.event_index import EventIndex
 from danube_raft.kv.events import (
     ALL,
     MAX_SCANNED_EVENTS,
@@ -39,12 +41,15 @@ from danube_raft.kv.events import (
     scan,
 )
 from danube_raft.kv.history import PROGRESS_KEYS, History
+from danube_raft.kv.prefixes import PrefixTable
 from danube_raft.kv.record import KEY, MOD_REVISION
-from danube_raft.wire.byte_key import AnyKey, bytes_of
+from danube_raft.wire.byte_key import AnyKey
 from danube_raft.wire.limits import MAX_INTEGER
 
 AT_ONCE = 10_000
 """No call of `collect` distributes more new events than this: other clients wait for it."""
+ADVANCE_WORK = 200
+"""The minimum cost of advancing the watches at one cursor, in events."""
 
 Cursor: TypeAlias = tuple[int, int]
 """(next revision, number of events of that revision that the watch has passed)"""
@@ -84,11 +89,6 @@ class _Group:
         self.pending: list[WireEvent] = []
 
 
-def _spelled(key: AnyKey) -> str:
-    """A string with one character for each byte of the key, so that both kinds of keys are looked up alike. ASCII stays as it is."""
-    return bytes_of(key).decode("latin-1")
-
-
 class Watches:
     """All watches of a node. The caller chooses the key of each watch."""
 
@@ -99,13 +99,16 @@ class Watches:
         """How many events of the revision after `_frontier` are distributed, too."""
         self._watches: dict[Hashable, _Watch] = {}
         self._groups: dict[tuple[tuple[AnyKey, ...], EventOptions], _Group] = {}
-        self._by_prefix: dict[str, list[_Group]] = {}
-        """By the prefix as `_spelled` gives it."""
-        self._lengths: list[int] = []
-        """The distinct lengths of the prefixes, sorted."""
-        self._length_counts: Counter[int] = Counter()
+        self._by_prefix: PrefixTable[_Group] = PrefixTable()
         self._touched: dict[_Group, None] = {}
-        self._lagging: dict[_Group, None] = {}
+        self._lagging: OrderedDict[_Group, None] = OrderedDict()
+        """The queue of the groups whose watches behind may be able to advance."""
+        self._stalled: dict[_Group, None] = {}
+        self._stalled_until = MAX_INTEGER
+        """The revision at which the stalled groups are queued again."""
+        self.index = EventIndex(history)
+        self.advanced: list[Hashable] = []
+        """The watches that were behind and have advanced in the last call of `collect`."""
         self._room = 0
         """Bytes that this call of `collect` may still send."""
         history.before_compaction = self._before_compaction
@@ -118,7 +121,8 @@ class Watches:
         self._distribute()
         self._history.before_compaction = None
         assert history.revision >= self._frontier
-        self._history = history
+        self._history, self.index = history, EventIndex(history)
+        self._stalled_until = 0
         history.before_compaction = self._before_compaction
 
     # ---------------------------------------------------------------- watches
@@ -146,11 +150,10 @@ class Watches:
         group = self._groups.get((selection.prefixes, options))
         if group is None:
             group = self._groups[selection.prefixes, options] = _Group(selection)
-            for prefix in map(_spelled, selection.prefixes):
-                self._by_prefix.setdefault(prefix, []).append(group)
-                self._count_length(len(prefix), 1)
+            self._by_prefix.add(group, selection.prefixes)
         watch = self._watches[key] = _Watch(group, credit)
-        self._place(key, watch, (start, 0))
+        is_in_front = start == history.revision + 1 and self._is_distributed() and not group.pending
+        self._place(key, watch, None if is_in_front else (start, 0))
         return start
 
     def remove(self, key: Hashable) -> bool:
@@ -165,11 +168,8 @@ class Watches:
             del self._groups[prefixes, options]
             self._touched.pop(group, None)
             self._lagging.pop(group, None)
-            for prefix in map(_spelled, prefixes):
-                self._by_prefix[prefix].remove(group)
-                if not self._by_prefix[prefix]:
-                    del self._by_prefix[prefix]
-                self._count_length(len(prefix), -1)
+            self._stalled.pop(group, None)
+            self._by_prefix.remove(group, prefixes)
         return True
 
     def credit(self, key: Hashable, added_bytes: int, max_bytes: int) -> None:
@@ -177,6 +177,8 @@ class Watches:
         watch = self._watches.get(key)
         if watch is not None:
             watch.credit = min(watch.credit + added_bytes, max_bytes)
+            if watch.cursor is not None:
+                self._lagging[watch.group] = None
 
     def progress(self, key: Hashable) -> int | None:
         """The revision up to which the watch has been sent all its events; None: the key is unknown."""
@@ -187,14 +189,6 @@ class Watches:
             return min(watch.cursor[0] - 1, self._history.revision)
         pending = watch.group.pending
         return revision_of(pending[0]) - 1 if pending else self._frontier
-
-    def _count_length(self, length: int, change: int) -> None:
-        counts = self._length_counts
-        counts[length] += change
-        if not counts[length]:
-            del counts[length]
-        if len(counts) != len(self._lengths):
-            self._lengths = sorted(counts)
 
     def _detach(self, key: Hashable, watch: _Watch) -> None:
         """Remove a watch from its place in its group."""
@@ -249,11 +243,12 @@ class Watches:
 
     def _before_compaction(self, revision: int) -> None:
         """Distribute what is about to be dropped: the events up to `revision`."""
+        history = self._history
+        dropped = history.position(revision + 1)
         if revision > self._frontier:
-            history = self._history
-            self._distribute(
-                history.position(revision + 1) - history.position(self._frontier + 1) - self._passed
-            )
+            self._distribute(dropped - history.position(self._frontier + 1) - self._passed)
+        self.index.drop(dropped)
+        self._stalled_until = 0
 
     def _is_distributed(self) -> bool:
         return self._frontier == self._history.revision
@@ -262,7 +257,7 @@ class Watches:
         """Distribute the events since the frontier, or the next `max_events` of them, to the matching groups that have watches in front."""
         history, frontier, passed = self._history, self._frontier, self._passed
         self._frontier, self._passed = history.revision, 0
-        if frontier == history.revision or not self._lengths:
+        if frontier == history.revision or not self._groups:
             return
         if frontier < history.compaction_revision:
             # This happens only after a snapshot was installed: its history lacks events that the watches in front
@@ -276,21 +271,14 @@ class Watches:
         if end < len(history.events):
             revision = history.events[end][MOD_REVISION]
             self._frontier, self._passed = revision - 1, end - history.position(revision)
-        by_prefix, lengths, touched = self._by_prefix, self._lengths, self._touched
+        groups_of, touched = self._by_prefix.find, self._touched
         for done, event in enumerate(history.events[start:end], 1):
             if not done % PROGRESS_KEYS:
                 history.progress()
-            key = event[KEY]
-            if not isinstance(key, str) or not key.isascii():
-                key = _spelled(key)
-            size = len(key)
-            for length in lengths:
-                if length > size:
-                    break
-                for group in by_prefix.get(key[:length], ()):
-                    if group.front and group.selection.includes(history, event):
-                        group.pending.append(group.selection.wire_event(history, event))
-                        touched[group] = None
+            for group in groups_of(event[KEY]):
+                if group.front and group.selection.includes(history, event):
+                    group.pending.append(group.selection.wire_event(history, event))
+                    touched[group] = None
 
     def _send_front(self, group: _Group, max_bytes: int, collected: Collected) -> None:
         events = group.pending
@@ -329,49 +317,69 @@ class Watches:
         return revision, 0  # the event is compacted: this cursor leads to Compacted
 
     def _catch_up(self, max_bytes: int, budget: int, collected: Collected) -> bool:
-        """Serve the watches that are behind. Returns whether some of them can continue at once."""
+        """Serve the groups in the queue, each at most once. Returns whether some of them can continue at once."""
+        lagging = self._lagging
+        self.advanced = []
+        if self._history.revision >= self._stalled_until:
+            lagging.update(self._stalled)
+            self._stalled, self._stalled_until = {}, MAX_INTEGER
+        for _ in range(len(lagging)):
+            if budget <= 0 or self._room <= 0:
+                break
+            group = next(iter(lagging))
+            budget, again = self._serve_behind(group, max_bytes, budget, collected)
+            if again:
+                # Watches that are far behind must not starve the others.
+                lagging.move_to_end(group)
+            else:
+                del lagging[group]
+                if group.behind:
+                    self._stalled[group] = None
+        return bool(lagging)
+
+    def _serve_behind(
+        self, group: _Group, max_bytes: int, budget: int, collected: Collected
+    ) -> tuple[int, bool]:
+        """Serve the watches of a group that are behind. Returns (the rest of the budget, whether some can continue at once)."""
         history = self._history
         more = False
-        for group in list(self._lagging):
-            for cursor in list(group.behind):
-                if cursor[0] <= history.compaction_revision:
-                    collected.compacted.extend(group.behind[cursor])
-                elif cursor[0] == history.revision + 1 and self._is_distributed():
-                    self._move(list(group.behind[cursor]), None)
-                elif cursor[0] > history.revision:
-                    continue
-                elif budget <= 0 or self._room <= 0:
-                    more = True
-                else:
-                    # The group moves to the end of the queue, so that watches far behind do not starve others.
-                    self._lagging[group] = self._lagging.pop(group)
-                    scanned, again = self._advance(group, cursor, budget, max_bytes, collected)
-                    budget -= scanned
-                    more = more or again
-            if not group.behind:
-                del self._lagging[group]
-        return more
+        for cursor in list(group.behind):
+            if cursor[0] <= history.compaction_revision:
+                collected.compacted.extend(group.behind[cursor])
+            elif cursor[0] == history.revision + 1 and self._is_distributed():
+                self._move(list(group.behind[cursor]), None)
+            elif cursor[0] > history.revision:
+                self._stalled_until = min(self._stalled_until, cursor[0] - 1)
+            elif budget <= 0 or self._room <= 0:
+                more = True
+            else:
+                work, again = self._advance(group, cursor, budget, max_bytes, collected)
+                budget -= work
+                more = more or again
+        return budget, more
 
     def _advance(
         self, group: _Group, cursor: Cursor, budget: int, max_bytes: int, collected: Collected
     ) -> tuple[int, bool]:
-        """Advance the watches at `cursor`. Returns (events scanned, whether they can continue at once)."""
+        """Advance the watches at `cursor`. Returns (the work done, whether they can continue at once)."""
         history, watches = self._history, group.behind[cursor]
         ready = [key for key, watch in watches.items() if watch.credit > 0]
         if not ready:
             return 0, False
         late = False
         start = history.position(cursor[0]) + cursor[1]
-        events, place, more = scan(history, group.selection, start, budget, max_bytes)
+        events, place, more, work = scan(self.index, group.selection, start, budget, max_bytes)
+        work = max(work, ADVANCE_WORK)
         if events:
             sent = self._send(ready, pack_frame(events, more), collected)
             late = len(sent) < len(ready)
             ready = sent
         else:
             ready = list(watches)
+        self.advanced += ready
         if place == len(history.events):
             self._move(ready, None if self._is_distributed() else (history.revision + 1, 0))
-            return place - start, late
+            return work, late or not self._is_distributed()
         revision = history.events[place][MOD_REVISION]
         self._move(ready, (revision, place - history.position(revision)))
-        return place - start, late or any(self._watches[key].credit > 0 for key in ready)
+        return work, late or any(self._watches[key].credit > 0 for key in ready)

@@ -256,7 +256,7 @@ OPERATIONS: dict[str, Operation] = {
             WATCHABLE,
         ),
         "records, continue token or nil, revision of the page, number of keys in the page; with `total` also the number of keys in the "
-        "whole range, or nil for a past revision",
+        "whole range, or nil if more than 200,000 events follow that revision",
         needs.read_range,
     ),
     "get_children": Operation(

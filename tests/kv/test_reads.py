@@ -199,10 +199,11 @@ def test_below_compaction_is_compacted_and_above_the_present_is_future(store):
         assert future.value.details == 6
 
 
-def test_counting_the_past_and_with_a_limit_goes_in_pages(store):
+def test_a_count_comes_in_pages_with_a_limit_or_after_too_many_events(store, monkeypatch):
+    monkeypatch.setattr("danube_raft.kv.counts.EVENTS_PER_KEY", 1)
     _fill(store, *[f"/k{n}" for n in range(5)])
     store.do("delete_prefix", "/k")
-    bounds = reads.Bounds(2, 1 << 20)
+    bounds = reads.Bounds(2, 1 << 20, max_count_keys=4)
     token, counts = None, []
     while True:
         _, token, revision, count = store.read("range", "/", None, token, 6, False, True, bounds=bounds)

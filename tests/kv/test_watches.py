@@ -263,7 +263,8 @@ def test_a_removed_watch_gets_nothing_and_leaves_nothing(store):
     assert list(store.events()) == ["x"]
     store.watches.remove("x")
     watches = store.watches
-    assert (watches._groups, watches._by_prefix, watches._lengths, watches._lagging) == ({}, {}, [], {})
+    assert (watches._groups, watches._lagging, watches._stalled) == ({}, {}, {})
+    assert (watches._by_prefix._items, watches._by_prefix._lengths) == ({}, [])
 
 
 def test_a_watch_id_is_used_once(store):

@@ -156,7 +156,7 @@ class Driver:
 
     def poll(self, prefixes, after, options=ALL, max_bytes=1 << 20):
         """Answer a long poll."""
-        return poll(self.machine.history, Selection(keys_of(prefixes), options), after, max_bytes)
+        return poll(self.watches.index, Selection(keys_of(prefixes), options), after, max_bytes)[:3]
 
     def events(self, max_bytes=1 << 20, max_events=50_000, calls=1_000_000):
         """All that can be sent now, or in so many calls: events by watch, or the word compacted."""

@@ -3,39 +3,27 @@
 First the request is applied like any write, which puts its key into the queue (`kv/locks.py`). From then on it only looks at the
 state, and never writes again: its client may have given up and deleted the key.
 
-Thousands of requests may wait, for queues of up to a thousand places. So each queue is read once for each revision, and the
-waiting requests are looked at only if something below the name of their lock has changed.
+Thousands of requests may wait, for queues of up to a thousand places. So each queue is read once for each revision, and a
+waiting request is looked at only if its own key or the key before it in the queue has changed.
 """
 
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any
 
 from danube_raft.errors import LeaseNotFound, Overloaded, Rejected, Uncertain
 from danube_raft.kv.locks import LIST_WORK, age, all_held, place_of, queue
-from danube_raft.kv.record import CREATE_REVISION, KEY, Record, wire_bytes
+from danube_raft.kv.record import KEY, Record, wire_bytes
+from danube_raft.node.kv_server.key_waiters import KeyWaiters, Prefixes
 from danube_raft.node.kv_server.reads import ReadQueue
 from danube_raft.node.kv_server.requests import ClientRequest
-from danube_raft.node.kv_server.service import Quota, Replica, Service, Waiting
+from danube_raft.node.kv_server.service import Quota, Replica, Service
 from danube_raft.node.kv_server.writes import WriteService
-from danube_raft.wire.byte_key import AnyKey
 from danube_raft.wire.client import ARGS, MIN_REVISION
 from danube_raft.wire.limits import REQUEST_MS
-
-
-class Turn(NamedTuple):
-    """What a request for a lock waits for: a change of its own place, or of the one right before it."""
-
-    name: str
-    own: Record
-    before: Record
-
-    def has_come(self, records: Mapping[AnyKey, Record]) -> bool:
-        """Whether one of the two has changed or ended."""
-        return any(records.get(place[KEY]) is not place for place in (self.own, self.before))
 
 
 class LockService(Service):
@@ -49,13 +37,10 @@ class LockService(Service):
         self._reads = reads
         self._replica = replica
         self._writes = writes
-        self._waiting: Waiting[Turn] = Waiting(
+        self._waiting: KeyWaiters[int] = KeyWaiters(
             Quota(replica.config, "{} requests for locks wait already; try again shortly")
         )
-        self._names: set[str] = set()
-        """The locks that requests wait for. Some may be left from earlier ones."""
-        self._seen = 0
-        """The revision at which the waiting requests were looked at last."""
+        """Each with its fencing token."""
         self._queues: dict[str, Sequence[Record]] = {}
         """By name: the places at the revision `_read_at`."""
         self._read_at = 0
@@ -90,7 +75,7 @@ class LockService(Service):
             if places[ahead : ahead + 1] == [] or age(places[ahead]) != (token, key):
                 raise LeaseNotFound("the place in the queue for the lock has ended: ask again", lease)
             if ahead and may_wait:
-                self._wait(Turn(name, places[ahead], places[ahead - 1]), request)
+                self._wait(token, request, (key, places[ahead - 1][KEY]))
             else:
                 self._replica.answer(request, (token, ahead))
         except Overloaded as error:
@@ -108,12 +93,8 @@ class LockService(Service):
             self._queues[name] = queue(history, name)
         return self._queues[name]
 
-    def _wait(self, turn: Turn, request: ClientRequest) -> None:
-        if not self._waiting:
-            self._names.clear()
-            self._seen = self._replica.machine.revision
-        self._waiting.add(turn, request)
-        self._names.add(turn.name)
+    def _wait(self, token: int, request: ClientRequest, keys: Prefixes) -> None:
+        self._waiting.wait(token, request, keys, self._replica.machine.revision)
         self.listen()
         self.wake(request.deadline)
 
@@ -127,25 +108,13 @@ class LockService(Service):
 
     def state_replaced(self, now: int) -> None:  # noqa: ARG002
         self._queues.clear()
-        self._seen = 0
         self.wake()
 
     def turn(self, now: int) -> None:
         """See Service: look at the requests whose turn may have come, and answer those that have waited long enough."""
-        if self._has_changed():
-            records = self._replica.machine.history.records
-            for turn, request in self._waiting.take(lambda turn: turn.has_come(records)):
-                self._look(turn.own[CREATE_REVISION], request)
-        for turn, request in self._waiting.late(now):
-            self._look(turn.own[CREATE_REVISION], request, may_wait=False)
+        for token, request in self._waiting.changed(self._replica.machine.history):
+            self._look(token, request)
+        for token, request in self._waiting.late(now):
+            self._look(token, request, may_wait=False)
         self.listen(len(self._waiting) > 0)
         self.wake(self._waiting.deadline)
-
-    def _has_changed(self) -> bool:
-        """Whether any queue that requests wait in may have changed since the last call."""
-        history, seen = self._replica.machine.history, self._seen
-        self._seen = history.revision
-        if seen < history.compaction_revision:
-            return True
-        changes = history.events[history.position(seen + 1) :]
-        return any(str(event[KEY]).rpartition("/")[0] in self._names for event in changes)

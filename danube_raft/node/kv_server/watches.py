@@ -27,12 +27,13 @@ from typing import Any, cast
 
 from danube_raft.config import NEVER
 from danube_raft.errors import DanubeRaftError, InvalidArgument, Overloaded, Timeout
-from danube_raft.kv.events import MAX_SCANNED_EVENTS, EventOptions, Selection, compacted, event_bytes, poll
+from danube_raft.kv.events import EventOptions, Selection, compacted, event_bytes, poll
 from danube_raft.kv.watches import Watches
 from danube_raft.node.handler import Envelope, behalf_of
+from danube_raft.node.kv_server.key_waiters import KeyWaiters
 from danube_raft.node.kv_server.reads import ReadQueue
 from danube_raft.node.kv_server.requests import ClientRequest
-from danube_raft.node.kv_server.service import Quota, Replica, Service, Waiting
+from danube_raft.node.kv_server.service import Quota, Replica, Service
 from danube_raft.node.usage import Origin
 from danube_raft.wire.client import ARGS, FRAME_PROGRESS, OP, REQUEST_ID, STATUS_OK
 from danube_raft.wire.limits import REQUEST_MS
@@ -90,7 +91,9 @@ class WatchService(Service):
         """The requests of this turn. They are answered after its frames, when most watches have caught up."""
         self._reporting: list[WatchKey] = []
         self._report_at = NEVER
-        self._polls: Waiting[int] = Waiting(Quota(replica.config, "{} polls wait already; try again shortly"))
+        self._polls: KeyWaiters[int] = KeyWaiters(
+            Quota(replica.config, "{} polls wait already; try again shortly")
+        )
         """Each waits for an event after the revision that is its key."""
         self._opened = 0
         self._fed_revision = 0
@@ -242,29 +245,31 @@ class WatchService(Service):
         self._queue.serve(request, partial(self._try_poll, after_revision), now)
 
     def _try_poll(self, after_revision: int, request: ClientRequest, now: int) -> None:
-        """Answer a poll that has events or has reached its deadline. Otherwise it waits for the next revision."""
+        """Answer a poll that has events or has reached its deadline. Otherwise it waits for a change of its keys."""
         prefixes, _, _, *options = request.fields[ARGS:]
-        looked = self._revision - after_revision
         selection = Selection(prefixes, EventOptions(*options))
-        events, after_revision, more = poll(
-            self._replica.machine.history, selection, after_revision, self._config.watch_frame_max_bytes
+        events, after_revision, more, work = poll(
+            self._watches.index, selection, after_revision, self._config.watch_frame_max_bytes
         )
-        self._queue.spend(min(max(looked, 0), MAX_SCANNED_EVENTS), sum(map(event_bytes, events)))
+        self._queue.spend(work, sum(map(event_bytes, events)))
         if events or more or now >= request.deadline:
             self._replica.answer(request, (events, after_revision, more))
             return
         self._replica.check(request)
-        self._polls.add(after_revision, request)
+        self._polls.wait(after_revision, request, selection.prefixes, self._revision)
         self.listen()
         self.wake(request.deadline)
 
     def _feed_polls(self, now: int) -> None:
-        """Look at the events that are new for the waiting polls, and answer those that have reached their deadline."""
-        revision = self._revision
-        for after_revision, request in self._polls.late(now) + self._polls.take(
-            lambda after: after < revision
-        ):
-            self._queue.add(request, partial(self._try_poll, after_revision))
+        """Retry the polls whose keys have changed, and answer those that have reached their deadline."""
+        seen = self._polls.seen
+        self._retry_polls(self._polls.changed(self._replica.machine.history), seen)
+        self._retry_polls(self._polls.late(now), self._polls.seen)
+
+    def _retry_polls(self, polls: list[tuple[int, ClientRequest]], seen: int) -> None:
+        """Queue polls that have no events up to the revision `seen`."""
+        for after_revision, request in polls:
+            self._queue.add(request, partial(self._try_poll, max(after_revision, seen)))
 
     # ---------------------------------------------------------------- sending
 
@@ -307,9 +312,8 @@ class WatchService(Service):
             except DanubeRaftError as error:
                 self._replica.refuse(watch.request, error)
                 self._drop(key)
-        for after_revision, request in self._polls.take(lambda _: True):
-            # This checks the rights before the poll waits again.
-            self._queue.add(request, partial(self._try_poll, after_revision))
+        # This checks the rights before a poll waits again.
+        self._retry_polls(self._polls.take(lambda _: True), self._polls.seen)
 
     def _send_frames(self) -> None:
         config = self._config
@@ -324,10 +328,11 @@ class WatchService(Service):
         for key in collected.compacted:
             self._replies.error(*_own(key), revision, compacted(self._replica.machine.history))
             self._drop(_own(key))
-        for key, opened_at in list(self._replaying.items()):
-            if (self._watches.progress(key) or 0) >= opened_at:
-                del self._replaying[key]
-                self._mark(key, self._open[key])
+        for advanced in map(_own, self._watches.advanced):
+            opened_at = self._replaying.get(advanced)
+            if opened_at is not None and (self._watches.progress(advanced) or 0) >= opened_at:
+                del self._replaying[advanced]
+                self._mark(advanced, self._open[advanced])
         self._unsent = collected.more
 
     def _check_watches(self, now: int) -> None:

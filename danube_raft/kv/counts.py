@@ -1,0 +1,48 @@
+"""The number of keys in a span at a past revision.
+
+Every event with version 1 has created a key, and every tombstone (version 0) has deleted a key. So within any span:
+
+    keys at revision R = keys now - creations after R + deletions after R
+
+That costs one step per event after R, however many keys the span has. A span with few keys is cheaper to walk, so that is tried first.
+
+Transactions that write do not count this way, because the records that they visit decide whether every replica rejects them.
+"""
+
+from __future__ import annotations
+
+from itertools import islice
+
+from danube_raft.kv.history import History
+from danube_raft.kv.record import KEY, VERSION
+from danube_raft.kv.spans import Span
+
+EVENTS_PER_KEY = 10
+"""Checking this many events takes about as long as looking up one key at a past revision."""
+
+
+def count_at(history: History, span: Span, revision: int, max_keys: int) -> tuple[int | None, int]:
+    """Count the keys in `span` at a readable revision. Returns the count, and the work done, in keys.
+
+    The count is None if both methods would cost more than looking up `max_keys` keys.
+    """
+    start, end = span
+    present = history.count(start, end)
+    if revision == history.revision:
+        return present, 0
+    first = history.position(revision + 1)
+    event_work = (len(history.events) - first) // EVENTS_PER_KEY
+    most, work = min(event_work, max_keys), 0
+    if present < most:
+        keys = list(islice(history.past_keys(start, end), most + 1))
+        work = len(keys)
+        if work <= most:
+            return sum(history.at(key, revision) is not None for key in keys), work
+    if event_work > max_keys:
+        return None, work
+    versions = [
+        event[VERSION]
+        for event in history.events[first:]
+        if event[VERSION] <= 1 and start <= event[KEY] and (end is None or event[KEY] < end)
+    ]
+    return present - versions.count(1) + versions.count(0), work + event_work

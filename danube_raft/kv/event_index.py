@@ -1,0 +1,85 @@
+"""An index of the history's events by key, so that a reader of past events visits only the events of its own keys.
+
+After a failover, thousands of watches resume from about the same revision. Without the index, each of them would scan all events since.
+
+The list of events is cut into runs of `RUN_EVENTS`. A run is sorted by key when a reader first needs it, and is kept until its events
+are compacted. So writes never pay for the index, and a lookup costs two binary searches per run and span.
+
+Events are numbered from the creation of the index, because compaction shifts their places in the list:
+
+    number = place + dropped;   run = number // RUN_EVENTS
+
+The index belongs to one node, and is not part of the replicated state.
+"""
+
+from __future__ import annotations
+
+from array import array
+from bisect import bisect_left
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from danube_raft.kv.history import History
+from danube_raft.kv.prefixes import spelled
+from danube_raft.kv.record import KEY
+from danube_raft.kv.spans import Span
+
+RUN_EVENTS = 2_048
+"""Sorting a run takes about a millisecond. The newest run is sorted again when a reader needs events that were added to it."""
+
+
+class _Run(NamedTuple):
+    """The events with the numbers from `first` on and below `end`."""
+
+    first: int
+    end: int
+    keys: list[str]
+    """Spelled and sorted."""
+    offsets: Sequence[int]
+    """For each key, the number of its event minus `first`."""
+
+
+class EventIndex:
+    """The index of one history. Its owner must call `drop` before each compaction."""
+
+    def __init__(self, history: History) -> None:
+        self.history = history
+        self._dropped = 0
+        self._runs: dict[int, _Run] = {}
+
+    def drop(self, count: int) -> None:
+        """Forget the oldest `count` events, which are about to be compacted."""
+        for number in range(self._dropped // RUN_EVENTS, (self._dropped + count) // RUN_EVENTS):
+            self._runs.pop(number, None)
+        self._dropped += count
+
+    def find(self, spans: Sequence[Span], start: int, stop: int) -> tuple[list[int], int, int]:
+        """Find the events of disjoint spans, from the place `start` up to `stop` or to the end of that run.
+
+        Returns their places in order, the place at which the search ended, and the work done, in events.
+        """
+        dropped = self._dropped
+        number = (start + dropped) // RUN_EVENTS
+        stop = min(stop, (number + 1) * RUN_EVENTS - dropped)
+        run, work = self._runs.get(number), len(spans)
+        if run is None or run.end < stop + dropped:
+            run = self._runs[number] = self._sort(number)
+            work += len(run.keys)
+        offsets: list[int] = []
+        for low, high in spans:
+            first = bisect_left(run.keys, spelled(low))
+            last = len(run.keys) if high is None else bisect_left(run.keys, spelled(high), first)
+            offsets += run.offsets[first:last]
+        if not offsets:
+            return [], stop, work
+        base = run.first - dropped
+        places = [base + offset for offset in sorted(offsets) if start <= base + offset < stop]
+        return places, stop, work + len(offsets)
+
+    def _sort(self, number: int) -> _Run:
+        start = max(0, number * RUN_EVENTS - self._dropped)
+        events = self.history.events[start : (number + 1) * RUN_EVENTS - self._dropped]
+        keys = [spelled(event[KEY]) for event in events]
+        order = sorted(range(len(keys)), key=keys.__getitem__)
+        first = start + self._dropped
+        return _Run(first, first + len(keys), [keys[offset] for offset in order], array("H", order))

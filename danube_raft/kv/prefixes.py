@@ -1,0 +1,65 @@
+"""A table of items by key prefix, which finds the items for a key without visiting the others.
+
+A lookup costs one dictionary access for each distinct prefix length up to the length of the key. Adding and removing an item take
+constant time, unless they change the set of lengths.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Hashable, Iterable
+from typing import Generic, TypeVar
+
+from danube_raft.wire.byte_key import AnyKey, bytes_of
+
+T = TypeVar("T", bound=Hashable)
+
+
+def spelled(key: AnyKey) -> str:
+    """A string with one character for each byte of the key, so that both kinds of keys compare and slice alike. ASCII is unchanged."""
+    return key if isinstance(key, str) and key.isascii() else bytes_of(key).decode("latin-1")
+
+
+class PrefixTable(Generic[T]):
+    """Items, each under one or more prefixes."""
+
+    def __init__(self) -> None:
+        self._items: dict[str, dict[T, None]] = {}
+        """By spelled prefix: an ordered set."""
+        self._length_counts: Counter[int] = Counter()
+        self._lengths: list[int] = []
+        """The distinct lengths of the prefixes, sorted."""
+
+    def add(self, item: T, prefixes: Iterable[AnyKey]) -> None:
+        """Add an item under distinct prefixes."""
+        for prefix in map(spelled, prefixes):
+            self._items.setdefault(prefix, {})[item] = None
+            self._count_length(len(prefix), 1)
+
+    def remove(self, item: T, prefixes: Iterable[AnyKey]) -> None:
+        """Remove an item from the prefixes that it was added under."""
+        for prefix in map(spelled, prefixes):
+            items = self._items[prefix]
+            del items[item]
+            if not items:
+                del self._items[prefix]
+            self._count_length(len(prefix), -1)
+
+    def _count_length(self, length: int, change: int) -> None:
+        counts = self._length_counts
+        counts[length] += change
+        if not counts[length]:
+            counts.pop(length)
+        if len(counts) != len(self._lengths):
+            self._lengths = sorted(counts)
+
+    def find(self, key: AnyKey) -> list[T]:
+        """The items under the prefixes of `key`, once for each such prefix."""
+        text, items = spelled(key), self._items
+        size = len(text)
+        found: list[T] = []
+        for length in self._lengths:
+            if length > size:
+                break
+            found += items.get(text[:length], ())
+        return found

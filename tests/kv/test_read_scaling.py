@@ -1,0 +1,187 @@
+"""Counts of the past and the index of events: equal to naive versions, and at a cost that does not grow with unrelated data."""
+
+import random
+
+import pytest
+from kv_driver import BOUNDS, CREDIT, Driver, keys_of, request
+from work import lines_run
+
+from danube_raft.kv import counts, event_index, events, reads
+from danube_raft.kv.events import EventOptions, Selection
+from danube_raft.kv.history import History
+from danube_raft.kv.record import successor
+from danube_raft.kv.spans import contains
+from danube_raft.kv.watches import Watches
+from danube_raft.wire import codec
+
+KEYS = sorted(
+    keys_of(("/a", "/a\0", "/a/1", "/a/2", "/b", "/b/1", "/é", "/é/1", b"/\xc3", b"/\xff", b"\xff"))
+)
+
+
+def put(history, *keys):
+    """Write these keys in one revision."""
+    revision = history.revision + 1
+    for key in keys:
+        old = history.records.get(key)
+        history.put(old, successor(old, key, b"v", revision, 0, 0))
+
+
+def change(history, rng):
+    keys = rng.sample(KEYS, rng.choice((1, 1, 6)))
+    if rng.random() < 0.6:
+        put(history, *keys)
+    else:
+        history.delete(sorted(key for key in keys if key in history.records), history.revision + 1)
+
+
+def filled(size, rounds=1):
+    history = History()
+    for number in range(size * rounds):
+        put(history, f"/k/{number % size:06d}")
+    return history
+
+
+def drain(watches):
+    frames, more = [], True
+    while more:
+        found, _, more = watches.collect(1 << 20)
+        frames += found
+    return frames
+
+
+@pytest.mark.parametrize("events_per_key", [1, 10, 1_000])
+def test_a_count_of_the_past_equals_the_number_of_records(monkeypatch, events_per_key):
+    monkeypatch.setattr(counts, "EVENTS_PER_KEY", events_per_key)
+    rng, history = random.Random(events_per_key), History()
+    for _ in range(1_000):
+        change(history, rng)
+        if rng.random() < 0.02:
+            history.compact(rng.randint(history.compaction_revision, history.revision))
+        revision = rng.randint(max(history.compaction_revision, 1), history.revision)
+        span = rng.choice(["", *KEYS]), rng.choice([None, *KEYS])
+        expected = sum(contains(span, key) and history.at(key, revision) is not None for key in KEYS)
+        assert counts.count_at(history, span, revision, 10_000)[0] == expected
+        assert counts.count_at(history, span, revision, 3)[0] in (expected, None)
+
+
+def random_selection(rng):
+    kind = rng.randrange(3)
+    span = (rng.choice(KEYS), rng.choice([None, *KEYS])) if kind == 2 else None
+    prefixes = tuple(rng.sample(["", "/", *KEYS], 1 if kind else rng.randint(1, 3)))
+    return prefixes, EventOptions(exact=kind == 1, span=span, puts=rng.random() < 0.8)
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_watches_that_use_the_index_get_the_events_of_a_full_scan(monkeypatch, seed):
+    monkeypatch.setattr(event_index, "RUN_EVENTS", 16)
+    monkeypatch.setattr(events, "UNINDEXED_EVENTS", seed)
+    rng, history = random.Random(seed), History()
+    watches = Watches(history)
+    for number in range(150):
+        for _ in range(rng.randrange(8)):
+            change(history, rng)
+        if rng.random() < 0.15:
+            history.compact(rng.randint(history.compaction_revision, history.revision))
+        prefixes, options = random_selection(rng)
+        start = rng.randint(history.compaction_revision + 1, history.revision + 1)
+        selection = Selection(prefixes, options)
+        expected = [each for each in history.events if each[3] >= start and selection.matches(history, each)]
+        watches.add(number, prefixes, start, CREDIT, options)
+        found, more = [], True
+        while more:
+            frames, _, more = watches.collect(rng.choice((150, 5_000)), max_events=rng.choice((1, 20, 500)))
+            for _, frame in frames:
+                _, sent, last, is_split = codec.unpack_stream(frame)
+                found += [(keys_of(record[0]), *record[1:]) for _, record, _ in sent]
+                assert is_split == any(each[3] == last for each in expected[len(found) :])
+        assert found == expected
+        assert watches.progress(number) == history.revision
+        watches.remove(number)
+    assert len(watches.index._runs) <= len(history.events) // 16 + 2
+
+
+@pytest.mark.parametrize(
+    "read",
+    [
+        lambda revision: request("range", "/k/", None, None, revision, False, True),
+        lambda revision: request("range", "/k/", 10, None, revision, False, False, False, None, None, True),
+        lambda revision: request(
+            "read_txn", (), (("range", "/k/", 1, True, None, None, revision, "key", False, 0, None, 0, None, True),)
+        ),
+    ],
+    ids=["count", "page with total", "transaction with total"],
+)  # fmt: skip
+def test_counting_the_past_does_not_visit_the_keys(read):
+    def work(size):
+        history = filled(size)
+        asked = read(history.revision)
+        put(history, "/k/new", "/k/newer")
+        fields = reads.answer(history, asked, BOUNDS)[0]
+        assert (fields[1][0] if fields[0] is True else fields)[-1] == size
+        return lines_run(lambda: reads.answer(history, asked, BOUNDS))
+
+    assert work(3_000) < 1.5 * work(300)
+
+
+def test_counting_few_keys_does_not_visit_a_long_history():
+    def work(rounds):
+        history = filled(100, rounds)
+        return lines_run(lambda: counts.count_at(history, ("/k/000001", "/k/000004"), 50, 10_000))
+
+    assert work(50) < 1.5 * work(5)
+
+
+@pytest.mark.parametrize("level", [1, 2, 3])
+def test_a_write_transaction_still_pays_for_each_key_that_it_counts_in_the_past(monkeypatch, level):
+    """Replicas of earlier releases reject such a transaction, so every replica must."""
+    monkeypatch.setattr("danube_raft.kv.transaction.read_limits", lambda _: (20, 1 << 20))
+    store = Driver(level)
+    store.batch([request("put", f"/k/{number}", b"") for number in range(30)])
+    step = "range", "/k/", 1, True, None, None, 31, "key", False, 0, None, 0, None, True
+    assert store.result("txn", (), (step, ("put", "/other", b"")))[0] != 0
+    assert store.read("read_txn", (), (step,))[1][0][2] == 30
+
+
+def test_opening_resuming_and_closing_watches_is_linear():
+    """There are ten times as many watches, and each resumes ten times as many events back."""
+
+    def work(size):
+        watches = Watches(filled(size, rounds=4))
+
+        def run():
+            for number in range(size):
+                watches.add(number, f"/k/{number:06d}", 1, CREDIT, EventOptions(exact=number % 2 == 0))
+            assert len(drain(watches)) == size
+            for number in range(size):
+                watches.remove(number)
+
+        return lines_run(run)
+
+    assert work(1_000) < 12 * work(100)
+
+
+def test_one_call_resumes_a_limited_number_of_watches():
+    def work(size):
+        watches = Watches(filled(100))
+        for number in range(size):
+            watches.add(number, f"/other/{number}", 1, CREDIT)
+        return lines_run(lambda: watches.collect(1 << 20, max_events=2_000))
+
+    assert work(1_000) < 1.5 * work(100)
+
+
+@pytest.mark.parametrize(
+    ("start", "credit"), [(None, CREDIT), (1, 0), (1_000, CREDIT)], ids=["idle", "no credit", "future"]
+)
+def test_a_write_costs_nothing_for_the_watches_of_other_keys(start, credit):
+    def work(size):
+        history = filled(5)
+        watches = Watches(history)
+        for number in range(size):
+            watches.add(number, f"/other/{number:06d}", start, credit)
+        drain(watches)
+        put(history, "/other/unwatched")
+        return lines_run(lambda: drain(watches))
+
+    assert work(200) == work(20)

@@ -1,0 +1,97 @@
+"""Polls and requests for locks are woken by changes of their own keys only."""
+
+import pytest
+from stepped import SteppedNode
+from work import lines_run
+
+from danube_raft.errors import Compacted
+from danube_raft.node.kv_server import key_waiters
+
+
+def waiting_poll(node, prefix):
+    request = node.send("watch_poll", prefix, node.kv.replica.machine.revision, 5_000)
+    node.settle()
+    return request
+
+
+def poll_result(node, request):
+    """(status, keys of the events, revision for the next poll)"""
+    (reply,) = node.take(request)
+    return reply[2], [event[1][0] for event in reply[7]], reply[8]
+
+
+@pytest.mark.parametrize("max_events", [0, 100])
+def test_a_poll_skips_other_keys_even_if_their_events_are_compacted(monkeypatch, max_events):
+    monkeypatch.setattr(key_waiters, "MAX_EVENTS", max_events)
+    node = SteppedNode()
+    woken, idle = waiting_poll(node, ("/a", "/c")), waiting_poll(node, "/idle")
+    for _ in range(3):
+        node.ask("put", "/b", b"")
+    node.ask("compact", node.kv.replica.machine.revision)
+    assert node.take(woken) == []
+    node.ask("put", "/c/1", b"")
+    node.settle()
+    revision = node.kv.replica.machine.revision
+    assert poll_result(node, woken) == (0, ["/c/1"], revision)
+    node.advance(5_000)
+    assert poll_result(node, idle) == (0, [], revision)
+
+
+def test_a_poll_fails_if_its_event_is_compacted_in_the_same_batch():
+    node = SteppedNode()
+    poll = waiting_poll(node, "/a")
+    node.send("put", "/a", b"")
+    node.send("compact", node.kv.replica.machine.revision + 1)
+    node.settle()
+    assert [reply[2] for reply in node.take(poll)] == [Compacted.code]
+
+
+def test_a_write_costs_nothing_for_the_polls_of_other_keys():
+    def work(size):
+        node = SteppedNode()
+        for number in range(size):
+            node.send("watch_poll", f"/p/{number:04d}", node.kv.replica.machine.revision, 5_000)
+        node.settle()
+        node.ask("put", "/warm", b"")
+        return lines_run(lambda: node.ask("put", "/p/0001", b""))
+
+    assert work(300) < 1.2 * work(30)
+
+
+def test_releasing_a_lock_costs_nothing_for_the_waiters_of_other_locks():
+    def work(size):
+        node = SteppedNode()
+        for lease in (1, 2):
+            node.ask("lease_grant", 60_000)
+            requests = [node.send("lock", f"/locks/{number:04d}", lease, 10_000) for number in range(size)]
+            node.settle()
+        lines = lines_run(lambda: (node.ask("delete", "/locks/0000/1"), node.settle()))
+        assert [len(node.take(request)) for request in requests[:2]] == [1, 0]
+        return lines
+
+    assert work(300) < 1.2 * work(30)
+
+
+@pytest.mark.parametrize(
+    "operation",
+    [
+        ("put", "/new", b"", False, 1), ("get", "/k/0001"), ("delete", "/k/0001"), ("range", "/k/", 5),
+        ("range", "/k/", None, None, None, False, True), ("range", "/k/", 5, None, 20), ("delete_prefix", "/k/0001"),
+        ("lease_grant", 1_000), ("lease_keep_alive", (1,)), ("lease_time_to_live", 1, True), ("lease_revoke", 1),
+        ("lock", "/lock", 1), ("watch_poll", "/k/0001", 1, 0),
+    ],
+    ids=lambda operation: operation[0],
+)  # fmt: skip
+def test_an_operation_costs_the_same_with_ten_times_the_keys_leases_and_watches(operation):
+    def work(size):
+        node = SteppedNode()
+        for number in range(size):
+            node.send("lease_grant", 60_000)
+            node.send("put", f"/k/{number:04d}", b"", False, number + 1)
+            node.send("watch", f"/k/{number:04d}", None, 1 << 20)
+        node.settle()
+        # The first reader of past events sorts the index.
+        node.ask("watch_poll", "/k/0002", 1, 0)
+        return lines_run(lambda: node.ask(*operation))
+
+    assert work(400) < 1.3 * work(40)

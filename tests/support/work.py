@@ -1,0 +1,26 @@
+"""Measures work as the number of Python lines that are run, which does not depend on the speed or the load of the machine."""
+
+import sys
+from pathlib import Path
+
+TESTS = str(Path(__file__).parent.parent)
+
+
+def lines_run(action):
+    """Call `action`, and return how many lines it has run outside of the tests. Each iteration of a loop or comprehension counts."""
+    count = 0
+
+    def trace(frame, event, argument):
+        nonlocal count
+        if frame.f_code.co_filename.startswith(TESTS):
+            return None
+        count += event == "line"
+        return trace
+
+    before = sys.gettrace()
+    sys.settrace(trace)
+    try:
+        action()
+    finally:
+        sys.settrace(before)
+    return count
