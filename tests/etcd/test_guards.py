@@ -9,8 +9,9 @@ from real_node import until
 
 from danube_raft.errors import Compacted, LeaseNotFound, NoLeader, PermissionDenied
 from danube_raft.grpc.call import Status
-from danube_raft.node.etcd import election, kv, lease, messages, pages, range_watch, txn
+from danube_raft.node.etcd import election, kv, lease, messages, pages, txn
 from danube_raft.node.etcd.records import EtcdError
+from danube_raft.node.etcd.watches import range_watch
 from danube_raft.wire.operations import OPERATIONS
 from tests.etcd.gateway import ask
 from tests.etcd.test_port import Call, record, reply, watching

@@ -6,7 +6,7 @@ import pytest
 
 from danube_raft.config import Config
 from danube_raft.errors import Compacted, PermissionDenied
-from danube_raft.node.etcd import range_watch, watch, watch_progress
+from danube_raft.node.etcd.watches import encoding, progress, range_watch, starts, stream
 from danube_raft.node.transport.node_link import LOST
 from tests.etcd.test_guards import failure, set_window
 from tests.etcd.test_port import Call, FakeLink, record, reply, watching
@@ -71,13 +71,13 @@ async def test_progress_is_not_ahead_of_events_that_wait_in_the_port():
     call = watching()
     call.link.frames[0](events(6, more=True))
     call.send(progress_request={})
-    for _ in range(watch_progress.ATTEMPTS):
+    for _ in range(progress.ATTEMPTS):
         positions(call, 6, 6)
     assert (headers(call), call.link.asked) == ([], [])
 
 
 async def test_a_query_that_an_event_has_overtaken_is_repeated(monkeypatch):
-    monkeypatch.setattr(watch_progress, "MAX_POSITIONS", 1)
+    monkeypatch.setattr(progress, "MAX_POSITIONS", 1)
     call = watching(2)
     call.send(progress_request={})
     positions(call, 5, 5)
@@ -150,7 +150,7 @@ async def test_created_keeps_the_order_of_the_requests_when_a_watch_needs_a_retr
 
 
 async def test_too_many_unanswered_requests_fail_the_call(monkeypatch):
-    monkeypatch.setattr(watch, "QUEUED_MAX", 2)
+    monkeypatch.setattr(stream, "QUEUED_MAX", 2)
     call = Call(PATH)
     for _ in range(3):
         call.send(create_request={"key": b"a"})
@@ -198,3 +198,56 @@ async def test_fragments_stay_below_the_limit_and_the_last_one_says_so(monkeypat
     call.link.frames[0](events(6))
     found = [(len(answer.events), answer.fragment) for answer in call.answers()]
     assert found == [(2, True), (1, True), (1, True), (1, False)]
+
+
+async def test_only_a_window_of_watches_starts_at_once(monkeypatch):
+    monkeypatch.setattr(starts, "WINDOW", 2)
+    call = Call(PATH)
+    for _ in range(6):
+        call.send(create_request={"key": b"a"})
+    call.send(cancel_request={"watch_id": 2})
+    assert len(call.link.frames) == 2
+    call.link.frames[0](mark(5))
+    call.link.frames[0](mark(5))
+    assert len(call.link.frames) == 3
+    call.send(cancel_request={"watch_id": 1})
+    assert len(call.link.frames) == 4
+    call.link.frames[2](LOST)
+    assert len(call.link.frames) == 5
+    call.link.frames[3](mark(5))
+    call.link.frames[4](mark(5))
+    await eventually(lambda: len(call.link.frames) == 6)
+    call.link.frames[5](mark(5))
+    assert [answer.watch_id for answer in call.answers() if answer.created] == list(range(6))
+    assert starts.starts_of(call.link).queued == 0
+
+
+def test_calls_take_turns_to_start_their_watches(monkeypatch):
+    monkeypatch.setattr(starts, "WINDOW", 1)
+    paced, started = starts.WatchStarts(), []
+
+    class Named(str):
+        __slots__ = ()
+
+        def send_start(self):
+            started.append(self)
+
+    for name in ("a1", "a2", "a3", "a4", "b1", "c1", "b2"):
+        paced.add(name[0], Named(name))
+    paced.drop_queue("c")
+    for name in started:
+        paced.finish(name[0], name)
+    assert (started, paced.queued) == (["a1", "a2", "b1", "a3", "b2", "a4"], 0)
+
+
+async def test_events_are_serialized_once_for_all_watches_that_get_them(monkeypatch):
+    call, filled = watching(10), []
+    fill = encoding.fill
+    monkeypatch.setattr(encoding, "fill", lambda into, found: filled.append(fill(into, found)))
+    for value in (b"shared", b"second"):
+        for receive in call.link.frames:
+            receive(events(6, 7, value=value) if value == b"shared" else events(8, value=value))
+    assert len(filled) == 3
+    assert [(answer.watch_id, [event.kv.value for event in answer.events]) for answer in call.answers()] == [
+        (number, values) for values in ([b"shared"] * 2, [b"second"]) for number in range(10)
+    ]

@@ -4,10 +4,10 @@
 
     messages.py   all messages
     service.py    what a service is, and how it runs
-    kv.py, watch.py, lease.py, cluster.py, maintenance.py, locks.py, election.py     the services
+    kv.py, lease.py, cluster.py, maintenance.py, locks.py, election.py     the services
     auth/         the Auth service, logins, and the credentials of each request
     txn.py        transactions
-    range_watch.py, watch_progress.py     one watch; the progress responses of a Watch call
+    watches/      the Watch service
     range_stream.py   a range, sent page by page
     health.py, probes.py, metrics.py     gRPC's health service; `/health`, `/livez` and `/readyz`; `/metrics`
     unsupported.py    why a call is not served, and what to use instead

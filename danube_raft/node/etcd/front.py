@@ -23,7 +23,6 @@ from danube_raft.node.etcd import (
     range_stream,
     txn,
     unsupported,
-    watch,
 )
 from danube_raft.node.etcd.auth.callers import Callers
 from danube_raft.node.etcd.auth.calls import AuthService
@@ -33,6 +32,7 @@ from danube_raft.node.etcd.messages import METHODS, Method
 from danube_raft.node.etcd.metrics import Metrics, serve_metrics
 from danube_raft.node.etcd.service import NODE, Client, Service, serve_once
 from danube_raft.node.etcd.snapshot import SnapshotCalls
+from danube_raft.node.etcd.watches import stream as watch_stream
 from danube_raft.node.transport.node_link import NodeLink, Reply
 from danube_raft.wire.client import R_RESULT, R_STATUS
 
@@ -77,7 +77,7 @@ ONCE: Final[Mapping[str, Service]] = {
 """One message, one answer."""
 STREAMS: Final[Mapping[str, Callable[[Rpc, Client], None]]] = {
     "/etcdserverpb.KV/RangeStream": range_stream.serve,
-    "/etcdserverpb.Watch/Watch": watch.serve,
+    "/etcdserverpb.Watch/Watch": watch_stream.serve,
     "/etcdserverpb.Lease/LeaseKeepAlive": lease.keep_alive,
     "/v3electionpb.Election/Observe": election.observe,
 }

@@ -7,9 +7,11 @@ from operator import itemgetter
 from typing import Any, Final
 
 from danube_raft.grpc.call import Status
+from danube_raft.kv.record import without_value
 from danube_raft.node.etcd import messages
 from danube_raft.node.etcd.pages import Pages
 from danube_raft.node.etcd.records import (
+    ChunkedRange,
     answered,
     check_key,
     fill,
@@ -42,11 +44,10 @@ def find(request: Any) -> Plan:
     check_key(request.key)
     check_order(request)
     level = STALE if request.serializable else LINEARIZABLE
-    answer = messages.RangeResponse()
     if not is_one_key(request):
         with Pages() as pages:
-            yield from _find_all(request, level, answer, pages)
-        return answer
+            return (yield from _find_all(request, level, pages))
+    answer = messages.RangeResponse()
     revision = positive(request.revision)
     reply = yield Ask("get", (request.key,) if revision is None else (request.key, revision, True), level)
     record = reply[RESULT]
@@ -86,7 +87,7 @@ def _add(answer: Any, record: tuple[Any, ...], keys_only: bool) -> None:
         kv.value = b""
 
 
-def _find_all(request: Any, level: str, answer: Any, pages: Pages) -> Generator[Ask, Reply, None]:
+def _find_all(request: Any, level: str, pages: Pages) -> Generator[Ask, Reply, ChunkedRange]:
     """Read a range, page by page. Sorted by anything but the key, all of it has to be read."""
     sorts = bool(
         request.sort_target or request.min_mod_revision or request.max_mod_revision
@@ -95,10 +96,11 @@ def _find_all(request: Any, level: str, answer: Any, pages: Pages) -> Generator[
     reverse = request.sort_order == DESCEND and not request.sort_target
     limit = None if sorts or request.count_only else positive(request.limit)
     leaves_values = request.keys_only and TARGETS[request.sort_target] != "value"
-    records: list[tuple[Any, ...]] = []
+    response, taken = ChunkedRange(), 0
+    unsorted: list[tuple[Any, ...]] = []
     first = total = token = None
     while True:
-        left = None if limit is None else limit - len(records)
+        left = None if limit is None else limit - taken
         reply = yield Ask(
             "range",
             (
@@ -110,35 +112,39 @@ def _find_all(request: Any, level: str, answer: Any, pages: Pages) -> Generator[
         page, token, revision, count, *rest = reply[RESULT:]
         if first is None:
             first, total = reply, rest[0]
-        records += page
-        if request.count_only:
-            answer.count += count
-        if token is None or len(records) == limit:
+        taken += count
+        if sorts:
+            unsorted += page
+        else:
+            response.add(page)
+        if token is None or taken == limit:
             break
         pages.keep(page)
         # The next pages show the same revision, which this node has.
         level = STALE
-    answered(answer, first)
-    if request.count_only:
-        return
-    answer.more = token is not None
-    answer.count = len(records) if token is None else total or (yield from _count(request, revision))
+    summary = answered(response.summary, first)
+    summary.more = token is not None
+    summary.count = taken if token is None else total or (yield from _count(request, revision))
     if sorts:
-        records = [record for record in records if _is_chosen(request, record)]
-        place = itemgetter(_PLACES[request.sort_target])
-        by_key = request.sort_target == 0
-        records.sort(
-            key=(lambda record: bytes_of(record[0])) if by_key else place,
-            reverse=request.sort_order == DESCEND,
-        )
-        answer.more = 0 < request.limit < len(records)
+        records = _sorted(request, unsorted)
+        summary.more = 0 < request.limit < len(records)
         records = records[: positive(request.limit)]
-    for record in records:
-        _add(answer, record, request.keys_only)
+        response.add(map(without_value, records) if request.keys_only else records)
+    return response
+
+
+def _sorted(request: Any, records: list[tuple[Any, ...]]) -> list[tuple[Any, ...]]:
+    """The records that pass the revision filters, in the requested order."""
+    place = itemgetter(_PLACES[request.sort_target])
+    return sorted(
+        (record for record in records if _is_chosen(request, record)),
+        key=place if request.sort_target else lambda record: bytes_of(record[0]),
+        reverse=request.sort_order == DESCEND,
+    )
 
 
 def _count(request: Any, revision: int) -> Generator[Ask, Reply, int]:
-    """The number of keys in a range at a past revision."""
+    """The number of keys in a range at a revision that is too far back for the node to count in one step."""
     count: int = 0
     token = None
     while True:

@@ -37,6 +37,12 @@ def _check(request: Any) -> None:
         raise EtcdError(Status.UNIMPLEMENTED, "RangeStream does not support revision filters")
 
 
+def _range(request: Any) -> Plan:
+    """Serve a Range request, and return its response as a message."""
+    response = yield from kv.find(request)
+    return messages.RangeResponse.FromString(response.SerializeToString())
+
+
 class RangeStream:
     """One call. Each of its plans returns the next response."""
 
@@ -66,12 +72,12 @@ class RangeStream:
         request = self._request
         _check(request)
         if request.count_only or request.sort_target or not request.range_end:
-            return messages.RangeStreamResponse(range_response=(yield from kv.find(request)))
+            return messages.RangeStreamResponse(range_response=(yield from _range(request)))
         # A Range for one key checks the request, meets its consistency level, and counts the keys.
         probe = messages.RangeRequest()
         probe.CopyFrom(request)
         probe.limit, probe.keys_only = 1, True
-        self._summary = yield from kv.find(probe)
+        self._summary = yield from _range(probe)
         if request.revision <= 0:
             request.revision = self._summary.header.revision
         return (yield from self._page())

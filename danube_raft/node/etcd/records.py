@@ -5,6 +5,7 @@ These clients compare whole texts. And the status tells them what to do: UNIMPLE
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Any, Final, TypeVar
 
 from danube_raft import errors
@@ -18,6 +19,8 @@ from danube_raft.wire.client import R_CLUSTER_ID, R_NODE_ID, R_RESULT, R_REVISIO
 from danube_raft.wire.limits import MAX_INTEGER, MAX_KEY_BYTES, MAX_LEASE, NEGATIVE_LEASES
 
 M = TypeVar("M")
+CHUNK_BYTES: Final = 32 << 10
+"""The values in one chunk. Buffers of this size are reused by the allocator."""
 _HEADER_ONLY: Final = messages.PutResponse()
 _HEADER: Final = _HEADER_ONLY.header
 
@@ -144,6 +147,34 @@ def fill(into: Any, record: tuple[Any, ...]) -> None:
         into.value = value
     if lease:
         into.lease = signed(lease)
+
+
+class ChunkedRange:
+    """A RangeResponse whose records are serialized in chunks as they arrive. `summary` has the other fields.
+
+    Protobuf merges concatenated messages. Serializing megabytes as one message is several times slower, because its buffers grow by copying.
+    """
+
+    def __init__(self) -> None:
+        self.summary = messages.RangeResponse()
+        self._chunks: list[bytes] = []
+
+    def add(self, records: Iterable[tuple[Any, ...]]) -> None:
+        """Append records to the response."""
+        chunk, size = messages.RangeResponse(), 0
+        add = chunk.kvs.add
+        for record in records:
+            fill(add(), record)
+            size += len(record[1] or b"")
+            if size >= CHUNK_BYTES:
+                self._chunks.append(chunk.SerializeToString())
+                chunk, size = messages.RangeResponse(), 0
+                add = chunk.kvs.add
+        self._chunks.append(chunk.SerializeToString())
+
+    def SerializeToString(self) -> bytes:  # noqa: N802 -- the name that protobuf messages use
+        """The whole response."""
+        return b"".join((self.summary.SerializeToString(), *self._chunks))
 
 
 def end_of(range_end: bytes) -> bytes | None:

@@ -17,23 +17,19 @@ from bisect import bisect_right
 from typing import Any, Final, Protocol
 
 from danube_raft.errors import Compacted, Unauthenticated
-from danube_raft.kv.events import event_bytes, revision_of
-from danube_raft.node.etcd import messages
-from danube_raft.node.etcd.records import DENIALS, FINAL, LOGIN_NEEDED, bound_of, end_of, fill, refusal_of
+from danube_raft.kv.events import revision_of
+from danube_raft.node.etcd.records import DENIALS, FINAL, LOGIN_NEEDED, bound_of, end_of, refusal_of
 from danube_raft.node.etcd.service import BARRIER, NODE, TIMEOUT_MS, Client
+from danube_raft.node.etcd.watches import encoding
+from danube_raft.node.etcd.watches.starts import WatchStarts
 from danube_raft.node.transport.node_link import Reply
-from danube_raft.wire.byte_key import bytes_of
-from danube_raft.wire.client import DELETE_EVENT, FRAME_PROGRESS, R_RESULT, R_REVISION, R_STATUS
+from danube_raft.wire.client import FRAME_PROGRESS, R_RESULT, R_REVISION, R_STATUS
 from danube_raft.wire.limits import MAX_INTEGER, MAX_KEY_BYTES, WATCH_CREDIT_BYTES
 
 RETRY_S = 0.2
 """Pause before a watch restarts."""
 FRAGMENT_BYTES: Final = 2 << 20
 """A fragment with several events is smaller than this, as in etcd with its default limit for requests."""
-ENVELOPE_BYTES: Final = 64
-"""Upper bound of the bytes beside the events, in a frame of the node and in a response."""
-EVENT_TAG_BYTES: Final = 5
-"""Upper bound of the tag and the length that precede an event in a response."""
 CREDIT_BYTES: Final = WATCH_CREDIT_BYTES // 4
 NO_WATCH: Final = -1
 NO_PUT, NO_DELETE = 0, 1
@@ -49,14 +45,14 @@ class WatchOwner(Protocol):
     """The Watch call that a watch belongs to. `WatchStream` implements and documents these members."""
 
     client: Client
+    starts: WatchStarts
     by_id: dict[int, RangeWatch]
     owing: set[RangeWatch]
     is_behind: bool
     was_accepted: bool
 
-    def response(self, revision: int | None = None, watch_id: int = NO_WATCH, **fields: Any) -> Any: ...
     def send(self, revision: int | None = None, **fields: Any) -> None: ...
-    def write(self, message: bytes) -> None: ...
+    def write(self, revision: int, *parts: bytes) -> None: ...
     def respond(self) -> None: ...
     def remove(self, watch: RangeWatch) -> None: ...
     def end_for_login(self, text: str) -> None: ...
@@ -67,10 +63,13 @@ class RangeWatch:
 
     def __init__(self, stream: WatchOwner, watch_id: int, request: Any) -> None:
         self.id = watch_id
+        self.id_part = encoding.id_part(watch_id)
         self.link = stream.client.link
         """The connection that carries its frames."""
         self.number = 0
         """Its id at the node; 0: the node has no such watch now."""
+        self.is_starting = False
+        """Whether its start is queued or in flight."""
         self.is_created = False
         """Whether the response to its create request was sent."""
         self.is_idle = True
@@ -81,7 +80,8 @@ class RangeWatch:
         self._stream = stream
         # The request is not kept, because its keys may have megabytes.
         self._with_previous, self._is_fragmented = request.prev_kv, request.fragment
-        self._kinds = [kind not in request.filters for kind in (NO_PUT, NO_DELETE)]
+        filters = request.filters[:]
+        self._kinds = NO_PUT not in filters, NO_DELETE not in filters
         start = request.key or b"\0"
         end = request.range_end or start + b"\0"
         is_one_key = end == start + b"\0" and len(start) <= MAX_KEY_BYTES
@@ -110,7 +110,16 @@ class RangeWatch:
     # ---------------------------------------------------------------- requests to the node
 
     def start(self) -> None:
-        """Start the watch at the node, or restart it."""
+        """Start the watch at the node, or restart it, when its turn comes."""
+        self.is_starting = True
+        self._stream.starts.add(self._stream, self)
+
+    def _finish_start(self) -> None:
+        self.is_starting = False
+        self._stream.starts.finish(self._stream, self)
+
+    def send_start(self) -> None:
+        """See Startable."""
         client = self._stream.client
         options = self._with_previous, False, *self._kinds
         arguments = *self._keys, self._next or None, WATCH_CREDIT_BYTES, *options
@@ -140,6 +149,7 @@ class RangeWatch:
             self._retry.cancel()
         self._tell("watch_cancel")
         self._forget()
+        self._finish_start()
 
     def _forget(self) -> None:
         self.link.forget(self.number)
@@ -175,13 +185,15 @@ class RangeWatch:
             self._stream.send(**refusal(reason))
             return
         self._stream.was_accepted = True
-        self._stream.send(first[R_REVISION], watch_id=self.id, created=True)
+        self._stream.write(first[R_REVISION], self.id_part, encoding.CREATED)
         for reply in early:
             self._process(reply)
 
     # ---------------------------------------------------------------- frames of the node
 
     def _receive(self, reply: Reply) -> None:
+        if self.is_starting:
+            self._finish_start()
         if reply[R_STATUS]:
             self._forget()
         if self._needs_new_login(reply):
@@ -224,7 +236,7 @@ class RangeWatch:
 
     def _take_events(self, events: Any, revision: int, more: bool) -> None:
         # The node has charged at most this much. If less were returned, the watch would eventually stall.
-        self._owed += ENVELOPE_BYTES + sum(map(event_bytes, events))
+        self._owed += encoding.charge(events)
         # etcd sends past events with the store's revision. So each frame of a replay waits for the next frame or for the mark.
         if self._is_replaying:
             self._send(self._next - 1)
@@ -248,13 +260,15 @@ class RangeWatch:
         count = bisect_right(self._events, revision, key=revision_of)
         if not count:
             return
-        events = [_event(event, revision_of(event) != self._oldest) for event in self._events[:count]]
+        events = self._events[:count]
         del self._events[:count]
         self.floor, self.is_idle = revision, False
-        *fragments, last = _fragments(events) if self._is_fragmented else (events,)
-        for fragment in fragments:
-            self._stream.send(revision, watch_id=self.id, events=fragment, fragment=True)
-        self._stream.send(revision, watch_id=self.id, events=last)
+        # Watches that were opened at different times share their events, unless these include the oldest revision.
+        bare = self._oldest if self._oldest >= revision_of(events[0]) else 0
+        whole = encoding.events_part(events, bare)
+        is_split = self._is_fragmented and len(whole) > FRAGMENT_BYTES - encoding.ENVELOPE_BYTES
+        for part in encoding.fragments(events, bare, FRAGMENT_BYTES) if is_split else (whole,):
+            self._stream.write(revision, self.id_part, part)
 
     def _fail(self, reply: Reply) -> None:
         """Cancel the watch, or restart it if a retry may succeed."""
@@ -283,28 +297,3 @@ class RangeWatch:
             # Clients compare this with the text of the gRPC error in Go.
             return f"rpc error: code = {error.status.name.title().replace('_', '')} desc = {error.text}"
         return error.text if error.status in FINAL else ""
-
-
-def _fragments(events: list[Any]) -> list[list[Any]]:
-    fragments: list[list[Any]] = [[]]
-    room = FRAGMENT_BYTES - ENVELOPE_BYTES
-    for event in events:
-        size = event.ByteSize() + EVENT_TAG_BYTES
-        if size > room and fragments[-1]:
-            fragments.append([])
-            room = FRAGMENT_BYTES - ENVELOPE_BYTES
-        fragments[-1].append(event)
-        room -= size
-    return fragments
-
-
-def _event(event: Any, with_previous: bool) -> Any:
-    kind, record, previous = event
-    made = messages.Event(type=kind)
-    if kind == DELETE_EVENT:
-        made.kv.key, made.kv.mod_revision = bytes_of(record[0]), record[3]
-    else:
-        fill(made.kv, record)
-    if with_previous and previous is not None:
-        fill(made.prev_kv, previous)
-    return made

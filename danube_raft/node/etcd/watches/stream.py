@@ -1,4 +1,4 @@
-"""The Watch service: any number of watches on one call. `range_watch.py` has the single watch, `watch_progress.py` the progress responses.
+"""The Watch service: any number of watches on one call. `range_watch.py` has the single watch, `progress.py` the progress responses.
 
 Clients match each `created` to its request by order. The node may respond in another order, because it serves the watches of a call on
 several connections and because a watch may need a retry. So the responses to create and cancel requests wait in one queue.
@@ -14,9 +14,11 @@ from typing import Any, Final
 from danube_raft.grpc.call import Rpc, Status
 from danube_raft.grpc.exchange import ignore
 from danube_raft.node.etcd import messages
-from danube_raft.node.etcd.range_watch import NO_WATCH, RangeWatch, refusal
 from danube_raft.node.etcd.service import Client
-from danube_raft.node.etcd.watch_progress import Progress
+from danube_raft.node.etcd.watches.encoding import header_part
+from danube_raft.node.etcd.watches.progress import Progress
+from danube_raft.node.etcd.watches.range_watch import NO_WATCH, RangeWatch, refusal
+from danube_raft.node.etcd.watches.starts import starts_of
 
 WATCHES_MAX: Final = 20_000
 """Watches on one call. The Go client has all its watches on one."""
@@ -43,6 +45,7 @@ class WatchStream:
     def __init__(self, call: Rpc, client: Client) -> None:
         self.client = client
         self.call = call
+        self.starts = starts_of(client.link)
         self.by_id: dict[int, RangeWatch] = {}
         self.owing: set[RangeWatch] = set()
         """The watches whose events the client has not read yet."""
@@ -88,7 +91,7 @@ class WatchStream:
             return "mvcc: watcher range is empty"
         if request.watch_id and request.watch_id in self.by_id:
             return "mvcc: duplicate watch ID provided on the WatchStream"
-        if len(self.by_id) >= WATCHES_MAX or self.client.link.watches >= ALL_WATCHES_MAX:
+        if len(self.by_id) >= WATCHES_MAX or self.client.link.watches + self.starts.queued >= ALL_WATCHES_MAX:
             return TOO_MANY
         return ""
 
@@ -118,23 +121,16 @@ class WatchStream:
             else:
                 return
 
-    def response(self, revision: int | None = None, watch_id: int = NO_WATCH, **fields: Any) -> Any:
-        """Build a response whose header has `revision`, by default the newest revision that the node has reported."""
+    def send(self, revision: int | None = None, watch_id: int = NO_WATCH, **fields: Any) -> None:
+        """Send a response whose header has `revision`, by default the newest revision that the node has reported."""
+        body = messages.WatchResponse(watch_id=watch_id, **fields).SerializeToString()
+        self.write(self.client.link.revision if revision is None else revision, body)
+
+    def write(self, revision: int, *parts: bytes) -> None:
+        """Send a response that consists of a header with `revision`, and of these serialized parts."""
         link = self.client.link
-        response = messages.WatchResponse(watch_id=watch_id, **fields)
-        header = response.header
-        header.cluster_id, header.member_id, header.raft_term = link.cluster_id, link.node_id, link.term
-        header.revision = link.revision if revision is None else revision
-        return response
-
-    def send(self, revision: int | None = None, **fields: Any) -> None:
-        """Send a response, see `response`."""
-        self.write(self.response(revision, **fields).SerializeToString())
-
-    def write(self, message: bytes) -> None:
-        """Send a serialized response."""
         self.is_behind = True
-        self.call.send(message)
+        self.call.send(b"".join((header_part(link.cluster_id, link.node_id, link.term, revision), *parts)))
 
     def remove(self, watch: RangeWatch) -> None:
         """Close a watch and free its id."""
@@ -160,6 +156,7 @@ class WatchStream:
 
     def close(self) -> None:
         """Close all watches, because the call is over."""
+        self.starts.drop_queue(self)
         for watch in list(self.by_id.values()):
             self.remove(watch)
         self._queue.clear()

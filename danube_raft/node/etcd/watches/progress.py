@@ -18,8 +18,7 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Final
 
-from danube_raft.node.etcd import messages
-from danube_raft.node.etcd.range_watch import RangeWatch, WatchOwner
+from danube_raft.node.etcd.watches.range_watch import RangeWatch, WatchOwner
 from danube_raft.node.transport.node_link import NodeLink, Reply
 from danube_raft.wire.client import R_RESULT, R_REVISION, R_STATUS
 from danube_raft.wire.limits import MAX_POSITIONS
@@ -83,8 +82,8 @@ class Progress:
         self._synced: dict[RangeWatch, int] = {}
         """The results of the running query."""
         self._periodic = _Query(self._notify, self.notify_if_due)
-        self._subscribers: dict[RangeWatch, bytes] = {}
-        """Each with its id, serialized as a response."""
+        self._subscribers: dict[RangeWatch, None] = {}
+        """An ordered set."""
         self._timer: asyncio.TimerHandle | None = None
         self._is_due = False
 
@@ -103,7 +102,8 @@ class Progress:
 
     def _query(self) -> None:
         self._attempts += 1
-        self._asked = list(self._stream.by_id.values())
+        # A new watch whose start is still queued counts as created after this request.
+        self._asked = [watch for watch in self._stream.by_id.values() if watch.number or watch.is_created]
         self._requested.start(self._stream.client.user, self._asked)
 
     def _collect(self, watches: list[RangeWatch], revision: int) -> None:
@@ -132,7 +132,7 @@ class Progress:
 
     def subscribe(self, watch: RangeWatch) -> None:
         """Notify this watch after each interval in which it had no events."""
-        self._subscribers[watch] = messages.WatchResponse(watch_id=watch.id).SerializeToString()
+        self._subscribers[watch] = None
         if self._timer is None:
             self._schedule(asyncio.get_running_loop().time())
 
@@ -168,9 +168,7 @@ class Progress:
             watch.is_idle = True
 
     def _notify(self, watches: list[RangeWatch], revision: int) -> None:
-        # Protobuf merges concatenated messages, so all responses share one serialized header.
-        header = self._stream.response(revision, watch_id=0).SerializeToString()
         for watch in watches:
             if watch in self._subscribers and watch.may_report(revision):
                 watch.floor = revision
-                self._stream.write(header + self._subscribers[watch])
+                self._stream.write(revision, watch.id_part)

@@ -1,0 +1,81 @@
+"""Paces the starts of watches at the node.
+
+After a failover, clients resume thousands of watches at once. If all those requests went to the node together, the requests of other
+clients would wait behind them, in the node and again in this process. So only `WINDOW` starts are in flight, and the calls take turns.
+
+A start is in flight until its first response, which may be an error, or until its watch is closed.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from typing import Final, Protocol
+from weakref import WeakKeyDictionary
+
+WINDOW: Final = 100
+
+
+class Startable(Protocol):
+    """A watch that waits for its turn."""
+
+    def send_start(self) -> None:
+        """Send the request that starts the watch."""
+
+
+class WatchStarts:
+    """The starts on one link to the node, queued and in flight."""
+
+    def __init__(self) -> None:
+        self._in_flight: set[Startable] = set()
+        self._queues: OrderedDict[object, OrderedDict[Startable, None]] = OrderedDict()
+        """By call, and never empty. The first call is next."""
+        self.queued = 0
+        """The number of watches in all queues."""
+
+    def add(self, call: object, watch: Startable) -> None:
+        """Start a watch now, or when its turn comes."""
+        if len(self._in_flight) < WINDOW:
+            self._send(watch)
+            return
+        if call not in self._queues:
+            self._queues[call] = OrderedDict()
+        self._queues[call][watch] = None
+        self.queued += 1
+
+    def drop_queue(self, call: object) -> None:
+        """Forget the queued starts of a call that has ended."""
+        self.queued -= len(self._queues.pop(call, ()))
+
+    def finish(self, call: object, watch: Startable) -> None:
+        """Forget the start of this watch, if there is one, and send the next start."""
+        if watch in self._in_flight:
+            self._in_flight.remove(watch)
+            self._send_next()
+        elif watch in self._queues.get(call, ()):
+            del self._queues[call][watch]
+            self.queued -= 1
+            if not self._queues[call]:
+                del self._queues[call]
+
+    def _send_next(self) -> None:
+        if self._queues:
+            call, queue = self._queues.popitem(last=False)
+            watch, _ = queue.popitem(last=False)
+            self.queued -= 1
+            if queue:
+                self._queues[call] = queue
+            self._send(watch)
+
+    def _send(self, watch: Startable) -> None:
+        self._in_flight.add(watch)
+        watch.send_start()
+
+
+_BY_LINK: Final[WeakKeyDictionary[object, WatchStarts]] = WeakKeyDictionary()
+
+
+def starts_of(link: object) -> WatchStarts:
+    """The starts of all clients that share this link."""
+    if link not in _BY_LINK:
+        _BY_LINK[link] = WatchStarts()
+    return _BY_LINK[link]
