@@ -128,6 +128,9 @@ class AsyncBulk(AsyncRequests):
                     cluster_id = probe.cluster_id
                     await pool.run_pipeline(line)
                 except DanubeRaftError as error:
+                    if line.has_started:
+                        # The error is a signal handler's, and says nothing about the items.
+                        raise
                     yield error
                     return
                 yield line.take_finished()

@@ -131,6 +131,9 @@ class Bulk(Requests):
                     cluster_id = probe.cluster_id
                     pool.run_pipeline(line)
                 except DanubeRaftError as error:
+                    if line.has_started:
+                        # The error is a signal handler's, and says nothing about the items.
+                        raise
                     yield error
                     return
                 yield line.take_finished()

@@ -20,8 +20,8 @@ from danube_raft.errors import DanubeRaftError, Rejected
 from danube_raft.wire import codec
 from danube_raft.wire.client import R_REQUEST_ID, unpack_replies
 
-BATCH_BYTES = 1 << 20
-BATCH_REQUESTS = 1_000
+FRAME_BYTES_MAX = 1 << 20
+FRAME_REQUESTS_MAX = 1_000
 """Limits of one frame. Every node accepts as much (`limits.FRAME_BYTES`, `limits.FRAME_REQUESTS`)."""
 RECEIVES_MAX = 64
 """Frames that one `receive` processes, so that other work gets a turn."""
@@ -91,7 +91,7 @@ class Multiplexer:
             size = 0
             for flight, body in queue.items():
                 size += len(body)
-                if frame and (size > BATCH_BYTES or len(frame) == BATCH_REQUESTS):
+                if frame and (size > FRAME_BYTES_MAX or len(frame) == FRAME_REQUESTS_MAX):
                     break
                 frame[flight] = body
             if not link.send(b"".join(frame.values())):

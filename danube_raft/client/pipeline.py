@@ -164,6 +164,11 @@ class Pipeline:
         """Whether `advance` has nothing to do until a flight lands."""
         return bool(self._flying) and not self._landed and not self._can_start
 
+    @property
+    def has_started(self) -> bool:
+        """Whether any job has started since `take_finished`."""
+        return bool(self._started)
+
     def take_finished(self) -> list[Job]:
         """Remove and return the finished jobs, in input order."""
         assert not self._flying

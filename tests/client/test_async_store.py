@@ -82,7 +82,7 @@ async def test_a_thousand_puts_at_once_share_one_connection_and_few_messages(nod
 async def test_messages_stay_below_what_a_node_takes(node):
     async with AsyncMetadataStore(node.endpoint, raw=True) as store:
         await asyncio.gather(*(store.put(f"/k/{number}", bytes(400_000)) for number in range(8)))
-    assert max(node.bodies) <= multiplexer.BATCH_BYTES
+    assert max(node.bodies) <= multiplexer.FRAME_BYTES_MAX
     assert len(node.bodies) == 4, "two fit into one message"
 
 

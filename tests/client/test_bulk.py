@@ -9,7 +9,7 @@ import pytest
 from fake_node import CUT, HOLD, LOST, OK, refuse
 
 from danube_raft import AsyncMetadataStore, Key, MetadataStore, errors, when
-from danube_raft.client import pipeline
+from danube_raft.client import call, pipeline
 from danube_raft.wire import client as wire
 from danube_raft.wire import limits
 
@@ -70,6 +70,7 @@ def test_the_input_is_read_only_one_batch_ahead(store, node, monkeypatch):
 
 
 def test_large_results_are_yielded_before_the_batch_ends(node, monkeypatch):
+    monkeypatch.setattr(call, "ATTEMPT_MS", 5_000)
     monkeypatch.setattr(pipeline, "BATCH_BYTES", 100_000)
     monkeypatch.setattr(pipeline, "WINDOW_BYTES", 50_000)
     with MetadataStore(node.endpoint, raw=True) as store:

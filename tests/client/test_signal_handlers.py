@@ -72,6 +72,20 @@ def test_a_request_can_be_interrupted_by_requests_anywhere(node):
         assert session.token == (node.cluster_id, count + 2)
 
 
+def test_a_bulk_write_can_be_interrupted_by_requests(node):
+    with MetadataStore(node.endpoint, timeout_ms=20_000) as store:
+        written = []
+
+        def handler():
+            written.append(store.put("/handler", 1).version)
+
+        count = interrupted(lambda: store.put_many({"/a": 1, "/b": 2, "/c": 3}), handler, every=7)
+        assert count > 100
+        assert node.revision == 1 + 3 + len(written), "each write was applied exactly once"
+        session = store._pool.session
+        assert session.low_water == session._next_serial
+
+
 def test_whatever_the_store_does_can_be_interrupted(danube_store):
     """By requests, and by what the background thread does."""
     danube_store.put("/handler", 0)
