@@ -8,7 +8,8 @@
 | Why does a repeated write happen once? | `sessions.py`, `results.py` |
 | Who may do what? | `users.py`, `reserved.py` |
 | What does a full store still take? | `growth.py` |
-| What does a read or a watch return? | `reads.py`; `watches.py`, `events.py` |
+| What does a read or a watch return? | `reads.py`, `counts.py`; `watches.py`, `events.py` |
+| How are the events of a key, and the watches of a key, found? | `event_index.py`, `prefixes.py` |
 | What is in a snapshot? | `snapshot.py` |
 
 Rules for the whole folder:

@@ -6,7 +6,7 @@
 | writes | `writes.py`; `deletes.py` first, if it may delete many keys |
 | reads | `reads.py` |
 | waits for a lock | `locks.py` |
-| watches | `watches.py` |
+| watches | `watches.py`; `key_waiters.py` holds its polls, and the requests for locks |
 | saves a snapshot | `snapshots.py`, `snapshot_files.py` |
 | asks for the nodes, their load and the leader | `admin.py` |
 
