@@ -7,20 +7,30 @@ A node runs as its own user, and its files are private. A file that root has cre
 from __future__ import annotations
 
 import os
-import pwd
 import stat
 from contextlib import suppress
 from pathlib import Path
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from pwd import struct_passwd
 
 ROOT = 0
 _SYSTEM = frozenset(map(Path, ("/", "/usr", "/usr/local", "/var")))
 """These directories, and those directly in them, are shared by all users."""
 
 
+def _account(uid: int) -> struct_passwd:
+    """The entry of a user in the system's user database. Raises KeyError."""
+    import pwd  # noqa: PLC0415 -- Windows lacks it, and `snapshot save` imports this module there
+
+    return pwd.getpwuid(uid)
+
+
 def user_name(uid: int) -> str:
     """The name of a user, or its id if it has no name, as is common in containers."""
     try:
-        return pwd.getpwuid(uid).pw_name
+        return _account(uid).pw_name
     except KeyError:
         return str(uid)
 
@@ -31,7 +41,7 @@ def is_shared(directory: Path) -> bool:
     if place in _SYSTEM or place.parent in _SYSTEM:
         return True
     with suppress(KeyError):
-        return place == Path(pwd.getpwuid(place.stat().st_uid).pw_dir)
+        return place == Path(_account(place.stat().st_uid).pw_dir)
     return False
 
 
