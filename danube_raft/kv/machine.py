@@ -58,7 +58,7 @@ from danube_raft.kv.sessions import Sessions
 from danube_raft.kv.transaction import Draft, next_block, read_limits
 from danube_raft.kv.users import User, Users
 from danube_raft.wire import arguments
-from danube_raft.wire.byte_key import AnyKey, below, size_of
+from danube_raft.wire.byte_key import AnyKey, below, bytes_of, key_of, size_of
 from danube_raft.wire.client import STATUS_OK
 from danube_raft.wire.commands import (
     ARGUMENTS,
@@ -182,8 +182,9 @@ class Machine:
         The record tells its key. The repeated command may name another one.
         """
         reader = command[SESSION][0]
-        may_read = all(self.users.may_read(reader, record[KEY]) for record in records_in(kept[2]))
-        return kept if may_read else without_records(kept)
+        # A result that was unpacked, for example from a snapshot, has plain bytes in place of each ByteKey.
+        keys = (key_of(bytes_of(record[KEY])) for record in records_in(kept[2]))
+        return kept if all(self.users.may_read(reader, key) for key in keys) else without_records(kept)
 
     # ---------------------------------------------------------------- commands
 

@@ -228,3 +228,18 @@ def test_a_user_of_an_earlier_release_keeps_its_own_leases(store):
 def test_accounts_need_feature_level_3(command):
     with pytest.raises(errors.ProtocolVersion):
         level_2.check(request(*command))
+
+
+@pytest.mark.parametrize("copy", ["snapshot", "reallocation"])
+def test_a_retry_returns_the_record_of_a_binary_key_from_a_copied_session(store, copy):
+    add(store, "app", (b"/a", b"/b", "readwrite"))
+    enable(store)
+    store.do("put", b"/a\xff", b"old")
+    retry = APP, "put", b"/a\xff", b"new", True
+    first = store.result_for(*retry, client_id=5, serial=1)
+    assert first[2][2][:2] == (b"/a\xff", b"old")
+    if copy == "snapshot":
+        store.twin = restore([whole(store.twin)])
+    else:
+        store.twin.sessions.reallocate()
+    assert store.result_for(*retry, client_id=5, serial=1) == first
