@@ -6,6 +6,8 @@ Every event with version 1 has created a key, and every tombstone (version 0) ha
 
 That costs one step per event after R, however many keys the span has. A span with few keys is cheaper to walk, so that is tried first.
 
+A history imported from etcd can lack the version that an event replaced. The formula does not hold before such an event (`History.gap_revision`).
+
 Transactions that write do not count this way, because the records that they visit decide whether every replica rejects them.
 """
 
@@ -24,12 +26,14 @@ EVENTS_PER_KEY = 10
 def count_at(history: History, span: Span, revision: int, max_keys: int) -> tuple[int | None, int]:
     """Count the keys in `span` at a readable revision. Returns the count, and the work done, in keys.
 
-    The count is None if both methods would cost more than looking up `max_keys` keys.
+    The count is None if both methods would cost more than looking up `max_keys` keys, or if the history has a gap after `revision`.
     """
     start, end = span
     present = history.count(start, end)
     if revision == history.revision:
         return present, 0
+    if revision < history.gap_revision:
+        return None, 0
     first = history.position(revision + 1)
     event_work = (len(history.events) - first) // EVENTS_PER_KEY
     most, work = min(event_work, max_keys), 0

@@ -25,7 +25,7 @@ from typing import Any
 from danube_raft.errors import Compacted, FutureRevision
 from danube_raft.kv.collector import ByKey
 from danube_raft.kv.key_index import KeyIndex
-from danube_raft.kv.record import KEY, MOD_REVISION, OVERHEAD_BYTES, VALUE, Record, cost, tombstone
+from danube_raft.kv.record import KEY, MOD_REVISION, OVERHEAD_BYTES, VALUE, VERSION, Record, cost, tombstone
 from danube_raft.wire.byte_key import AnyKey
 
 _key = itemgetter(KEY)
@@ -57,7 +57,7 @@ class History:
 
     __slots__ = (
         "_dead", "_live", "_oldest", "before_compaction", "chains", "compaction_revision", "event_bytes", "events",
-        "progress", "records", "revision", "state_bytes",
+        "gap_revision", "progress", "records", "revision", "state_bytes",
     )  # fmt: skip
 
     def __init__(self) -> None:
@@ -70,6 +70,8 @@ class History:
         """Size of all events, as `record.cost` counts it."""
         self.state_bytes = 0
         """Size of all kept versions, as `record.cost` counts it. Each version counts once."""
+        self.gap_revision = 0
+        """The revision of the newest event whose previous version is missing; 0: there is none. Only an import from etcd leaves such gaps."""
         self.before_compaction: Callable[[int], None] | None = None
         """Called with the revision before its events and older ones are dropped, so that the watches can take them first."""
         self.progress: Callable[[], None] = lambda: None
@@ -104,6 +106,9 @@ class History:
         restored.state_bytes += sum(sum(map(cost, chain)) for chain in chains.values())
         restored._live = KeyIndex(records)
         restored._dead = KeyIndex(key for key in chains if key not in records)
+        for event in events:
+            if event[VERSION] != 1 and restored.previous(event) is None:
+                restored.gap_revision = event[MOD_REVISION]
         return restored
 
     # ---------------------------------------------------------------- changes
