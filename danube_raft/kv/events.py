@@ -2,8 +2,7 @@
 
 Watches and the long poll share this module. A `Selection` is a set of prefixes with options. A wire event is an
 event as `wire/client.py` defines it. `scan` and `poll` read the history's list of events from a given place on, in
-revision order, and use `event_index.py` to skip the events of other keys. They stop where
-the reader can continue without a gap:
+revision order, and use `event_index.py` to skip the events of other keys. They stop where the reader can continue without a gap:
 
 - A frame of a watch may end inside a revision. A flag in the frame then shows that more of that revision follows.
 - A poll returns whole revisions only, however large one is.

@@ -11,7 +11,7 @@
 - New entries go at once to the quorum that is ahead of the others, and to the peers whose clients wait for them. The others get them a few
   ms later, together with what has come since. If one of that quorum is slow, the others overtake it by then, and take its place.
 - A round of reads goes only to the quorum that replied first to an earlier round. If the round is still unconfirmed a few ms later, it goes to
-  the other peers too. This affects only who is asked: a round still needs the replies of a quorum.
+  the other peers too. This changes only which peers get the heartbeat, because a round still needs the replies of a quorum.
 - It steps down if a quorum of voters was silent for an election timeout (check-quorum), or if its own disk
   did not respond for as long. Otherwise a leader that is cut off, or whose disk hangs, would keep the other
   nodes from electing a new one.
@@ -309,7 +309,7 @@ def _not_needed(state: RaftState, lead: LeaderState) -> set[int]:
 
 
 def _send_round(state: RaftState, lead: LeaderState, is_due: bool) -> None:
-    """Start a round if reads wait for one. `is_due`: the confirmers have had their time, so every peer gets the newest round."""
+    """Start a round if reads wait for one. With `is_due`, `LATER_MS` has passed, so every peer gets the newest round."""
     asked = lead.confirmers
     if is_due:
         lead.confirmers = None

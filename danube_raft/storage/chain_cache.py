@@ -7,6 +7,8 @@ Invariant: opening a log reads every entry and verifies its CRC, its term and it
 A cached hash is used only for an entry with the same head and the same verified CRC as the entry from which it was computed. The head
 holds the term, the origin and the previous chain, so an entry from another term, log or cluster never matches.
 
+At startup, only the CRC and RocksDB's checksums therefore protect the payload of a cached entry. `node verify` computes every hash.
+
 A value is written in the same batch as its entry. If it is missing, corrupt or stale, the entry is hashed. Versions that do not know the
 cache can therefore use the log, and its format number is unchanged.
 """

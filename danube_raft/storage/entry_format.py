@@ -54,7 +54,7 @@ def chain_of(encoded: bytes) -> bytes:
 
 
 def identity_of(encoded: bytes) -> bytes:
-    """The head and the CRC of a stored entry, which distinguish it from every other entry."""
+    """The head and the CRC of a stored entry. Two entries with equal heads differ in this value unless their CRCs collide."""
     return encoded[: _HEAD.size] + encoded[-_CRC.size :]
 
 
