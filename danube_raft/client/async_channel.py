@@ -296,7 +296,7 @@ class AsyncPool:
             raise flight.error
         return call
 
-    async def run_pipeline(self, pipeline: Pipeline) -> None:
+    async def run_pipeline(self, pipeline: Pipeline[AsyncPermits]) -> None:
         """Drive a pipeline until it has results to report."""
         loop, multiplexer = self.check_usable(), self._multiplexer
         self._active += 1
@@ -304,7 +304,7 @@ class AsyncPool:
             while pipeline.is_running:
                 pipeline.advance(multiplexer)
                 if pipeline.is_starved:
-                    pipeline.waited(multiplexer, await self.serials.take(pipeline.timeout_ms))
+                    pipeline.waited(multiplexer, await pipeline.permits.take(pipeline.timeout_ms))
                 self._arm()
                 if pipeline.must_wait:
                     landed: asyncio.Future[None] = loop.create_future()

@@ -18,7 +18,7 @@ from danube_raft.client.record import Record, Written, lease_id
 from danube_raft.client.requests import Consistency, Requests
 from danube_raft.client.transaction import Outcome, Txn
 from danube_raft.errors import DanubeRaftError, Incomplete, InvalidArgument
-from danube_raft.wire.client import SESSION
+from danube_raft.wire.client import LINEARIZABLE, SESSION
 
 
 class Bulk(Requests):
@@ -112,23 +112,24 @@ class Bulk(Requests):
         if isinstance(items, str | bytes | Txn):
             raise InvalidArgument(f"expected an iterable of items, not a single {type(items).__name__}")
         pool, cluster_id = self._pool, 0
+        session, serials = pool.session, pool.serials
 
         def new_call(request: Request[Any], now: float, timeout_ms: int) -> Call:
             if pool.owner.closed:
                 pool.check_usable()
             op, args, _ = request
-            return Call(
-                pool.session, self._endpoints, op, args, now, timeout_ms, consistency, False, cluster_id
-            )
+            return Call(session, self._endpoints, op, args, now, timeout_ms, consistency, False, cluster_id)
 
-        line = Pipeline(new_call, pool.serials, self._timeout_ms, stops_at_error)
+        line = Pipeline(new_call, serials, self._timeout_ms, stops_at_error)
         for batch in _batches(items, prepare):
             line.waiting.extend(batch)
             while line.waiting:
                 try:
                     # An ordinary request finds the cluster and new members. All batches go to the cluster of the first one.
-                    probe = self._call(operation.present(), consistency, cluster_id=cluster_id)
-                    cluster_id = probe.cluster_id
+                    # After a timeout it must reach a quorum, because a node without a leader still serves session reads.
+                    level = LINEARIZABLE if line.has_timed_out else consistency
+                    probe = self._call(operation.present(), level, cluster_id=cluster_id)
+                    cluster_id, line.has_timed_out = probe.cluster_id, False
                     pool.run_pipeline(line)
                 except DanubeRaftError as error:
                     if line.has_started:

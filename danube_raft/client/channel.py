@@ -96,7 +96,7 @@ class Channel:
         self.interrupted = False
         return result
 
-    def run_pipeline(self, pipeline: Pipeline, serials: Permits) -> None:
+    def run_pipeline(self, pipeline: Pipeline[Permits]) -> None:
         """Drive a pipeline until it has results to report."""
         self.interrupted = True
         for link in list(self._links.values()):
@@ -107,7 +107,7 @@ class Channel:
             while pipeline.is_running:
                 pipeline.advance(multiplexer)
                 if pipeline.is_starved:
-                    pipeline.waited(multiplexer, serials.take(pipeline.timeout_ms))
+                    pipeline.waited(multiplexer, pipeline.permits.take(pipeline.timeout_ms))
                 self.exchange(multiplexer, pipeline.must_wait)
         finally:
             pipeline.cancel(multiplexer)
@@ -433,14 +433,15 @@ class Pool:
         self.owner.check_usable()
         started = now_ms()
         is_write = needs_serial(op)
-        if is_write and not self.serials.take(timeout_ms):
+        session, serials = self.session, self.serials
+        if is_write and not serials.take(timeout_ms):
             raise Overloaded(TOO_FAR_AHEAD)
         permits = 1
         try:
             self._enter(started + timeout_ms - now_ms())
             try:
                 call = Call(
-                    self.session, endpoints, op, args, started, timeout_ms, consistency, once, cluster_id,
+                    session, endpoints, op, args, started, timeout_ms, consistency, once, cluster_id,
                     is_quiet=len(self._busy) == 1 and not self._open and self.background is None,
                 )  # fmt: skip
                 try:
@@ -454,21 +455,31 @@ class Pool:
                 self._leave()
         finally:
             if is_write:
-                self.serials.give(permits)
+                serials.give(permits)
         return call
 
-    def run_pipeline(self, pipeline: Pipeline) -> None:
+    def run_pipeline(self, pipeline: Pipeline[Permits]) -> None:
         """Drive a pipeline on one channel until it has results to report."""
         self.owner.check_usable()
         self._enter(pipeline.timeout_ms)
         try:
             channel = self._take()
             try:
-                channel.run_pipeline(pipeline, self.serials)
+                channel.run_pipeline(pipeline)
             finally:
+                if channel.interrupted:
+                    self._renew_session()
                 self._give(channel, 1)
         finally:
             self._leave()
+
+    def _renew_session(self) -> None:
+        """Use a new session for later writes, because Ctrl-C can interrupt a pipeline where it loses track of a serial.
+
+        That serial would hold back the low-water mark permanently. Requests in flight keep their session and its permits. Python switches
+        threads only at a call or a loop, so a statement that reads or assigns both attributes is atomic.
+        """
+        self.session, self.serials = self.session.successor(), Permits(limits.SESSION_SERIALS)
 
     def _shared_channel(self) -> SharedChannel | None:
         """The shared channel, if the calling thread may use it."""

@@ -191,8 +191,9 @@ class Multiplexer:
             self._land(flight, call.unable(error))
             return
         flight.endpoint = endpoint
-        flight.ids.append(request_id)
+        # In this order, `cancel` works even if Ctrl-C interrupts any of these lines.
         self._by_request[request_id] = flight
+        flight.ids.append(request_id)
         flight.queue = self.queues.setdefault(endpoint, {})
         flight.queue[flight] = body
         self._schedule(flight, connect_until)
@@ -213,7 +214,7 @@ class Multiplexer:
 
     def _withdraw(self, flight: Flight) -> None:
         if flight.queue is not None:
-            del flight.queue[flight]
+            flight.queue.pop(flight, None)
             flight.queue = None
 
     def _land(self, flight: Flight, error: DanubeRaftError | None) -> None:

@@ -6,6 +6,7 @@ The store reads a batch of items from the input, runs the batch through a slidin
 - Every request is an ordinary `Call`, so each write is applied exactly once. Its deadline starts when it enters the window.
 - A batch never has two puts of one key, because a retry could reorder them. The second put starts the next batch.
 - Jobs start in input order, so the finished jobs are always a prefix of the input.
+- A job that times out interrupts the batch, so that the store can check whether the cluster is still available.
 - Batch and window are limited by count and by bytes. The size of a response is unknown in advance, so the window starts small and
   expects responses as large as the recent ones.
 """
@@ -14,17 +15,17 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
-from typing import Any, Protocol
+from typing import Any, Generic, Protocol, TypeVar
 
 from danube_raft.client import comparison, operation
-from danube_raft.client.call import TOO_FAR_AHEAD, Call
+from danube_raft.client.call import RETRYABLE, TOO_FAR_AHEAD, Call
 from danube_raft.client.comparison import RequestSequence
 from danube_raft.client.link import now_ms
 from danube_raft.client.multiplexer import Flight, Multiplexer
 from danube_raft.client.operation import Request, size_of
 from danube_raft.client.record import MetaOptions
 from danube_raft.client.value import Codec
-from danube_raft.errors import Compacted, DanubeRaftError, InvalidArgument, Overloaded
+from danube_raft.errors import Compacted, DanubeRaftError, InvalidArgument, NoConnection, Overloaded
 from danube_raft.wire.client import needs_serial
 
 BATCH_ITEMS = 10_000
@@ -119,7 +120,10 @@ class SerialPermits(Protocol):
         """Return permits."""
 
 
-class Pipeline:
+P = TypeVar("P", bound=SerialPermits)
+
+
+class Pipeline(Generic[P]):
     """The state of one bulk call. `new_call(request, now, timeout_ms)` creates the call for a request.
 
     The driver calls `advance` while `is_running`. In between it waits for a permit if `is_starved`, and for a flight to land if
@@ -129,19 +133,21 @@ class Pipeline:
     def __init__(
         self,
         new_call: Callable[[Request[Any], float, int], Call],
-        permits: SerialPermits,
+        permits: P,
         timeout_ms: int,
         stops_at_error: bool,
     ) -> None:
         self.timeout_ms = timeout_ms
+        self.permits = permits
         self.waiting: deque[Job] = deque()
         """The jobs of the batch that have not started."""
         self.is_starved = False
         """Whether the next write lacks a permit, and no flight of this pipeline can free one."""
+        self.has_timed_out = False
+        """Whether a job has used up its retries. No further job starts until the store resets this."""
         self.wake: Callable[[], object] = lambda: None
         """Called when a flight lands and no other landed flight is waiting for `advance`."""
         self._new_call = new_call
-        self._permits = permits
         self._stops_at_error = stops_at_error
         self._stopped = False
         self._can_start = False
@@ -185,7 +191,7 @@ class Pipeline:
             if not queue or self._is_full():
                 return
             job = queue[0]
-            if job.error is None and needs_serial(job.request.op) and not self._permits.try_take():
+            if job.error is None and needs_serial(job.request.op) and not self.permits.try_take():
                 self.is_starved = not self._flying
                 return
             self._start(multiplexer, self._pop(queue), now)
@@ -203,12 +209,12 @@ class Pipeline:
         """Abandon the requests in flight, and release their serials."""
         while self._flying:
             flight, _ = self._flying.popitem()
-            self._permits.give(flight.call.close())
+            self.permits.give(flight.call.close())
             multiplexer.cancel(flight)
 
     def _next(self) -> deque[Job]:
         """The queue from which the next request starts."""
-        if self._continuing or self._stopped or self._result_bytes >= BATCH_BYTES:
+        if self._continuing or self._stopped or self.has_timed_out or self._result_bytes >= BATCH_BYTES:
             return self._continuing
         return self.waiting
 
@@ -233,7 +239,7 @@ class Pipeline:
                 raise comparison.contended(self.timeout_ms)
             flight = Flight(self._new_call(job.request, now, left_ms), self._land)
         except DanubeRaftError as error:
-            self._permits.give(needs_serial(job.request.op))
+            self.permits.give(needs_serial(job.request.op))
             self._fail(job, error)
             return
         self._flying[flight] = job
@@ -250,7 +256,7 @@ class Pipeline:
         slow_before = now - min(SLOW_MS, self.timeout_ms / 4)
         for flight in landed:
             job, call = self._flying.pop(flight), flight.call
-            self._permits.give(call.close())
+            self.permits.give(call.close())
             self._request_bytes -= job.size
             self._window += -1 if job.deadline - self.timeout_ms < slow_before else 1
             size = size_of(call.result or ())
@@ -266,3 +272,4 @@ class Pipeline:
     def _fail(self, job: Job, error: DanubeRaftError) -> None:
         job.error = error
         self._stopped = self._stops_at_error
+        self.has_timed_out |= isinstance(error, (*RETRYABLE, NoConnection))

@@ -84,6 +84,12 @@ class ClientSession:
         """See `Seen`."""
         self.seen.use(cluster_id)
 
+    def successor(self) -> ClientSession:
+        """A session with a new client id. It continues the request ids, because late replies may still arrive on the same connections."""
+        session = ClientSession(source=self.random, seen=self.seen)
+        session._request_ids = self._request_ids
+        return session
+
     def request_id(self) -> int:
         """A number that no other attempt of this session has."""
         return next(self._request_ids)

@@ -262,3 +262,33 @@ def test_a_retry_does_not_overwrite_a_later_put_of_the_same_key(store, node):
     node.script += [PROBE, refuse(errors.NoLeader("none"))]
     store.put_many([("/a", 1), (b"/a", 2)])
     assert store.get("/a").value == 2
+
+
+def test_a_quorum_loss_stops_the_call_within_one_window_even_with_on_error(make, node):
+    """A node without a leader still serves session reads."""
+
+    def without_leader(request):
+        if request[wire.OP] == "put" or request[wire.CONSISTENCY] == wire.LINEARIZABLE:
+            return node._step(refuse(errors.NoLeader("none")), None, request)
+        return node._step(OK, None, request)
+
+    failed = []
+    with make(node.endpoint, timeout_ms=300) as store:
+        node.script += [without_leader] * 20_000
+        with pytest.raises(errors.Incomplete) as caught:
+            store.put_many(pairs(5 * pipeline.WINDOW_FIRST), on_error=lambda item, _: failed.append(item))
+    assert caught.value.attempted == pipeline.WINDOW_FIRST
+    assert failed == list(pairs(pipeline.WINDOW_FIRST))
+
+
+def test_on_error_continues_after_a_timeout_if_the_cluster_is_available(make, node, monkeypatch):
+    monkeypatch.setattr(pipeline, "WINDOW_FIRST", 1)
+
+    def loses_one_key(request):
+        return node._step(LOST if "/k/0" in request else OK, None, request)
+
+    failed = []
+    with make(node.endpoint, timeout_ms=400) as store:
+        node.script += [loses_one_key] * 99
+        assert store.put_many(pairs(5), on_error=lambda item, error: failed.append((item, type(error)))) == 4
+    assert failed == [(("/k/0", 0), errors.Uncertain)]

@@ -9,6 +9,7 @@ import itertools
 import linecache
 import sys
 import threading
+import traceback
 from contextlib import suppress
 from functools import partial
 
@@ -16,6 +17,7 @@ import pytest
 from fake_node import FakeNode
 
 from danube_raft import MetadataStore, errors
+from danube_raft.wire import limits
 
 LIMIT_S = 60
 
@@ -192,3 +194,27 @@ def test_a_lock_that_ctrl_c_has_kept_from_the_program_is_released(danube_store):
         # Some coroutines never began.
         gc.collect()
         return
+
+
+def test_ctrl_c_in_a_bulk_write_does_not_block_later_writes(node, monkeypatch):
+    """A serial that is never released stops the store's writes as soon as the serial window is full."""
+    monkeypatch.setattr(limits, "SESSION_SERIALS", 2)
+    with MetadataStore(node.endpoint) as store:
+        for at in itertools.count(1, 5):
+            lines = itertools.count(1)
+
+            def handler(lines=lines, at=at):
+                # The lines of the pipeline itself, not the admission before it or the cleanup after it.
+                callers = {frame.f_code.co_qualname for frame, _ in traceback.walk_stack(sys._getframe())}
+                if "Channel.run_pipeline" in callers and next(lines) == at:
+                    raise KeyboardInterrupt
+
+            try:
+                interrupted(
+                    partial(store.put_many, {"/a": 1, "/b": 2}), handler, where="/danube_raft/client/"
+                )
+            except KeyboardInterrupt:
+                assert [store.put(f"/{at}", 1).version for _ in range(3)] == [1, 2, 3]
+            else:
+                assert at > 200, "the pipeline ran fewer lines than expected"
+                return
