@@ -7,6 +7,7 @@ import logging
 import socket
 import ssl
 from collections.abc import Callable
+from time import monotonic
 
 from danube_raft.grpc import limits
 from danube_raft.grpc.exchange import Caller, Serve
@@ -19,6 +20,11 @@ CHECK_S = 1.0
 """How often the port looks at its connections."""
 TURN_BYTES = 1 << 20
 """More than this leaves before the end of the turn, so that the transport can tell when it has enough."""
+INPUT_S = 0.003
+"""After processing the input of one connection for this long, the port leaves the rest to the next event-loop iteration. One read can
+hold thousands of requests, and other clients would wait for all of them."""
+CHUNK_BYTES = 16 << 10
+"""Input that is processed between two checks of that time."""
 LATER_S = 0.1
 """The longest time that the ack of a ping waits for a response to leave with. Keepalive timeouts of clients are seconds."""
 
@@ -36,6 +42,8 @@ class HttpConnection(asyncio.Protocol):
         self._is_due = False
         """Whether `_out` leaves at the end of this turn."""
         self._first = b""
+        self._backlog = b""
+        """Input that waits for the next iteration. The transport reads nothing while there is any."""
         self._speaks: Http1 | Http2 | None = None
         self._began_at = self._moved_at = self._loop.time()
         self._is_paused = False
@@ -62,12 +70,42 @@ class HttpConnection(asyncio.Protocol):
                 return
             self._speaks = self._chosen(data)
             self._first = b""
+        if self._backlog:
+            self._backlog += data
+        else:
+            self._process(self._speaks, data)
+
+    def _process(self, speaks: Http1 | Http2, data: bytes) -> None:
+        """Process input for about `INPUT_S`, and keep the rest as the backlog."""
+        until = monotonic() + INPUT_S
         try:
-            self._speaks.receive(data)
+            speaks.receive(data[:CHUNK_BYTES])
+            for start in range(CHUNK_BYTES, len(data), CHUNK_BYTES):
+                if self._transport.is_closing():
+                    return
+                if monotonic() >= until:
+                    self._backlog = data[start:]
+                    self._transport.pause_reading()
+                    self._loop.call_soon(self._process_backlog)
+                    return
+                speaks.receive(data[start : start + CHUNK_BYTES])
         except ConnectionFault as fault:
-            assert isinstance(self._speaks, Http2)
-            self._speaks.fail(fault)
+            assert isinstance(speaks, Http2)
+            speaks.fail(fault)
             self.close()
+
+    def _process_backlog(self) -> None:
+        data, self._backlog = self._backlog, b""
+        if self._speaks is None or self._transport.is_closing():
+            return
+        try:
+            self._process(self._speaks, data)
+        except Exception:
+            # asyncio does the same if `data_received` fails. Otherwise the connection would stay paused.
+            self.abort()
+            raise
+        if not self._backlog and not self._transport.is_closing():
+            self._transport.resume_reading()
 
     def _chosen(self, data: bytes) -> Http1 | Http2:
         host, *_ = self._transport.get_extra_info("peername") or ("",)

@@ -10,6 +10,8 @@ from http2_client import REQUEST
 
 from danube_raft.grpc import limits
 from danube_raft.grpc import port as port_module
+from danube_raft.grpc.frames import END_HEADERS, END_STREAM, Kind, frame
+from danube_raft.grpc.headers import NO_TABLE, literal
 from danube_raft.grpc.port import GrpcPort
 
 
@@ -103,6 +105,47 @@ async def test_the_ack_of_a_ping_after_a_response_leaves_with_the_next_response_
         assert (DataReceived in await events_until(PingAckReceived)) == has_next_response
         writer.close()
         await port.leave(0)
+
+
+@pytest.mark.parametrize("count", [200, 2_000])
+async def test_a_burst_of_requests_is_served_in_order_and_a_bounded_part_in_each_iteration(
+    monkeypatch, count
+):
+    monkeypatch.setattr(port_module, "INPUT_S", 0)
+    monkeypatch.setattr(port_module, "CHUNK_BYTES", 100)
+    loop, client = asyncio.get_running_loop(), H2Connection()
+    served, iteration, sizes = asyncio.Queue(), [], []
+
+    def end_iteration():
+        sizes.append(len(iteration))
+        iteration.clear()
+
+    def serve(exchange):
+        if not iteration:
+            loop.call_soon(end_iteration)
+        iteration.append(exchange)
+        served.put_nowait(exchange.number)
+
+    client.initiate_connection()
+    client.send_headers(1, REQUEST, end_stream=True)
+    opening = client.data_to_send()
+    block = NO_TABLE + b"".join(literal(*field) for field in REQUEST)
+    numbers = range(3, 2 * count, 2)
+    requests = [frame(Kind.HEADERS, END_HEADERS | END_STREAM, number, block) for number in numbers]
+    with socket.socket() as bound:
+        bound.bind(("127.0.0.1", 0))
+        port = GrpcPort(serve, 10)
+        await port.listen(bound)
+        _, writer = await asyncio.open_connection(*bound.getsockname())
+        async with asyncio.timeout(30):
+            writer.write(opening + b"".join(requests[:-1]))
+            assert [await served.get() for _ in numbers] == [1, *numbers[:-1]]
+            # The connection reads again after its backlog.
+            writer.write(requests[-1])
+            assert await served.get() == numbers[-1]
+        writer.close()
+        await port.leave(0)
+    assert max(sizes) <= 2
 
 
 def closing(exchange):
