@@ -95,7 +95,7 @@ class Rpc(Protocol):
 class GrpcCall:
     """A call whose messages are packed as gRPC does."""
 
-    __slots__ = ("_data", "_decode", "exchange", "on_end", "on_message")
+    __slots__ = ("_data", "_decode", "_is_open", "exchange", "on_end", "on_message")
 
     def __init__(self, exchange: Exchange, decode: Callable[[bytes], Any]) -> None:
         """`decode` makes of the bytes of a message what `on_message` gets. It raises ValueError if they are none."""
@@ -104,6 +104,7 @@ class GrpcCall:
         self.on_end: Callable[[], None] = ignore
         self._data = b""
         self._decode = decode
+        self._is_open = False
         exchange.on_data = self._receive
         exchange.on_end = self._end
 
@@ -144,10 +145,12 @@ class GrpcCall:
         self.on_end()
 
     def open(self) -> None:
+        self._is_open = True
         self.exchange.begin(200, _FIELDS)
 
     def send(self, message: bytes) -> None:
-        self.open()
+        if not self._is_open:
+            self.open()
         self.exchange.write(_HEAD.pack(0, len(message)) + message)
 
     def finish(self, message: bytes | None = None, status: Status = Status.OK, text: str = "") -> None:

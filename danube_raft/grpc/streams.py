@@ -85,19 +85,18 @@ class Stream(Exchange):
             self._connection.write(frame(Kind.HEADERS, END_HEADERS, self.number, block))
 
     def write(self, data: bytes) -> None:
-        if data and not self.is_over:
-            if (
-                self._connection.unsent > limits.UNSENT_BYTES
-                and self._waiting + len(data) > limits.FRAME_BYTES
-            ):
-                self._connection.shed(self)
-                return
-            if self._queue is None:
-                self._queue = deque()
-            self._queue.append(data)
-            self._waiting += len(data)
-            self._connection.unsent += len(data)
-            self.send()
+        connection, size = self._connection, len(data)
+        if not size or self.is_over:
+            return
+        if connection.unsent > limits.UNSENT_BYTES and self._waiting + size > limits.FRAME_BYTES:
+            connection.shed(self)
+            return
+        if self._queue is None:
+            self._queue = deque()
+        self._queue.append(data)
+        self._waiting += size
+        connection.unsent += size
+        self.send()
 
     def finish(self, trailers: Fields | None = None) -> None:
         if trailers is None:
@@ -150,23 +149,23 @@ class Stream(Exchange):
         """Send what the windows allow, and the end after everything else."""
         connection, queue = self._connection, self._queue
         while queue:
-            room = min(connection.window, self.window, connection.frame_bytes)
-            if room <= 0 or connection.is_paused:
+            if connection.window <= 0 or self.window <= 0 or connection.is_paused:
                 connection.block(self)
                 return
             data = queue.popleft()
-            if len(data) > room:
+            size = len(data)
+            if size > connection.window or size > self.window or size > connection.frame_bytes:
+                size = min(connection.window, self.window, connection.frame_bytes)
                 # A copy of the rest for each frame would take seconds for a large answer.
                 data = memoryview(data)
-                queue.appendleft(data[room:])
-                data = data[:room]
-            size = len(data)
+                queue.appendleft(data[size:])
+                data = data[:size]
             connection.window -= size
             self.window -= size
             self._waiting -= size
             connection.unsent -= size
             connection.has_sent = connection.has_moved = True
-            connection.write(frame(Kind.DATA, 0, self.number, data))
+            connection.write(HEAD.pack(size << 8 | _DATA, 0, self.number) + data)
         if self._ending is not None:
             connection.write(self._ending)
             connection.remove(self)

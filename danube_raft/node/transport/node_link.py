@@ -16,10 +16,11 @@ import asyncio
 import itertools
 import logging
 from collections import defaultdict
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Container, Iterator
 from time import monotonic
 from typing import Any, Final
 
+import msgpack
 import zmq
 from zmq.utils.monitor import recv_monitor_message
 
@@ -30,7 +31,7 @@ from danube_raft.node.transport.authenticator import prove
 from danube_raft.node.transport.batch_window import BatchWindow
 from danube_raft.node.transport.local_edge import open_context
 from danube_raft.wire import codec
-from danube_raft.wire.client import R_RESULT, TIMEOUT_MS, VERSION
+from danube_raft.wire.client import R_REQUEST_ID, R_RESULT, R_STATUS, TIMEOUT_MS, VERSION
 from danube_raft.wire.keys import CLIENT_PORT, NodeKeys
 from danube_raft.wire.limits import FRAME_BYTES, FRAME_REQUESTS, REQUEST_MS, WATCH_SILENCE_MS
 from danube_raft.wire.operations import POLLS
@@ -40,6 +41,10 @@ Reply = tuple[Any, ...]
 Done = Callable[[Reply], None]
 
 _MORE, _NOBLOCK = int(zmq.SNDMORE), int(zmq.NOBLOCK)
+_HEAD_BYTES: Final = 2
+"""A watch's reply has fewer than 16 fields and a version below 128, so each takes one byte."""
+_ID_BYTES: Final = {**dict.fromkeys(range(0x80), 1), 0xCC: 2, 0xCD: 3, 0xCE: 5, 0xCF: 9}
+"""The size of an unsigned integer in MessagePack, by its first byte."""
 WAITING_MAX = 100_000
 """Requests without a response, whether they were sent or not."""
 QUEUE_BYTES = 128 << 20
@@ -83,6 +88,40 @@ def _frames(requests: list[bytes]) -> Iterator[list[bytes]]:
         size += len(request)
     if frame:
         yield frame
+
+
+def _replies(body: bytes, watches: Container[int]) -> Iterator[Reply]:
+    """Yield the replies in a message of the node, and decode a frame only once for all `watches` that get it.
+
+    Those replies are adjacent and differ only in the request ID:
+
+        array header, version | request ID | status, cluster ID, node ID, term, revision, result
+        ------- head --------                ----------------------- tail ----------------------
+
+    MessagePack is self-delimiting, so the same head, an integer and the same tail are one complete reply with the same contents.
+    Such replies share their immutable result, which makes comparing their events cheap.
+    """
+    unpacker = msgpack.Unpacker(use_list=False, max_ext_len=0, max_buffer_size=max(len(body), 1))
+    unpacker.feed(body)
+    end, total = 0, len(body)
+    while end < total:
+        reply = unpacker.unpack()
+        start, end = end, unpacker.tell()
+        yield reply
+        if end == total or reply[R_REQUEST_ID] not in watches:
+            continue
+        id_at = start + _HEAD_BYTES
+        head, tail = body[start:id_at], body[id_at + _ID_BYTES[body[id_at]] : end]
+        before, after = reply[:R_REQUEST_ID], reply[R_STATUS:]
+        while body.startswith(head, end):
+            id_at = end + _HEAD_BYTES
+            tail_at = id_at + _ID_BYTES[body[id_at]]
+            if not body.startswith(tail, tail_at):
+                break
+            end = tail_at + len(tail)
+            number = body[id_at] if tail_at == id_at + 1 else int.from_bytes(body[id_at + 1 : tail_at])
+            yield (*before, number, *after)
+        unpacker.read_bytes(end - unpacker.tell())
 
 
 class NodeLink:
@@ -316,7 +355,7 @@ class NodeLink:
 
     def _take(self, body: bytes) -> None:
         first = self._first
-        for reply in codec.unpack_stream(body):
+        for reply in _replies(body, self._watches):
             _, number, _, first.cluster_id, first.node_id, first.term, revision = reply[:R_RESULT]
             if revision > first.revision:  # noqa: PLR1730 -- without a call
                 first.revision = revision

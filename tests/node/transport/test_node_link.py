@@ -1,6 +1,7 @@
 """The etcd port's queue to its node: its limits, and what a node gets after an outage."""
 
 import asyncio
+import random
 from time import monotonic
 
 import pytest
@@ -9,7 +10,7 @@ import zmq.asyncio
 from danube_raft.config import Config
 from danube_raft.node.transport import node_link
 from danube_raft.wire import codec
-from danube_raft.wire.client import ARGS, TIMEOUT_MS
+from danube_raft.wire.client import ARGS, FRAME_EVENTS, FRAME_PROGRESS, R_RESULT, TIMEOUT_MS, VERSION
 
 
 class AbsentNode:
@@ -91,3 +92,36 @@ async def test_more_frames_than_the_socket_holds_all_arrive_in_order(address, mo
         for key in keys:
             node.ask(key, bytes(10_000))
         assert [request[ARGS] for request in await node.start(len(keys))] == keys
+
+
+IDS = (0, 1, 127, 128, 255, 256, 65_535, 65_536, 2**32 - 1, 2**32, 2**63)
+
+
+def packed(number, revision, *result):
+    return codec.pack((VERSION, number, 0, 7, 1, 2, revision, *result))
+
+
+def frame(value):
+    return FRAME_EVENTS, ((0, ("key", value, 5, 5, 1, 0, 0), None),), 5, False
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_the_replies_equal_those_of_the_plain_decoder(seed):
+    rng = random.Random(seed)
+    results = [frame(b""), frame(b"a"), frame(b"b"), frame(packed(1, 5)), frame(bytes(70_000))]
+    results += [(), (FRAME_PROGRESS, 5), (FRAME_PROGRESS, 5, 0), ({"role": "leader"},)]
+    for _ in range(100):
+        parts = []
+        for _ in range(rng.randrange(8)):
+            revision, result = rng.choice((5, 300)), rng.choice(results)
+            parts += [packed(rng.choice(IDS), revision, *result) for _ in range(rng.randint(1, 4))]
+        body = b"".join(parts)
+        assert list(node_link._replies(body, rng.sample(IDS, 8))) == list(codec.unpack_stream(body))
+
+
+@pytest.mark.parametrize("count", [30, 300])
+def test_a_frame_is_decoded_once_for_any_number_of_watches(count):
+    body = b"".join(packed(number, 5, *frame(value)) for value in (b"a", b"b") for number in range(count))
+    found = list(node_link._replies(body, range(count)))
+    assert len(found) == 2 * count
+    assert len({id(reply[R_RESULT + 1]) for reply in found}) == 2

@@ -196,9 +196,10 @@ class RangeWatch:
             self._finish_start()
         if reply[R_STATUS]:
             self._forget()
-        if self._needs_new_login(reply):
-            self._stream.end_for_login(refusal_of(reply).text)
-        elif self.is_created:
+            if self._needs_new_login(reply):
+                self._stream.end_for_login(refusal_of(reply).text)
+                return
+        if self.is_created:
             self._process(reply)
         elif reply[R_STATUS] in DENIALS and not self._early and not self._has_caught_up:
             self._catch_up()
@@ -224,7 +225,7 @@ class RangeWatch:
         elif reply[R_RESULT] == FRAME_PROGRESS:
             self._take_mark(reply[R_REVISION], *reply[R_RESULT + 1 :])
         else:
-            self._take_events(*reply[R_RESULT + 1 :])
+            self._take_events(reply[R_RESULT + 1], reply[R_RESULT + 2], reply[R_RESULT + 3])
 
     def _take_mark(self, store_revision: int, revision: int, compacted: int = 0) -> None:
         if not self._opened_at:
@@ -257,11 +258,12 @@ class RangeWatch:
 
     def _send(self, revision: int) -> None:
         """Send the events up to this revision, which must be complete."""
-        count = bisect_right(self._events, revision, key=revision_of)
-        if not count:
+        events, self._events = self._events, []
+        if events and revision_of(events[-1]) > revision:
+            count = bisect_right(events, revision, key=revision_of)
+            events, self._events = events[:count], events[count:]
+        if not events:
             return
-        events = self._events[:count]
-        del self._events[:count]
         self.floor, self.is_idle = revision, False
         # Watches that were opened at different times share their events, unless these include the oldest revision.
         bare = self._oldest if self._oldest >= revision_of(events[0]) else 0
