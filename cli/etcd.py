@@ -16,11 +16,12 @@ from . import counters
 from .exit_codes import FAILED
 from .kv import read_stdin
 from .options import Settings, duration_ms, plain_option, time_option, with_settings
-from .output import Format, fail, heading, printable, show, shown_key
+from .output import Format, fail, heading, printable, resumable, show, shown_key
 from .progress import ProgressBar
 
 if TYPE_CHECKING:
     from danube_raft.client.store import MetadataStore
+    from danube_raft.errors import DanubeRaftError
 
     from .listing import Export
     from .revision_order import KeyChange
@@ -84,7 +85,7 @@ def import_(
         found = listing.read(data, file, empty_values)
         entries = [entry for entry in found.entries.values() if ttl_ms or not entry.lease]
         progress.begin("importing", len(entries), "keys")
-        with settings.store() as store:
+        with settings.store() as store, resumable("import"):
             _write(store, entries, ttl_ms or 0, progress)
         if found.counters:
             progress.begin("bringing the counters up to date")
@@ -143,9 +144,11 @@ def _write(store: MetadataStore, entries: list[KeyChange], ttl_ms: int, progress
     def count(*_: object) -> None:
         progress.done += 1
 
-    store.put_many(
-        ((key_of(entry.key), entry.value) for entry in entries if not rank(entry)), on_result=count
-    )
+    def stop(_: object, error: DanubeRaftError) -> NoReturn:
+        raise error
+
+    unordered = ((key_of(entry.key), entry.value) for entry in entries if not rank(entry))
+    store.put_many(unordered, on_result=count, on_error=stop)
     leases: dict[int, int] = {}
     renewed_at = time.monotonic()
     for batch in batches(replay(filter(rank, entries))):

@@ -11,8 +11,8 @@ import codecs
 import io
 import shlex
 import sys
-from collections.abc import Iterable, Sequence
-from contextlib import suppress
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from enum import Enum
 from typing import TYPE_CHECKING, Any, NoReturn
 
@@ -118,6 +118,22 @@ def line(text: str) -> None:
 def warn(text: str) -> None:
     """Print a warning as one line on stderr."""
     print(f"warning: {printable(text)}", file=sys.stderr, flush=True)
+
+
+@contextmanager
+def resumable(command: str) -> Iterator[None]:
+    """Warn if an error or Ctrl-C stops a command that writes many keys and can be run again."""
+    from danube_raft.errors import DanubeRaftError
+
+    text = f"the {command} is incomplete, and some keys may have been written"
+    try:
+        yield
+    except KeyboardInterrupt:
+        warn(f"{text}; run the same command again to continue")
+        raise
+    except DanubeRaftError:
+        warn(f"{text}; fix the error below, then run the same command again")
+        raise
 
 
 def fail(text: str, code: int) -> NoReturn:

@@ -311,6 +311,8 @@ class Incomplete(Uncertain):
         failed = (
             f", of which {len(failures)} failed (the first at index {failures[0][0]})" if failures else ""
         )
-        error = cls(f"the bulk write stopped after {attempted} items{failed}: {cause.message}")
+        error = cls(
+            f"the bulk write stopped after {attempted} item{'s' * (attempted != 1)}{failed}: {cause.message}"
+        )
         error.attempted, error.failures = attempted, failures
         return error

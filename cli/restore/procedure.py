@@ -10,14 +10,13 @@ from typing import NamedTuple
 
 import typer
 
-from danube_raft.errors import DanubeRaftError
 from danube_raft.kv.collector import collector_paused
 from danube_raft.wire.byte_key import bytes_of
 
 from .. import counters
 from ..exit_codes import FAILED
 from ..options import Settings
-from ..output import Format, fail, line, show_json, shown_key, warn
+from ..output import Format, fail, line, resumable, show_json, shown_key, warn
 from ..past_state import Backup, explained_revision
 from ..progress import ProgressBar
 from . import preview
@@ -137,14 +136,7 @@ def _write(settings: Settings, scope: Scope, source: RestoreSource, plan: Plan, 
         source.checkpoint.save(source.versions)
     before = scope.store.revision(consistency="linearizable")
     print(f"the revision before this run is {before}", file=sys.stderr)
-    try:
-        with ProgressBar("restoring", len(plan.changes), "keys") as progress:
-            write(scope, plan, result, progress.reach)
-            progress.begin("advancing counters")
-            counters.advance(settings, plan.counters)
-    except (DanubeRaftError, KeyboardInterrupt):
-        warn(
-            f"the restore stopped after at least {sum(result.done.values()):,} of {len(plan.changes):,} keys; run the same command again to "
-            "continue"
-        )
-        raise
+    with resumable("restore"), ProgressBar("restoring", len(plan.changes), "keys") as progress:
+        write(scope, plan, result, progress.reach)
+        progress.begin("advancing counters")
+        counters.advance(settings, plan.counters)

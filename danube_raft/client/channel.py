@@ -23,6 +23,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Iterable
+from types import CoroutineType
 from typing import Any, Protocol, TypeAlias, TypeVar
 from weakref import WeakValueDictionary, finalize
 
@@ -36,7 +37,7 @@ from danube_raft.client.multiplexer import Flight, Multiplexer
 from danube_raft.client.pipeline import Pipeline
 from danube_raft.client.poller import has_greenlets, new_poller
 from danube_raft.client.session import ClientSession
-from danube_raft.errors import DanubeRaftError, Overloaded, Rejected, Uncertain
+from danube_raft.errors import DanubeRaftError, InvalidArgument, Overloaded, Rejected, Uncertain
 from danube_raft.wire import codec, limits
 from danube_raft.wire.client import needs_serial, unpack_replies
 
@@ -68,8 +69,13 @@ def each_of(items: Items[T]) -> Items[T]:
 
 
 def notify(callback: Callable[..., object], *args: Any) -> None:
-    """Call a function of the application."""
-    callback(*args)
+    """Call a function of the application. Raises InvalidArgument for a coroutine function, whose body would never run."""
+    result = callback(*args)
+    if isinstance(result, CoroutineType):
+        result.close()
+        raise InvalidArgument(
+            "a callback of MetadataStore must not be async: use a plain function, or AsyncMetadataStore"
+        )
 
 
 class Channel:

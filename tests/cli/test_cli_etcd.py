@@ -176,3 +176,15 @@ def test_another_file_is_refused_as_a_whole(run, tmp_path, text):
     (tmp_path / "file").write_text(text)
     done = run("import", str(tmp_path / "file"))
     assert (done.code, done.out, done.err.count("\n")) == (2, "", 1)
+
+
+def test_a_rejected_import_reports_the_rejection_and_is_not_uncertain(tell, tmp_path, monkeypatch):
+    monkeypatch.setattr("danube_raft_cli.listing.refusal", lambda *_: None)
+    file = tmp_path / "etcd.json"
+    file.write_text(json.dumps({"kvs": [kv(b"/rejected/large", bytes(1_600_000))]}))
+    done = tell("import", str(file))
+    assert (done.code, "RequestTooLarge" in done.err, "the import is incomplete" in done.err) == (
+        1,
+        True,
+        True,
+    )

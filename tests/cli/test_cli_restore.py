@@ -198,7 +198,8 @@ def test_an_interrupted_restore_continues_after_its_revision_is_compacted(
         patch.setattr(procedure, "write", lambda scope, plan, result, _: write(scope, plan, result, fail))
         done = run(*command)
     assert (done.code, store.count("/k/")) == (4, 128)
-    assert "stopped after at least 1 of 500 keys; run the same command again" in done.err
+    assert "the restore is incomplete" in done.err
+    assert "run the same command again" in done.err
     store.compact(store.revision())
     (checkpoint,) = checkpoints.iterdir()
     assert stat.S_IMODE(checkpoint.stat().st_mode) == 0o600

@@ -292,3 +292,11 @@ def test_on_error_continues_after_a_timeout_if_the_cluster_is_available(make, no
         node.script += [loses_one_key] * 99
         assert store.put_many(pairs(5), on_error=lambda item, error: failed.append((item, type(error)))) == 4
     assert failed == [(("/k/0", 0), errors.Uncertain)]
+
+
+def test_the_synchronous_store_rejects_an_async_callback(danube_store):
+    async def on_error(item, error):
+        pass
+
+    with pytest.raises(errors.InvalidArgument, match="must not be async"):
+        danube_store.put_many({"/a": {1}}, on_error=on_error)
