@@ -3,6 +3,7 @@
     scripts/bench                          nodes that hold much data, against targets
     scripts/bench big-delete               3.4 million keys are deleted at once, beside other clients
     scripts/bench broker-day               ten brokers for some minutes, while some of them and of the nodes are killed
+    scripts/bench bulk                     a million keys through put_many and get_many
     scripts/bench danube                   ten brokers of Danube, and then more and more of them until something is late
     scripts/bench exactly-once             clients that count together, while leaders are killed
     scripts/bench mirror                   a mirror of 100,000 keys beside `get`
@@ -34,6 +35,7 @@ from tests.process.bench.alone import ALONE
 from tests.process.bench.big_delete import big_delete
 from tests.process.bench.broker_day import broker_day
 from tests.process.bench.broker_mix import danube
+from tests.process.bench.bulk import bulk
 from tests.process.bench.danube import Danube
 from tests.process.bench.etcd import Etcd
 from tests.process.bench.exactly_once import exactly_once
@@ -51,6 +53,7 @@ COMPARED = (*comparison.CASES, *ALONE)
 PROMISES: dict[str, Callable[[Path, Scale], Iterator[Measure | str]]] = {
     "big-delete": big_delete,
     "broker-day": broker_day,
+    "bulk": bulk,
     "danube": danube,
     "exactly-once": exactly_once,
     "mirror": mirror,
