@@ -127,8 +127,10 @@ func run(request func(client, number int)) figures {
 
 // watch runs puts beside watchers, and fails unless the watchers receive one event each for every put.
 func watch() figures {
+	now, err := instance(0).Get(ctx, key(0))
+	check(err)
 	for number := range load.Watchers {
-		responses := instance(number).Watch(ctx, prefix, clientv3.WithPrefix(), clientv3.WithCreatedNotify())
+		responses := instance(number).Watch(ctx, prefix, clientv3.WithPrefix(), clientv3.WithCreatedNotify(), clientv3.WithRev(now.Header.Revision+1))
 		<-responses
 		go func() {
 			for response := range responses {
