@@ -69,7 +69,7 @@ def bench(
         typer.Option("--keep", help="Leave the keys for the next run with --keep, which overwrites them."),
     ] = False,
 ) -> None:
-    """Measure the server capacity of a cluster: throughput, latency and CPU time.
+    """Measure the server capacity of a cluster.
 
     The load generator encodes its requests in advance and batches those of many clients. An application that uses a client
     library reaches less, so do not compare these figures with a benchmark of another store's client.

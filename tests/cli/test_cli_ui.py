@@ -254,18 +254,18 @@ def test_a_value_whose_write_was_compacted_can_be_restored(answers, store):
 
 def test_a_restore_keeps_a_live_lease_and_does_not_revive_an_expired_one(answers, store):
     lease = store.lease_grant(60_000)
-    change = {"key": "/ui/a", "at": str(store.put("/ui/a", b"1", lease=lease).revision)}
-    answers.restore(change | {"revision": str(store.put("/ui/a", b"2", lease=lease).revision)})
-    assert (store.get("/ui/a").raw, store.get("/ui/a").lease) == (b"1", lease)
-    store.delete("/ui/a")
+    change = {"key": "/ui/leased", "at": str(store.put("/ui/leased", b"1", lease=lease).revision)}
+    answers.restore(change | {"revision": str(store.put("/ui/leased", b"2", lease=lease).revision)})
+    assert (store.get("/ui/leased").raw, store.get("/ui/leased").lease) == (b"1", lease)
+    store.delete("/ui/leased")
     answers.restore(change)
-    assert store.get("/ui/a").lease == lease
+    assert store.get("/ui/leased").lease == lease
     store.lease_revoke(lease)
     with pytest.raises(DanubeRaftError, match="has expired or was revoked"):
         answers.restore(change)
-    assert store.get("/ui/a") is None
-    answers.restore(change | {"revision": str(store.put("/ui/a", b"3").revision)})
-    assert (store.get("/ui/a").raw, store.get("/ui/a").lease) == (b"1", 0)
+    assert store.get("/ui/leased") is None
+    answers.restore(change | {"revision": str(store.put("/ui/leased", b"3").revision)})
+    assert (store.get("/ui/leased").raw, store.get("/ui/leased").lease) == (b"1", 0)
 
 
 def test_a_restore_does_not_queue_a_released_lock_again(answers, store):

@@ -21,7 +21,7 @@ from danube_raft.node.etcd.records import (
     span_of,
     unsigned,
 )
-from danube_raft.node.etcd.service import PATIENT, Ask, Plan
+from danube_raft.node.etcd.service import PATIENT, Ask, Plan, require_admin
 from danube_raft.node.transport.node_link import Reply
 from danube_raft.wire.arguments import CORRUPT_ALARM
 from danube_raft.wire.byte_key import bytes_of, key_of, prefix_end
@@ -221,11 +221,9 @@ def compact(request: Any) -> Plan:
     """Serve Compact. etcd still reads and watches the revision itself. Here a watch starts after it, so the node keeps one more."""
     # The status comes from this node, which may lag. After a linearizable read, it has every revision that the client has seen.
     yield Ask(*READ_NOTHING, LINEARIZABLE)
+    yield from require_admin()
     reply = yield Ask("status")
     status = reply[RESULT]
-    if "compaction_revision" not in status:
-        # Only an admin sees that field, and only an admin may compact.
-        raise refused(Status.PERMISSION_DENIED, "permission denied")
     if any(kind == CORRUPT_ALARM for _, kind in status["alarms"]):
         raise refused(Status.DATA_LOSS, "corrupt cluster")
     compacted = status["compaction_revision"]

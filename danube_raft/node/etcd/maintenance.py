@@ -30,7 +30,7 @@ EMPTY_HASH: Final = 1
 def _full_status() -> Generator[Ask, Reply, Reply]:
     """The node's status with the fields that only admins get from it. etcd shows the size of the store to every user."""
     reply = yield Ask("status")
-    return reply if "compaction_revision" in reply[R_RESULT] else (yield Ask("status", user=NODE))
+    return reply if "state_bytes" in reply[R_RESULT] else (yield Ask("status", user=NODE))
 
 
 def _require_root() -> Generator[Ask, Reply, None]:

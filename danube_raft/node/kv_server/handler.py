@@ -317,10 +317,14 @@ class KvServer(Handler):
             for entry in message.entries:
                 if entry.index <= self._begun_index:
                     continue
+                before_bytes = replica.machine.history.state_bytes
                 try:
                     self.writes.apply(entry, now)
                     for service in tuple(replica.listeners):
                         service.applied(entry, now)
+                    if replica.machine.history.state_bytes < before_bytes:
+                        for service in self._services:
+                            service.state_shrunk(before_bytes, now)
                 except Exception as error:
                     error.add_note(f"while applying entry {entry.index} of term {entry.term}; the node stops")
                     raise

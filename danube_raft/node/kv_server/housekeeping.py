@@ -41,6 +41,7 @@ class Housekeeping(Service):
         """When the expiry that is in flight counts as lost; 0: none is."""
         self._compactions = Pace()
         self._memory = MemoryRelease()
+        self._is_release_due = False
 
     @property
     def _leads(self) -> bool:
@@ -48,23 +49,28 @@ class Housekeeping(Service):
 
     def state_replaced(self, now: int) -> None:
         self._time_base_ms, self._time_at_ms = self._replica.machine.cluster_ms, now
-        self.listen(True)
+
+    def state_shrunk(self, before_bytes: int, now: int) -> None:
+        self._is_release_due = self._memory.is_due(self._replica.machine, before_bytes)
+        if self._is_release_due:
+            self.wake(now + DUE_MS)
 
     def role_changed(self, now: int) -> None:  # noqa: ARG002
         role = self._replica.role
         self._time_base_ms, self._time_at_ms = role.time_base_ms, role.time_at_ms
         self._expiry_lost_at = self._check_at = 0
         self._compactions = Pace()
+        self.listen(self._leads)
         self.wake()
 
     def applied(self, entry: Entry, now: int) -> None:
         """See Service. The stamp of the entry corrects the estimate of cluster time. What the entry makes due can wait a moment."""
         self._time_base_ms, self._time_at_ms = entry.stamp_ms, now
-        if self._memory.is_due(self._replica.machine) or self._leads:
-            self.wake(now + DUE_MS)
+        self.wake(now + DUE_MS)
 
     def turn(self, now: int) -> None:
-        if self._memory.is_due(self._replica.machine):
+        if self._is_release_due:
+            self._is_release_due = False
             self._memory.release(self._replica.machine)
         if not self._leads:
             return

@@ -34,19 +34,18 @@ class Shrinkage:
     def __init__(self, min_bytes: int) -> None:
         self._min_bytes = min_bytes
         self._peak_bytes = 0
-        self._has_shrunk = False
+        self.has_shrunk = False
+        """Whether the state has shrunk at any time since the last reset."""
 
-    def reset(self, state_bytes: int) -> None:
-        """Forget the peak, and continue from this size."""
-        self._peak_bytes, self._has_shrunk = state_bytes, False
+    def reset(self) -> None:
+        """Forget the peak."""
+        self._peak_bytes, self.has_shrunk = 0, False
 
-    def observe(self, state_bytes: int) -> bool:
-        """Record the current size. Returns whether the state has shrunk at any time since the last reset."""
-        if state_bytes >= self._peak_bytes:
-            self._peak_bytes = state_bytes
-        elif state_bytes * FACTOR <= self._peak_bytes and self._peak_bytes - state_bytes >= self._min_bytes:
-            self._has_shrunk = True
-        return self._has_shrunk
+    def observe(self, before_bytes: int, after_bytes: int) -> None:
+        """Record a decrease of the size. Every peak precedes a decrease."""
+        self._peak_bytes = max(self._peak_bytes, before_bytes)
+        if after_bytes * FACTOR <= self._peak_bytes and self._peak_bytes - after_bytes >= self._min_bytes:
+            self.has_shrunk = True
 
 
 class MemoryRelease:
@@ -55,13 +54,14 @@ class MemoryRelease:
     def __init__(self) -> None:
         self._shrinkage = Shrinkage(MIN_BYTES)
 
-    def is_due(self, machine: Machine) -> bool:
-        """Whether to call `release`. Call this after each applied entry, so that it sees the peak size."""
-        return self._shrinkage.observe(machine.history.state_bytes) and machine.state_bytes <= MAX_BYTES
+    def is_due(self, machine: Machine, before_bytes: int) -> bool:
+        """Whether to call `release`. Call this after each compaction, with the previous size of the history."""
+        self._shrinkage.observe(before_bytes, machine.history.state_bytes)
+        return self._shrinkage.has_shrunk and machine.state_bytes <= MAX_BYTES
 
     def release(self, machine: Machine) -> None:
         """Release the memory that `machine` no longer uses."""
-        self._shrinkage.reset(machine.history.state_bytes)
+        self._shrinkage.reset()
         machine.history.shrink_tables()
         machine.sessions.reallocate()
         if _malloc_trim is not None:

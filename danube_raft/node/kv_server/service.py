@@ -90,6 +90,9 @@ class Service:
         """An entry was applied, and this service listens."""
         self.wake()
 
+    def state_shrunk(self, before_bytes: int, now: int) -> None:
+        """An entry has compacted the history, whose size was `before_bytes`."""
+
     def state_replaced(self, now: int) -> None:
         """A snapshot has replaced the state in the replica."""
 

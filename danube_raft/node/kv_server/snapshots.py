@@ -45,7 +45,7 @@ from danube_raft.node.kv_server.snapshot_files import SnapshotFiles
 from danube_raft.storage.snapshot_file import SnapshotMeta
 from danube_raft.wire import codec, local
 from danube_raft.wire.client import ARGS
-from danube_raft.wire.entry import Entry, unpack_configuration
+from danube_raft.wire.entry import unpack_configuration
 from danube_raft.wire.local import Applied, Chain, GetChain, SnapshotDone, SnapshotUnusable
 
 SNAPSHOT_CHILD = b"dr-snapshot"
@@ -195,13 +195,13 @@ class SnapshotService(Service):
             self._replica.send(_done(meta, machine.cluster_ms, machine.configuration))
         machine = self._replica.machine
         self._replica.send(Applied(machine.applied_index, machine.feature_level))
-        self._shrinkage.reset(machine.history.state_bytes)
-        self.listen(True)
+        self._shrinkage.reset()
         self.wake()
 
-    def applied(self, entry: Entry, now: int) -> None:  # noqa: ARG002
+    def state_shrunk(self, before_bytes: int, now: int) -> None:  # noqa: ARG002
         """See Service: wake up when the state has shrunk enough for a snapshot."""
-        if self._has_shrunk:
+        self._shrinkage.observe(before_bytes, self._replica.machine.history.state_bytes)
+        if self._shrinkage.has_shrunk:
             self.wake(self._backoff_ends)
 
     # ---------------------------------------------------------------- requests
@@ -264,7 +264,7 @@ class SnapshotService(Service):
         machine = self._replica.machine
         if self._full and now >= self._backoff_ends:
             self._since_bytes = self._replica.applied_bytes
-            self._shrinkage.reset(machine.history.state_bytes)
+            self._shrinkage.reset()
             self._last_due_at = now
             self._due_at = min(self._due_at, now + self._wait_ms(machine))
         if now < self._due_at:
@@ -292,11 +292,7 @@ class SnapshotService(Service):
 
     @property
     def _full(self) -> bool:
-        return self._replica.applied_bytes >= self._full_at or self._has_shrunk
-
-    @property
-    def _has_shrunk(self) -> bool:
-        return self._shrinkage.observe(self._replica.machine.history.state_bytes)
+        return self._replica.applied_bytes >= self._full_at or self._shrinkage.has_shrunk
 
     def _wait_ms(self, machine: Machine) -> int:
         """How long the members before this node need for their snapshots."""
