@@ -248,7 +248,13 @@ async def test_a_node_that_lags_catches_up_before_it_calls_a_compaction_too_earl
     while not call.client.answer(call.number)[3]:
         op, _, done = call.link.asked[-1]
         revision = 9 if op == "range" else revision
-        done((*reply()[:-1], revision, {"compaction_revision": 0, "alarms": (), "feature_level": 3}))
+        done(
+            (
+                *reply()[:-1],
+                revision,
+                {"compaction_revision": 0, "alarms": (), "feature_level": 3, "admin": True},
+            )
+        )
         call.client.step()
     assert call.link.asked[-1][:2] == ("compact", (8, True))
 
