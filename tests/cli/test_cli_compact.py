@@ -1,7 +1,14 @@
 """compact: old revisions go, keys stay, and no node is kept from its work for long."""
 
+import pytest
+
 from danube_raft import MetadataStore
 from danube_raft_cli import compact
+
+
+@pytest.fixture
+def live(undisturbed):
+    return undisturbed
 
 
 def test_the_past_goes_and_the_present_stays(live, tell, monkeypatch):

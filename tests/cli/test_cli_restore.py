@@ -22,6 +22,11 @@ from danube_raft_cli.restore import procedure
 PREFIXES = count()
 
 
+@pytest.fixture
+def live(undisturbed):
+    return undisturbed
+
+
 @pytest.fixture(autouse=True)
 def checkpoints(tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
@@ -31,7 +36,6 @@ def checkpoints(tmp_path, monkeypatch):
 @pytest.fixture
 def store(live):
     with MetadataStore(live.endpoint, raw=True) as store:
-        at_newest_level(store)
         yield store
 
 
@@ -139,7 +143,7 @@ def test_a_key_that_changed_after_the_preview_is_kept(tell, store, p, monkeypatc
 
 
 def test_leases_and_locks_are_not_revived(tell, store, p, monkeypatch):
-    alive, expired, expiring = (store.lease_grant(60_000) for _ in range(3))
+    alive, expired, expiring = (store.lease_grant(3_600_000) for _ in range(3))
     for name, lease in (("alive", alive), ("expired", expired), ("expiring", expiring), ("taken", expired)):
         store.put(p + name, b"old", lease=lease)
     store.try_lock(p + "released", alive, value=b"")
@@ -244,13 +248,13 @@ def test_any_retained_revision_can_be_restored(tell, store, p, seed):
 
 def test_a_backup_restores_keys_and_advances_counters_in_another_cluster(tell, store, p, other, tmp_path):
     revision, before = damage(store, p)
-    lease = store.lease_grant(60_000)
+    lease = store.lease_grant(3_600_000)
     store.put(p + "leased", b"1", lease=lease)
     store.allocate_monotonic_id("restored", 41)
     backup, damaged = str(tmp_path / "backup.snap"), state(store, p)
     assert tell("snapshot", "save", backup).code == 0
     endpoint, target = other
-    target.lease_grant(60_000, lease=lease)
+    target.lease_grant(3_600_000, lease=lease)
     done = tell("restore", p, "--from", backup, "-y", "--endpoints", endpoint)
     assert "another cluster" in done.err
     assert state(target, p) == {key: found for key, found in damaged.items() if not found[1]}
