@@ -51,7 +51,7 @@ export async function lookAtLocks() {
       ["In the queue since", "short", lock => moment(lock.created_at_ms)],
       ["Lease ends in", "number", lock => lock.lease && time(lock.left_ms)],
       ["Waiters", "wide", waiters],
-    ], locks, "Nobody holds a lock."), !is_all && remark("warning", "The store has too many locks or keys with a lease: some locks may be missing here."));
+    ], locks, "No lock is held."), !is_all && remark("warning", "The store has too many locks or keys with a lease: some locks may be missing here."));
   } catch (error) {
     fill($("held"), failure(error));
   }
@@ -92,7 +92,7 @@ export function follow(id) {
     events.length = Math.min(events.length, EVENTS_MAX);
     if (!batch.is_connected) state("warning", "No node serves this now. It goes on as soon as one does.");
     else state("", `${plural(total, "change")} so far` + (total > EVENTS_MAX ? "; only some of the latest are listed." : "."));
-    // Somebody at the keyboard must be able to reach a link.
+    // A keyboard user must be able to reach a link.
     if (events.length && $("pause").ariaPressed !== "true" && !$("events").contains(document.activeElement)) show();
   };
   $("pause").onclick = () => {

@@ -20,7 +20,7 @@ export function fill(element, ...children) {
   build(element, {}, children);
 }
 
-// For what is refreshed by itself: the keyboard keeps its place, and text that somebody is selecting stays.
+// For content that refreshes automatically: the keyboard keeps its place, and text that somebody is selecting stays.
 export function refill(element, ...children) {
   const selection = getSelection();
   if (!selection.isCollapsed && element.contains(selection.anchorNode)) return;

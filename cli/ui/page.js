@@ -50,7 +50,7 @@ function route() {
 
 const lookAtView = async () => ({load: lookAtLoad, locks: lookAtLocks})[place().view]?.();
 
-// A page that nobody sees costs the nodes nothing.
+// A hidden tab puts no load on the nodes.
 async function again(look) {
   try {
     if (!document.hidden) await look();

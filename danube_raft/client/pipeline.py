@@ -55,7 +55,7 @@ class Job:
     def __init__(self, item: Any, prepare: Callable[[Job], None]) -> None:
         self.item = item
         self.key: bytes | None = None
-        """Jobs with the same key run one after the other."""
+        """Jobs with the same key run sequentially."""
         self.plan: RequestSequence[Any] | None = None
         """The source of further requests."""
         self.deadline = 0.0

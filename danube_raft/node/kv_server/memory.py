@@ -8,7 +8,7 @@ Freeing the records is not enough, for three reasons:
 - Objects above 512 bytes come from `malloc`, and glibc releases only the top of its heap until `malloc_trim` is called. Other C libraries
   lack that function.
 
-The replicated state does not change, so each node decides by itself when to release memory.
+The replicated state does not change, so each node decides independently when to release memory.
 """
 
 from __future__ import annotations

@@ -312,7 +312,7 @@ class WatchService(Service):
             except DanubeRaftError as error:
                 self._replica.refuse(watch.request, error)
                 self._drop(key)
-        # This checks the rights before a poll waits again.
+        # This checks the permissions before a poll waits again.
         self._retry_polls(self._polls.take(lambda _: True), self._polls.seen)
 
     def _send_frames(self) -> None:
