@@ -8,6 +8,7 @@
     scripts/bench exactly-once             clients that count together, while leaders are killed
     scripts/bench mirror                   a mirror of 100,000 keys beside `get`
     scripts/bench slow-watcher             a watcher that takes one event per second, beside many puts
+    scripts/bench soak                     two hours of mixed load on both ports; memory, disk space and descriptors must not grow
     scripts/bench upgrade [--release R]    nodes are upgraded from a release and back, while clients of both versions work
     scripts/bench --compare                danube-raft and etcd in turn, through real clients: the tables of docs/performance.md
     scripts/bench --curves FILE            speed by number of clients, keys and watchers, and by size of values
@@ -44,6 +45,7 @@ from tests.process.bench.promises import BrokenPromise
 from tests.process.bench.record import Record, Run
 from tests.process.bench.scenarios import SCENARIOS, Measure
 from tests.process.bench.slow_watcher import slow_watcher
+from tests.process.bench.soak import soak
 from tests.process.bench.systems import Scale, System
 from tests.process.bench.upgrade import LATEST, upgrade
 
@@ -58,6 +60,7 @@ PROMISES: dict[str, Callable[[Path, Scale], Iterator[Measure | str]]] = {
     "exactly-once": exactly_once,
     "mirror": mirror,
     "slow-watcher": slow_watcher,
+    "soak": soak,
     "upgrade": upgrade,
 }
 """Scenarios that check what clients may rely on. They run only if they are named."""
