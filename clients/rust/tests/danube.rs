@@ -116,12 +116,11 @@ async fn a_renewal_waits_for_the_nodes() {
 
 #[tokio::test]
 async fn a_watch_goes_on_after_a_gap() {
-    let settings = tempfile::NamedTempFile::new().unwrap();
-    std::fs::write(&settings, "history_max_events: 10").unwrap();
-    let cluster = Cluster::with(1, &["--config", settings.path().to_str().unwrap()]);
-    let store = Store::open(&cluster.client()).await.unwrap();
+    let cluster = Cluster::start(1);
+    let client = cluster.client();
+    let store = Store::open(&client).await.unwrap();
     let mut changes = store.watch("/cluster/unassigned").await.unwrap();
-    // The node keeps fewer events than the broker has not taken yet.
+    // These events exceed the credit of the watch, so the node holds most of them back.
     let large = json!("x".repeat(100_000));
     for number in 0..40 {
         store
@@ -133,6 +132,8 @@ async fn a_watch_goes_on_after_a_gap() {
             .await
             .unwrap();
     }
+    // An automatic compaction could come only after the broker has read all events.
+    client.compact(client.revision().await.unwrap()).await.unwrap();
     loop {
         match timeout(SOON, changes.next()).await.unwrap().unwrap() {
             Ok(_) => {}
