@@ -17,15 +17,14 @@ from typing import Annotated, Any
 import typer
 from typer.main import get_command
 
-from danube_raft.node.inherited import forget_inherited
+from danube_raft.node.system.inherited import forget_inherited
 
-from . import (
-    bench,
+from . import ui
+from .bench.command import bench
+from .commands import (
     cluster,
     compact,
     digest,
-    doctor,
-    etcd,
     export,
     history,
     key,
@@ -36,14 +35,13 @@ from . import (
     node,
     role,
     snapshot,
-    top,
     txn,
-    ui,
     user,
     watch,
 )
+from .diagnostics import doctor, top
 from .exit_codes import FAILED, FINE, INTERRUPTED, USAGE, exit_code
-from .habits import OPTIONS, Commands
+from .migrate.command import import_
 from .options import (
     EndpointsOption,
     Given,
@@ -55,6 +53,7 @@ from .options import (
 )
 from .output import accept_any_text, printable
 from .restore.command import restore
+from .suggestions import OPTIONS, Commands
 
 NAME = "danube-raft"
 
@@ -80,8 +79,8 @@ app = typer.Typer(
     pretty_exceptions_enable=False,
 )
 for _command in (
-    kv.get, kv.ls, kv.put, kv.delete, kv.cas, kv.next_id, txn.txn, watch.watch, lock.lock, lock.elect, etcd.import_, export.export,
-    history.history, restore, ui.ui, doctor.doctor, top.top, digest.digest, bench.bench, compact.compact,
+    kv.get, kv.ls, kv.put, kv.delete, kv.cas, kv.next_id, txn.txn, watch.watch, lock.lock, lock.elect, import_, export.export,
+    history.history, restore, ui.ui, doctor.doctor, top.top, digest.digest, bench, compact.compact,
 ):  # fmt: skip
     app.command(_command.__name__.strip("_").replace("_", "-"))(_command)
 for _group in (

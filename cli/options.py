@@ -25,8 +25,8 @@ from .exit_codes import USAGE
 from .output import FORMATS, Format, warn
 
 if TYPE_CHECKING:
-    from danube_raft.client.async_store import AsyncMetadataStore
-    from danube_raft.client.store import MetadataStore
+    from danube_raft.client.aio.store import AsyncMetadataStore
+    from danube_raft.client.sync.store import MetadataStore
 
 CLIENT_PORT = 7750
 """The usual client port of a node, and that of the first node of `cluster start`."""
@@ -190,7 +190,7 @@ class Settings:
 
     def store(self, *, raw: bool = False) -> MetadataStore:
         """Open the store. Values are bytes, because the commands show what is stored. With `raw`, they are compared as bytes, too."""
-        from danube_raft.client.store import MetadataStore
+        from danube_raft.client.sync.store import MetadataStore
         from danube_raft.client.value import JSON_TEXT
 
         return MetadataStore(
@@ -199,7 +199,7 @@ class Settings:
 
     def async_store(self) -> AsyncMetadataStore:
         """The same for tasks. Call it where an event loop runs."""
-        from danube_raft.client.async_store import AsyncMetadataStore
+        from danube_raft.client.aio.store import AsyncMetadataStore
 
         return AsyncMetadataStore(
             self.endpoints, timeout_ms=self.timeout_ms, raw=True, key_file=self.key_file
@@ -287,7 +287,7 @@ def _checked(given: Given, default_timeout: str) -> Settings:
     output = given.output and given.output.strip().lower()
     if output is not None and output not in FORMATS:
         raise typer.BadParameter(f"--output {given.output!r}: expected simple, table or json")
-    from danube_raft.client.call import TIMEOUT_MAX_MS
+    from danube_raft.client.core.call import TIMEOUT_MAX_MS
 
     timeout = given.timeout or default_timeout
     timeout_ms = duration_ms("--timeout", timeout)

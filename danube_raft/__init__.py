@@ -11,17 +11,13 @@ from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from danube_raft import errors
-    from danube_raft.client.async_election import AsyncElection
-    from danube_raft.client.async_leadership import AsyncLeadershipHandle
-    from danube_raft.client.async_lease import AsyncLease, AsyncLock
-    from danube_raft.client.async_mirror import AsyncConnection, AsyncMirror
-    from danube_raft.client.async_store import AsyncMetadataStore
-    from danube_raft.client.async_watch import AsyncWatch
-    from danube_raft.client.attachment import Leadership
-    from danube_raft.client.election import Election
-    from danube_raft.client.leadership import LeadershipHandle
-    from danube_raft.client.lease import Lease, Lock
-    from danube_raft.client.mirror import Connection, Mirror
+    from danube_raft.client.aio.election import AsyncElection
+    from danube_raft.client.aio.leadership import AsyncLeadershipHandle
+    from danube_raft.client.aio.lease import AsyncLease, AsyncLock
+    from danube_raft.client.aio.mirror import AsyncConnection, AsyncMirror
+    from danube_raft.client.aio.store import AsyncMetadataStore
+    from danube_raft.client.aio.watch import AsyncWatch
+    from danube_raft.client.core.leader_view import Leadership
     from danube_raft.client.record import (
         Event,
         LeaseInfo,
@@ -36,9 +32,13 @@ if TYPE_CHECKING:
         Written,
     )
     from danube_raft.client.state import State
-    from danube_raft.client.store import MetadataStore
+    from danube_raft.client.sync.election import Election
+    from danube_raft.client.sync.leadership import LeadershipHandle
+    from danube_raft.client.sync.lease import Lease, Lock
+    from danube_raft.client.sync.mirror import Connection, Mirror
+    from danube_raft.client.sync.store import MetadataStore
+    from danube_raft.client.sync.watch import Watch
     from danube_raft.client.transaction import Counter, Key, Keys, Outcome, Prefix, when
-    from danube_raft.client.watch import Watch
     from danube_raft.errors import DanubeRaftError, Fatal, Rejected, Uncertain
     from danube_raft.node.embed.node import Node
     from danube_raft.version import __version__
@@ -53,10 +53,11 @@ __all__ = [
 ]  # fmt: skip
 
 _MODULES = (
-    "errors", "client.record", "client.state", "client.transaction", "client.attachment", "client.watch", "client.store"
+    "errors", "client.record", "client.state", "client.transaction", "client.core.leader_view", "client.sync.watch",
+    "client.sync.store",
 )  # fmt: skip
 """Each public name is in one of these, but for those below. The first ones load the least."""
-_ASYNC_MODULES = ("client.async_watch", "client.async_store")
+_ASYNC_MODULES = ("client.aio.watch", "client.aio.store")
 _ALONE = {"Node": ("node.embed.node",), "__version__": ("version",)}
 
 

@@ -19,17 +19,17 @@ TWINS = {
     "store": "The synchronous store: what a Python program uses.",
     "election": "Elections of the synchronous store: locks whose value shows who leads.",
 }
-"""By name of the synchronous module: what it is. Its source is `async_NAME.py`."""
-DOCSTRING = '''"""{what}
+"""By name of the synchronous module: what it is. Its source is `aio/NAME.py`."""
+DOCSTRING = '''"""Generated from `aio/{name}.py` by `scripts/derive.py`. Do not edit: change the source and run `scripts/fix`.
 
-`scripts/derive.py` writes this file from `async_{name}.py`: change that one and run `scripts/fix`.
+{what}
 """
 '''
 RULES = (
     (r"\basync (?=def |for |with )", ""),
     (r"\bawait ", ""),
     (r"\bAsync(?=[A-Z])", ""),
-    (r"\basync_(?=\w)", ""),
+    (r"\bclient\.aio\b", "client.sync"),
     (r"\baclose\b", "close"),
     (r"\b__a(?=enter__|exit__)", "__"),
 )
@@ -37,23 +37,29 @@ RULES = (
 
 def derive(name: str) -> str:
     """The synchronous twin of asynchronous code, in the format of the project."""
-    text = (CLIENT / f"async_{name}.py").read_text()
+    text = (CLIENT / "aio" / f"{name}.py").read_text()
     for pattern, replacement in RULES:
         text = re.sub(pattern, replacement, text)
     text = re.sub(
         r'\A""".*?"""\n', DOCSTRING.format(what=TWINS[name], name=name), text, count=1, flags=re.DOTALL
     )
     for command in (("check", "--fix", "--exit-zero", "--quiet"), ("format",)):
-        ruff = (sys.executable, "-m", "ruff", *command, "--stdin-filename", str(CLIENT / f"{name}.py"), "-")
+        ruff = (
+            sys.executable,
+            "-m",
+            "ruff",
+            *command,
+            "--stdin-filename",
+            str(CLIENT / "sync" / f"{name}.py"),
+            "-",
+        )
         text = subprocess.run(ruff, input=text, capture_output=True, text=True, check=True).stdout  # noqa: S603 -- the project's own formatter
     return text
 
 
 for name in TWINS:
-    target, derived = CLIENT / f"{name}.py", derive(name)
+    target, derived = CLIENT / "sync" / f"{name}.py", derive(name)
     if not target.exists() or derived != target.read_text():
         if "--check" in sys.argv:
-            sys.exit(
-                f"error: {name}.py is not what scripts/derive.py makes of async_{name}.py; run scripts/fix"
-            )
+            sys.exit(f"error: sync/{name}.py is out of date with aio/{name}.py; run scripts/fix")
         target.write_text(derived)

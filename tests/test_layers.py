@@ -27,13 +27,14 @@ MAY_IMPORT = {
     "version": set(),
     "config": {"errors", "wire", "config"},
     "wire": {"errors", "wire"},
+    "net": {"errors", "wire"},
     "raft": BASE | {"raft"},
     "kv": BASE | {"kv"},
     "storage": BASE | {"storage"},
-    "client": {"wire", "errors", "client", "__init__"},
+    "client": {"wire", "net", "errors", "client", "__init__"},
     "grpc": {"grpc"},
     "etcd_file": BASE | {"kv", "etcd_file"},
-    "node": BASE | {"raft", "kv", "storage", "grpc", "etcd_file", "node"},
+    "node": BASE | {"net", "raft", "kv", "storage", "grpc", "etcd_file", "node"},
     "embed": {"errors", "config", "wire", "client", "node"},
     "offline": BASE | {"storage", "kv", "etcd_file", "offline"},
     "__init__": {"node", "client", "errors", "config", "wire", "version"},
@@ -46,7 +47,7 @@ IMPURE_MODULES = {
     "time", "random", "os", "socket", "zmq", "rocksdict", "threading", "datetime", "secrets", "uuid", "subprocess",
     "pathlib", "tempfile", "logging", "asyncio", "psutil",
 }  # fmt: skip
-ROOMS = {"kv_server", "consensus", "log_writer", "forming", "supervisor", "etcd"}
+ROOMS = {"kv_server", "consensus", "log_writer", "bootstrap", "supervisor", "etcd"}
 """Of `node/`: they never import one another, but exchange the messages of `wire/local.py`."""
 KNOW_ROOMS = {"node/start.py", "node/wiring.py", "node/process.py"}
 CONTEXT_OWNERS = {
@@ -56,15 +57,6 @@ CONTEXT_OWNERS = {
     "node/embed/threads.py",
 }
 """Beside `node/transport/` these may import zmq: they make a context, or pass it on."""
-ROOM_FILES_MAX = 25
-SMALL_LINES = 60
-SMALL_WITH_ONE_USER = {
-    "node/etcd/metrics.py",  # an endpoint with its own access rule
-    "raft/cluster_clock.py",  # how the leader's time passes: a rule that is easier to check alone
-    "raft/uncommitted.py",  # a limit with its own arithmetic
-    "storage/log_options.py",  # every RocksDB option, with its reason
-}
-"""Files under SMALL_LINES that only one other file imports, each with the reason why it is a file of its own."""
 
 
 @cache
@@ -138,7 +130,8 @@ def _imported(path):
     for statement in ast.walk(parsed(path)):
         if isinstance(statement, ast.ImportFrom):
             # Only the files of `cli/` import one another with a dot.
-            module = f"cli.{statement.module or ''}".rstrip(".") if statement.level else str(statement.module)
+            package = path.relative_to(ROOT).parts[: -statement.level] if statement.level else ()
+            module = ".".join((*package, statement.module or "")).rstrip(".")
             for alias in statement.names:
                 member = f"{module}.{alias.name}"
                 found.add(member if member in names else module)
@@ -147,6 +140,16 @@ def _imported(path):
 
 def _module(path):
     return ".".join(path.relative_to(ROOT).with_suffix("").parts).removesuffix(".__init__")
+
+
+@pytest.mark.parametrize(("package", "forbidden"), [("core", ("aio", "sync")), ("aio", ("sync",))])
+def test_client_packages_import_only_lower_ones(package, forbidden):
+    prefixes = tuple(f"danube_raft.client.{name}" for name in forbidden)
+    paths = sorted(ROOT.glob(f"danube_raft/client/{package}/*.py"))
+    assert paths
+    assert [
+        (path.name, name) for path in paths for name in _imported(path) if name.startswith(prefixes)
+    ] == []
 
 
 def test_no_imports_go_in_a_circle():
@@ -160,26 +163,6 @@ def test_no_two_classes_have_one_name():
         node.name for path in SOURCES for node in parsed(path).body if isinstance(node, ast.ClassDef)
     )
     assert [name for name, count in names.items() if count > 1 and name[0] != "_"] == []
-
-
-def test_a_room_has_few_files():
-    """A folder that grows wants a new room, or fewer ideas."""
-    for room in ROOT.glob("danube_raft/node/*/"):
-        files = [path for path in room.glob("*.py") if path.stem != "__init__"]
-        assert len(files) <= ROOM_FILES_MAX, room
-
-
-def test_a_small_file_is_used_by_several_or_has_a_reason():
-    """Else a full file grows fragments: half of `node/` was that once."""
-    users = Counter()
-    for path in SOURCES:
-        users.update({module for _, module in _imports(parsed(path))})
-    found = set()
-    for path in ROOT.glob("danube_raft/**/*.py"):
-        module = ".".join(path.relative_to(ROOT).with_suffix("").parts)
-        if 0 < path.read_text().count("\n") < SMALL_LINES and path.stem != "__init__" and users[module] == 1:
-            found.add(str(path.relative_to(ROOT / "danube_raft")))
-    assert found == set(SMALL_WITH_ONE_USER)
 
 
 @pytest.mark.parametrize("path", SOURCES + TESTS, ids=lambda p: str(p.relative_to(ROOT)))

@@ -13,13 +13,13 @@ from dataclasses import dataclass, field
 from itertools import chain, count
 
 from danube_raft.client.record import Record
-from danube_raft.client.store import MetadataStore
+from danube_raft.client.sync.store import MetadataStore
 from danube_raft.client.transaction import Key, Outcome, Txn, when
 from danube_raft.errors import DanubeRaftError, LeaseNotFound, PermissionDenied
 from danube_raft.wire.arguments import COUNTERS, MARKS
 from danube_raft.wire.byte_key import AnyKey, begins, bytes_of, key_of, next_key, prefix_end
 
-from ..revision_order import is_queue_item
+from ..migrate.revision_order import is_queue_item
 from .plan import Action, KeyRestore, Plan, Skip, Version
 
 PAGE_KEYS = 2_000

@@ -7,7 +7,7 @@ from typing import Annotated
 import typer
 
 from ..options import Settings, key_of, plain_option, with_settings
-from ..past_state import BackupOption, RevisionOption
+from .past_state import BackupOption, RevisionOption
 
 
 @with_settings(timeout="30s")

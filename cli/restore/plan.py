@@ -18,8 +18,8 @@ from typing import NamedTuple
 
 from danube_raft.wire.arguments import COUNTERS, MARKS, USER_COPIES, USERS
 
-from ..counters import COUNTER_MAX
-from ..listing import is_user, refusal
+from ..migrate.counters import COUNTER_MAX
+from ..migrate.dump_format import is_user, refusal
 
 _COUNTERS, _MARKS, _USERS, _USER_COPIES = (each.encode() for each in (COUNTERS, MARKS, USERS, USER_COPIES))
 

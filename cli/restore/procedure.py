@@ -10,18 +10,18 @@ from typing import NamedTuple
 
 import typer
 
-from danube_raft.kv.collector import collector_paused
+from danube_raft.kv.gc_tuning import collector_paused
 from danube_raft.wire.byte_key import bytes_of
 
-from .. import counters
 from ..exit_codes import FAILED
+from ..migrate import counters
 from ..options import Settings
 from ..output import Format, fail, line, resumable, show_json, shown_key, warn
-from ..past_state import Backup, explained_revision
 from ..progress import ProgressBar
 from . import preview
 from .checkpoint import Checkpoint
 from .cluster import Scope, Tally, version_of, write
+from .past_state import Backup, explained_revision
 from .plan import LeaseRule, Plan, Version, compare
 
 

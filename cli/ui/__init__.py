@@ -1,7 +1,7 @@
 """`danube-raft ui`: a page about the cluster, served by this command to a browser on the same host.
 
     server.py    HTTP on loopback, and who may use it
-    answers.py   the JSON API, with fields.py, search.py and versions.py
+    api.py   the JSON API, with fields.py, search.py and versions.py
     page.html    the markup; page.css is its style
     page.js      the entry point of the scripts, which are ES modules without a build step
 
@@ -21,7 +21,7 @@ from typing import Annotated
 
 import typer
 
-from ..doctor import LOOK_TIMEOUT
+from ..diagnostics.doctor import LOOK_TIMEOUT
 from ..options import Settings, plain_option, with_settings
 from ..output import line
 
@@ -42,7 +42,7 @@ def ui(
     On another host, give it a port and forward that:
       ssh -L 7950:127.0.0.1:7950 host1 danube-raft ui --port 7950 --no-browser
     """
-    from .answers import Answers
+    from .api import Answers
     from .server import PageServer
 
     for number in (signal.SIGTERM, signal.SIGHUP):

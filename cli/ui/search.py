@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from danube_raft.client.store import MetadataStore
+from danube_raft.client.sync.store import MetadataStore
 from danube_raft.kv.permissions import Rights, span_of
 from danube_raft.kv.spans import Span, overlap, span_of_prefix
 from danube_raft.wire.arguments import WRITE_ACCESS

@@ -24,7 +24,7 @@ from urllib.parse import parse_qsl, urlsplit
 from danube_raft.errors import DanubeRaftError, InvalidArgument, PortInUse
 from danube_raft.wire.limits import FRAME_BYTES
 
-from .answers import Answers
+from .api import Answers
 
 BODY_MAX_BYTES = 8 * FRAME_BYTES
 """JSON needs up to six bytes for one of a value."""

@@ -14,10 +14,10 @@ from contextlib import suppress
 from typing import Any
 
 from danube_raft.client.record import DELETE, PUT, Record
-from danube_raft.client.store import MetadataStore
+from danube_raft.client.sync.store import MetadataStore
 from danube_raft.errors import Compacted, InvalidArgument
 
-from ..key_history import changes
+from ..commands.key_history import changes
 from .fields import key_json, record_json
 from .search import matches
 

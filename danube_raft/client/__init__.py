@@ -1,21 +1,13 @@
-"""The Python client: `MetadataStore`, `AsyncMetadataStore`, and what they take and return.
+"""The Python client: `MetadataStore`, `AsyncMetadataStore`, and their argument and result types.
 
-    threads         tasks               both
-    store           async_store         operation: each request and how to read its reply; record, value: what it returns;
-                                        comparison: writes that depend on a value
-    requests        async_requests      cluster: which cluster the endpoints belong to
-    bulk            async_bulk          pipeline: the window of put_many, get_many and txn_many; multiplexer: many calls per connection
-    channel         async_channel       call: attempts and deadlines; endpoints, session: what all calls share; link: one connection
-    watch           async_watch         watch_connection, watch_protocol: a watch with and without its socket
-    leadership      async_leadership    attachment: which node leads, as one node sees it
-    mirror          async_mirror        contents: what a mirror has in memory
-    lease           async_lease
-    election        async_election
-    kept            async_kept          state: CONNECTED, SUSPENDED, LOST
+    record, value, transaction, state    the types that applications use; pickles refer to these module paths
+    core/                                what both clients share: operations, retries, sessions, connections, the watch protocol
+    aio/                                 the asyncio client
+    sync/                                the client for threads, with the same module names
 
-Mirrors, connections, leases and locks work in the background, and are written for tasks. A synchronous store runs them in a thread of its
-own (`background`).
+Mirrors, connections, leases and locks need background work, which is implemented once, in `aio/`. The synchronous store runs that code
+in a thread (`sync/background.py`).
 
-`scripts/derive.py` writes `store`, `requests`, `bulk`, `administration` and `election` from their asynchronous twins. Besides ZeroMQ, the client
-imports only `wire` and `errors`.
+`scripts/derive.py` generates `store`, `requests`, `bulk`, `administration` and `election` in `sync/` from the modules in `aio/`.
+From the rest of the project, the client imports only `wire`, `net` and `errors`.
 """

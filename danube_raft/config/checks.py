@@ -80,12 +80,12 @@ def _check_seeds(seeds: tuple[str, ...]) -> None:
 
 def _check_key(config: Config) -> None:
     if config.cluster_key_file:
-        from danube_raft.wire import keys  # noqa: PLC0415 -- only the supervisor reads files
+        from danube_raft.wire import credentials  # noqa: PLC0415 -- only the supervisor reads files
 
         _expect(not config.insecure, "insecure and cluster_key_file exclude each other")
         # A pipe can be read only once, and the node needs the keys when it starts.
         if not Path(config.cluster_key_file).is_fifo():
-            keys.read_file(config.cluster_key_file, keys.ClusterKey)
+            credentials.read_file(config.cluster_key_file, credentials.ClusterKey)
 
 
 def _are_installed(*modules: str) -> bool:

@@ -7,7 +7,7 @@
 | Who holds a lock? | `locks.py` |
 | Why does a repeated write happen once? | `sessions.py`, `results.py` |
 | Who may do what? | `users.py`, `reserved.py` |
-| What does a full store still take? | `growth.py` |
+| What does a full store still take? | `quota.py` |
 | What does a read or a watch return? | `reads.py`, `counts.py`; `watches.py`, `events.py` |
 | How are the events of a key, and the watches of a key, found? | `event_index.py`, `prefixes.py` |
 | What is in a snapshot? | `snapshot.py` |

@@ -23,7 +23,7 @@ from operator import is_not, itemgetter
 from typing import Any
 
 from danube_raft.errors import Compacted, FutureRevision
-from danube_raft.kv.collector import ByKey
+from danube_raft.kv.gc_tuning import ByKey
 from danube_raft.kv.key_index import KeyIndex
 from danube_raft.kv.record import KEY, MOD_REVISION, OVERHEAD_BYTES, VALUE, VERSION, Record, cost, tombstone
 from danube_raft.wire.byte_key import AnyKey

@@ -16,7 +16,7 @@ from danube_raft.kv import limits
 from danube_raft.kv.leases import Leases, LeaseState
 from danube_raft.kv.sessions import Owner
 from danube_raft.kv.users import Holder, Users
-from danube_raft.wire.needs import READ, WRITE, Need
+from danube_raft.wire.permissions import READ, WRITE, Need
 
 
 class LeaseAccess:

@@ -37,11 +37,11 @@ from danube_raft.kv import limits
 from danube_raft.kv.accounts import Accounts
 from danube_raft.kv.alarms import Alarms
 from danube_raft.kv.digests import Digests, Report
-from danube_raft.kv.growth import renewed_by, steps_grow
 from danube_raft.kv.history import History
 from danube_raft.kv.lease_access import LeaseAccess
 from danube_raft.kv.leases import Leases, LeaseState
 from danube_raft.kv.locks import check_room, place_of
+from danube_raft.kv.quota import renewed_by, steps_grow
 from danube_raft.kv.record import (
     CREATE_REVISION,
     KEY,
@@ -70,7 +70,7 @@ from danube_raft.wire.commands import (
 )
 from danube_raft.wire.entry import KIND_BATCH, KIND_CONFIGURATION, NO_ORIGIN, Entry, unpack_configuration
 from danube_raft.wire.limits import MAX_KEY_BYTES
-from danube_raft.wire.needs import READ
+from danube_raft.wire.permissions import READ
 from danube_raft.wire.transactions import Step
 
 

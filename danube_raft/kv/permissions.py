@@ -20,10 +20,10 @@ from operator import itemgetter
 
 from danube_raft.kv.accounts import NO_END, ROOT, Permission
 from danube_raft.kv.spans import Span, overlap, span_of_prefix
-from danube_raft.wire import needs
+from danube_raft.wire import permissions
 from danube_raft.wire.arguments import READ_ACCESS, WRITE_ACCESS
 from danube_raft.wire.byte_key import AnyKey, begins, below, key_of, next_key
-from danube_raft.wire.needs import Need
+from danube_raft.wire.permissions import Need
 
 _FIRST_KEY = "\0"
 _start = itemgetter(0)
@@ -116,15 +116,15 @@ class Rights:
     def lacks(self, wanted: Iterable[Need], may_lease: bool = False) -> Need | None:
         """The first need that these permissions do not cover. With `may_lease`, leases need no permission to write."""
         for need in wanted:
-            if not self._cover(need) and not (may_lease and need.right == needs.ANY_WRITE):
+            if not self._cover(need) and not (may_lease and need.right == permissions.ANY_WRITE):
                 return need
         return None
 
     def _cover(self, need: Need) -> bool:
         if self.admin:
-            return need.right != needs.NODE
-        if need.right == needs.READ:
+            return need.right != permissions.NODE
+        if need.right == permissions.READ:
             return self.read.cover(need) or _covers(self._readable, need)
-        if need.right == needs.WRITE:
+        if need.right == permissions.WRITE:
             return self.write.cover(need) or _covers(self._writable, need)
-        return need.right == needs.ANY_WRITE and (self.has_write_paths or bool(self._writable))
+        return need.right == permissions.ANY_WRITE and (self.has_write_paths or bool(self._writable))

@@ -30,7 +30,7 @@ from danube_raft.kv.transaction import ReadDraft
 from danube_raft.wire import codec, transactions
 from danube_raft.wire.byte_key import AnyKey, key_of, next_key
 from danube_raft.wire.client import ARGS, OP, Request
-from danube_raft.wire.needs import children_prefix
+from danube_raft.wire.permissions import children_prefix
 
 
 class Wanted(NamedTuple):

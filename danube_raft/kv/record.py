@@ -1,7 +1,7 @@
 """Records: one version of a key, as the state machine holds it.
 
 A record is a plain tuple with the fields of a record in `wire/client.py`, in that order. Inside `kv/` it is not a
-NamedTuple: plain tuples are faster to create, and the garbage collector ignores them (`collector.py`).
+NamedTuple: plain tuples are faster to create, and the garbage collector ignores them (`gc_tuning.py`).
 
 An event is a record too. The event of a put is the new record. The event of a delete is a *tombstone*: the key, no
 value, the revision of the delete as mod_revision, zeros for the rest. Values are always bytes, so a record without

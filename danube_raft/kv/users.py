@@ -24,12 +24,12 @@ from danube_raft.kv.accounts import NO_USER, Account, Accounts
 from danube_raft.kv.history import History
 from danube_raft.kv.permissions import Rights
 from danube_raft.kv.record import VALUE
-from danube_raft.wire import needs
+from danube_raft.wire import permissions
 from danube_raft.wire.byte_key import AnyKey, below
 from danube_raft.wire.commands import ANONYMOUS
 from danube_raft.wire.declarations import INTERNAL
-from danube_raft.wire.needs import Need
 from danube_raft.wire.operations import OPERATIONS
+from danube_raft.wire.permissions import Need
 
 HOLDER_HAS_KEY = "holder has key"
 KEY_IN_USE = "key in use"
@@ -217,4 +217,4 @@ class Users:
     def may_read(self, reader: str, key: AnyKey) -> bool:
         """Whether the holder of the public key `reader` may read `key` now."""
         holder = self.by_key.get(reader)
-        return holder is not None and holder.rights.lacks((Need(needs.READ, key),)) is None
+        return holder is not None and holder.rights.lacks((Need(permissions.READ, key),)) is None

@@ -14,11 +14,11 @@ One put, from end to end:
 
 One snapshot:
 
-1. `kv_server/snapshots.py` decides when; a forked child (`node/background.py`) writes it.
+1. `kv_server/snapshot_scheduler.py` decides when; a forked child (`node/system/forked_job.py`) writes it.
 2. `kv_server/snapshot_files.py` keeps the newest two.
-3. `consensus/snapshots.py` purges the log that they replace.
+3. `consensus/snapshot_coordinator.py` purges the log that they replace.
 4. `consensus/snapshot_sender.py` sends one to a node whose next entry is purged.
-5. `consensus/snapshot_receiver.py` takes it in; `log_writer/snapshots.py` writes it to disk there.
+5. `consensus/snapshot_receiver.py` takes it in; `log_writer/snapshot_io.py` writes it to disk there.
 
 Each folder is one running thing; start reading at its `handler.py`. The `handler.py` of this folder defines what a handler is. The
 folders never import one another: they exchange the messages of `wire/local.py`. Only `start.py` and `wiring.py` import several.

@@ -1,7 +1,7 @@
 """The identity of a node for one boot, and the promise it gave when its cluster was formed.
 
 The supervisor creates a `Boot` and passes it to the three processes. A node that belongs to a cluster gives no new
-promise. It only repeats the one that it gave, because the initialiser may have missed the reply. `forming/handler.py`
+promise. It only repeats the one that it gave, because the initialiser may have missed the reply. `bootstrap/handler.py`
 creates promises; the processes of a node do not load it.
 """
 
@@ -15,8 +15,8 @@ from danube_raft.config import Config
 from danube_raft.errors import DiskFailed
 from danube_raft.storage.data_dir import DataDir
 from danube_raft.wire import codec, peer
+from danube_raft.wire.credentials import ClusterKey, NodeKeys, read_file
 from danube_raft.wire.entry import Founding
-from danube_raft.wire.keys import ClusterKey, NodeKeys, read_file
 
 
 class Identity(NamedTuple):

@@ -17,7 +17,7 @@ from pathlib import Path
 from danube_raft.errors import DanubeRaftError
 from danube_raft.etcd_file.writer import write_etcd_file
 from danube_raft.kv.restorer import restore
-from danube_raft.node.prctl import die_with_parent, set_name
+from danube_raft.node.system.prctl import die_with_parent, set_name
 from danube_raft.storage import snapshot_file
 
 NICENESS = 10

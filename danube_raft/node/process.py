@@ -21,10 +21,10 @@ import signal
 import sys
 
 from danube_raft.errors import Fatal
-from danube_raft.node import logs
 from danube_raft.node.boot import Boot
 from danube_raft.node.handler import ETCD, SUPERVISOR
-from danube_raft.node.prctl import die_with_parent, set_name
+from danube_raft.node.system import logs
+from danube_raft.node.system.prctl import die_with_parent, set_name
 from danube_raft.node.transport.local_edge import end_context, ipc_address, open_context
 from danube_raft.node.transport.loop import Endpoint, Loop
 from danube_raft.node.wiring import build

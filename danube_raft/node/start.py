@@ -3,7 +3,7 @@
 1. `held_data_dir` locks the data directory and gives a new node its id. It rejects an exposed node if authentication is enabled.
 2. `belongs` finds the node's cluster. Once the node belongs to one, the identity on disk decides, and the seeds are only
    addresses to ask. A new node without seeds becomes a cluster of its own: it takes a random cluster id, and consensus writes
-   the first configuration into the empty log. A new node with seeds goes through the forming phase (`forming/handler.py`).
+   the first configuration into the empty log. A new node with seeds goes through the forming phase (`bootstrap/handler.py`).
 3. The supervisor starts the three processes, and restarts them when one fails.
 
 Each step can be interrupted at any point; the next start repeats it. Only this file and `wiring.py` import several of the folders
@@ -29,17 +29,18 @@ from danube_raft import errors
 from danube_raft.config import Config, split_address, unread_variables
 from danube_raft.config.values import PATHS
 from danube_raft.errors import ConfigInvalid
-from danube_raft.node import logs
+from danube_raft.net import bindable
 from danube_raft.node.boot import cluster_keys, node_keys
-from danube_raft.node.forming.handler import Forming
-from danube_raft.node.inherited import forget_inherited
-from danube_raft.node.renewal import identify
-from danube_raft.node.signals import StopRequest
+from danube_raft.node.bootstrap.handler import Forming
+from danube_raft.node.rejoin import identify
 from danube_raft.node.supervisor.backups import Backups
 from danube_raft.node.supervisor.http_port import HealthPort
 from danube_raft.node.supervisor.supervisor import Supervisor
 from danube_raft.node.supervisor.systemd import Systemd
 from danube_raft.node.supervisor.view import NodeView
+from danube_raft.node.system import logs
+from danube_raft.node.system.inherited import forget_inherited
+from danube_raft.node.system.signals import StopRequest
 from danube_raft.node.transport.authenticator import check_library
 from danube_raft.node.transport.client_port import own_address
 from danube_raft.node.transport.loop import Loop
@@ -47,8 +48,7 @@ from danube_raft.node.transport.peers import forming_endpoints
 from danube_raft.storage.auth_marker import AuthMarker
 from danube_raft.storage.data_dir import NODE_ID_LIMIT, DataDir
 from danube_raft.version import __version__, interpreter
-from danube_raft.wire.keys import ClusterKey
-from danube_raft.wire.tcp import bindable
+from danube_raft.wire.credentials import ClusterKey
 
 ORPHANS_WAIT_MS = 10_000
 """After its supervisor was killed, a node's processes hold the lock until they notice: a new start waits this long.

@@ -95,8 +95,8 @@ def build(
         return _log_writer(boot, progress)
     if process == CONSENSUS:
         from danube_raft.node.consensus.handler import Consensus  # noqa: PLC0415
+        from danube_raft.node.transport.peer_probe import Questions  # noqa: PLC0415
         from danube_raft.node.transport.peers import PeerLinks, PeerPort  # noqa: PLC0415
-        from danube_raft.node.transport.questions import Questions  # noqa: PLC0415
 
         consensus, keys = Consensus(boot, random.SystemRandom(), wall_clock_ms, counters), boot.keys
         if keys is not None:
@@ -118,11 +118,11 @@ def build(
 
 def _log_writer(boot: Boot, progress: Callable[[str], None]) -> Handler:
     from danube_raft.node.log_writer.handler import LogWriter  # noqa: PLC0415
-    from danube_raft.node.log_writer.snapshots import SnapshotStage  # noqa: PLC0415
+    from danube_raft.node.log_writer.snapshot_io import SnapshotStage  # noqa: PLC0415
     from danube_raft.storage import durable_mark  # noqa: PLC0415
     from danube_raft.storage.disk_space import room  # noqa: PLC0415
     from danube_raft.storage.log_store import RocksLogStore  # noqa: PLC0415
-    from danube_raft.storage.snapshots import SnapshotDir  # noqa: PLC0415
+    from danube_raft.storage.snapshot_store import SnapshotDir  # noqa: PLC0415
 
     data_dir, cluster_id = Path(boot.config.data_dir), boot.identity.cluster_id
     store = RocksLogStore(data_dir / "log", progress)
@@ -140,15 +140,15 @@ def _kv_server(
     own_process: bool,
     settled: Callable[[], None],
 ) -> KvServer:
-    from danube_raft.node import background  # noqa: PLC0415
-    from danube_raft.node.host import THIS_HOST  # noqa: PLC0415
     from danube_raft.node.kv_server.handler import KvServer  # noqa: PLC0415
     from danube_raft.node.kv_server.snapshot_files import SnapshotFiles  # noqa: PLC0415
+    from danube_raft.node.system import forked_job  # noqa: PLC0415
+    from danube_raft.node.system.host import THIS_HOST  # noqa: PLC0415
     from danube_raft.storage.auth_marker import AuthMarker  # noqa: PLC0415
-    from danube_raft.storage.snapshots import SnapshotDir  # noqa: PLC0415
+    from danube_raft.storage.snapshot_store import SnapshotDir  # noqa: PLC0415
 
     snapshots = SnapshotDir(Path(boot.config.data_dir) / SNAPSHOTS_DIR, boot.identity.cluster_id)
     files = SnapshotFiles(snapshots, counters, progress, settled, boot.read_only)
-    begin: background.Begin = background.Forked if own_process else background.Sliced
+    begin: forked_job.Begin = forked_job.Forked if own_process else forked_job.Sliced
     marker = AuthMarker(Path(boot.config.data_dir))
     return KvServer(boot, counters, files, begin, time.perf_counter_ns, THIS_HOST, marker)

@@ -36,7 +36,7 @@ from danube_raft.storage.mark_keeper import MarkKeeper
 from danube_raft.storage.recovered_dir import RecoveredDir
 from danube_raft.storage.recovery import Beginning, Point
 from danube_raft.storage.snapshot_file import NAME
-from danube_raft.storage.snapshots import SnapshotDir
+from danube_raft.storage.snapshot_store import SnapshotDir
 from danube_raft.wire import local
 from danube_raft.wire.arguments import COUNTERS
 from danube_raft.wire.byte_key import below

@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 from danube_raft.errors import Corrupt, DataDirInUse, NewerFormat, NoSpace
 from danube_raft.etcd_file.bolt_reader import is_bolt_file
 from danube_raft.etcd_file.reader import read_etcd_file
-from danube_raft.kv.collector import collector_paused
+from danube_raft.kv.gc_tuning import collector_paused
 from danube_raft.kv.machine import Machine
 from danube_raft.kv.restorer import restore
 from danube_raft.offline.state_time import StateTime, time_of

@@ -26,7 +26,7 @@ from danube_raft.storage.inspection import InspectedDir, InspectedLog
 from danube_raft.storage.mark_keeper import MISSING, UNREADABLE, judge
 from danube_raft.storage.recovery import Point, Recovery
 from danube_raft.storage.snapshot_file import NAME, UNFINISHED_SUFFIX, SnapshotMeta
-from danube_raft.storage.snapshots import NEWER_IS_LEFT, UNREADABLE_IS_LEFT
+from danube_raft.storage.snapshot_store import NEWER_IS_LEFT, UNREADABLE_IS_LEFT
 
 _RENEWED = frozenset(("identity", "boot epoch", "founding", "log", "mark"))
 """If one of these parts is damaged, the node gets a new id at its next start."""

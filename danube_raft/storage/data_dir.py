@@ -38,8 +38,8 @@ from danube_raft.storage.held_dir import HeldDir
 from danube_raft.storage.ownership import is_shared
 from danube_raft.storage.set_aside import NAME as SET_ASIDE
 from danube_raft.storage.set_aside import UNFINISHED, set_aside
+from danube_raft.wire.credentials import KEY_BYTES, public
 from danube_raft.wire.entry import Configuration, Founding, pack_configuration
-from danube_raft.wire.keys import KEY_BYTES, public
 
 FORMAT = 3
 """Formats 1 and 2 were never released: their members have no keys."""

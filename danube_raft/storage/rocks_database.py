@@ -15,7 +15,7 @@ import rocksdict
 from rocksdict import Rdict, WriteBatch
 
 from danube_raft.errors import Corrupt, DataDirInUse, DiskFailed, DiskFull, Fatal
-from danube_raft.storage import library_records
+from danube_raft.storage import rocksdb_records
 from danube_raft.storage.files import CHECK_DISK, DISK, check_owner, disk_failed, trouble
 from danube_raft.storage.log_options import log_options
 from danube_raft.storage.set_aside import set_aside
@@ -54,7 +54,7 @@ class RocksDatabase:
             # makes the name durable when it writes its boot epoch into the same parent directory.
             DISK.make_directory(self.path)
             names = {file.name for file in self.path.iterdir()}
-            for name, at in library_records.torn_ends(self.path):
+            for name, at in rocksdb_records.torn_ends(self.path):
                 self._cut(name, at)
         except OSError as error:
             raise disk_failed(error, f"cannot use {self.path} for the log: {trouble(error)}") from None

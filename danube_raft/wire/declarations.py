@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import Any, NamedTuple
 
-from danube_raft.wire import arguments, needs
+from danube_raft.wire import arguments, permissions
 
 WRITE = "write"
 READ = "read"
@@ -52,7 +52,7 @@ class Operation:
         kind: str,
         arguments: tuple[Argument, ...],
         result: str,
-        needs: needs.Needs,
+        needs: permissions.Needs,
         repeatable: bool = False,
         added: int = 0,
     ) -> None:

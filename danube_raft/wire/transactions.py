@@ -30,7 +30,7 @@ from itertools import chain
 from typing import Any, Final, NamedTuple
 
 from danube_raft.errors import DuplicateKey, InvalidArgument, TooManyOperations
-from danube_raft.wire import arguments, needs
+from danube_raft.wire import arguments, permissions
 from danube_raft.wire.byte_key import AnyKey, below
 from danube_raft.wire.declarations import (
     END,
@@ -48,7 +48,7 @@ from danube_raft.wire.declarations import (
     Operation,
 )
 from danube_raft.wire.limits import MAX_NESTED, MAX_NESTED_STEPS, MAX_STEPS
-from danube_raft.wire.needs import Need
+from danube_raft.wire.permissions import Need
 
 EXISTS: Final = "exists"
 EMPTY: Final = "empty"
@@ -84,27 +84,27 @@ STEPS: dict[str, Operation] = {
             Argument("keep_lease", arguments.flag, False),
         ),
         "mod_revision, version, previous record or nil",
-        needs.write_key_with_prev(2),
+        permissions.write_key_with_prev(2),
     ),
     "delete": Operation(
-        WRITE, (KEY, PREV), "number removed, previous record or nil", needs.write_key_with_prev(1)
+        WRITE, (KEY, PREV), "number removed, previous record or nil", permissions.write_key_with_prev(1)
     ),
     "delete_prefix": Operation(
-        WRITE, (Argument("prefix", arguments.key),), "number removed", needs.write_prefix
+        WRITE, (Argument("prefix", arguments.key),), "number removed", permissions.write_prefix
     ),
     "delete_range": Operation(
         WRITE,
         (Argument("start", arguments.bound), END, PREV),
         "number removed, their previous records or nil",
-        needs.write_span,
+        permissions.write_span,
     ),
     "allocate_id": Operation(
         WRITE,
         (Argument("counter", arguments.counter), Argument("count", arguments.block, 1)),
         "first id of the block",
-        needs.write_counter,
+        permissions.write_counter,
     ),
-    "get": Operation(READ, (Argument("key", arguments.key),), "record or nil", needs.read_key),
+    "get": Operation(READ, (Argument("key", arguments.key),), "record or nil", permissions.read_key),
     "range": Operation(
         READ,
         (
@@ -124,7 +124,7 @@ STEPS: dict[str, Operation] = {
             WATCHABLE,
         ),
         "records, whether more follow; with `total` also the number of keys in the range, whatever the limit and the revisions",
-        needs.read_step,
+        permissions.read_step,
     ),
 }
 
@@ -313,26 +313,26 @@ def _written(name: str, branch: tuple[Step, ...]) -> _Written:
 # ---------------------------------------------------------------- rights
 
 
-def needed(given: needs.Arguments) -> tuple[Need, ...]:
+def needed(given: permissions.Arguments) -> tuple[Need, ...]:
     """The needs of all conditions, and of the steps of both branches, whichever will be taken.
 
     And the right to write anything: a transaction goes through the log, also if it only reads.
     """
-    return *_needs(given), Need(needs.ANY_WRITE)
+    return *_needs(given), Need(permissions.ANY_WRITE)
 
 
-def needed_to_read(given: needs.Arguments) -> tuple[Need, ...]:
+def needed_to_read(given: permissions.Arguments) -> tuple[Need, ...]:
     """The needs of a read-only transaction, which does not go through the log."""
     return tuple(_needs(given))
 
 
-def _needs(given: needs.Arguments) -> Iterator[Need]:
+def _needs(given: permissions.Arguments) -> Iterator[Need]:
     compare, *branches = given
     for condition in compare:
         field, _, key, end, _ = full_condition(condition)
         if end is None:
-            yield Need(needs.READ, key, below=field == EMPTY)
+            yield Need(permissions.READ, key, below=field == EMPTY)
         else:
-            yield from needs.span(needs.READ, key, end or None)
+            yield from permissions.span(permissions.READ, key, end or None)
     for name, *rest in chain.from_iterable(branches):
         yield from _needs(tuple(rest)) if name == TXN else STEPS[name].needs(tuple(rest))

@@ -7,7 +7,7 @@ from blocking_store import BlockingStore, LoopThread
 from fake_node import FakeNode
 
 from danube_raft import MetadataStore
-from danube_raft.client import call
+from danube_raft.client.core import call
 
 
 @pytest.fixture(autouse=True)

@@ -9,7 +9,7 @@ import pytest
 from fake_node import CUT, HOLD, LOST, OK, refuse
 
 from danube_raft import AsyncMetadataStore, Key, MetadataStore, errors, when
-from danube_raft.client import call, pipeline
+from danube_raft.client.core import call, pipeline
 from danube_raft.wire import client as wire
 from danube_raft.wire import limits
 

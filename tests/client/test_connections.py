@@ -7,8 +7,9 @@ from fake_node import CLUSTER_ID, MEMBER, FakeNode
 from real_node import ran, until
 
 from danube_raft import MetadataStore, Node, State, errors
-from danube_raft.client import async_mirror, endpoints
-from danube_raft.client.endpoints import Endpoints
+from danube_raft.client.aio import mirror as async_mirror
+from danube_raft.client.core import endpoints
+from danube_raft.client.core.endpoints import Endpoints
 from danube_raft.wire import client as wire
 
 

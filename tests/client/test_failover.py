@@ -8,7 +8,7 @@ import pytest
 from fake_node import CUT, LOST
 
 from danube_raft import AsyncMetadataStore, MetadataStore, errors
-from danube_raft.client import call, endpoints, watch_connection
+from danube_raft.client.core import call, endpoints, watch_connection
 from danube_raft.wire import client as wire
 
 TIMEOUT_MS = 10_000

@@ -7,7 +7,7 @@ import pytest
 from fake_node import delete_event, put_event
 
 from danube_raft import AsyncMetadataStore
-from danube_raft.client.link import AT_ONCE, turn
+from danube_raft.client.core.link import AT_ONCE, turn
 from danube_raft.client.record import Record
 from danube_raft.wire import client as wire
 

@@ -8,11 +8,13 @@ import pytest
 from fake_node import LOST, NODE_ID, FakeNode, refuse
 
 from danube_raft import Leadership, LeadershipHandle, MetadataStore, errors
-from danube_raft.client import async_leadership, attachment, leadership
-from danube_raft.client.attachment import HOLD_MS, POLL_MS, Attachment
-from danube_raft.client.call import Call
-from danube_raft.client.link import Owner
-from danube_raft.client.session import ClientSession
+from danube_raft.client.aio import leadership as async_leadership
+from danube_raft.client.core import leader_view
+from danube_raft.client.core.call import Call
+from danube_raft.client.core.leader_view import HOLD_MS, POLL_MS, Attachment
+from danube_raft.client.core.link import Owner
+from danube_raft.client.core.session import ClientSession
+from danube_raft.client.sync import leadership
 from danube_raft.wire import client as wire
 
 LIMIT_MS = 10_000
@@ -21,15 +23,15 @@ NOBODY = Leadership(False, None, None, 0)
 
 def polling(monkeypatch, poll_ms, hold_ms):
     """How long a poll waits at the node, and how long an answer holds."""
-    monkeypatch.setattr(attachment, "POLL_MS", poll_ms)
-    for module in (attachment, async_leadership, leadership):
+    monkeypatch.setattr(leader_view, "POLL_MS", poll_ms)
+    for module in (leader_view, async_leadership, leadership):
         monkeypatch.setattr(module, "HOLD_MS", hold_ms)
 
 
 def test_an_answer_holds_for_three_seconds_and_no_longer(monkeypatch):
     """Also when the thread that polls is stuck."""
     now = 100.0
-    monkeypatch.setattr(attachment, "now_ms", lambda: now)
+    monkeypatch.setattr(leader_view, "now_ms", lambda: now)
     seen = Attachment("a:1", Owner())
     poll = Call(ClientSession(), *seen._request(), now, HOLD_MS, once=True)
     assert poll.next(now) is not None
@@ -78,7 +80,7 @@ def test_it_knows_and_is_told(node, handle):
 
 
 def test_changes_begin_with_what_is_and_end_with_the_handle(node, threads):
-    # Of the asynchronous one: in `test_async_store.py`, as iterating from outside its loop is not what it is for.
+    # Of the asynchronous one: in `aio/test_store.py`, as iterating from outside its loop is not what it is for.
     with MetadataStore(node.endpoint) as store:
         handle = store.leadership()
         reached(handle, is_leader=True)

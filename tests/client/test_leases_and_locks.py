@@ -14,8 +14,9 @@ import pytest
 from real_node import RealNode, at_newest_level, ran, until
 
 from danube_raft import AsyncMetadataStore, Key, MetadataStore, State, errors, when
-from danube_raft.client import async_channel, async_lease
-from danube_raft.client.link import Owner
+from danube_raft.client.aio import channel as async_channel
+from danube_raft.client.aio import lease as async_lease
+from danube_raft.client.core.link import Owner
 
 LIMIT_S = 20.0
 

@@ -18,8 +18,8 @@ from danube_raft import (
     errors,
     when,
 )
-from danube_raft.client import async_mirror
-from danube_raft.client.contents import Contents, Mirrored
+from danube_raft.client.aio import mirror as async_mirror
+from danube_raft.client.core.mirror_state import Contents, Mirrored
 from danube_raft.client.record import DELETE, PUT, Record
 from danube_raft.client.value import RAW
 

@@ -10,10 +10,10 @@ import pytest
 from real_node import until
 
 from danube_raft import AsyncMetadataStore, Event, MetadataStore, Record, State, errors
-from danube_raft.client.async_lease import AsyncLease
-from danube_raft.client.background import Background
-from danube_raft.client.callback import Callbacks
-from danube_raft.client.contents import Contents
+from danube_raft.client.aio.lease import AsyncLease
+from danube_raft.client.core.callback import Callbacks
+from danube_raft.client.core.mirror_state import Contents
+from danube_raft.client.sync.background import Background
 
 TTL_MS = 600
 LIMIT_S = 20

@@ -5,7 +5,7 @@ from fake_node import CLUSTER_ID, MEMBER
 from real_node import until
 
 from danube_raft import MetadataStore, State, errors
-from danube_raft.client import call, cluster, endpoints
+from danube_raft.client.core import call, cluster, endpoints
 from danube_raft.wire import client as wire
 
 

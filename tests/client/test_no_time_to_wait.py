@@ -8,12 +8,12 @@ from fake_node import put_event
 from real_node import until
 
 from danube_raft import AsyncMetadataStore, errors
-from danube_raft.client import watch_connection
-from danube_raft.client.endpoints import Endpoints
-from danube_raft.client.session import ClientSession
+from danube_raft.client.core import watch_connection
+from danube_raft.client.core.endpoints import Endpoints
+from danube_raft.client.core.session import ClientSession
+from danube_raft.client.core.watch_connection import WatchConnection
+from danube_raft.client.core.watch_protocol import WatchOptions, WatchProtocol
 from danube_raft.client.value import JSON
-from danube_raft.client.watch_connection import WatchConnection
-from danube_raft.client.watch_protocol import WatchOptions, WatchProtocol
 from danube_raft.wire import client as wire
 from danube_raft.wire import codec
 

@@ -52,7 +52,7 @@ def test_an_unknown_name_is_an_attribute_error():
     [
         ("import danube_raft", ("zmq", "msgpack", "rocksdict", "pydantic")),
         ("from danube_raft import DanubeRaftError", ("zmq", "msgpack", "importlib.metadata")),
-        ("from danube_raft import Node", ("danube_raft.client.store", "danube_raft.client.async_store")),
+        ("from danube_raft import Node", ("danube_raft.client.sync.store", "danube_raft.client.aio.store")),
         ("from danube_raft import MetadataStore", ("asyncio", "rocksdict", "pydantic", "danube_raft.node")),
         (
             "from danube_raft import AsyncMetadataStore, AsyncMirror, Lock",

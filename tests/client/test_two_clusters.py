@@ -7,7 +7,7 @@ from fake_node import CLUSTER_ID, LIMIT_S, NODE_ID, OK, FakeNode, put_event
 from real_node import until
 
 from danube_raft import MetadataStore, errors
-from danube_raft.client import watch_protocol
+from danube_raft.client.core import watch_protocol
 from danube_raft.wire import client as wire
 
 OTHER = CLUSTER_ID + 1

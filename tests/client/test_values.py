@@ -28,7 +28,7 @@ from danube_raft import (
     errors,
     when,
 )
-from danube_raft.client.operation import NodeDigest, SavedMeta
+from danube_raft.client.core.operation import NodeDigest, SavedMeta
 from danube_raft.client.value import JSON
 
 RECORD = Record("/a", b'{"n":1}', 5, 6, 2, 0, 1_700_000_000_000)

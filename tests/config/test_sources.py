@@ -10,7 +10,7 @@ from cluster_keys import ClusterKeys
 from danube_raft import Node
 from danube_raft.config import Config, documentation, load
 from danube_raft.errors import ConfigInvalid
-from danube_raft.wire.keys import UserKey, to_line
+from danube_raft.wire.credentials import UserKey, to_line
 
 
 def file(tmp_path, content):

@@ -18,13 +18,13 @@ from real_node import START_S, at_newest_level, own_node, until
 import danube_raft_cli
 from danube_raft import MetadataStore
 from danube_raft.errors import LeaseNotFound
-from danube_raft_cli import from_etcd
-from danube_raft_cli.etcd_copy import Copy
-from danube_raft_cli.etcd_server import EtcdFailed, EtcdMethod, server_at
-from danube_raft_cli.etcd_source import EtcdSource
-from danube_raft_cli.lease_copy import LeaseCopy
+from danube_raft_cli.migrate import live_import
+from danube_raft_cli.migrate.etcd_copy import Copy
+from danube_raft_cli.migrate.etcd_server import EtcdFailed, EtcdMethod, server_at
+from danube_raft_cli.migrate.etcd_source import EtcdSource
+from danube_raft_cli.migrate.lease_copy import LeaseCopy
+from danube_raft_cli.migrate.user_copy import UserCopy
 from danube_raft_cli.progress import ProgressBar
-from danube_raft_cli.user_copy import UserCopy
 from tests.etcd.gateway import ask
 
 PUT = EtcdMethod("/etcdserverpb.KV/Put", "kv/put")
@@ -143,7 +143,7 @@ def transport(request, monkeypatch):
 
 
 def without_extra(monkeypatch):
-    monkeypatch.setitem(sys.modules, "danube_raft_cli.etcd_grpc", None)
+    monkeypatch.setitem(sys.modules, "danube_raft_cli.migrate.etcd_grpc", None)
     monkeypatch.delattr(danube_raft_cli, "etcd_grpc", raising=False)
 
 
@@ -155,7 +155,7 @@ def follow(here):
         def prepare(source):
             stack.enter_context(closing(source))
             copy = Copy(source, here, stack.enter_context(LeaseCopy(source, here)), ProgressBar(""))
-            return stack.enter_context(closing(from_etcd.Follower(source, copy)))
+            return stack.enter_context(closing(live_import.Follower(source, copy)))
 
         yield prepare
 

@@ -12,7 +12,7 @@ from real_node import free_ports, until
 
 from danube_raft.config import Config
 from danube_raft.grpc.frames import Code
-from danube_raft.kv.collector import collector_paused
+from danube_raft.kv.gc_tuning import collector_paused
 from danube_raft.node.etcd import front, messages
 from danube_raft.node.transport.node_link import NodeLink
 from tests.etcd.gateway import ask

@@ -19,7 +19,7 @@ from zmq.utils import z85
 
 from danube_raft import MetadataStore
 from danube_raft.storage.data_dir import DataDir
-from danube_raft.wire import keys
+from danube_raft.wire import credentials
 from danube_raft.wire.client import R_STATUS, pack_request, unpack_replies
 
 ANSWER_MS = 60_000
@@ -35,7 +35,7 @@ class Identity(NamedTuple):
     def connect(self, socket, address, peer_port=False):
         if self.secret:
             socket.curve_secretkey = z85.encode(self.secret)
-            socket.curve_publickey = keys.public(self.secret).encode()
+            socket.curve_publickey = credentials.public(self.secret).encode()
             socket.curve_serverkey = self.ports[peer_port].encode()
         socket.connect(f"tcp://{address}")
 
@@ -62,17 +62,21 @@ def make_keys(directory):
     """Make the keys of a cluster as people do; the admin, and a joining node."""
     command = [sys.executable, "-m", "danube_raft_cli", "key", "new"]
     subprocess.run(command, cwd=directory, check=True, stdout=subprocess.DEVNULL, timeout=60)
-    ((secret, _),) = keys.read_file(directory / "cluster.key", keys.ClusterKey)
-    ((_, own),) = keys.read_file(directory / "admin.key", keys.UserKey)
-    client_port, peer_port = (keys.derive(secret, label) for label in (keys.CLIENT_PORT, keys.PEER_PORT))
-    ports = (keys.public(client_port), keys.public(peer_port))
-    return Identity("admin", own, ports), Identity("joining node", keys.derive(secret, keys.JOINING), ports)
+    ((secret, _),) = credentials.read_file(directory / "cluster.key", credentials.ClusterKey)
+    ((_, own),) = credentials.read_file(directory / "admin.key", credentials.UserKey)
+    client_port, peer_port = (
+        credentials.derive(secret, label) for label in (credentials.CLIENT_PORT, credentials.PEER_PORT)
+    )
+    ports = (credentials.public(client_port), credentials.public(peer_port))
+    return Identity("admin", own, ports), Identity(
+        "joining node", credentials.derive(secret, credentials.JOINING), ports
+    )
 
 
 def attackers(cluster, admin):
     """Those who attack a cluster with keys, but the joining node. Removes the last node of the cluster."""
     stranger, user = (Identity(name, secrets.token_bytes(32), admin.ports) for name in ("stranger", "user"))
-    public = keys.public(user.secret)
+    public = credentials.public(user.secret)
     admin.ask(
         cluster.endpoints[0], [("user_set", "guest", (), ()), ("user_key_add", "guest", "fuzzer", public)]
     )

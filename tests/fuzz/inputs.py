@@ -25,7 +25,7 @@ from recording import CURRENT, read
 from wire_samples import PEER
 
 from danube_raft.errors import DanubeRaftError
-from danube_raft.wire import client, codec, needs, peer
+from danube_raft.wire import client, codec, peer, permissions
 from danube_raft.wire.byte_key import begins
 from danube_raft.wire.declarations import READ, WATCH, WRITE
 from danube_raft.wire.limits import FRAME_BYTES, FRAME_REQUESTS
@@ -133,7 +133,7 @@ class Inputs:
     def _spares(self, op, arguments):
         """Whether it leaves alone what others have written, also in the steps of a transaction."""
         return not any(
-            need.right == needs.WRITE and begins(ROOT, need.key) and need.key != ROOT
+            need.right == permissions.WRITE and begins(ROOT, need.key) and need.key != ROOT
             for need in (OPERATIONS[op].needs(arguments) if OPERATIONS[op].kind == WRITE else ())
         )
 

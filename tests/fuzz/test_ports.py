@@ -2,7 +2,7 @@
 
 import pytest
 
-from danube_raft.client.keyring import FILE_VARIABLE
+from danube_raft.client.core.keyring import FILE_VARIABLE
 from tests.fuzz.__main__ import main
 
 

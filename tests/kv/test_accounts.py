@@ -12,9 +12,10 @@ from danube_raft.kv.accounts import Permission
 from danube_raft.kv.permissions import Rights
 from danube_raft.kv.restorer import restore
 from danube_raft.kv.users import INVALID_TOKEN, NO_CREDENTIALS, key_of_login, key_of_user
-from danube_raft.wire import level_2, needs
+from danube_raft.wire import level_2
 from danube_raft.wire.byte_key import key_of
 from danube_raft.wire.commands import ANONYMOUS
+from danube_raft.wire.permissions import READ, span
 
 HASH, SECRET = b"$2a$10$the-hash", b"s" * 32
 DENIED, UNKNOWN = errors.PermissionDenied.code, errors.Unauthenticated.code
@@ -175,7 +176,7 @@ def test_a_range_is_permitted_exactly_if_each_of_its_keys_is(seed):
 
     for start in bounds:
         for end in (None, *bounds):
-            wanted = needs.span(needs.READ, key_of(start), end and key_of(end))
+            wanted = span(READ, key_of(start), end and key_of(end))
             inside = [key for key in keys if start <= key and (end is None or key < end)]
             assert (rights.lacks(wanted) is None) == all(map(is_permitted, inside)), (granted, start, end)
 

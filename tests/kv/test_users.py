@@ -19,10 +19,10 @@ from danube_raft.kv.permissions import Paths, Rights
 from danube_raft.kv.relocation import relocate
 from danube_raft.kv.restorer import restore
 from danube_raft.kv.users import Users, key_of_user
-from danube_raft.wire import needs
+from danube_raft.wire import permissions
 from danube_raft.wire.arguments import USERS
 from danube_raft.wire.entry import Configuration, pack_configuration
-from danube_raft.wire.needs import Need
+from danube_raft.wire.permissions import Need
 
 KEY, OTHER_KEY = "k" * 40, "o" * 40
 
@@ -63,8 +63,8 @@ def denied(result):
 )  # fmt: skip
 def test_a_path_covers_its_key_and_what_is_below(path, covered, not_covered):
     paths = Paths((path,))
-    assert all(paths.cover(Need(needs.READ, *each)) for each in covered)
-    assert not any(paths.cover(Need(needs.READ, *each)) for each in not_covered)
+    assert all(paths.cover(Need(permissions.READ, *each)) for each in covered)
+    assert not any(paths.cover(Need(permissions.READ, *each)) for each in not_covered)
 
 
 TEXT = st.text("/ab0\U0010ffff", max_size=5)
@@ -75,8 +75,8 @@ def test_a_range_is_granted_only_if_every_key_in_it_is(path, key, start, end, pr
     rights = Rights(read=(path,))
     arguments = (prefix, None, None, None, False, False, False, start, end, False)
     inside = key.startswith(prefix) and (start is None or start <= key) and (end is None or key < end)
-    if inside and rights.lacks(needs.read_range(arguments)) is None:
-        assert rights.lacks(needs.read_key((key,))) is None
+    if inside and rights.lacks(permissions.read_range(arguments)) is None:
+        assert rights.lacks(permissions.read_key((key,))) is None
 
 
 def test_a_range_over_what_is_below_a_path_is_granted():
@@ -88,9 +88,9 @@ def test_a_range_over_what_is_below_a_path_is_granted():
         ("", "/t/a", "/t/b"),
         ("", "/x", "/x"),
     ):
-        assert rights.lacks(needs.read_range((prefix, *[None] * 6, start, end, False))) is None
+        assert rights.lacks(permissions.read_range((prefix, *[None] * 6, start, end, False))) is None
     for prefix, start, end in (("", "/t/", "/t1"), ("", "/t", "/t0"), ("", "/t/", None), ("", None, "/t0")):
-        assert rights.lacks(needs.read_range((prefix, *[None] * 6, start, end, False))) is not None
+        assert rights.lacks(permissions.read_range((prefix, *[None] * 6, start, end, False))) is not None
 
 
 # ---------------------------------------------------------------- records

@@ -12,8 +12,8 @@ from real_cluster import RealCluster, quiet_ports
 from real_node import RealNode, until
 
 from danube_raft import MetadataStore
-from danube_raft_cli.checks import run_all
-from danube_raft_cli.survey import Surveyor
+from danube_raft_cli.diagnostics.checks import run_all
+from danube_raft_cli.diagnostics.survey import Surveyor
 
 pytestmark = pytest.mark.process
 

@@ -7,7 +7,7 @@ from real_cluster import RealCluster
 
 from danube_raft import MetadataStore
 from danube_raft.errors import NoConnection, NoLeader, Timeout
-from danube_raft.storage.snapshots import SnapshotDir
+from danube_raft.storage.snapshot_store import SnapshotDir
 
 pytestmark = pytest.mark.process
 

@@ -11,8 +11,8 @@ import pytest
 from certificates import as_documented, client_context, issue, settings
 from real_node import RealNode, free_ports, until
 
-from danube_raft_cli import checks
-from danube_raft_cli.survey import Surveyor
+from danube_raft_cli.diagnostics import checks
+from danube_raft_cli.diagnostics.survey import Surveyor
 
 pytestmark = pytest.mark.process
 

@@ -13,7 +13,7 @@ from real_node import at_newest_level, own_node
 
 from danube_raft import MetadataStore
 from danube_raft_cli.ui import search
-from danube_raft_cli.ui.answers import Answers
+from danube_raft_cli.ui.api import Answers
 from danube_raft_cli.ui.server import PageServer
 
 CHROMIUM = shutil.which("chromium") or shutil.which("chromium-browser") or shutil.which("google-chrome")

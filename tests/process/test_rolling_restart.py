@@ -13,7 +13,7 @@ from contextlib import ExitStack, contextmanager
 import pytest
 from real_cluster import RealCluster
 
-from danube_raft.wire.keys import ClusterKey, UserKey, read_file
+from danube_raft.wire.credentials import ClusterKey, UserKey, read_file
 
 ASKED = os.environ.get("DANUBE_RAFT_TEST_ROUNDS")
 ROUNDS = int(ASKED or "1")

@@ -11,10 +11,10 @@ import pytest
 from real_node import RealNode, at_newest_level, free_ports, until
 
 from danube_raft import Prefix, when
-from danube_raft.client.operation import Request
+from danube_raft.client.core.operation import Request
 from danube_raft.errors import DanubeRaftError
 from danube_raft.offline.saved_snapshot import load
-from danube_raft_cli.ui.answers import Answers
+from danube_raft_cli.ui.api import Answers
 from tests.etcd.gateway import ask, leader_of
 
 pytestmark = pytest.mark.process

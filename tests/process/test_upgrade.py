@@ -23,7 +23,7 @@ from recording import RECORDINGS
 from release import RELEASES, TODAY, NoRelease, take_out
 
 from danube_raft import Key, MetadataStore, Prefix, when
-from danube_raft.client.operation import Request
+from danube_raft.client.core.operation import Request
 from danube_raft.errors import (
     InvalidArgument,
     NewerFormat,
@@ -34,9 +34,8 @@ from danube_raft.errors import (
 )
 from danube_raft.wire import level_2
 from danube_raft.wire.limits import NEGATIVE_LEASES
-from danube_raft_cli.import_record import ImportRecord
-from tests.process import permission_matrix
-from tests.process.bench.upgrade import (
+from danube_raft_cli.migrate.import_record import ImportRecord
+from tests.bench.upgrade import (
     check_digests,
     check_ids,
     check_refused,
@@ -48,6 +47,7 @@ from tests.process.bench.upgrade import (
     replace_node,
     while_clients_work,
 )
+from tests.process import permission_matrix
 from tests.test_readme import Shell, run_page
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(300, method="signal")]

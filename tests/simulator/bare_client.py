@@ -5,7 +5,7 @@ write from happening twice when a batch is proposed again. No answer in time mea
 """
 
 from danube_raft import errors
-from danube_raft.client.call import error_of
+from danube_raft.client.core.call import error_of
 from danube_raft.wire.client import (
     R_REQUEST_ID,
     R_RESULT,

@@ -1,13 +1,13 @@
-"""A client: the decisions of `client/call.py`, one request at a time, over connections that the world makes. Several
+"""A client: the decisions of `client/core/call.py`, one request at a time, over connections that the world makes. Several
 of them may be one program and share its session.
 
-It does what `client/channel.py` does with sockets: asks the call what to send, tells it what was sent or unreachable, hands it
+It does what `client/sync/channel.py` does with sockets: asks the call what to send, tells it what was sent or unreachable, hands it
 every reply, and waits as long as it is told to. Who decides what to ask for is the workload.
 """
 
 from danube_raft import errors
-from danube_raft.client.call import Call
-from danube_raft.client.endpoints import Endpoints
+from danube_raft.client.core.call import Call
+from danube_raft.client.core.endpoints import Endpoints
 from danube_raft.wire.client import R_REVISION, R_STATUS, SESSION, unpack_replies
 from tests.simulator.history import OK, REJECTED, UNCERTAIN, Operation
 from tests.simulator.schedule import MS

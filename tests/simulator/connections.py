@@ -1,6 +1,6 @@
 """Connections between clients and nodes, for what goes on for long: ordered both ways, known by an identity of their own.
 
-What TCP and ZeroMQ make of a connection (`client/link.py` at one end, `ClientPort` in `node/transport/` at the other):
+What TCP and ZeroMQ make of a connection (`client/core/link.py` at one end, `ClientPort` in `node/transport/` at the other):
 
 - A direction keeps its order and loses nothing while the connection lives. Where the network is cut, what was sent
   waits and comes later; after `patience_us` of that the connection is given up, and only its node is told.

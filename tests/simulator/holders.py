@@ -9,7 +9,7 @@ All other clients of such a world have the admin's key.
 
 from collections import Counter, deque
 
-from danube_raft.wire.keys import ClusterKey, NodeKeys
+from danube_raft.wire.credentials import ClusterKey, NodeKeys
 from tests.simulator.history import OK
 from tests.simulator.schedule import MS, SECOND
 from tests.simulator.settings import HOLDERS, HOLDING

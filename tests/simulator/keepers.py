@@ -1,4 +1,4 @@
-"""Programs on asyncio with the real store, which keeps mirrors and locks for them (`client/async_mirror.py`, `client/async_lease.py`).
+"""Programs on asyncio with the real store, which keeps mirrors and locks for them (`client/aio/mirror.py`, `client/aio/lease.py`).
 
 - Each has a mirror. It writes, and waits until the mirror shows that.
 - All want the same locks. The holder writes what the lock protects, in a transaction with the lock's fence. Now and then the whole
@@ -17,8 +17,8 @@ from functools import partial
 import pytest
 
 from danube_raft import AsyncMetadataStore, Key, errors, when
-from danube_raft.client import link
-from danube_raft.client.session import ClientSession
+from danube_raft.client.core import link
+from danube_raft.client.core.session import ClientSession
 from danube_raft.client.state import State
 from tests.simulator.checks.facts import Violation
 from tests.simulator.schedule import MS, SECOND, Schedule

@@ -20,7 +20,7 @@ from danube_raft.storage import durable_mark
 from danube_raft.storage.durable_mark import SLOT_BYTES, SLOT_PLACES, Mark, MarkFile, slots_of
 from danube_raft.storage.files import File, Files
 from danube_raft.storage.snapshot_file import NAME, UNFINISHED_SUFFIX, verify
-from danube_raft.storage.snapshots import SnapshotDir
+from danube_raft.storage.snapshot_store import SnapshotDir
 from tests.simulator.memory_log import AFTER, BEFORE, NEVER
 
 WRITE = "write"

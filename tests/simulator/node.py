@@ -32,7 +32,7 @@ from danube_raft.node.handler import (
 from danube_raft.node.histogram import stopped
 from danube_raft.node.kv_server.snapshot_files import SnapshotFiles
 from danube_raft.node.log_writer.handler import LogWriter
-from danube_raft.node.log_writer.snapshots import SnapshotStage
+from danube_raft.node.log_writer.snapshot_io import SnapshotStage
 from danube_raft.wire import local, peer
 from tests.simulator.checks.facts import (
     Applied,

@@ -4,7 +4,7 @@ So does the command line, over the store's client; here the request is made by h
 """
 
 from danube_raft import errors
-from danube_raft.client.call import error_of
+from danube_raft.client.core.call import error_of
 from danube_raft.wire.client import R_REQUEST_ID, R_RESULT, R_STATUS, STATUS_OK, pack_request, unpack_replies
 from tests.simulator.schedule import MS
 

@@ -10,7 +10,7 @@ shown.
   source of its own: the others are as they were without it.
 """
 
-from danube_raft.client.session import ClientSession
+from danube_raft.client.core.session import ClientSession
 from tests.simulator.settings import CROWD, WATCHING
 
 SHARED_SHARE = 0.25

@@ -4,7 +4,7 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from danube_raft.node.handler import ClientGone, ClientSlow, Envelope
-from danube_raft.wire.keys import NodeKeys
+from danube_raft.wire.credentials import NodeKeys
 from tests.simulator.checks.facts import Fact
 from tests.simulator.network import Network
 from tests.simulator.schedule import Schedule

@@ -6,7 +6,7 @@ import pytest
 from facts import entry, good
 from payloads import payload
 
-from danube_raft.client.watch_protocol import WatchOptions
+from danube_raft.client.core.watch_protocol import WatchOptions
 from danube_raft.kv.machine import Machine
 from danube_raft.kv.record import tombstone
 from danube_raft.kv.snapshot import FORMAT

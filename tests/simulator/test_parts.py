@@ -13,10 +13,10 @@ from kv_snapshots import grown
 
 from danube_raft.config import NEVER
 from danube_raft.errors import Corrupt, DiskFailed
-from danube_raft.node.background import Sliced
 from danube_raft.node.handler import Handler
 from danube_raft.node.kv_server.snapshot_files import SnapshotFiles
-from danube_raft.node.kv_server.snapshots import SNAPSHOT_CHILD, made_of, write_snapshot
+from danube_raft.node.kv_server.snapshot_scheduler import SNAPSHOT_CHILD, made_of, write_snapshot
+from danube_raft.node.system.forked_job import Sliced
 from danube_raft.storage.durable_mark import Mark, decode, encode
 from danube_raft.storage.entry_format import ZERO_CHAIN
 from danube_raft.storage.recovery import Beginning

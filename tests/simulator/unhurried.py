@@ -4,7 +4,7 @@ It is the product's own way of doing it within a thread; only the steps are smal
 """
 
 from danube_raft.kv.snapshot import encode
-from danube_raft.node.background import Sliced
+from danube_raft.node.system.forked_job import Sliced
 
 
 def split(chunks, size):

@@ -11,8 +11,8 @@ from functools import partial
 
 import zmq
 
-from danube_raft.client import link
-from danube_raft.client.async_channel import set_once
+from danube_raft.client.aio.channel import set_once
+from danube_raft.client.core import link
 from tests.simulator.schedule import MS, SECOND
 
 PROBES = 2
@@ -20,7 +20,7 @@ PROBES = 2
 
 
 class Clock:
-    """In place of the module `time` of `client/link.py`."""
+    """In place of the module `time` of `client/core/link.py`."""
 
     def __init__(self, schedule):
         self._schedule = schedule
@@ -146,7 +146,7 @@ class VirtualLoop(asyncio.AbstractEventLoop):
 
 
 class Link(link.Link):
-    """A connection of a world behind the surface of `client/link.py`."""
+    """A connection of a world behind the surface of `client/core/link.py`."""
 
     def __init__(self, connections, machine, loop, endpoint):
         self.endpoint = endpoint

@@ -1,6 +1,6 @@
-"""A program that watches: the decisions of `client/watch_protocol.py`, over connections that the world makes.
+"""A program that watches: the decisions of `client/core/watch_protocol.py`, over connections that the world makes.
 
-It does what `client/watch_connection.py` does with sockets: connects, subscribes, drains, gives credit, notices a dead node by
+It does what `client/core/watch_connection.py` does with sockets: connects, subscribes, drains, gives credit, notices a dead node by
 its end or by its silence, and goes on at the next endpoint from the first revision that has not arrived. Around that it
 behaves as a program would, by its seed:
 
@@ -16,10 +16,10 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from danube_raft import errors
-from danube_raft.client.endpoints import CONNECT_MS
+from danube_raft.client.core.endpoints import CONNECT_MS
+from danube_raft.client.core.watch_protocol import WatchOptions, WatchProtocol
 from danube_raft.client.record import Event
 from danube_raft.client.value import RAW
-from danube_raft.client.watch_protocol import WatchOptions, WatchProtocol
 from danube_raft.wire import client as wire
 from danube_raft.wire import codec
 from danube_raft.wire.limits import WATCH_CREDIT_BYTES

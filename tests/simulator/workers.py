@@ -14,7 +14,7 @@ import time
 from collections import Counter
 from typing import NamedTuple
 
-from danube_raft.node.prctl import die_with_parent
+from danube_raft.node.system.prctl import die_with_parent
 from tests.simulator.run import Failure, Idle, Report, attempt, check_coverage
 from tests.simulator.settings import Options
 from tests.simulator.shrink import tell

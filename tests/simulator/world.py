@@ -38,7 +38,7 @@ from zlib import crc32
 
 import pytest
 
-from danube_raft.client import link
+from danube_raft.client.core import link
 from danube_raft.kv import limits
 from danube_raft.wire.client import LINEARIZABLE
 from danube_raft.wire.entry import Configuration, Founding, pack_configuration

@@ -24,8 +24,8 @@ from danube_raft.storage import ownership
 from danube_raft.storage.data_dir import NODE_ID_LIMIT, DataDir
 from danube_raft.storage.durable_mark import Mark, MarkFile, slots_of
 from danube_raft.storage.files import Files
+from danube_raft.wire.credentials import public
 from danube_raft.wire.entry import VOTER, Configuration, Founding, Member, pack_configuration
-from danube_raft.wire.keys import public
 
 
 @pytest.fixture

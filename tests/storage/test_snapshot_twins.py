@@ -15,7 +15,7 @@ from snapshot_store import CHAIN, CLUSTER
 from danube_raft.errors import Corrupt, DiskFailed, NewerFormat
 from danube_raft.storage import snapshot_file
 from danube_raft.storage.snapshot_file import UNFINISHED_SUFFIX, SnapshotMeta
-from danube_raft.storage.snapshots import SnapshotDir
+from danube_raft.storage.snapshot_store import SnapshotDir
 from tests.simulator.memory_files import COMMIT, READ, WRITE, MemoryFolder, MemorySnapshots
 from tests.simulator.memory_log import AFTER, BEFORE
 

@@ -4,7 +4,7 @@ import secrets
 
 from zmq.utils import z85
 
-from danube_raft.wire.keys import CLIENT_PORT, ClusterKey, UserKey, derive, public, to_line
+from danube_raft.wire.credentials import CLIENT_PORT, ClusterKey, UserKey, derive, public, to_line
 
 
 class ClusterKeys:

@@ -33,7 +33,7 @@ from stepped_cluster import SEEDED, DiskNode, SteppedCluster
 
 from danube_raft.errors import DiskFailed, Fatal, PromisesLost
 from danube_raft.node.handler import CONSENSUS, LOG
-from danube_raft.node.renewal import renew
+from danube_raft.node.rejoin import renew
 from danube_raft.offline import verify
 from danube_raft.storage.data_dir import DataDir
 from danube_raft.wire import local

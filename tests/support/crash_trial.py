@@ -19,7 +19,7 @@ from danube_raft.errors import DanubeRaftError
 from danube_raft.node.handler import CONSENSUS
 from danube_raft.storage.data_dir import DataDir
 from danube_raft.storage.snapshot_file import verify
-from danube_raft.storage.snapshots import SnapshotDir
+from danube_raft.storage.snapshot_store import SnapshotDir
 from danube_raft.wire import local
 from danube_raft.wire.entry import Entry, HardState
 

@@ -22,18 +22,18 @@ from danube_raft.config import Config
 from danube_raft.kv.machine import Machine
 from danube_raft.kv.snapshot import encode
 from danube_raft.node import boot
-from danube_raft.node.background import Failed, Forked
 from danube_raft.node.handler import CONSENSUS
 from danube_raft.node.kv_server.snapshot_files import SnapshotFiles
-from danube_raft.node.kv_server.snapshots import SNAPSHOT_CHILD, made_of, write_snapshot
+from danube_raft.node.kv_server.snapshot_scheduler import SNAPSHOT_CHILD, made_of, write_snapshot
 from danube_raft.node.log_writer.handler import LogWriter
-from danube_raft.node.log_writer.snapshots import SnapshotStage
+from danube_raft.node.log_writer.snapshot_io import SnapshotStage
+from danube_raft.node.system.forked_job import Failed, Forked
 from danube_raft.storage.data_dir import DataDir
 from danube_raft.storage.durable_mark import NAME, MarkFile
 from danube_raft.storage.entry_format import CHAIN_BYTES
 from danube_raft.storage.log_store import RocksLogStore
 from danube_raft.storage.snapshot_file import SnapshotMeta, SnapshotWriter
-from danube_raft.storage.snapshots import SnapshotDir
+from danube_raft.storage.snapshot_store import SnapshotDir
 from danube_raft.wire import local
 from danube_raft.wire.entry import (
     KIND_BATCH,

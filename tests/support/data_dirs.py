@@ -12,7 +12,7 @@ from danube_raft.storage.entry_format import ZERO_CHAIN
 from danube_raft.storage.log_store import RocksLogStore
 from danube_raft.storage.mark_keeper import MarkKeeper
 from danube_raft.storage.recovery import Beginning, Point
-from danube_raft.storage.snapshots import SnapshotDir
+from danube_raft.storage.snapshot_store import SnapshotDir
 from danube_raft.wire import local
 from danube_raft.wire.entry import (
     KIND_BATCH,

@@ -18,10 +18,10 @@ from typing import Any
 import zmq
 from zmq.utils import z85
 
-from danube_raft.client import cluster
+from danube_raft.client.core import cluster
 from danube_raft.errors import ClusterIdMismatch, DanubeRaftError, InvalidArgument
 from danube_raft.wire import client as wire
-from danube_raft.wire import codec, keys
+from danube_raft.wire import codec, credentials
 from danube_raft.wire.declarations import WRITE
 
 LIMIT_S = 10.0
@@ -99,7 +99,7 @@ class FakeNode:
             socket.setsockopt(zmq.HANDSHAKE_IVL, HANDSHAKE_MS)
         if self.secrets:
             socket.curve_server = True
-            socket.curve_secretkey = keys.derive(self.secrets[0], keys.CLIENT_PORT)
+            socket.curve_secretkey = credentials.derive(self.secrets[0], credentials.CLIENT_PORT)
             socket.setsockopt(zmq.ZAP_DOMAIN, b"clients")
         return socket
 
@@ -340,7 +340,9 @@ class FakeNode:
         return (first,)
 
     def _whoami(self):
-        ports = [keys.public(keys.derive(secret, keys.CLIENT_PORT)) for secret in self.secrets]
+        ports = [
+            credentials.public(credentials.derive(secret, credentials.CLIENT_PORT)) for secret in self.secrets
+        ]
         return ({"client_port": ports},)
 
     def _compact(self, revision, strict):

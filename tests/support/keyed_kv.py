@@ -5,7 +5,7 @@ from stepped_kv import NEVER_DUE, SteppedKv, batch
 
 from danube_raft.node.handler import CLIENTS, OpenPort
 from danube_raft.wire import local
-from danube_raft.wire.keys import ClusterKey, NodeKeys
+from danube_raft.wire.credentials import ClusterKey, NodeKeys
 
 KEYS = NodeKeys((ClusterKey(b"c" * 32, b"a" * 32),), b"n" * 32)
 (ADMIN,) = KEYS.admins

@@ -6,8 +6,8 @@ It repeats nothing and forgives nothing: a put that is refused or never answered
 import time
 from itertools import islice
 
-from danube_raft.client.call import error_of
-from danube_raft.client.link import dealer, open_context
+from danube_raft.client.core.call import error_of
+from danube_raft.client.core.link import dealer, open_context
 from danube_raft.errors import Timeout
 from danube_raft.wire import client as wire
 

@@ -13,10 +13,10 @@ from functools import partial
 from pathlib import Path
 
 from danube_raft.kv.machine import Machine
-from danube_raft.node.background import Forked
 from danube_raft.node.kv_server.snapshot_files import SnapshotFiles
-from danube_raft.node.kv_server.snapshots import SNAPSHOT_CHILD, write_snapshot
-from danube_raft.storage.snapshots import SnapshotDir
+from danube_raft.node.kv_server.snapshot_scheduler import SNAPSHOT_CHILD, write_snapshot
+from danube_raft.node.system.forked_job import Forked
+from danube_raft.storage.snapshot_store import SnapshotDir
 
 
 def main():

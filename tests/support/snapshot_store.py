@@ -1,7 +1,7 @@
 """Directories of snapshots in tests: made, filled, read as by a node that starts, spoilt, sent."""
 
 from danube_raft.storage.snapshot_file import read
-from danube_raft.storage.snapshots import SnapshotDir
+from danube_raft.storage.snapshot_store import SnapshotDir
 
 CLUSTER = 99
 CHAIN = bytes(range(16))

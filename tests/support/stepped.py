@@ -29,7 +29,7 @@ from danube_raft.node.handler import (
 from danube_raft.node.kv_server.handler import KvServer
 from danube_raft.node.kv_server.snapshot_files import SnapshotFiles
 from danube_raft.node.log_writer.handler import LogWriter
-from danube_raft.node.log_writer.snapshots import SnapshotStage
+from danube_raft.node.log_writer.snapshot_io import SnapshotStage
 from danube_raft.wire import local
 from danube_raft.wire.client import pack_request, unpack_replies
 from tests.simulator.memory_files import MemoryFolder, MemoryMark, MemorySnapshots

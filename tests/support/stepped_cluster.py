@@ -13,11 +13,11 @@ from stepped import CLUSTER_ID, QUIET_LIMIT, SteppedNode
 from danube_raft.config import Config
 from danube_raft.errors import Corrupt, Fatal
 from danube_raft.node.handler import LOG, FromPeer, Unsent
-from danube_raft.node.renewal import identify
+from danube_raft.node.rejoin import identify
 from danube_raft.storage.data_dir import DataDir
 from danube_raft.storage.durable_mark import NAME, MarkFile
 from danube_raft.storage.log_store import RocksLogStore
-from danube_raft.storage.snapshots import SnapshotDir
+from danube_raft.storage.snapshot_store import SnapshotDir
 from danube_raft.wire import local, peer
 from danube_raft.wire.entry import VOTER, Configuration, Founding, Member, pack_configuration
 

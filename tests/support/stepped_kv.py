@@ -9,13 +9,13 @@ from stepped_handler import SteppedHandler
 
 from danube_raft.config import Config
 from danube_raft.kv.machine import Machine
-from danube_raft.node.background import Sliced
 from danube_raft.node.boot import Boot, Identity
 from danube_raft.node.handler import CLIENTS, CONSENSUS, FromClient, OpenPort
 from danube_raft.node.kv_server.admission import FIRST_ROUND
 from danube_raft.node.kv_server.handler import KvServer
 from danube_raft.node.kv_server.snapshot_files import SnapshotFiles
-from danube_raft.storage.snapshots import SnapshotDir
+from danube_raft.node.system.forked_job import Sliced
+from danube_raft.storage.snapshot_store import SnapshotDir
 from danube_raft.wire import local
 from danube_raft.wire.client import pack_request, unpack_replies
 from danube_raft.wire.entry import (

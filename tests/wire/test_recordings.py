@@ -24,7 +24,7 @@ from recording import (
 )
 
 from danube_raft import MetadataStore
-from danube_raft.client.operation import SavedMeta
+from danube_raft.client.core.operation import SavedMeta
 from danube_raft.errors import DanubeRaftError, from_wire
 from danube_raft.wire import client, codec, peer
 from danube_raft.wire.operations import OPERATIONS

@@ -31,7 +31,7 @@ from danube_raft.node.consensus.known_nodes import KnownNodes, Leaderless
 from danube_raft.node.consensus.lookup import Lookup
 from danube_raft.node.consensus.member_changes import MemberChanges
 from danube_raft.node.consensus.member_requests import MemberRequests
-from danube_raft.node.consensus.snapshots import SnapshotCoordinator
+from danube_raft.node.consensus.snapshot_coordinator import SnapshotCoordinator
 from danube_raft.node.handler import (
     CONSENSUS,
     KV,

@@ -23,8 +23,8 @@ from danube_raft.node.boot import Identity
 from danube_raft.node.handler import FromPeer, Peers
 from danube_raft.raft.core import Core
 from danube_raft.wire import peer
+from danube_raft.wire.credentials import NodeKeys
 from danube_raft.wire.entry import Configuration, Founding, Member, unpack_configuration
-from danube_raft.wire.keys import NodeKeys
 
 FORMER_LINK_MS = 5_000
 """How long the link to a former member stays open: with the last messages it learns that it was removed."""

@@ -23,7 +23,7 @@ from danube_raft.node.boot import Identity
 from danube_raft.node.consensus.known_nodes import KnownNodes
 from danube_raft.node.consensus.lookup import RECENT_MS, Lookup, NodeAt
 from danube_raft.node.consensus.member_changes import MemberChanges
-from danube_raft.node.consensus.snapshots import SnapshotCoordinator
+from danube_raft.node.consensus.snapshot_coordinator import SnapshotCoordinator
 from danube_raft.raft.core import Core
 from danube_raft.raft.transfer import TRANSFERRING
 from danube_raft.wire import peer

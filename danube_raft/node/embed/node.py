@@ -12,7 +12,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self
 
 from danube_raft import errors
-from danube_raft.client.leadership import LeadershipHandle
+from danube_raft.client.sync.leadership import LeadershipHandle
 from danube_raft.config import Config, load
 from danube_raft.node.embed.launcher import Launched
 

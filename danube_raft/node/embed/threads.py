@@ -24,7 +24,7 @@ from danube_raft.config import Config
 from danube_raft.errors import DanubeRaftError, Fatal, PromisesLost, Timeout
 from danube_raft.node.boot import Boot, cluster_keys, next_boot
 from danube_raft.node.handler import PROCESSES, SUPERVISOR
-from danube_raft.node.renewal import renew
+from danube_raft.node.rejoin import renew
 from danube_raft.node.start import belongs, held_data_dir
 from danube_raft.node.transport.authenticator import check_library
 from danube_raft.node.transport.local_edge import LocalEdge, end_context, inproc_address, open_context

@@ -14,6 +14,7 @@ from typing import Any
 from danube_raft.config import split_address
 from danube_raft.errors import DanubeRaftError, PortInUse
 from danube_raft.grpc.port import GrpcPort
+from danube_raft.net import bindable
 from danube_raft.node.boot import Boot
 from danube_raft.node.etcd.front import Front, LeaderPoll
 from danube_raft.node.etcd.scrapes import Scrapes
@@ -29,7 +30,6 @@ from danube_raft.node.transport.local_edge import (
 from danube_raft.node.transport.node_link import NodeLink, Reply
 from danube_raft.wire.client import R_RESULT, R_STATUS
 from danube_raft.wire.local import FailureReport, ProgressReport, Ready, StatusReport
-from danube_raft.wire.tcp import bindable
 
 AGAIN_S = 0.1
 FOLLOW_S = 0.5

@@ -26,14 +26,14 @@ from danube_raft.node.handler import EVERYBODY, Credentials, Envelope, behalf_of
 from danube_raft.node.kv_server.requests import ClientRequest
 from danube_raft.node.kv_server.service import Replica, Service
 from danube_raft.node.kv_server.tokens import Tokens
-from danube_raft.node.logs import LINES_MAX, LineLimit
-from danube_raft.node.troubles import NOT_CAUGHT_UP
-from danube_raft.wire import needs
+from danube_raft.node.readiness import NOT_CAUGHT_UP
+from danube_raft.node.system.logs import LINES_MAX, LineLimit
+from danube_raft.wire import permissions
 from danube_raft.wire.client import ARGS, CLIENT_ID, OP, SERIAL, needs_serial
 from danube_raft.wire.commands import ANONYMOUS, Command, command_of, command_of_key
+from danube_raft.wire.credentials import NodeKeys
 from danube_raft.wire.entry import unpack_configuration
-from danube_raft.wire.keys import NodeKeys
-from danube_raft.wire.needs import Need
+from danube_raft.wire.permissions import Need
 
 PATHS_NAMED = 5
 """Paths of a user that the text of a refusal names."""
@@ -219,9 +219,9 @@ def _denial(holder: Holder, user: User, op: str, lacking: Need) -> str:
     who = f"user {holder.user}" if holder.user else "a node"
     right, needed, below, span = lacking
     key = needed if isinstance(needed, str) else repr(bytes(needed))
-    if right == needs.ANY_WRITE:
+    if right == permissions.ANY_WRITE:
         return f"{who} may not use {op}: it may write no key"
-    if right not in (needs.READ, needs.WRITE):
+    if right not in (permissions.READ, permissions.WRITE):
         return f"{who} may not use {op}: only admins may"
     if holder.rights.roles:
         what = (

@@ -11,14 +11,14 @@ from danube_raft.config import NEVER
 from danube_raft.errors import Timeout, Uncertain, from_wire
 from danube_raft.node.handler import KV
 from danube_raft.node.histogram import Histogram, Samples
-from danube_raft.node.host import Host
 from danube_raft.node.kv_server.access import Access
 from danube_raft.node.kv_server.reads import ReadQueue
 from danube_raft.node.kv_server.requests import ClientRequest
 from danube_raft.node.kv_server.service import Quota, Replica, Service, Waiting
+from danube_raft.node.kv_server.usage import Usage
 from danube_raft.node.kv_server.watches import WatchService
 from danube_raft.node.kv_server.writes import WriteService
-from danube_raft.node.usage import Usage
+from danube_raft.node.system.host import Host
 from danube_raft.version import __version__, interpreter
 from danube_raft.wire.client import ARGS, OP
 from danube_raft.wire.limits import REQUEST_MS

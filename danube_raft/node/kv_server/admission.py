@@ -29,13 +29,13 @@ from danube_raft.errors import (
     RequestTooLarge,
 )
 from danube_raft.kv.accounts import EXPOSED
-from danube_raft.kv.growth import grows
+from danube_raft.kv.quota import grows
 from danube_raft.kv.results import EXPOSED_NODE
 from danube_raft.node.handler import CLIENTS, OpenPort
 from danube_raft.node.kv_server.reads import READ_RETRY_MS
 from danube_raft.node.kv_server.requests import ClientRequest
 from danube_raft.node.kv_server.service import Replica, Service
-from danube_raft.node.troubles import NOT_CAUGHT_UP
+from danube_raft.node.readiness import NOT_CAUGHT_UP
 from danube_raft.storage.auth_marker import AuthMarker
 from danube_raft.wire import level_1, level_2
 from danube_raft.wire.client import CONSISTENCY, MIN_REVISION, OP, STALE

@@ -13,7 +13,7 @@
   back to, so its first digests come soon.
 
 `kv/digests.py` decides which replicas have diverged. If this node is one of them, it sets its snapshots aside and ends at once,
-before anything more of the wrong state leaves it. It starts again without a state (`consensus/snapshots.py`).
+before anything more of the wrong state leaves it. It starts again without a state (`consensus/snapshot_coordinator.py`).
 """
 
 from __future__ import annotations
@@ -31,12 +31,12 @@ from danube_raft.kv.digests import KEPT, Verdict, judge
 from danube_raft.kv.machine import Machine
 from danube_raft.kv.reserved import own_count
 from danube_raft.kv.snapshot import FORMAT
-from danube_raft.node.background import ABANDONED, Begin, Encode, Failed, Outcome, Work, Worker
 from danube_raft.node.kv_server.admission import Admission
 from danube_raft.node.kv_server.requests import ClientRequest
 from danube_raft.node.kv_server.service import Replica, Service
 from danube_raft.node.kv_server.writes import WriteService
-from danube_raft.storage.snapshots import SnapshotDir
+from danube_raft.node.system.forked_job import ABANDONED, Begin, Encode, Failed, Outcome, Work, Worker
+from danube_raft.storage.snapshot_store import SnapshotDir
 from danube_raft.wire.arguments import OWN
 from danube_raft.wire.client import ARGS
 from danube_raft.wire.entry import Entry, unpack_configuration

@@ -19,9 +19,8 @@ from typing import Any
 from danube_raft.config import NEVER, Config
 from danube_raft.errors import DanubeRaftError, InvalidArgument, ProtocolVersion
 from danube_raft.kv import limits
-from danube_raft.kv.collector import collector_paused
+from danube_raft.kv.gc_tuning import collector_paused
 from danube_raft.kv.machine import Machine
-from danube_raft.node.background import Begin, Sliced
 from danube_raft.node.boot import Boot
 from danube_raft.node.handler import (
     CLIENTS,
@@ -34,7 +33,6 @@ from danube_raft.node.handler import (
     Handler,
 )
 from danube_raft.node.histogram import Histogram, Stopwatch, stopped
-from danube_raft.node.host import NO_HOST, Host
 from danube_raft.node.kv_server.access import Access
 from danube_raft.node.kv_server.admin import (
     Announcement,
@@ -52,11 +50,13 @@ from danube_raft.node.kv_server.reads import ReadQueue, ReadService
 from danube_raft.node.kv_server.requests import Bodies, ClientRequest
 from danube_raft.node.kv_server.service import Replica, Service
 from danube_raft.node.kv_server.snapshot_files import SnapshotFiles
-from danube_raft.node.kv_server.snapshots import SnapshotService
+from danube_raft.node.kv_server.snapshot_scheduler import SnapshotService
+from danube_raft.node.kv_server.usage import LARGE_BYTES
 from danube_raft.node.kv_server.user_queries import UserQueries
 from danube_raft.node.kv_server.watches import WatchService
 from danube_raft.node.kv_server.writes import WriteService
-from danube_raft.node.usage import LARGE_BYTES
+from danube_raft.node.system.forked_job import Begin, Sliced
+from danube_raft.node.system.host import NO_HOST, Host
 from danube_raft.storage.auth_marker import AuthMarker
 from danube_raft.wire import local
 from danube_raft.wire.client import OP, REQUEST_ID, TIMEOUT_MS, check

@@ -12,8 +12,8 @@ import msgpack
 from danube_raft.config import NEVER, Config
 from danube_raft.errors import BY_CODE, DanubeRaftError, LeaseExists
 from danube_raft.node.handler import CLIENTS, EVERYBODY, Envelope, behalf_of
-from danube_raft.node.logs import LineLimit
-from danube_raft.node.usage import LARGE_BYTES, Origin, Usage
+from danube_raft.node.kv_server.usage import LARGE_BYTES, Origin, Usage
+from danube_raft.node.system.logs import LineLimit
 from danube_raft.wire import codec
 from danube_raft.wire.client import OP, R_RESULT, STATUS_OK, TIMEOUT_MS, VERSION, Request, is_request
 from danube_raft.wire.limits import REQUEST_MS

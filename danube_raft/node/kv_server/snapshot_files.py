@@ -24,7 +24,7 @@ from danube_raft.errors import Corrupt, DiskFailed, Fatal, NewerFormat, StateLos
 from danube_raft.kv.machine import Machine
 from danube_raft.kv.restorer import restore
 from danube_raft.storage.snapshot_file import SnapshotMeta
-from danube_raft.storage.snapshots import SnapshotDir
+from danube_raft.storage.snapshot_store import SnapshotDir
 from danube_raft.wire.local import SnapshotsFound
 
 log = logging.getLogger("danube_raft.kv_server")

@@ -17,7 +17,7 @@ import hmac
 
 from danube_raft.kv.accounts import Account
 from danube_raft.kv.users import LOGIN, Users, key_of_login
-from danube_raft.wire.keys import NodeKeys, derive
+from danube_raft.wire.credentials import NodeKeys, derive
 
 LABEL = "danube-raft tokens"
 VERIFIED_MAX = 10_000

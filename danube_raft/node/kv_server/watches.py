@@ -34,10 +34,10 @@ from danube_raft.node.kv_server.key_waiters import KeyWaiters
 from danube_raft.node.kv_server.reads import ReadQueue
 from danube_raft.node.kv_server.requests import ClientRequest
 from danube_raft.node.kv_server.service import Quota, Replica, Service
-from danube_raft.node.usage import Origin
+from danube_raft.node.kv_server.usage import Origin
 from danube_raft.wire.client import ARGS, FRAME_PROGRESS, OP, REQUEST_ID, STATUS_OK
 from danube_raft.wire.limits import REQUEST_MS
-from danube_raft.wire.needs import shared_prefix
+from danube_raft.wire.permissions import shared_prefix
 
 REPORT_EVERY_MS = 100
 NOWHERE = -1

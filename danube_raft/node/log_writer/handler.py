@@ -28,7 +28,7 @@ from danube_raft.errors import Corrupt, PromisesLost
 from danube_raft.node.boot import Boot
 from danube_raft.node.handler import CONSENSUS, LOG, Handler
 from danube_raft.node.histogram import Histogram, Stopwatch, stopped
-from danube_raft.node.log_writer.snapshots import SnapshotStage
+from danube_raft.node.log_writer.snapshot_io import SnapshotStage
 from danube_raft.storage.durable_mark import MarkFile
 from danube_raft.storage.log_store import LogStore
 from danube_raft.storage.mark_keeper import MarkKeeper

@@ -17,11 +17,11 @@ from typing import Any
 
 from danube_raft.errors import Overloaded, Rejected
 from danube_raft.node.handler import CONSENSUS, KV
+from danube_raft.node.readiness import missing, unsound
 from danube_raft.node.supervisor.view import DOWN, FORMING, STOPPING, NodeView
 from danube_raft.node.transport.client_port import OwnPort
-from danube_raft.node.troubles import missing, unsound
 from danube_raft.wire import client
-from danube_raft.wire.keys import NodeKeys
+from danube_raft.wire.credentials import NodeKeys
 
 READ_MS = 800
 """Deadline of the read. It is below the default of `slow_request_ms`, so that probes of a node without a leader do not fill

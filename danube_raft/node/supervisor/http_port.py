@@ -29,11 +29,11 @@ from typing import Any
 
 from danube_raft.config import Config, is_loopback, split_address
 from danube_raft.errors import PortInUse
+from danube_raft.net import bindable
 from danube_raft.node.supervisor.health import health, readiness
 from danube_raft.node.supervisor.view import NodeView
 from danube_raft.node.transport.client_port import OwnPort
 from danube_raft.node.transport.loop import monotonic_ms
-from danube_raft.wire.tcp import bindable
 
 HEAD_S = 2.0
 HEAD_MAX_BYTES = 8_192

@@ -2,7 +2,7 @@
 
 The three live and end together. When one ends or makes no progress, the supervisor ends the others and starts all three
 again under a new boot epoch. `restarts.py` decides how soon, or that the node stays down. If the disk has lost promises of
-the node, it gets a new node id before that (`renewal.py`).
+the node, it gets a new node id before that (`rejoin.py`).
 
 The supervisor holds the lock on the data directory. Its children inherit the lock, so no other node can start on the
 directory while one of them still runs, perhaps stuck in a disk operation.
@@ -28,7 +28,8 @@ from danube_raft import errors
 from danube_raft.config import Config
 from danube_raft.node.boot import Boot, next_boot
 from danube_raft.node.handler import CONSENSUS, KV, LOG, PROCESSES, SUPERVISOR
-from danube_raft.node.renewal import renew
+from danube_raft.node.readiness import missing, unsound
+from danube_raft.node.rejoin import renew
 from danube_raft.node.supervisor.child import CAUSE_MS, Child, cause, crashed, is_cause
 from danube_raft.node.supervisor.etcd_process import EtcdProcess
 from danube_raft.node.supervisor.restarts import ROOM_AGAIN, Ending, FullDisk, Restarts
@@ -37,9 +38,8 @@ from danube_raft.node.supervisor.view import NodeView, ProcessView
 from danube_raft.node.transport.local_edge import RUN_DIR, LocalEdge, ipc_address, open_context
 from danube_raft.node.transport.loop import drained, monotonic_ms
 from danube_raft.node.transport.socket_dir import clear_run_dir, socket_dir
-from danube_raft.node.troubles import missing, unsound
 from danube_raft.storage.data_dir import DataDir
-from danube_raft.wire.keys import ClusterKey
+from danube_raft.wire.credentials import ClusterKey
 from danube_raft.wire.local import FailureReport, ProgressReport, Ready, StatusReport, SupervisorReport
 
 OWN_PAUSE_MS = 1_000

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 from danube_raft.node.boot import Identity
 from danube_raft.node.handler import CONSENSUS, KV
-from danube_raft.wire.keys import NodeKeys
+from danube_raft.wire.credentials import NodeKeys
 
 FORMING = "forming"
 """The node does not belong to a cluster yet and has no processes."""

@@ -29,7 +29,7 @@ from zmq.utils import z85
 
 from danube_raft.errors import Fatal
 from danube_raft.node.transport.loop import monotonic_ms
-from danube_raft.wire.keys import JOINING, ClusterKey, NodeKeys, derive, public
+from danube_raft.wire.credentials import JOINING, ClusterKey, NodeKeys, derive, public
 
 HANDSHAKE_MS = 3_000
 """A connection that has not said who it is after this time is closed."""

@@ -14,6 +14,7 @@ import zmq
 
 from danube_raft.config import WILDCARDS, Config, split_address
 from danube_raft.errors import NoConnection, PortInUse, Timeout
+from danube_raft.net import find, is_literal, keep_alive, lookup, unresolved
 from danube_raft.node.handler import (
     EVERYBODY,
     ClientGone,
@@ -26,8 +27,7 @@ from danube_raft.node.handler import (
 from danube_raft.node.transport.authenticator import connect, guard
 from danube_raft.node.transport.local_edge import FIRST_THREAD, attach, open_context
 from danube_raft.node.transport.loop import monotonic_ms
-from danube_raft.wire.keys import CLIENT_PORT, NodeKeys
-from danube_raft.wire.tcp import find, is_literal, keep_alive, lookup, unresolved
+from danube_raft.wire.credentials import CLIENT_PORT, NodeKeys
 
 _MORE_FOLLOWS = int(zmq.NOBLOCK | zmq.SNDMORE)
 _SOURCE = int(zmq.SRCFD)

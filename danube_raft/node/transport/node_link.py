@@ -26,13 +26,13 @@ from zmq.utils.monitor import recv_monitor_message
 
 from danube_raft.config import Config
 from danube_raft.errors import Overloaded, Uncertain
-from danube_raft.node.host import processor_times
+from danube_raft.node.system.host import processor_times
 from danube_raft.node.transport.authenticator import prove
 from danube_raft.node.transport.batch_window import BatchWindow
 from danube_raft.node.transport.local_edge import open_context
 from danube_raft.wire import codec
 from danube_raft.wire.client import R_REQUEST_ID, R_RESULT, R_STATUS, TIMEOUT_MS, VERSION
-from danube_raft.wire.keys import CLIENT_PORT, NodeKeys
+from danube_raft.wire.credentials import CLIENT_PORT, NodeKeys
 from danube_raft.wire.limits import FRAME_BYTES, FRAME_REQUESTS, REQUEST_MS, WATCH_SILENCE_MS
 from danube_raft.wire.operations import POLLS
 

@@ -18,6 +18,7 @@ import zmq
 
 from danube_raft.config import Config
 from danube_raft.errors import ConfigInvalid
+from danube_raft.net import is_literal, keep_alive, search, unresolved
 from danube_raft.node.handler import (
     AUTHENTICATOR,
     PEER_RECEIVED_BYTES,
@@ -41,8 +42,7 @@ from danube_raft.node.transport.local_edge import (
 from danube_raft.node.transport.loop import Endpoint
 from danube_raft.wire import peer
 from danube_raft.wire.codec import Malformed
-from danube_raft.wire.keys import PEER_PORT, NodeKeys
-from danube_raft.wire.tcp import is_literal, keep_alive, search, unresolved
+from danube_raft.wire.credentials import PEER_PORT, NodeKeys
 
 QUEUE_MESSAGES = 96
 """Above the window of unacknowledged AppendEntries, so that the window fills first."""
@@ -371,7 +371,7 @@ def unpacked(
 class SeedLink:
     """Sends requests to one seed, and receives its replies on the same DEALER socket.
 
-    It is connected like a link to a peer. `forming/handler.py` decides what to request and what the replies mean.
+    It is connected like a link to a peer. `bootstrap/handler.py` decides what to request and what the replies mean.
     """
 
     def __init__(

@@ -12,7 +12,7 @@ from stepped_kv import NEVER_DUE, SteppedKv, grown, puts
 from danube_raft.config import Config
 from danube_raft.errors import DiskFailed
 from danube_raft.node.handler import KV
-from danube_raft.node.log_writer.snapshots import SnapshotStage
+from danube_raft.node.log_writer.snapshot_io import SnapshotStage
 from danube_raft.wire import local, peer
 from tests.simulator.memory_files import MemoryFolder, MemorySnapshots
 

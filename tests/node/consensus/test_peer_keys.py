@@ -19,6 +19,7 @@ from danube_raft.node.handler import KV, LINKS, PEERS, QUESTIONS, FromPeer, Peer
 from danube_raft.node.transport.authenticator import Authenticator
 from danube_raft.node.transport.peers import PeerPort
 from danube_raft.wire import local, peer
+from danube_raft.wire.credentials import CLIENT_PORT, JOINING, PEER_PORT, NodeKeys, derive, public
 from danube_raft.wire.entry import (
     KIND_CONFIGURATION,
     NO_ORIGIN,
@@ -28,7 +29,6 @@ from danube_raft.wire.entry import (
     pack_configuration,
     unpack_configuration,
 )
-from danube_raft.wire.keys import CLIENT_PORT, JOINING, PEER_PORT, NodeKeys, derive, public
 
 WAIT_S = 5.0
 REFUSED_S = 0.5

@@ -12,7 +12,7 @@ from danube_raft.node.boot import Boot, Identity
 from danube_raft.node.consensus.disk_space import HAND_OVER_MS, TRY_AGAIN_MS, DiskSpace
 from danube_raft.node.handler import CONSENSUS, KV, LOG
 from danube_raft.node.log_writer.handler import LogWriter
-from danube_raft.node.log_writer.snapshots import SnapshotStage
+from danube_raft.node.log_writer.snapshot_io import SnapshotStage
 from danube_raft.wire import local, peer
 from tests.simulator.memory_files import MemoryFolder, MemoryMark, MemorySnapshots
 from tests.simulator.memory_log import MemoryLog

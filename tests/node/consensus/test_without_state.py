@@ -20,8 +20,8 @@ from stepped_consensus import (
 
 from danube_raft.errors import Corrupt
 from danube_raft.node.consensus.handler import APPLY_MS
+from danube_raft.node.consensus.snapshot_coordinator import ASK_MS
 from danube_raft.node.consensus.snapshot_sender import ASKED_MS
-from danube_raft.node.consensus.snapshots import ASK_MS
 from danube_raft.node.handler import KV, LOG
 from danube_raft.wire import local, peer
 from danube_raft.wire.entry import Configuration, pack_configuration

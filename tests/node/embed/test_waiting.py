@@ -16,7 +16,7 @@ from danube_raft.node.embed import threads
 from danube_raft.node.embed.launcher import Launched
 from danube_raft.node.embed.local_cluster import ClusterPlan, LocalNode
 from danube_raft.node.embed.threads import ThreadedNode
-from danube_raft_cli import cluster
+from danube_raft_cli.commands import cluster
 from danube_raft_cli.exit_codes import FAILED
 
 BUSY = "kv-server is reading the snapshot: 40 of 900 MiB"

@@ -21,8 +21,8 @@ from danube_raft.errors import PermissionDenied, Unauthenticated
 from danube_raft.kv.limits import FEATURE_LEVEL
 from danube_raft.kv.permissions import Paths
 from danube_raft.node.handler import KV
-from danube_raft.node.logs import LINES_MAX, WINDOW_MS
-from danube_raft.wire import local, needs
+from danube_raft.node.system.logs import LINES_MAX, WINDOW_MS
+from danube_raft.wire import local, permissions
 from danube_raft.wire.client import kind_of, needs_serial, unpack_replies
 from danube_raft.wire.declarations import INTERNAL, WRITE
 from danube_raft.wire.entry import (
@@ -34,8 +34,8 @@ from danube_raft.wire.entry import (
     Member,
     pack_configuration,
 )
-from danube_raft.wire.needs import Need
 from danube_raft.wire.operations import OPERATIONS
+from danube_raft.wire.permissions import Need
 from danube_raft.wire.transactions import FIELDS, STEPS
 
 ANY, READ, WRITER, ADMINS = range(4)
@@ -531,7 +531,7 @@ def test_no_key_outside_the_rights_is_in_any_byte_of_any_answer(paths, steps):
         told = b"".join(bodies)
         names = {name for body in bodies for reply in unpack_replies(body) for name in texts(reply)}
         for key in KEYS:
-            if not covered.cover(Need(needs.READ, key)):
+            if not covered.cover(Need(permissions.READ, key)):
                 assert value_of(key) not in told, (op, args, key)
                 # A key inside a refusal is what the user has named itself.
                 assert key not in names, (op, args, key)

@@ -14,9 +14,9 @@ from danube_raft.errors import Corrupt, NoLeader, Overloaded, StateLost
 from danube_raft.kv import limits
 from danube_raft.kv.digests import KEPT
 from danube_raft.kv.snapshot import FORMAT
-from danube_raft.node.background import Failed, Sliced
 from danube_raft.node.kv_server.admission import FIRST_ROUND
 from danube_raft.node.kv_server.digests import DIGEST_CHILD, NEW_MS, DigestService, hash_state
+from danube_raft.node.system.forked_job import Failed, Sliced
 from danube_raft.storage.snapshot_file import SnapshotMeta
 from danube_raft.wire import local
 from danube_raft.wire.client import STATUS_OK

@@ -9,7 +9,7 @@ from payloads import payload
 from stepped_kv import SteppedKv, batch, planted, put, puts, state
 
 from danube_raft.errors import Compacted, DiskFailed, StateLost, Uncertain
-from danube_raft.kv.collector import collector_paused
+from danube_raft.kv.gc_tuning import collector_paused
 from danube_raft.node.kv_server.admission import FIRST_ROUND
 from danube_raft.node.kv_server.snapshot_files import SnapshotFiles
 from danube_raft.storage.entry_format import ZERO_CHAIN

@@ -21,12 +21,12 @@ from stepped_kv import (
 )
 
 from danube_raft.errors import DiskFailed, NoLeader, StateLost
-from danube_raft.node.background import Failed
 from danube_raft.node.handler import CONSENSUS
 from danube_raft.node.kv_server.admission import FIRST_ROUND
+from danube_raft.node.system.forked_job import Failed
 from danube_raft.storage.entry_format import ZERO_CHAIN
 from danube_raft.storage.snapshot_file import MAGIC
-from danube_raft.storage.snapshots import SnapshotDir
+from danube_raft.storage.snapshot_store import SnapshotDir
 from danube_raft.wire import local
 from tests.simulator.memory_files import READ, MemoryFolder, MemorySnapshots
 

@@ -12,7 +12,7 @@ from danube_raft.config import Config
 from danube_raft.node.handler import CONSENSUS, KV, LOG
 from danube_raft.node.kv_server.requests import ClientRequest
 from danube_raft.node.kv_server.writes import BatchQueue
-from danube_raft.node.logs import LINES_MAX, WINDOW_MS
+from danube_raft.node.system.logs import LINES_MAX, WINDOW_MS
 from danube_raft.wire.local import ReadIndex, ReadReady, Role
 
 CONFIG = replace(Config(), slow_request_ms=1_000)

@@ -7,7 +7,13 @@ from payloads import payload
 from stepped_kv import SteppedKv, batch, chain, members, put, puts
 
 from danube_raft.config import Config
-from danube_raft.node.kv_server.snapshots import BACKOFF_MIN_MS, GUESS_MIN_MS, SHARE, backoff_ms, guessed_ms
+from danube_raft.node.kv_server.snapshot_scheduler import (
+    BACKOFF_MIN_MS,
+    GUESS_MIN_MS,
+    SHARE,
+    backoff_ms,
+    guessed_ms,
+)
 from danube_raft.wire import local
 
 MOST_MS = 30_000

@@ -7,7 +7,7 @@ from stepped_kv import CLUSTER_ID, SteppedKv, grown, planted, put, state
 
 from danube_raft.config import MIB
 from danube_raft.node.kv_server.snapshot_files import SnapshotFiles
-from danube_raft.storage.snapshots import SnapshotDir
+from danube_raft.storage.snapshot_store import SnapshotDir
 from danube_raft.wire import local
 
 

@@ -11,7 +11,7 @@ from danube_raft.node.handler import EVERYBODY, Credentials, on_behalf
 from danube_raft.node.kv_server.access import NO_SENDER
 from danube_raft.node.kv_server.tokens import Tokens
 from danube_raft.wire.commands import ANONYMOUS
-from danube_raft.wire.keys import ClusterKey
+from danube_raft.wire.credentials import ClusterKey
 
 HASH = b"$2a$10$the-hash"
 NEXT_KEY = ClusterKey(b"d" * 32, b"a" * 32)

@@ -9,8 +9,8 @@ from stepped import SteppedNode
 
 from danube_raft.errors import LeaseExists, PermissionDenied
 from danube_raft.kv import limits
-from danube_raft.node import usage
 from danube_raft.node.handler import CLIENTS, EVERYBODY, Credentials, FromClient, on_behalf
+from danube_raft.node.kv_server import usage
 from danube_raft.node.kv_server.admin import LOOKING_MS
 from danube_raft.node.supervisor.backups import LEASE
 from danube_raft.wire.client import pack_request

@@ -11,9 +11,9 @@ from danube_raft.errors import DiskFailed, PromisesLost
 from danube_raft.node.boot import Boot, Identity
 from danube_raft.node.handler import CONSENSUS, KV
 from danube_raft.node.log_writer.handler import GROUP_SHARE, LogWriter
-from danube_raft.node.log_writer.snapshots import IDLE_MS, SnapshotStage
+from danube_raft.node.log_writer.snapshot_io import IDLE_MS, SnapshotStage
 from danube_raft.storage.durable_mark import Mark
-from danube_raft.storage.snapshots import SnapshotDir
+from danube_raft.storage.snapshot_store import SnapshotDir
 from danube_raft.wire.entry import KIND_CONFIGURATION, Entry, HardState
 from danube_raft.wire.local import (
     Applied,

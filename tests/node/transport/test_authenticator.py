@@ -23,7 +23,7 @@ from danube_raft.node.transport.authenticator import (
     check_library,
 )
 from danube_raft.node.transport.client_port import ClientPort
-from danube_raft.wire.keys import NodeKeys, public
+from danube_raft.wire.credentials import NodeKeys, public
 
 WAIT_MS = 5_000
 REFUSED_MS = 300

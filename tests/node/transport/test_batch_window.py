@@ -8,7 +8,7 @@ import zmq
 import zmq.asyncio
 
 from danube_raft.config import Config
-from danube_raft.node import host
+from danube_raft.node.system import host
 from danube_raft.node.transport import batch_window, node_link
 from danube_raft.node.transport.batch_window import BatchWindow
 from danube_raft.wire import codec

@@ -13,8 +13,8 @@ from danube_raft.config import Config
 from danube_raft.errors import PortInUse
 from danube_raft.node.handler import FromPeer, LinkDown, Peers, Question, ToPeer
 from danube_raft.node.transport.local_edge import end_context, open_context
+from danube_raft.node.transport.peer_probe import Questions
 from danube_raft.node.transport.peers import PeerLinks, PeerPort, SeedLink
-from danube_raft.node.transport.questions import Questions
 from danube_raft.wire import peer
 
 DEAD = "127.0.0.2"

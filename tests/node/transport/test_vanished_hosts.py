@@ -10,14 +10,14 @@ import pytest
 import zmq
 from real_node import free_ports, until
 
-from danube_raft.client.keyring import Keyring
-from danube_raft.client.link import Link
+from danube_raft.client.core.keyring import Keyring
+from danube_raft.client.core.link import Link
 from danube_raft.config import Config
 from danube_raft.node.handler import OpenPort, Peers, Question
 from danube_raft.node.transport.client_port import ClientPort
 from danube_raft.node.transport.local_edge import open_context
+from danube_raft.node.transport.peer_probe import Questions
 from danube_raft.node.transport.peers import PeerLinks, PeerPort, SeedLink
-from danube_raft.node.transport.questions import Questions
 from danube_raft.wire import peer
 
 SECOND_MS = 1_000

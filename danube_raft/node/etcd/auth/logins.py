@@ -28,7 +28,7 @@ from typing import Final, TypeVar
 
 from danube_raft.grpc.call import Status
 from danube_raft.node.etcd.records import refused
-from danube_raft.node.logs import LineLimit
+from danube_raft.node.system.logs import LineLimit
 from danube_raft.wire.passwords import hash_password, verify_password
 
 T = TypeVar("T")

@@ -1,0 +1,1 @@
+"""`danube-raft bench`: measures the server capacity of a cluster. Start reading at `command.py`."""

@@ -1,0 +1,93 @@
+"""The processor time that a benchmark costs the nodes and the load generator.
+
+On a machine that others use too, it is steadier than throughput: a process that waits for a processor uses no time.
+
+A put costs every member of the cluster, so all members count, not only the endpoints that get the load. The time of a node
+is that of the processes in its `status`; the child process that writes a snapshot does not count. The time is known only if
+all members run on this machine.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import socket
+import time
+from collections.abc import Sequence
+from typing import Self
+
+import psutil
+
+from danube_raft.client.sync.store import MetadataStore
+from danube_raft.errors import DanubeRaftError, Unauthenticated
+
+from ..commands.node import ask_all
+
+ANSWER_MS = 2_000
+"""How long to wait for the pids of the nodes."""
+
+
+class ProcessorTime:
+    """A stopwatch for processor time, in seconds: it runs inside of `with`.
+
+    `nodes` are the processes of the nodes. If they are not known (None), neither is `nodes_s`.
+    """
+
+    def __init__(self, nodes: Sequence[psutil.Process] | None) -> None:
+        self.nodes_s: float | None = None
+        self.generator_s = 0.0
+        self._nodes = nodes
+
+    def __enter__(self) -> Self:
+        self.nodes_s, self.generator_s = self._read()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        nodes_s, generator_s = self._read()
+        self.generator_s = generator_s - self.generator_s
+        self.nodes_s = None if nodes_s is None or self.nodes_s is None else nodes_s - self.nodes_s
+
+    def _read(self) -> tuple[float | None, float]:
+        nodes_s = None
+        if self._nodes is not None:
+            # If a node has restarted its processes, the time of the old ones is lost.
+            with contextlib.suppress(psutil.Error):
+                times = [process.cpu_times() for process in self._nodes]
+                nodes_s = sum(each.user + each.system for each in times)
+        return nodes_s, time.process_time()
+
+
+def node_processes(store: MetadataStore) -> list[psutil.Process] | None:
+    """The processes of all members of the cluster; None if a member runs on another machine, or does not answer.
+
+    Raises Unauthenticated if the nodes do not accept the key of the store.
+    """
+    try:
+        addresses = [row["client_addr"] for row in store.members()]
+    except Unauthenticated:
+        raise
+    except DanubeRaftError:
+        return None
+    if not all(map(_is_here, addresses)):
+        return None
+    *_, answers = ask_all(store, addresses)
+    if any("error" in answer for answer in answers):
+        return None
+    try:
+        found = [(name, psutil.Process(pid)) for answer in answers for name, pid in answer["pids"].items()]
+        # The pids of a node in a container belong to other processes here.
+        same = all(process.name() == f"dr-{name}" for name, process in found)
+    except psutil.Error:
+        return None
+    return [process for _, process in found] if same else None
+
+
+def _is_here(address: str) -> bool:
+    """Whether `host:port` is an address of this machine: a socket can only be bound to one of those."""
+    host = address.rpartition(":")[0].strip("[]")
+    try:
+        family, kind, protocol, _, place = socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)[0]
+        with socket.socket(family, kind, protocol) as probe:
+            probe.bind(place)
+    except OSError:
+        return False
+    return True

@@ -1,0 +1,61 @@
+"""Where `danube-raft bench` writes: below a path of its own, so that it touches no other keys, and can delete all of them.
+
+    /danube-raft-bench/5f0c93ab/t7    a run, which deletes its keys at the end, also if it is interrupted
+    /danube-raft-bench/kept/t7        runs with --keep
+
+A put that the interrupted load generator has sent may still be under way. A node applies the writes of a connection in order. So when
+it has answered one more on each connection, no put comes after the delete.
+"""
+
+from __future__ import annotations
+
+import secrets
+import signal
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import replace
+
+from danube_raft.errors import DanubeRaftError
+
+from ..options import Settings
+from ..output import warn
+from .load import Load
+
+ALL_RUNS = "/danube-raft-bench/"
+HURRY_MS = 1_000
+"""How long each step of the deletion may take after an interrupted run: somebody waits."""
+KEPT = ALL_RUNS + "kept/"
+
+
+def new_path() -> str:
+    """The path of a new run."""
+    return f"{ALL_RUNS}{secrets.token_hex(4)}/"
+
+
+@contextmanager
+def deleted_at_the_end(settings: Settings, load: Load, path: str) -> Iterator[None]:
+    """Delete what was written below the path, however the run ends. SIGTERM and SIGHUP interrupt it like Ctrl-C."""
+    # Windows has no SIGHUP.
+    known = {signal.SIGTERM, getattr(signal, "SIGHUP", signal.SIGTERM)}
+    ended_by = [each for each in known if signal.getsignal(each) is signal.SIG_DFL]
+    for each in ended_by:
+        signal.signal(each, signal.default_int_handler)
+    timeout_ms = min(settings.timeout_ms, HURRY_MS)
+    try:
+        yield
+        timeout_ms = settings.timeout_ms
+    finally:
+        _delete(settings, load, path, timeout_ms)
+        for each in ended_by:
+            signal.signal(each, signal.SIG_DFL)
+
+
+def _delete(settings: Settings, load: Load, path: str, timeout_ms: int) -> None:
+    try:
+        load.settle(path, timeout_ms)
+        with replace(settings, timeout_ms=timeout_ms).store() as store:
+            store.delete_prefix(path)
+    except DanubeRaftError as error:
+        warn(
+            f"the keys below {path} may be left ({type(error).__name__}: {error.message}): danube-raft delete {path} --prefix"
+        )

@@ -1,0 +1,133 @@
+"""`danube-raft digest`: check that all nodes have the same state.
+
+Every node hashes its state at the same index of the log and reports the hash. The command waits for the reports and
+compares each with that of the majority of voters. The exit code is 1 if hashes differ or a report is missing. A node whose
+state has diverged starts again without it, and loads a snapshot of the leader's.
+
+A node skips a digest while it is still hashing for an earlier digest, or is catching up, and it does not report the skip. The command
+therefore requests another digest when reports stop arriving, with exponential backoff. It keeps polling the earlier digests too, because
+a missing node may only be slow.
+"""
+
+from __future__ import annotations
+
+import time
+from contextlib import suppress
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+
+from ..exit_codes import FAILED
+from ..options import Settings, duration_ms, time_option, with_settings
+from ..output import show
+from ..progress import ProgressBar
+
+if TYPE_CHECKING:
+    from danube_raft.client.sync.store import MetadataStore
+    from danube_raft.kv.digests import Report
+
+ASK_AGAIN_S = 0.1
+"""Pause between two requests for the reports."""
+RETRY_S = 1.0
+"""Another digest is requested after this time without a new report. The time doubles with each new digest."""
+
+Members = dict[int, dict[str, Any]]
+
+
+@with_settings()
+def digest(
+    settings: Settings,
+    wait: Annotated[str, time_option("How long to wait for the hashes.")] = "1m",
+) -> None:
+    """Check that all nodes have the same state. Exit code 1 if one differs or does not report its hash."""
+    deadline = time.monotonic() + duration_ms("--wait", wait) / 1000
+    with settings.store() as store:
+        members = {row["node_id"]: row for row in store.members()}
+        digests = _collect(store, members, deadline)
+    index = _most_informative(digests, members)
+    rows, agree = _judged(members, digests[index])
+    cells = [list(row.values()) for row in rows]
+    lines = [" ".join(str(value) for value in row if value) for row in cells]
+    lines.append(
+        f"index {index}: " + ("all states agree" if agree else "states differ, or hashes are missing")
+    )
+    header = ("NODE ID", "CLIENT ADDR", "SHA256", "VERDICT")
+    show(settings.format(), {"index": index, "agree": agree, "nodes": rows}, header, cells, lines)
+    if not agree:
+        raise typer.Exit(FAILED)
+
+
+def _collect(store: MetadataStore, members: Members, deadline: float) -> dict[int, dict[int, Report]]:
+    """Request digests until all members have reported for the same index or the deadline passes. Returns the reports by index and node ID.
+
+    Every node collects the reports of all nodes, but forgets them when it restarts, as one does whose state has diverged.
+    So the command asks any node, and keeps what it has seen.
+    """
+    from danube_raft.client.core.call import RETRYABLE
+    from danube_raft.kv.digests import Report
+
+    with ProgressBar("hashing the states", len(members), "nodes") as progress:
+        digests: dict[int, dict[int, Report]] = {_start(store, deadline): {}}
+        seen, quiet_since = 0, time.monotonic()
+        while True:
+            for index, found in digests.items():
+                rows = store.digest_reports(index)[1]
+                found.update({row.node_id: Report(row.format, row.sha256) for row in rows})
+            progress.done = max(len(found.keys() & members.keys()) for found in digests.values())
+            now, total = time.monotonic(), sum(map(len, digests.values()))
+            if progress.done == len(members) or now >= deadline:
+                return digests
+            if total > seen:
+                seen, quiet_since = total, now
+            elif now - quiet_since >= RETRY_S * 2 ** (len(digests) - 1):
+                with suppress(*RETRYABLE):
+                    # Another digest cannot help a member that is down.
+                    up = {row["node_id"] for row in store.members() if row.get("reachable") is not False}
+                    if not any(found.keys() >= up for found in digests.values()):
+                        digests.setdefault(store.digest(), {})
+                quiet_since = time.monotonic()
+            time.sleep(ASK_AGAIN_S)
+
+
+def _start(store: MetadataStore, deadline: float) -> int:
+    """Request a digest and return its index. Nodes of release 0.2.0 and older reject the request while they are hashing."""
+    from danube_raft.errors import Overloaded
+
+    while True:
+        try:
+            return store.digest()
+        except Overloaded:
+            if time.monotonic() >= deadline:
+                raise
+            time.sleep(ASK_AGAIN_S)
+
+
+def _most_informative(digests: dict[int, dict[int, Report]], members: Members) -> int:
+    """The index to show: a digest with a difference if there is one, and otherwise the digest with the most reports.
+
+    A diverged node repairs itself, so a later digest could hide the difference.
+    """
+    from danube_raft.kv.digests import judge
+
+    return max(digests, key=lambda index: (judge(digests[index], members).differ, len(digests[index]), index))
+
+
+def _judged(members: Members, reports: dict[int, Report]) -> tuple[list[dict[str, Any]], bool]:
+    """A row for each member, and whether all states are the same."""
+    from danube_raft.kv.digests import judge
+
+    verdict = judge(reports, [node_id for node_id, row in members.items() if row["kind"] == "voter"])
+    rows = []
+    for node_id, member in sorted(members.items()):
+        report = reports.get(node_id)
+        if report is None:
+            judged = "no hash"
+        elif node_id in verdict.diverged:
+            judged = "DIFFERS from the majority"
+        else:
+            judged = "agrees" if verdict.settled else "no majority"
+        sha256 = None if report is None else report.sha256.hex()
+        rows.append(
+            {"node_id": node_id, "client_addr": member["client_addr"], "sha256": sha256, "verdict": judged}
+        )
+    return rows, verdict.settled and not verdict.differ and reports.keys() >= members.keys()

@@ -1,0 +1,78 @@
+"""`danube-raft export`: prints keys in the format that `import` reads and `dump_format.py` describes."""
+
+from __future__ import annotations
+
+import base64
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import nullcontext
+from itertools import chain
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+
+from ..options import Settings, key_of, with_settings
+from ..output import json_text, line
+from ..progress import ProgressBar
+from ..restore.past_state import Backup, BackupOption, RevisionOption, explained_revision
+
+if TYPE_CHECKING:
+    from danube_raft.client.record import Record
+
+COUNTED_FROM = 10_000
+"""An export of fewer keys is too quick for a progress bar."""
+
+
+@with_settings()
+def export(
+    settings: Settings,
+    prefix: Annotated[
+        str, typer.Argument(metavar="[PREFIX]", help="Export only keys that start with this.", parser=key_of)
+    ] = "",
+    revision: RevisionOption = None,
+    backup: BackupOption = None,
+) -> None:
+    """Print keys in etcdctl's JSON format, which `import` reads.
+
+    \b
+      danube-raft export > keys.json
+      danube-raft export /topics/ | danube-raft import - --endpoints other1:7750
+      danube-raft export /topics/ --revision 4711
+      danube-raft export /topics/ --from backup.snap
+
+    --from needs no running cluster. The output includes the records of users (names, permissions and public keys) and of locks, which `import`
+    skips. To take a backup, use `danube-raft snapshot save`.
+    """
+    if backup is not None:
+        _print(Backup(backup, revision).records(prefix), lambda: 0)
+        return
+    with settings.store() as store, explained_revision(revision):
+        pages = store.pages(prefix, revision=revision, consistency="linearizable")
+        _print(chain.from_iterable(pages), lambda: 0 if revision else store.count(prefix))
+
+
+def _print(records: Iterator[Record], total: Callable[[], int]) -> None:
+    """Print the listing. Nothing is printed if the first page fails."""
+    count, opening = 0, '{"kvs":['
+    progress = ProgressBar("exporting", unit="keys")
+    # On a terminal, the keys themselves show the progress.
+    with nullcontext() if sys.stdout.isatty() else progress:
+        for record in records:
+            sys.stdout.write(("," if count else opening) + json_text(_exported(record)))
+            progress.done = count = count + 1
+            if count == COUNTED_FROM:
+                progress.total = total()
+    line(f'{"" if count else opening}],"count":{count}}}')
+
+
+def _exported(record: Record) -> dict[str, Any]:
+    from danube_raft.wire.byte_key import bytes_of
+
+    fields = {
+        "key": base64.b64encode(bytes_of(record.key)).decode(),
+        "create_revision": record.create_revision,
+        "mod_revision": record.mod_revision,
+        "version": record.version,
+        "value": base64.b64encode(record.raw or b"").decode(),
+    }
+    return {**fields, "lease": record.lease} if record.lease else fields

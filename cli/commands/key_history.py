@@ -1,0 +1,60 @@
+"""The retained changes of a key or a prefix, for `danube-raft history` and the web UI.
+
+The history is read through a watch that starts at the oldest retained revision and stops at the revision that was current when
+the read started. A watch is the only read that returns deletes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from danube_raft.client.record import Event
+    from danube_raft.client.sync.store import MetadataStore
+
+STALLED_MS = 30_000
+"""The read fails if the watch makes no progress for this long."""
+
+
+def compaction_revision(store: MetadataStore) -> int:
+    """The newest revision whose changes are compacted; 0 if there is none. Nodes of 0.2.0 report it only to admins."""
+    return int(store.status().get("compaction_revision", 0))
+
+
+def changes(
+    store: MetadataStore,
+    key: str | bytes,
+    *,
+    prefix: bool = False,
+    since: int = 0,
+    keys_only: bool = False,
+    puts: bool = True,
+) -> Iterator[Event]:
+    """Yield the retained changes of `key` from revision `since` on, oldest first, including deletes.
+
+    With `prefix`, yields the changes of every key that starts with `key`. Raises Compacted if a compaction overtakes the read
+    after the first event, and Timeout if no node serves the watch.
+    """
+    from danube_raft.errors import Compacted, Timeout
+
+    last = store.revision(consistency="linearizable")
+    first, has_started = max(since, compaction_revision(store) + 1), False
+    while first <= last:
+        try:
+            with store.watch(
+                key, from_revision=first, keys_only=keys_only, puts=puts, exact=not prefix
+            ) as watch:
+                while (reached := watch.revision) < last:
+                    for event in watch.changes(STALLED_MS, up_to=last):
+                        if event.revision <= last:
+                            has_started = True
+                            yield event
+                    if watch.revision == reached:
+                        raise Timeout(f"reading the history stalled at revision {reached} of {last}")
+        except Compacted as error:
+            if has_started:
+                raise
+            first = max(first, error.details) + 1
+        else:
+            return

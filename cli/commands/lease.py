@@ -1,0 +1,115 @@
+"""`danube-raft lease`: leases, at whose end their keys are deleted."""
+
+from __future__ import annotations
+
+import time
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from ..options import Settings, command_group, duration_ms, plain_option, with_settings
+from ..output import plain_key, show, show_result, shown_key
+
+if TYPE_CHECKING:
+    from danube_raft.client.record import LeaseInfo
+
+app = command_group(
+    "lease",
+    """Let keys live only as long as somebody renews them.
+
+    \b
+      lease=$(danube-raft lease grant 30s)
+      danube-raft put /brokers/b1 ready --lease $lease
+      danube-raft lease keep-alive $lease
+    """,
+)
+
+RENEWALS = 3
+"""Renewals in the time of one TTL."""
+
+LeaseArgument = Annotated[
+    int, typer.Argument(metavar="LEASE", min=1, help="Its id, as `grant` has printed it.")
+]
+
+
+@app.command()
+@with_settings()
+def grant(
+    settings: Settings,
+    ttl: Annotated[str, typer.Argument(metavar="TTL", help="500ms, 32s, 5m; a bare number is seconds.")],
+    lease: Annotated[
+        int | None,
+        plain_option(
+            "LEASE", "An id of your own. [default: the next free one]", "--id", min=1, show_default=False
+        ),
+    ] = None,
+) -> None:
+    """Begin a lease and print its id. It ends after the TTL, unless it is renewed."""
+    ttl_ms = duration_ms("TTL", ttl)
+    with settings.store() as store:
+        granted = store.lease_grant(ttl_ms, lease=lease or 0)
+    show_result(settings.format(), {"lease": granted, "ttl_ms": ttl_ms}, str(granted))
+
+
+@app.command()
+@with_settings(timeout="30s")  # a cluster that finds a new leader does not end it
+def keep_alive(
+    settings: Settings,
+    leases: Annotated[list[int], typer.Argument(metavar="LEASE", min=1, help="One or several ids.")],
+    once: Annotated[bool, typer.Option("--once", help="Renew once and end.")] = False,
+) -> None:
+    """Keep leases alive until Ctrl-C. Fails as soon as one of them has ended."""
+    with settings.store() as store:
+        while True:
+            times = store.lease_keep_alive(*leases)
+            if once:
+                rows = list(zip(leases, times, strict=True))
+                as_json = [{"lease": lease, "ttl_ms": ttl_ms} for lease, ttl_ms in rows]
+                show(settings.format(), as_json, ("LEASE", "TTL MS"), rows, ["OK"])
+                return
+            time.sleep(min(times) / 1_000 / RENEWALS)
+
+
+@app.command()
+@with_settings()
+def revoke(settings: Settings, lease: LeaseArgument) -> None:
+    """End a lease and delete its keys. Prints how many there were."""
+    with settings.store() as store:
+        removed = store.lease_revoke(lease)
+    show_result(settings.format(), {"removed": removed}, str(removed))
+
+
+@app.command("show")
+@with_settings()
+def show_lease(
+    settings: Settings,
+    lease: LeaseArgument,
+    keys: Annotated[bool, typer.Option("--keys", help="List the keys instead.")] = False,
+) -> None:
+    """Show how much time is left, and how many keys there are."""
+    with settings.store() as store:
+        if keys:
+            names = store.lease_keys(lease)
+            shown = [shown_key(name) for name in names]
+            show(settings.format(), list(map(plain_key, names)), ("KEY",), [(name,) for name in shown], shown)
+            return
+        found = store.lease_time_to_live(lease)
+    _show_leases([found], settings, found._asdict())
+
+
+@app.command("list")
+@with_settings()
+def list_leases(settings: Settings) -> None:
+    """List your leases. An admin sees those of all users, and of keys with a TTL."""
+    with settings.store() as store:
+        found = store.lease_list()
+    _show_leases(found, settings, [each._asdict() for each in found])
+
+
+def _show_leases(leases: list[LeaseInfo], settings: Settings, as_json: object) -> None:
+    rows = [
+        (each.lease, f"{each.ttl_ms / 1_000:g} s", f"{each.left_ms / 1_000:g} s", each.keys)
+        for each in leases
+    ]
+    lines = [f"{lease}\tleft: {left} of {ttl}\tkeys: {keys}" for lease, ttl, left, keys in rows]
+    show(settings.format(), as_json, ("LEASE", "TTL", "LEFT", "KEYS"), rows, lines)

@@ -1,0 +1,136 @@
+"""Run a command while this process holds a lock, which the store keeps alive (`client/aio/lease.py`).
+
+The command has to end before the lease does, or two would run at once. If the lock is lost, there is time for that:
+
+    last renewal          2/3 TTL: SIGTERM       TTL: SIGKILL
+    ├─────────────────────┼──────────────────────┤
+
+If somebody breaks the lock, the next holder may start at once. Then only the fencing token keeps the old command from harm: its
+transactions compare it. If this process is killed, Linux kills the command; other systems cannot.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import signal
+import time
+from collections.abc import Sequence
+from functools import partial
+from pathlib import Path
+
+import psutil
+
+from danube_raft.client.aio.lease import AsyncLock
+from danube_raft.client.aio.store import AsyncMetadataStore
+from danube_raft.node.system.prctl import die_with_parent
+
+from ..options import variable_of
+
+KEY_VARIABLE = "DANUBE_RAFT_LOCK_KEY"
+TOKEN_VARIABLE = "DANUBE_RAFT_LOCK_TOKEN"  # noqa: S105 -- a number, no secret
+
+LOOK_AGAIN_S = 0.02
+"""Pause between two looks at processes that should end."""
+_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+
+
+async def run_while_held(
+    store: AsyncMetadataStore,
+    command: Sequence[str],
+    name: str,
+    value: bytes,
+    ttl_ms: int,
+    wait_ms: int | None,
+) -> int:
+    """Run the command while the lock is held. Returns its exit code, as a shell would.
+
+    Raises LeaseNotFound if the lock was lost, Timeout if it was not free in time, and the errors of the store.
+    """
+    async with store:
+        running = _Command()
+        try:
+            async with store.lock(name, ttl_ms=ttl_ms, wait_ms=wait_ms, value=value) as lock:
+                return await running.run(command, lock)
+        except asyncio.CancelledError:
+            return 128 + running.stopped_by
+
+
+class _Command:
+    """The command, and the signals for it."""
+
+    def __init__(self) -> None:
+        self.stopped_by = 0
+        """The signal that has ended this process before the command could start."""
+        self._process: asyncio.subprocess.Process | None = None
+        loop, task = asyncio.get_running_loop(), asyncio.current_task()
+        assert task is not None
+        for number in _SIGNALS:
+            # `nohup` and the background jobs of a shell ignore some, and so does the command then.
+            if signal.getsignal(number) is not signal.SIG_IGN:
+                loop.add_signal_handler(number, self._on_signal, number, task)
+
+    def _on_signal(self, number: int, task: asyncio.Task[int]) -> None:
+        """Pass a signal on to the command. Without a command, end."""
+        if self._process is None:
+            self.stopped_by = number
+            task.cancel()
+        elif number != signal.SIGINT or not _in_foreground():
+            _send(self._family(), number)
+
+    async def run(self, command: Sequence[str], lock: AsyncLock) -> int:
+        """Run the command to its end. If the lock is lost, this is cancelled, and ends the command."""
+        self._process = await asyncio.create_subprocess_exec(
+            *command,
+            env={**os.environ, KEY_VARIABLE: variable_of(lock.key), TOKEN_VARIABLE: str(lock.token)},
+            preexec_fn=partial(die_with_parent, os.getpid()),
+        )
+        try:
+            code = await self._process.wait()
+        except asyncio.CancelledError:
+            await self._end(lock.ttl_ms / 3_000)
+            raise
+        return code if code >= 0 else 128 - code
+
+    async def _end(self, patience_s: float) -> None:
+        """Ask all processes of the command to end, and kill those that do not."""
+        family = self._family()
+        _send(family, signal.SIGTERM)
+        # No `asyncio.timeout`: before Python 3.11.4 it does not end in a task that is being cancelled.
+        until = time.monotonic() + patience_s
+        while any(map(_runs, family)) and time.monotonic() < until:  # noqa: ASYNC110 -- the end of a grandchild is no event
+            await asyncio.sleep(LOOK_AGAIN_S)
+        _send(family, signal.SIGKILL)
+
+    def _family(self) -> list[psutil.Process]:
+        """The command and all processes that it has started."""
+        assert self._process is not None
+        try:
+            parent = psutil.Process(self._process.pid)
+            return [parent, *parent.children(recursive=True)]
+        except psutil.NoSuchProcess:
+            return []
+
+
+def _send(processes: Sequence[psutil.Process], number: int) -> None:
+    for process in processes:
+        # It may have ended, or belong to another user.
+        with contextlib.suppress(psutil.Error):
+            process.send_signal(number)
+
+
+def _runs(process: psutil.Process) -> bool:
+    try:
+        return process.is_running() and process.status() != psutil.STATUS_ZOMBIE
+    except psutil.NoSuchProcess:
+        return False
+
+
+def _in_foreground() -> bool:
+    """Whether a terminal sends Ctrl-C to this process, and so to its command as well."""
+    try:
+        with Path("/dev/tty").open() as terminal:
+            return os.tcgetpgrp(terminal.fileno()) == os.getpgrp()
+    except OSError:
+        return False

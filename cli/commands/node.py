@@ -1,0 +1,337 @@
+"""`danube-raft node …`: start a node, show the status of nodes, check the data of a stopped node, recover from it."""
+
+from __future__ import annotations
+
+import os
+import shlex
+import sys
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+
+from ..exit_codes import NO_CONNECTION
+from ..options import (
+    SETTINGS,
+    ConfigOption,
+    Settings,
+    command_group,
+    setting_option,
+    with_node_settings,
+    with_settings,
+)
+from ..output import Format, heading, line, printable, show, show_json, table_lines, warn
+from ..progress import ProgressBar
+
+if TYPE_CHECKING:
+    from danube_raft.client.sync.store import MetadataStore
+    from danube_raft.config import Config
+    from danube_raft.offline.recover import Left
+
+app = command_group("node", "Start a node, show its status, check its data.")
+
+STATUS_TIMEOUT = "1s"
+"""Short, since people often ask for the status because a node is dead."""
+AT_ONCE_S = 0.2
+"""`node status` shows the nodes that answer within this time without waiting for the others."""
+
+SEEDS_WAIT_MS = 1_000
+"""How long `node recover` waits for the replies of the seeds."""
+
+
+@app.command()
+@with_node_settings(*SETTINGS)
+def start(given: Mapping[str, Any]) -> None:
+    """Start a node and run it in the foreground.
+
+    Ctrl-C or SIGTERM stops it. Each setting may stand in the file, in a variable (DANUBE_RAFT_DATA_DIR for --data-dir) or
+    here: options win over variables, and these over the file. The file and the variables know more settings.
+    """
+    settings = _settings_of_node(given)
+    from danube_raft.node.start import run
+
+    raise typer.Exit(run(settings))
+
+
+@app.command()
+@with_settings(timeout=STATUS_TIMEOUT)
+def status(settings: Settings) -> None:
+    """Show the role and the progress of the nodes at --endpoints. Exit code 4 if none answers.
+
+    Asks all --endpoints at the same time.
+    """
+    from danube_raft.client.core.endpoints import Endpoints
+
+    names = Endpoints.parse(settings.endpoints).names
+    how = settings.format(Format.TABLE)
+    entries: list[dict[str, Any]] = []
+    shown = 0
+    with settings.store() as store:
+        for entries in ask_all(store, names):
+            if how is not Format.JSON and entries:
+                lines = _lines(entries, how)
+                for text in lines[shown:]:
+                    line(text)
+                shown = len(lines)
+    if how is Format.JSON:
+        show_json(sorted(entries, key=lambda entry: names.index(entry["endpoint"])))
+    if all("error" in entry for entry in entries):
+        raise typer.Exit(NO_CONNECTION)
+
+
+@app.command()
+@with_node_settings(
+    "data_dir", "raft_listen", "client_listen", "raft_advertise", "client_advertise", "seed_nodes", "cluster_key_file", "insecure"
+)  # fmt: skip
+def recover(
+    given: Mapping[str, Any],
+    snapshot: Annotated[
+        Path | None,
+        typer.Option(
+            "--from",
+            metavar="SNAPSHOT",
+            dir_okay=False,
+            readable=False,
+            help="Start from a snapshot of danube-raft or etcd, or from etcd's member/snap/db; `-` reads stdin. The data directory must be new or empty.",
+        ),
+    ] = None,
+    yes: Annotated[
+        str | None, typer.Option(metavar="NODE_ID", help="Do not ask for the node id, but take this one.")
+    ] = None,
+    skip_unsupported: Annotated[
+        bool,
+        typer.Option(
+            "--skip-unsupported",
+            help="Continue without the keys, users and permissions of etcd that danube-raft cannot hold.",
+        ),
+    ] = False,
+    bump_revision: Annotated[
+        bool,
+        typer.Option(
+            "--bump-revision",
+            help="Advance the revision and drop the history, because etcd accepted writes after its snapshot was taken.",
+        ),
+    ] = False,
+) -> None:
+    """Start a new cluster after quorum loss, or from etcd.
+
+    The new cluster starts from the data directory of a stopped node, or from a snapshot. The command summarizes that state, with
+    the users and credentials that become valid again, and asks for the node id before it replaces a node's data. Run it with the
+    node's settings and as the node's user.
+    """
+    node = _settings_of_node(given)
+    _warn_of_unread_variables()
+    _refuse_beside_a_leader(node)
+    _recover(node, None if snapshot is None else _read(snapshot, skip_unsupported, bump_revision), yes)
+
+
+def _settings_of_node(given: Mapping[str, Any]) -> Config:
+    """The settings with which a node would start here."""
+    from danube_raft.config import load
+
+    flags = {name: value for name, value in given.items() if value not in (None, False, [])}
+    if "seed_nodes" in flags:
+        flags["seed_nodes"] = ",".join(flags["seed_nodes"])
+    # As in release 0.1.0, the last file counts: images may have one before that of their user.
+    files = flags.pop("config", None) or [os.environ.get("DANUBE_RAFT_CONFIG") or None]
+    if len(files) > 1:
+        warn(f"a node reads one file, the last --config: {files[-1]}; put all settings into it")
+    return load(files[-1], flags)
+
+
+def _warn_of_unread_variables() -> None:
+    """Name the variables that a node would ignore. Otherwise somebody would check or recover another directory than the node's."""
+    from danube_raft.config import unread_variables
+
+    for said in unread_variables(os.environ):
+        warn(said)
+
+
+def _read(snapshot: Path, skip_unsupported: bool, bump_revision: bool) -> Left:
+    """Read the file of --from. Lists what the store cannot hold and raises InvalidArgument, unless that may be skipped."""
+    from danube_raft.errors import InvalidArgument
+    from danube_raft.offline.recover import read_snapshot
+
+    from .snapshot import snapshot_path
+
+    with snapshot_path(snapshot) as whole, ProgressBar("reading the snapshot"):
+        left = read_snapshot(whole, bump_revision)
+    if left.left_out and not skip_unsupported:
+        for text in left.left_out:
+            warn(printable(f"unsupported: {text}"))
+        raise InvalidArgument(
+            f"cannot recover from {snapshot}: danube-raft cannot hold the items above, and nothing was changed. "
+            "Remove them in etcd and take another snapshot, or use --skip-unsupported"
+        )
+    return left
+
+
+def _recover(node: Config, left: Left | None, yes: str | None) -> None:
+    import secrets
+
+    from danube_raft.offline.recover import begin_cluster, read_data_dir
+    from danube_raft.storage.ownership import ROOT
+    from danube_raft.storage.recovered_dir import RecoveredDir
+
+    directory = RecoveredDir(node.data_dir)
+    finished = directory.hold(empty=left is not None)
+    try:
+        if not finished:
+            old = directory.last_identity()
+            with ProgressBar("reading the data directory"):
+                left = left or read_data_dir(directory.path, old)
+            for text in left.describe():
+                line(printable(text))
+            if old is not None:
+                _confirm(old.node_id, yes)
+            with ProgressBar("writing the new cluster"):
+                begin_cluster(directory, left, node.raft_address, node.client_address, secrets.randbelow)
+        new = directory.identity()
+    finally:
+        directory.release()
+    assert new is not None, "a recovered directory has an identity"
+    line(
+        f"{directory.path} now holds node {new.node_id}, the only member of the new cluster {new.cluster_id}"
+    )
+    if (directory.path / "set-aside").exists():
+        line(f"the old files are in {directory.path / 'set-aside'}")
+    if (directory.path / "identity.json").stat().st_uid == ROOT:
+        line(
+            "the files are owned by root: if the node runs as another user, first run "
+            f"`chown -R USER {shlex.quote(str(directory.path))}`"
+        )
+    line("next: 1. start this node")
+    line(
+        "      2. on each other host, move the old data directory away and start the node: it logs the command that adds it"
+    )
+
+
+def _refuse_beside_a_leader(node: Config) -> None:
+    """Raise ConfigInvalid if a seed belongs to a cluster that has a leader: nothing has to be recovered then."""
+    from danube_raft.errors import ConfigInvalid
+    from danube_raft.node.boot import cluster_keys
+    from danube_raft.node.transport.peer_probe import ask_seeds
+
+    for address, info in ask_seeds(node, cluster_keys(node), SEEDS_WAIT_MS).items():
+        if info.initialised and info.leader_id:
+            raise ConfigInvalid(
+                f"{address} belongs to cluster {info.cluster_id}, which has a leader. To make this node a member of it, move its "
+                "data directory away and start the node: it logs the command that adds it. To put this state in its place, stop all its "
+                "nodes first"
+            )
+
+
+def _confirm(node_id: int, typed: str | None) -> None:
+    """Ask for the node id, unless it was given. Raises typer.BadParameter if it is another one."""
+    if typed is None:
+        line(
+            "Acknowledged writes that only other nodes have will be lost. If another node is left, compare it first."
+        )
+        line(f"To begin a new cluster with this state, type the node id, {node_id}:")
+        typed = sys.stdin.readline()
+    if typed.strip() != str(node_id):
+        raise typer.BadParameter(
+            f"{printable(typed.strip())!r} is not the id of this node: nothing was changed"
+        )
+
+
+def ask_all(store: MetadataStore, endpoints: Sequence[str]) -> Iterator[list[dict[str, Any]]]:
+    """Ask all endpoints at the same time. Yields two lists of entries: first the endpoints that have answered until
+    `AT_ONCE_S` after the first one; then the same entries, followed by those of all other endpoints."""
+    import threading
+    import time
+
+    from danube_raft.errors import DanubeRaftError, NoConnection, Timeout
+
+    answers: dict[int, dict[str, Any]] = {}
+    answered = threading.Event()
+
+    def ask(place: int, endpoint: str) -> None:
+        try:
+            answers[place] = {"endpoint": endpoint, **store.status(endpoint)}
+        except DanubeRaftError as error:
+            said = f"{type(error).__name__}: {error.message}"
+            said = f"does not answer ({said})" if isinstance(error, NoConnection | Timeout) else said
+            answers[place] = {"endpoint": endpoint, "error": said}
+        finally:
+            answered.set()
+
+    # Daemon threads: Ctrl-C ends the command without waiting for them.
+    threads = [threading.Thread(target=ask, args=each, daemon=True) for each in enumerate(endpoints)]
+    for thread in threads:
+        thread.start()
+    answered.wait()
+    at_once_until = time.monotonic() + AT_ONCE_S
+    for thread in threads:
+        thread.join(max(0.0, at_once_until - time.monotonic()))
+    first = [place for place in range(len(endpoints)) if place in answers]
+    yield [answers[place] for place in first]
+    for thread in threads:
+        thread.join()
+    yield [answers[place] for place in [*first, *(place for place in answers if place not in first)]]
+
+
+@app.command()
+@with_settings("output")
+def verify(
+    settings: Settings,
+    config: ConfigOption = None,
+    data_dir: Annotated[str | None, setting_option("data_dir")] = None,
+) -> None:
+    """Check all files in the data directory of a stopped node.
+
+    Shows what is there, what is damaged and what to do about it. Changes nothing. Exit codes: 0 sound, 10 a node is
+    running on the directory, 11 damaged, 12 the disk cannot be read, 14 written by a newer version.
+    """
+    from danube_raft.errors import DiskFailed, NewerFormat
+    from danube_raft.offline.verify import check, exit_code
+
+    node = _settings_of_node({"config": config, "data_dir": data_dir})
+    _warn_of_unread_variables()
+    with ProgressBar("checking the data directory"):
+        findings = check(Path(node.data_dir))
+    code = exit_code(findings)
+    rows = [(each.part, type(each.error).__name__ if each.error else "ok", each.said) for each in findings]
+    verdicts = {
+        0: "sound",
+        NewerFormat.exit_code: "written by a newer version: see above",
+        DiskFailed.exit_code: "the disk could not be read: see above",
+    }
+    lines = [
+        printable(f"{part}: {said}" if state == "ok" else f"{part}: {state.upper()}: {said}")
+        for part, state, said in rows
+    ]
+    lines.append(verdicts.get(code, "damaged: see above"))
+    parts = [{"part": part, "state": state, "said": said} for part, state, said in rows]
+    show(settings.format(), {"sound": code == 0, "parts": parts}, ("PART", "STATE", "SAID"), rows, lines)
+    raise typer.Exit(code)
+
+
+_COLUMNS = (
+    "endpoint", "node_id", "role", "term", "leader_id", "commit_index", "applied_index", "revision", "keys", "version",
+)  # fmt: skip
+UNKNOWN = "unknown"
+"""Nodes of release 0.1.0 do not report their version."""
+
+
+def _lines(entries: Sequence[dict[str, Any]], how: Format) -> list[str]:
+    if how is Format.SIMPLE:
+        return [" ".join(f"{name}={_cell(value)}" for name, value in entry.items()) for entry in entries]
+    rows = [
+        [entry["endpoint"], entry["error"]]
+        if "error" in entry
+        else [_cell(({"version": UNKNOWN} | entry).get(name)) for name in _COLUMNS]
+        for entry in entries
+    ]
+    return table_lines(heading(_COLUMNS), rows)
+
+
+def _cell(value: Any) -> str:
+    if value is None:
+        return ""
+    if isinstance(value, list | tuple | dict):
+        import json
+
+        return json.dumps(value, separators=(",", ":"))
+    return printable(str(value))

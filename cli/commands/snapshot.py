@@ -1,0 +1,140 @@
+"""`danube-raft snapshot …`: backups. Save a snapshot to a file, check the file. `danube-raft node recover` begins a new
+cluster with it.
+
+The exit code is 11 if the file is damaged, and 14 if a newer version wrote it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import sys
+from collections.abc import Iterator
+from dataclasses import replace
+from itertools import zip_longest
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from ..options import Settings, command_group, duration_ms, time_option, with_settings
+from ..output import Format, printable, show_fields, warn
+from ..progress import ProgressBar
+
+if TYPE_CHECKING:
+    from danube_raft.storage.snapshot_file import SnapshotMeta
+
+app = command_group("snapshot", "Back up a cluster, check a backup.")
+
+SavedFile = Annotated[
+    Path,
+    typer.Argument(
+        metavar="FILE", dir_okay=False, readable=False, help="File with a saved snapshot; `-` reads stdin."
+    ),
+]
+
+
+@app.command()
+@with_settings()
+def save(
+    settings: Settings,
+    file: Annotated[
+        Path,
+        typer.Argument(
+            metavar="FILE",
+            dir_okay=False,
+            help="File to write; an older one is replaced. `-` writes to stdout.",
+        ),
+    ],
+    wait: Annotated[str, time_option("How long to wait until a node has made the snapshot.")] = "10m",
+) -> None:
+    """Save a snapshot of the running cluster to a file.
+
+    \b
+      danube-raft snapshot save backup.snap
+      danube-raft snapshot save - | gzip > backup.snap.gz
+
+    The snapshot contains every write that was acknowledged before the command began. The command tries the endpoints in
+    order, and checks the snapshot before it replaces an older file. The last 32 bytes of the file are the SHA-256 of the
+    bytes before them, which is also printed.
+
+    A pipe or device gets the snapshot when it is complete and checked. Until then it needs room in $TMPDIR.
+    """
+    from .stream import is_stdout, written
+
+    wait_ms = duration_ms("--wait", wait)
+    printed = contextlib.redirect_stdout(sys.stderr) if is_stdout(file) else contextlib.nullcontext()
+    with written(file) as place:
+        name, meta = _save(settings, place, wait_ms)
+    fields = meta._asdict() | {"file": str(file), "endpoint": name, "sha256": meta.sha256.hex()}
+    order = ("file", "endpoint", "index", "term", "cluster_id", "size", "sha256")
+    with printed:
+        show_fields({key: fields[key] for key in order}, settings.format())
+
+
+def _save(settings: Settings, file: Path, wait_ms: int) -> tuple[str, SnapshotMeta]:
+    """Save a snapshot of the first endpoint that can make one. Returns its name, and what the snapshot is."""
+    from danube_raft.client.core.endpoints import Endpoints
+    from danube_raft.errors import Corrupt, DiskFailed, DiskFull, NoConnection, NoLeader, NoSpace, Timeout
+
+    from .snapshot_download import check_place, save
+
+    names = Endpoints.parse(settings.endpoints).names
+    check_place(file)
+    for name, following in zip_longest(names, names[1:]):
+        try:
+            with (
+                replace(settings, endpoints=name).store() as store,
+                ProgressBar(f"waiting for a snapshot of {name}") as progress,
+            ):
+                return name, save(store, file, wait_ms, progress)
+        except (NoConnection, NoLeader, NoSpace, Timeout):
+            if following is None:
+                raise
+        except (Corrupt, DiskFailed) as error:
+            # If the disk of this machine is full, the snapshot of another node does not fit either.
+            if following is None or isinstance(error, DiskFull):
+                raise
+            warn(f"cannot save the snapshot of {name}: {error.message}; trying {following}")
+    raise AssertionError("there is an endpoint")
+
+
+@app.command()
+@with_settings("output")
+def status(settings: Settings, file: SavedFile) -> None:
+    """Verify a snapshot of danube-raft or etcd, and summarize it. Exit code 11 if it is corrupt.
+
+    `time` is the time of the snapshot's last entry. If the snapshot does not record it, `not_before` may show a lower bound.
+    """
+    from danube_raft.offline.saved_snapshot import load_any
+
+    with snapshot_path(file) as whole, ProgressBar("checking the snapshot", 100) as progress:
+        found = load_any(whole, report=progress.reach)
+    for text in (*found.warnings, *[f"unsupported: {each}" for each in found.unsupported]):
+        warn(printable(text))
+    fields, how = found.summary(), settings.format()
+    if how is not Format.JSON:
+        fields["time"] = fields["time"] or "unknown"
+    show_fields(fields, how)
+
+
+@contextlib.contextmanager
+def snapshot_path(file: Path) -> Iterator[Path]:
+    """The path from which to read the snapshot `file`, which may be a pipe or `-`.
+
+    Raises typer.BadParameter if the file is missing or this user may not read it, and DiskFailed.
+    """
+    from danube_raft.storage.files import guarded
+    from danube_raft.storage.ownership import wrong_owner
+
+    from .stream import read
+
+    with guarded(file, "read"):
+        try:
+            with read(file) as whole:
+                whole.open("rb").close()
+                yield whole
+        except PermissionError as error:
+            cause = wrong_owner(file) or error.strerror
+            raise typer.BadParameter(
+                f"cannot read {file}: {cause}. Pass `-` as the file name, and redirect stdin from the file as its owner"
+            ) from None

@@ -1,0 +1,107 @@
+"""`danube-raft snapshot save`: fetch a snapshot from a running node, chunk by chunk, into a file.
+
+All chunks come from one node. The command first sends it a linearizable read: when that is answered, the node has applied
+every write that was acknowledged before the command began, and the snapshot contains them.
+
+The command writes to a temporary file in the same directory. When that is durable and all its checksums are right, a rename
+gives it its name; only then is an older file replaced.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from contextlib import suppress
+from pathlib import Path
+from typing import IO, TYPE_CHECKING
+
+from danube_raft.errors import Corrupt, PermissionDenied, Timeout
+from danube_raft.storage.files import DISK, guarded
+from danube_raft.storage.snapshot_file import UNFINISHED_SUFFIX, SnapshotMeta, verify
+
+from ..progress import ProgressBar
+
+if TYPE_CHECKING:
+    from danube_raft.client.core.operation import SavedMeta
+    from danube_raft.client.sync.store import MetadataStore
+
+
+ASK_AGAIN_S = 0.2
+REPLACED_MAX = 3
+"""Attempts to fetch a snapshot: the node may replace it with a newer one meanwhile."""
+
+
+def check_place(file: Path) -> None:
+    """Check that the file can be written, before a node has to make a snapshot for it. Raises DiskFailed."""
+    unfinished = file.with_name(file.name + UNFINISHED_SUFFIX)
+    with guarded(file, "write"):
+        os.close(os.open(unfinished, os.O_WRONLY | os.O_CREAT, 0o600))
+        unfinished.unlink()
+
+
+def save(store: MetadataStore, file: Path, wait_ms: int, progress: ProgressBar | None = None) -> SnapshotMeta:
+    """Save a snapshot of the node at the only endpoint of `store`; returns its metadata.
+
+    Raises Timeout if the node has made no snapshot after `wait_ms`, Corrupt if the file is not the announced snapshot,
+    DiskFailed, and the errors of the node.
+    """
+    progress = progress or ProgressBar("")
+    if not store.whoami()["admin"]:
+        # Or the next line would name the right to read a key, as if that were enough.
+        raise PermissionDenied("only admins may save a snapshot: use admin.key")
+    store.get("/", consistency="linearizable")
+    index, found = store.snapshot_take()
+    deadline = time.monotonic() + wait_ms / 1000
+    for _ in range(REPLACED_MAX):
+        while found is None:
+            if time.monotonic() >= deadline:
+                raise Timeout(f"the node made no snapshot within {wait_ms} ms: see its log")
+            time.sleep(ASK_AGAIN_S)
+            found = store.snapshot_take(index)[1]
+        progress.begin("fetching the snapshot", found.size_bytes, "MiB")
+        meta = _fetch(store, found, file, progress)
+        if meta is not None:
+            return meta
+        found = store.snapshot_take(index)[1]
+    raise Timeout(
+        f"the node replaced {REPLACED_MAX} snapshots with newer ones before they were fetched: try again"
+    )
+
+
+def _fetch(store: MetadataStore, found: SavedMeta, file: Path, progress: ProgressBar) -> SnapshotMeta | None:
+    """Fetch the snapshot into the file; None if the node has replaced it with a newer one."""
+    unfinished = file.with_name(file.name + UNFINISHED_SUFFIX)
+    try:
+        with guarded(file, "write"):
+            descriptor = os.open(unfinished, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
+            with os.fdopen(descriptor, "wb") as output:
+                whole = _chunks(store, found, output, progress)
+                output.flush()
+                os.fsync(descriptor)
+        if not whole:
+            return None
+        progress.begin("checking the snapshot")
+        meta = verify(unfinished)
+        if (meta.index, meta.term, meta.size, meta.sha256) != found:
+            raise Corrupt(
+                f"the node sent another snapshot than that of index {found.index}, which it had announced"
+            )
+        with guarded(file, "finish"):
+            DISK.rename(unfinished, file)
+        return meta
+    finally:
+        # After a success it has been renamed.
+        with suppress(OSError):
+            unfinished.unlink()
+
+
+def _chunks(store: MetadataStore, found: SavedMeta, output: IO[bytes], progress: ProgressBar) -> bool:
+    """Whether the node still had all chunks."""
+    offset = 0
+    while offset < found.size_bytes:
+        chunk = store.snapshot_chunk(found, offset)
+        if not chunk:
+            return False
+        output.write(chunk)
+        progress.done = offset = offset + len(chunk)
+    return True

@@ -1,0 +1,1 @@
+"""`danube-raft doctor` and `top`. `survey.py` queries all nodes, and the other modules evaluate the result. The web UI shares them."""

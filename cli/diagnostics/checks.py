@@ -1,0 +1,471 @@
+"""What `danube-raft doctor` and the page say about a survey of the nodes: for each check what is wrong and what to do, or that all is well.
+
+A *problem* costs clients something now. A *warning* may do so soon, or did a moment ago. A *note* is advice.
+
+Advice never includes a step that discards data, unless the survey shows that the step is needed. The checks of nodes and quorum are in
+`availability.py`.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Sequence
+from typing import NamedTuple
+
+from danube_raft.config import MIB
+from danube_raft.kv.limits import FEATURE_LEVEL, MAX_STATE_BYTES
+
+from ..output import shown_bytes, shown_time
+from .availability import majority, nodes
+from .election_log import election_lines
+from .remark import LEVELS, NOTE, OK, PROBLEM, WARNING, Remark, or_else
+from .survey import SeenNode, Survey
+
+__all__ = ["HANGS_MS", "LEVELS", "NOTE", "OK", "PROBLEM", "WARNING", "Result", "run_all"]
+
+NOW_MS = 30_000
+"""Latencies are judged by this last time, if anything was measured in it."""
+RECENT_MS = 900_000
+"""Elections and restarts are worth a warning for this long."""
+SYNC_MS = (25, 100)
+"""A mean sync above these is a warning, a problem."""
+WRITE_MS = (100, 500)
+ROUND_TRIP_MS = (50, 250)
+HANGS_MS = 1_000
+CLOCK_MS = 1_000
+LAG_ENTRIES = 1_000
+FORGOTTEN_MS = 3_600_000
+EXPIRY_DAYS = 14
+"""A certificate that expires within this time is a warning."""
+MEMORY_BYTES = 100 * MIB
+"""Less memory than this is a problem. For a snapshot, a node should have this and as much again as its state."""
+
+
+class Result(NamedTuple):
+    """A `Remark` with the name of its check."""
+
+    check: str
+    level: str
+    text: str
+    step: str
+
+
+def _level(figure: float, limits: tuple[int, int]) -> str:
+    return PROBLEM if figure > limits[1] else WARNING if figure > limits[0] else OK
+
+
+def _diagnosed(survey: Survey) -> list[SeenNode]:
+    return [node for node in survey.nodes if node.diagnostics]
+
+
+# ---------------------------------------------------------------- members
+
+
+def learners(survey: Survey) -> list[Remark]:
+    """A node that was added as a learner, and never promoted or removed."""
+    found = []
+    for node in survey.nodes:
+        if node.member.get("kind") == "learner":
+            changed_ms = [
+                change.wall_ms for change in survey.history if change.node_id == node.member["node_id"]
+            ]
+            age_ms = time.time() * 1_000 - changed_ms[-1] if changed_ms else None
+            since = "" if age_ms is None else f" for {shown_time(age_ms)}"
+            address = node.member["raft_addr"]
+            found.append(Remark(
+                NOTE if age_ms is not None and age_ms < FORGOTTEN_MS else WARNING,
+                f"{node.name} has been a learner{since}, and has no vote",
+                f"unless it is meant to stay one: `danube-raft members promote {address}`",
+            ))  # fmt: skip
+    return or_else(found, "none") if any(node.member for node in survey.nodes) else []
+
+
+def lag(survey: Survey) -> list[Remark]:
+    """Nodes that run, and are behind."""
+    found, known = [], [node for node in survey.answering if node.member.get("lag_entries") is not None]
+    for node in known:
+        unapplied = node.status.get("commit_index", 0) - node.status.get("applied_index", 0)
+        if node.member["lag_entries"] > LAG_ENTRIES:
+            text = f"{node.name} lacks {node.member['lag_entries']:,} entries of the log"
+            found.append(Remark(WARNING, text, "if that does not shrink, check its disk and its network"))
+        elif unapplied > LAG_ENTRIES:
+            found.append(
+                Remark(
+                    WARNING,
+                    f"{node.name} has not applied {unapplied:,} entries",
+                    "check what else uses its processor",
+                )
+            )
+    return or_else(found, "no reachable node is far behind") if known else []
+
+
+# ---------------------------------------------------------------- how fast
+
+
+def _mean(rows: Sequence[Sequence[float]]) -> tuple[float, float] | None:
+    """Mean and longest of the durations in samples that end with their number, sum and longest; None: there are none."""
+    measured = [row for row in rows if row[-3]]
+    now = [row for row in measured if row[0] <= NOW_MS] or measured[-1:]
+    return (
+        (sum(row[-2] for row in now) / sum(row[-3] for row in now), max(row[-1] for row in now))
+        if now
+        else None
+    )
+
+
+def disk(survey: Survey) -> list[Remark]:
+    """Every write waits for the syncs of a majority."""
+    found, means = [], []
+    step = "check that disk and what else uses it; the log needs one that syncs in a few ms"
+    for node in _diagnosed(survey):
+        waits_ms, took = node.diagnostics["sync_waits_ms"], _mean(node.diagnostics["syncs"])
+        if waits_ms > HANGS_MS:
+            found.append(
+                Remark(
+                    PROBLEM, f"a sync of {node.name} has taken {shown_time(waits_ms)} and is not done", step
+                )
+            )
+        elif took is not None:
+            means.append(took[0])
+            level = _level(took[0], SYNC_MS)
+            if level != OK or took[1] > HANGS_MS:
+                text = f"a sync of {node.name} takes {shown_time(took[0])}, the longest {shown_time(took[1])}"
+                found.append(Remark(WARNING if level == OK else level, text, step))
+    fine = (
+        f"a sync takes {shown_time(max(means))} on the slowest node" if means else "no sync was measured yet"
+    )
+    return or_else(found, fine) if _diagnosed(survey) else []
+
+
+def round_trips(survey: Survey) -> list[Remark]:
+    """From the leader to each other node."""
+    leader = survey.leader
+    if leader is None or not leader.diagnostics.get("round_trips"):
+        return []
+    trips = leader.diagnostics["round_trips"]
+    found = [
+        Remark(
+            level,
+            f"{shown_time(ms)} from the leader to {survey.name_of(node_id)} and back",
+            "check that link, and the load of both hosts",
+        )
+        for node_id, ms in trips
+        if (level := _level(ms, ROUND_TRIP_MS)) != OK
+    ]
+    return or_else(found, f"at most {max(1, *(ms for _, ms in trips))} ms from the leader to a node and back")
+
+
+def writes(survey: Survey) -> list[Remark]:
+    """What clients notice of all that."""
+    found, rate = [], 0.0
+    for node in _diagnosed(survey):
+        rows = node.diagnostics["requests"]
+        if len(rows) > 1:
+            rate += 1_000 * rows[-1][1] / max(1, rows[-2][0] - rows[-1][0])
+        took = _mean([row for row in rows if row[0] <= NOW_MS])
+        if took is not None and (level := _level(took[0], WRITE_MS)) != OK:
+            text = f"a write at {node.name} takes {shown_time(took[0])}, the longest {shown_time(took[1])}"
+            found.append(
+                Remark(
+                    level,
+                    text,
+                    "if disks and round trips are fine, `danube-raft top` shows who causes the load",
+                )
+            )
+    return (
+        or_else(found, f"{rate:,.0f} requests per second; `danube-raft top` shows whose")
+        if _diagnosed(survey)
+        else []
+    )
+
+
+# ---------------------------------------------------------------- hosts
+
+
+def space(survey: Survey) -> list[Remark]:
+    """Before the store is full. `nodes` tells when it or a disk is."""
+    known = [node.status for node in survey.answering if node.status.get("disk_free_bytes") is not None]
+    if not known or any(status["low_space"] or status["read_only"] or status["full"] for status in known):
+        return []
+    size = max(status["state_bytes"] for status in known)
+    text = f"the store has {shown_bytes(size)} of {shown_bytes(MAX_STATE_BYTES)}"
+    if size > 0.8 * MAX_STATE_BYTES:
+        return [
+            Remark(
+                WARNING,
+                text,
+                "save a backup, then delete unused keys or compact the history that you no longer need",
+            )
+        ]
+    return [
+        Remark(
+            OK,
+            f"{text}; the fullest disk has {shown_bytes(min(status['disk_free_bytes'] for status in known))} free",
+        )
+    ]
+
+
+def memory(survey: Survey) -> list[Remark]:
+    """A snapshot may copy the whole state."""
+    found, known = (
+        [],
+        [node for node in _diagnosed(survey) if node.diagnostics["memory_left_bytes"] is not None],
+    )
+    for node in known:
+        left, used = node.diagnostics["memory_left_bytes"], node.diagnostics["memory_bytes"]
+        if left < MEMORY_BYTES + used:
+            text = f"{node.name} has {shown_bytes(max(0, left))} left, and may need {shown_bytes(used)} for a snapshot"
+            found.append(
+                Remark(
+                    PROBLEM if left < MEMORY_BYTES else WARNING,
+                    text,
+                    "give its host or container more memory",
+                )
+            )
+    if not known:
+        return []
+    return or_else(
+        found,
+        f"each node has {shown_bytes(min(node.diagnostics['memory_left_bytes'] for node in known))} or more left",
+    )
+
+
+def descriptors(survey: Survey) -> list[Remark]:
+    """A node takes connections up to half of its limit."""
+    found = []
+    for node in _diagnosed(survey):
+        used, limit = node.diagnostics["descriptors"], node.diagnostics["descriptors_max"]
+        if used > 0.4 * limit:
+            found.append(Remark(
+                PROBLEM if used >= limit // 2 else WARNING,
+                f"{node.name} has {used:,} open, and takes no more clients at {limit // 2:,}",
+                "find the program that does not close its stores (`ss -tnp`), or raise the limit (LimitNOFILE=)",
+            ))  # fmt: skip
+    fullest = max(_diagnosed(survey), key=lambda node: node.diagnostics["descriptors"], default=None)
+    if fullest is None:
+        return []
+    return or_else(
+        found, "at most {descriptors:,} of {descriptors_max:,} are open".format_map(fullest.diagnostics)
+    )
+
+
+def clocks(survey: Survey) -> list[Remark]:
+    """Only people depend on them."""
+    known = sorted(
+        [(node.clock_ms, node.answer_ms, node.name) for node in survey.nodes if node.clock_ms is not None]
+    )
+    if len(known) < 2:
+        return []
+    (behind, first_ms, first), (ahead, last_ms, last) = known[0], known[-1]
+    doubt_ms = (first_ms + last_ms) / 2
+    if ahead - behind - doubt_ms > CLOCK_MS:
+        text = f"that of {last} is {shown_time(ahead - behind)} ahead of that of {first}"
+        return [
+            Remark(
+                WARNING,
+                text,
+                "synchronise them (NTP): TTLs do not suffer, but logs and the schedule of backups do",
+            )
+        ]
+    return [Remark(OK, f"they differ by less than {shown_time(ahead - behind + doubt_ms + 1)}")]
+
+
+def versions(survey: Survey) -> list[Remark]:
+    """An update that was not finished."""
+    found: dict[str, list[str]] = {}
+    for node in survey.answering:
+        found.setdefault(node.status.get("version", "0.1.0"), []).append(node.name)
+    if len(found) > 1:
+        text = "; ".join(f"{version} on {', '.join(names)}" for version, names in found.items())
+        return [Remark(WARNING, text, "finish the update, one node after the other")]
+    level = max((node.status.get("feature_level", 1) for node in survey.answering), default=0)
+    if 0 < level < FEATURE_LEVEL:
+        text = f"{next(iter(found))}, with feature level {level} of {FEATURE_LEVEL}"
+        holds = "the key /danube-raft/hold-feature-level"
+        if level == 1:
+            holds += " or a key below /danube-raft/counters/"
+        step = f"the level rises automatically once all members are upgraded, unless {holds} exists; a downgrade is then impossible"
+        return [Remark(NOTE, text, step)]
+    return [Remark(OK, f"{version} on all nodes that answer") for version in found]
+
+
+# ---------------------------------------------------------------- what has happened
+
+
+def elections(survey: Survey) -> list[Remark]:
+    """The newest one, and the cause as the old leader knows it."""
+    recent = [line for line in election_lines(survey) if line.age_ms < RECENT_MS]
+    if not recent:
+        return [Remark(OK, f"none in the last {shown_time(RECENT_MS)}")] if _diagnosed(survey) else []
+    newest = recent[0]
+    before = max(
+        (line.term for line in recent if line.event == "elected" and line.term < newest.term), default=0
+    )
+    losses = (
+        line
+        for line in recent
+        if line.event == "lost" and line.term >= before and line.age_ms - newest.age_ms < NOW_MS
+    )
+    cause = next(losses, newest)
+    count = sum(line.event == "elected" for line in recent)
+    more = f" ({count} elections in the last {shown_time(RECENT_MS)})" if count > 1 else ""
+    text = f"{shown_time(cause.age_ms)} ago, {cause.text}{more}"
+    if "handed over" in cause.text:
+        return [Remark(NOTE, text)]
+    return [
+        Remark(
+            WARNING,
+            text,
+            "if it happens again, fix that cause; each node logs every election",
+        )
+    ]
+
+
+def restarts(survey: Survey) -> list[Remark]:
+    """Of processes that their supervisor has started again."""
+    found = []
+    for node in _diagnosed(survey):
+        told = node.diagnostics
+        age_ms = told["wall_ms"] - told.get("restart_at_ms", 0)
+        if age_ms < RECENT_MS:
+            times = "once" if told["restarts"] == 1 else f"{told['restarts']} times"
+            text = f"{node.name} has restarted a process {times}; the cause {shown_time(age_ms)} ago was: {told['restart_reason']}"
+            is_killed = "SIGKILL" in told["restart_reason"]
+            found.append(
+                Remark(
+                    WARNING,
+                    text,
+                    "if nobody has done that, look for a lack of memory (`dmesg`)"
+                    if is_killed
+                    else "read its log",
+                )
+            )
+    return or_else(found, f"none in the last {shown_time(RECENT_MS)}") if _diagnosed(survey) else []
+
+
+def jobs(survey: Survey) -> list[Remark]:
+    """Snapshots and digests whose forked process has failed recently."""
+    return [
+        Remark(
+            WARNING,
+            f"{node.name} failed to {work} {shown_time(age_ms)} ago",
+            "its log has the cause; check its memory and its disk",
+        )
+        for node in _diagnosed(survey)
+        for field, work in (
+            ("snapshots_failed_at_ms", "write a snapshot"),
+            ("digests_failed_at_ms", "compute a digest"),
+        )
+        if field in node.diagnostics
+        and (age_ms := node.diagnostics["wall_ms"] - node.diagnostics[field]) < RECENT_MS
+    ]
+
+
+def digests(survey: Survey) -> list[Remark]:
+    """Whether the nodes had the same state when they last compared it."""
+    known = [node.status for node in survey.answering if node.status.get("digest_index")]
+    differences = {status["digest_difference"] for status in known} - {""}
+    found = [
+        Remark(PROBLEM, text, "start all nodes that are down, then run `danube-raft digest`")
+        for text in sorted(differences)
+    ]
+    return or_else(found, "the last comparison found no difference") if known else []
+
+
+def backups(survey: Survey) -> list[Remark]:
+    """Those by schedule."""
+    making = [node for node in _diagnosed(survey) if "backup_ms" in node.diagnostics]
+    if not making:
+        return [Remark(NOTE, "none are scheduled", "set backup_dir")] if _diagnosed(survey) else []
+    found, made = [], []
+    for node in making:
+        told = node.diagnostics
+        if told["backup_at_ms"]:
+            made.append((age_ms := max(0, told["wall_ms"] - told["backup_at_ms"]), told["backup_bytes"]))
+        if told["backup_error"]:
+            found.append(Remark(WARNING, f"{node.name} cannot make one: {told['backup_error']}"))
+        elif told["backup_at_ms"] and age_ms > 2 * told["backup_ms"] + 60_000:
+            found.append(
+                Remark(
+                    WARNING,
+                    f"the newest one of {node.name} is {shown_time(age_ms)} old",
+                    "check that its backup_dir does not hang",
+                )
+            )
+    if not made:
+        return found or [
+            Remark(
+                NOTE,
+                "the first one is not written yet",
+                "if that stays so, check that backup_dir does not hang",
+            )
+        ]
+    return or_else(
+        found, f"the newest one is {shown_time(min(made)[0])} old, and has {shown_bytes(min(made)[1])}"
+    )
+
+
+def alarms(survey: Survey) -> list[Remark]:
+    """Alarms that an etcd client has activated. They are replicated, so the node that has applied the most is right."""
+    known = [node.status for node in survey.answering if "alarms" in node.status]
+    if not known:
+        return []
+    found = [
+        Remark(
+            PROBLEM,
+            f"the {alarm.upper()} alarm is active for {survey.name_of(member)}, so writes fail",
+            "fix the cause, then run `etcdctl alarm disarm`",
+        )
+        for member, alarm in max(known, key=lambda status: status.get("applied_index", 0))["alarms"]
+    ]
+    return or_else(found, "none are active")
+
+
+def certificates(survey: Survey) -> list[Remark]:
+    """The certificates that the etcd ports use: expiry by the node's clock, and failed reloads."""
+    found, days = [], []
+    for node in _diagnosed(survey):
+        told = node.diagnostics
+        if error := told.get("etcd_reload_error"):
+            text = f"{node.name} cannot reload its certificates: {error}"
+            found.append(Remark(WARNING, text, "fix the files before the node restarts"))
+        for field, setting in (
+            ("etcd_certificate_expiry_seconds", "etcd_cert_file"),
+            ("etcd_client_ca_expiry_seconds", "etcd_client_ca_file"),
+        ):
+            if field not in told:
+                continue
+            days.append(left := (told[field] - told["wall_ms"] / 1_000) / 86_400)
+            if left < EXPIRY_DAYS:
+                level, verb = (WARNING, "expires") if left > 0 else (PROBLEM, "expired")
+                when = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(told[field]))
+                text = f"a certificate in {setting} of {node.name} {verb} on {when}"
+                found.append(Remark(level, text, "replace it; the node reloads the file automatically"))
+    return or_else(found, f"the first expires in {int(min(days)):,} days") if days else found
+
+
+def rights(survey: Survey) -> list[Remark]:
+    """Why most checks are missing."""
+    if not survey.answering or _diagnosed(survey):
+        return []
+    return [
+        Remark(
+            NOTE,
+            "disks, hosts, elections, restarts and etcd ports are not checked",
+            "that needs the key of an admin, and nodes newer than 0.1.0",
+        )
+    ]
+
+
+CHECKS: tuple[Callable[[Survey], list[Remark]], ...] = (
+    majority, nodes, elections, restarts, jobs, lag, disk, round_trips, writes, space, memory, descriptors, clocks, versions, learners, digests, backups,
+    alarms, certificates, rights,
+)  # fmt: skip
+
+
+def run_all(survey: Survey) -> list[Result]:
+    """The results of all checks for which the nodes have told enough, the worst first. Quorum loss precedes all other problems."""
+    found = [
+        Result(check.__name__.replace("_", " "), *verdict) for check in CHECKS for verdict in check(survey)
+    ]
+    return sorted(found, key=lambda result: LEVELS.index(result.level))

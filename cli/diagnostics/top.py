@@ -1,0 +1,195 @@
+"""`danube-raft top`: who puts load on the cluster, by client and by prefix, and the slowest requests. The page shows the same.
+
+Each node counts the requests of its own clients (`danube_raft/node/kv_server/usage.py`). This adds them up, and makes rates of them.
+"""
+
+from __future__ import annotations
+
+import shutil
+import sys
+import time
+from collections import Counter
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from enum import StrEnum
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+
+from ..options import Settings, count_option, with_settings
+from ..output import Format, cut_to, line, printable, show_json, shown_bytes, shown_time, table_lines
+from .doctor import LOOK_TIMEOUT
+
+if TYPE_CHECKING:
+    from danube_raft.client.sync.store import MetadataStore
+
+    from .survey import Survey
+
+AGAIN_S = 2.0
+RATES = ("requests", "writes", "errors", "received_bytes", "sent_bytes")
+HOME = "\x1b[H\x1b[J"
+"""Empties the screen."""
+
+
+class Order(StrEnum):
+    """Values of --sort."""
+
+    REQUESTS = "requests"
+    WRITES = "writes"
+    BYTES = "bytes"
+    WATCHES = "watches"
+
+
+def _weight(row: dict[str, Any], order: Order) -> tuple[float, float, int]:
+    size = row["received_bytes_per_s"] + row["sent_bytes_per_s"]
+    first = (
+        size if order is Order.BYTES else row["watches"] if order is Order.WATCHES else row[f"{order}_per_s"]
+    )
+    return first, size, row["watches"]
+
+
+def gather(store: MetadataStore, survey: Survey, order: Order = Order.REQUESTS) -> dict[str, Any]:
+    """The load on all nodes that answer. Raises the error of a node if none tells it."""
+    from danube_raft.errors import DanubeRaftError, NoConnection, PermissionDenied
+
+    from .survey import SeenNode, at_once
+
+    def ask(node: SeenNode) -> dict[str, Any] | DanubeRaftError:
+        try:
+            if node.status and "version" not in node.status:
+                return DanubeRaftError(f"{node.name} runs 0.1.0, which does not count its load: update it")
+            if node.status and "counters" not in node.status:
+                # Only admins receive the counters. The web UI polls, and each rejected request would count as an error on the node.
+                return PermissionDenied("cannot read the load: this requires the access key of an admin")
+            return store.usage(node.endpoint) if node.status else NoConnection(node.error)
+        except DanubeRaftError as error:
+            return error
+
+    answers = dict(zip([node.name for node in survey.nodes], at_once(ask, survey.nodes), strict=True))
+    told = {name: answer for name, answer in answers.items() if isinstance(answer, dict)}
+    if not told:
+        raise min(
+            (each for each in answers.values() if not isinstance(each, dict)),
+            key=lambda each: isinstance(each, NoConnection),
+        )
+    slowest = [each | {"node": name} for name, answer in told.items() for each in answer["slowest"]]
+    return {
+        "window_ms": max(answer["window_ms"] for answer in told.values()),
+        "missing": [name for name in answers if name not in told],
+        "clients": _summed(told.values(), "clients", ("host", "user", "is_etcd"), order),
+        "prefixes": _summed(told.values(), "prefixes", ("prefix",), order),
+        "slowest": sorted(slowest, key=lambda each: -each["took_ms"]),
+    }
+
+
+def _summed(
+    answers: Iterable[dict[str, Any]], table: str, names: Sequence[str], order: Order
+) -> list[dict[str, Any]]:
+    """One row for each value of these names. Of a host's connections, the one with the most load is named by its port."""
+    rows: dict[tuple[Any, ...], dict[str, Any]] = {}
+    ports: dict[tuple[Any, ...], Counter[int]] = {}
+    for answer in answers:
+        seconds = max(answer["window_ms"], 1_000) / 1_000
+        for given in answer[table]:
+            key = tuple(given[name] for name in names)
+            own = {f"{name}_per_s": given[name] / seconds for name in RATES} | {"watches": given["watches"]}
+            row = rows.setdefault(key, dict(zip(names, key, strict=True)) | dict.fromkeys(own, 0))
+            row.update({name: row[name] + figure for name, figure in own.items()})
+            if given.get("port"):
+                ports.setdefault(key, Counter())[given["port"]] += round(1_000 * _weight(own, order)[0])
+    for key, row in rows.items() if table == "clients" else ():
+        row["connections"] = len(ports.get(key, ()))
+        row["port"] = ports[key].most_common(1)[0][0] if key in ports else 0
+    return sorted(rows.values(), key=lambda row: _weight(row, order), reverse=True)
+
+
+def _client(row: dict[str, Any]) -> str:
+    host = f"[{row['host']}]" if ":" in row["host"] else row["host"] or "(closed)"
+    address = f"{host}:{row['port']}" if row["port"] else host
+    more = f" +{row['connections'] - 1}" if row.get("connections", 0) > 1 else ""
+    return f"{address}{more}{' (etcd)' if row['is_etcd'] else ''}"
+
+
+def _figures(row: dict[str, Any]) -> list[str]:
+    counts = [
+        f"{rate:,.{0 if rate >= 10 or not rate else 1}f}"
+        for rate in (row[f"{name}_per_s"] for name in RATES[:3])
+    ]
+    return [*counts, *(shown_bytes(row[f"{name}_per_s"]) for name in RATES[3:]), f"{row['watches']:,}"]
+
+
+def lines_of(load: dict[str, Any], limit: int) -> list[str]:
+    """The three tables."""
+    figures = ("REQ/S", "WRITES/S", "ERR/S", "IN/S", "OUT/S", "WATCHES")
+    missing = f"; without {', '.join(load['missing'])}, which did not tell" if load["missing"] else ""
+    clients = [[_client(row), row["user"] or "-", *_figures(row)] for row in load["clients"][:limit]]
+    slowest = [
+        [
+            shown_time(row["took_ms"]),
+            row["op"],
+            cut_to(40, row["key"]),
+            _client(row),
+            row["user"] or "-",
+            row["node"],
+        ]
+        for row in load["slowest"][:limit]
+    ]
+    return [
+        printable(f"the last {shown_time(load['window_ms'])}{missing}"),
+        "",
+        *table_lines(("CLIENT", "USER", *figures), clients),
+        "",
+        *table_lines(
+            ("PREFIX", *figures),
+            [[cut_to(40, row["prefix"]), *_figures(row)] for row in load["prefixes"][:limit]],
+        ),
+        "",
+        *table_lines(("SLOWEST", "OP", "KEY", "CLIENT", "USER", "NODE"), slowest),
+    ]
+
+
+@with_settings(timeout=LOOK_TIMEOUT)
+def top(
+    settings: Settings,
+    sort: Annotated[Order, typer.Option(help="What comes first in the tables.")] = Order.REQUESTS,
+    limit: Annotated[
+        int | None, count_option("Rows of each table. [default: 10, or what fits on the screen]")
+    ] = None,
+    once: Annotated[bool, typer.Option("--once", help="Print it once, also on a terminal.")] = False,
+) -> None:
+    """Show who puts load on the cluster.
+
+    Lists the load by client and by prefix, and the slowest requests. Needs the key of an admin.
+
+    Above 20 requests per second on a node, the figures are estimated from a random sample.
+
+    On a terminal it goes on until Ctrl-C. Otherwise it measures for two seconds, and prints the result once.
+
+    A client is a host and a user, with the port of its busiest connection and the number of its others: `ss -tnp` on that host names the program.
+    """
+    from .survey import Surveyor
+
+    how = settings.format()
+    is_live = sys.stdout.isatty() and not once and how is not Format.JSON
+    with settings.store() as store, suppress(*([KeyboardInterrupt] if is_live else [])):
+        surveyor = Surveyor(store, settings.endpoints, diagnostics=False)
+        survey = surveyor.take()
+        # From now on the nodes count.
+        gather(store, survey)
+        while True:
+            time.sleep(AGAIN_S)
+            load = gather(store, survey, sort)
+            if not is_live:
+                break
+            width, height = shutil.get_terminal_size()
+            line(
+                HOME
+                + "\n".join(
+                    cut_to(width, text) for text in lines_of(load, limit or max(1, (height - 8) // 3))
+                )
+            )
+            survey = surveyor.take()
+        if how is Format.JSON:
+            show_json(load | {table: load[table][:limit] for table in ("clients", "prefixes", "slowest")})
+        else:
+            line("\n".join(lines_of(load, limit or 10)))

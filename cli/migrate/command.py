@@ -1,0 +1,168 @@
+"""`danube-raft import`: keys in the format of etcdctl, which `dump_format.py` describes. `live_import.py` imports from a running etcd.
+
+From a file, only key, value and lease are imported: revisions are those of the cluster, and a lease has no TTL there. All keys of a lease share
+a new one.
+"""
+
+from __future__ import annotations
+
+import time
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, NoReturn
+
+import typer
+
+from ..commands.kv import read_stdin
+from ..exit_codes import FAILED
+from ..options import Settings, duration_ms, plain_option, time_option, with_settings
+from ..output import Format, fail, heading, printable, resumable, show, shown_key
+from ..progress import ProgressBar
+from . import counters
+
+if TYPE_CHECKING:
+    from danube_raft.client.sync.store import MetadataStore
+    from danube_raft.errors import DanubeRaftError
+
+    from .dump_format import Export
+    from .revision_order import KeyChange
+
+RENEWALS = 3
+"""Renewals per TTL while a file is imported."""
+
+
+@with_settings(timeout="30s")
+def import_(
+    settings: Settings,
+    file: Annotated[
+        str | None,
+        typer.Argument(metavar="[FILE]", help="What `etcdctl` or `export` has written; `-` reads stdin."),
+    ] = None,
+    from_etcd: Annotated[
+        str | None,
+        plain_option(
+            "HOST:PORT,...",
+            "Copy this running etcd instead of a file, with its leases, users and roles.",
+            "--from-etcd",
+        ),
+    ] = None,
+    follow: Annotated[
+        bool, typer.Option("--follow", help="Then copy what changes in that etcd too, until Ctrl-C.")
+    ] = False,
+    lease_ttl: Annotated[
+        str | None,
+        time_option(
+            "Import keys that had a lease too, and delete them after this time. [default: leave them out]"
+        ),
+    ] = None,
+    empty_values: Annotated[
+        bool, typer.Option("--empty-values", help="Accept a file in which no key has a value.")
+    ] = False,
+) -> None:
+    """Import keys from etcd or another cluster. Overwrites those that exist.
+
+    \b
+      etcdctl get --prefix "" --write-out json > etcd.json
+      danube-raft import etcd.json --lease-ttl 5m
+      danube-raft import --from-etcd etcd1:2379 --follow
+
+    Lists what it has left out. Exit code 1 if keys cannot be imported, or are missing from the file.
+
+    Counters go on: `next-id` gives no id out again that the other cluster has given out.
+    """
+    from . import dump_format
+
+    if from_etcd is not None:
+        if file is not None or lease_ttl is not None:
+            raise typer.BadParameter("--from-etcd takes no file and no --lease-ttl: leases are copied")
+        _copy(settings, from_etcd, follow)
+    if file is None or follow:
+        raise typer.BadParameter(
+            "--follow needs --from-etcd" if follow else "name a file, or --from-etcd HOST:PORT"
+        )
+    ttl_ms = None if lease_ttl is None else duration_ms("--lease-ttl", lease_ttl)
+    data = read_stdin() if file == "-" else Path(file).read_bytes()
+    with ProgressBar("reading the file") as progress:
+        found = dump_format.read(data, file, empty_values)
+        entries = [entry for entry in found.entries.values() if ttl_ms or not entry.lease]
+        progress.begin("importing", len(entries), "keys")
+        with settings.store() as store, resumable("import"):
+            _write(store, entries, ttl_ms or 0, progress)
+        if found.counters:
+            progress.begin("bringing the counters up to date")
+            counters.advance(settings, found.counters)
+    _report(found, len(entries), settings.format())
+    if found.refused or found.missing:
+        raise typer.Exit(FAILED)
+
+
+def _copy(settings: Settings, addresses: str, follow: bool) -> NoReturn:
+    """Import from a running etcd."""
+    from .etcd_server import EtcdFailed
+    from .live_import import import_from
+
+    try:
+        code = import_from(settings, addresses, follow)
+    except EtcdFailed as error:
+        fail(f"etcd: {error}", FAILED)
+    raise typer.Exit(code)
+
+
+def _report(found: Export, written: int, how: Format) -> None:
+    """Print how many keys were imported, and what was left out."""
+    refused = {
+        key if isinstance(key, str) else shown_key(key): reason for key, reason in found.refused.items()
+    }
+    shown = {
+        "imported": written + len(found.counters),
+        "without_lease_ttl": len(found.entries) - written,
+        "locks": found.locks,
+        "users": found.users,
+        "missing": found.missing,
+        "refused": refused,
+    }
+    explained = {
+        "without_lease_ttl": "left out, because they had a lease: {}; --lease-ttl imports them",
+        "locks": "left out, because they are places in the queue of a lock: {}",
+        "users": "left out, because they are users: {}; add them with `danube-raft user add`",
+        "missing": "missing from the file: {} of the keys that were found; was it made with --limit?",
+    }
+    lines = [f"imported: {shown['imported']}"]
+    lines += [text.format(shown[name]) for name, text in explained.items() if shown[name]]
+    lines += [f"refused {printable(key)}: {reason}" for key, reason in refused.items()]
+    row = [*list(shown.values())[:-1], len(refused)]
+    show(how, shown, heading(shown), [row], lines)
+
+
+def _write(store: MetadataStore, entries: list[KeyChange], ttl_ms: int, progress: ProgressBar) -> None:
+    """Put all keys: first those without an order, in bulk. The new leases are renewed until the last key is written."""
+    from danube_raft.client.transaction import Key, when
+    from danube_raft.wire.byte_key import key_of
+    from danube_raft.wire.limits import MAX_EXPIRED_LEASES
+
+    from .revision_order import batches, rank, replay
+
+    def count(*_: object) -> None:
+        progress.done += 1
+
+    def stop(_: object, error: DanubeRaftError) -> NoReturn:
+        raise error
+
+    unordered = ((key_of(entry.key), entry.value) for entry in entries if not rank(entry))
+    store.put_many(unordered, on_result=count, on_error=stop)
+    leases: dict[int, int] = {}
+    renewed_at = time.monotonic()
+    for batch in batches(replay(filter(rank, entries))):
+        if leases and time.monotonic() > renewed_at + ttl_ms / 1_000 / RENEWALS:
+            renewed_at, granted = time.monotonic(), list(leases.values())
+            for at in range(0, len(granted), MAX_EXPIRED_LEASES):
+                store.lease_keep_alive(*granted[at : at + MAX_EXPIRED_LEASES])
+        for lease in {change.lease for change in batch if change.lease and change.lease not in leases}:
+            leases[lease] = store.lease_grant(ttl_ms)
+        steps = [
+            Key(key_of(key)).delete()
+            if value is None
+            else Key(key_of(key)).put(value, lease=leases.get(lease, 0))
+            for key, value, lease, *_ in batch
+        ]
+        store.txn(when().then(*steps))
+        progress.done = min(len(entries), progress.done + sum(change.value is not None for change in batch))

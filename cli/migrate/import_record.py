@@ -1,0 +1,91 @@
+"""Which keys an import from etcd has written, so that a later run can delete those that etcd no longer has.
+
+A key belongs to the import if its `mod_revision` is the revision of one of the import's transactions. So a key that a client has created or
+changed in this cluster never does. The revisions are stored as ranges in one JSON record per etcd cluster.
+
+Each transaction of the import also writes the record. Its value lists the earlier revisions and its own `mod_revision` is the latest, so
+the record is exact wherever the import is interrupted.
+
+etcd derives its cluster id from its configuration, so unrelated clusters can share an id. A record is therefore used only if it also
+names one of the addresses, and if etcd's revision has not decreased.
+"""
+
+from __future__ import annotations
+
+import json
+from bisect import bisect_right
+from contextlib import suppress
+from operator import itemgetter
+from typing import TYPE_CHECKING, Any
+
+from danube_raft.client.transaction import Key, when
+from danube_raft.errors import PermissionDenied
+
+if TYPE_CHECKING:
+    from danube_raft.client.sync.store import MetadataStore
+    from danube_raft.client.transaction import Step
+
+    from .etcd_source import EtcdSource
+
+RECORDS = "/danube-raft/imports/"
+STORED_RANGES = 1_000
+"""Each write of another client splits a range. Beyond this limit the oldest ranges are not stored, and a later run keeps their keys."""
+
+
+class ImportRecord:
+    """The revisions of this cluster that imports from one etcd have created."""
+
+    def __init__(self, source: EtcdSource, store: MetadataStore) -> None:
+        self._store = store
+        self._key = f"{RECORDS}{source.cluster_id():x}"
+        self._cluster_id = str(store.status()["cluster_id"])
+        self._servers = {str(server) for server in source.servers}
+        self._etcd_revision = source.revision()
+        self._ranges: list[list[int]] = []
+        """The first and last revision of each range, ascending."""
+        self._is_stored = True
+        try:
+            self._load()
+            self.commit([])
+        except PermissionDenied:
+            self._is_stored = False
+
+    def _load(self) -> None:
+        if (record := self._store.get(self._key, consistency="linearizable")) is None:
+            return
+        with suppress(ValueError, KeyError, TypeError):
+            stored = json.loads(record.raw or b"")
+            is_same_etcd = (
+                self._servers & set(stored["servers"]) and stored["etcd_revision"] <= self._etcd_revision
+            )
+            # A record that was exported from another cluster lists the revisions of that cluster.
+            if is_same_etcd and stored["cluster_id"] == self._cluster_id:
+                self._servers.update(stored["servers"])
+                self._ranges = [[int(first), int(last)] for first, last in stored["revisions"]]
+                self._add(record.mod_revision)
+
+    def commit(self, steps: list[Step[Any]]) -> None:
+        """Apply the steps in one transaction, together with the record."""
+        if self._is_stored:
+            value = {
+                "cluster_id": self._cluster_id,
+                "servers": sorted(self._servers),
+                "etcd_revision": self._etcd_revision,
+                "revisions": self._ranges[-STORED_RANGES:],
+            }
+            steps = [*steps, Key(self._key).put(json.dumps(value).encode())]
+        outcome = self._store.txn(when().then(*steps))
+        # A transaction that changes nothing returns the revision of an earlier write.
+        if any(result != 0 for result in outcome.results):
+            self._add(outcome.revision)
+
+    def _add(self, revision: int) -> None:
+        if self._ranges and self._ranges[-1][1] + 1 == revision:
+            self._ranges[-1][1] = revision
+        else:
+            self._ranges.append([revision, revision])
+
+    def covers(self, first: int, last: int) -> bool:
+        """Whether the import has created all revisions from `first` to `last`."""
+        at = bisect_right(self._ranges, first, key=itemgetter(0))
+        return first > last or (at > 0 and last <= self._ranges[at - 1][1])

@@ -1,0 +1,120 @@
+"""The leases of an etcd in this cluster, with the same ids and TTLs, so that their owners can keep using them.
+
+A thread renews them for as long as the import runs, independently of how long etcd or a write takes. A lease that etcd no longer has is
+revoked, because its owner could otherwise renew it here and assume that it still holds its locks.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from threading import Event, Thread
+from typing import TYPE_CHECKING, Self
+
+from danube_raft.errors import DanubeRaftError, InvalidArgument, LeaseExists, LeaseNotFound, PermissionDenied
+from danube_raft.wire.limits import MAX_EXPIRED_LEASES
+
+if TYPE_CHECKING:
+    from danube_raft.client.sync.store import MetadataStore
+
+    from .etcd_source import EtcdSource
+
+CONCURRENT_GRANTS = 16
+RENEWALS = 3
+"""Renewals within the shortest TTL."""
+TICK_S = 0.1
+"""How often the thread checks whether a renewal is due."""
+
+
+class LeaseCopy:
+    """Grants, renews and revokes the copied leases. Renewal runs inside the `with` block."""
+
+    def __init__(self, source: EtcdSource, store: MetadataStore) -> None:
+        self._source = source
+        self._store = store
+        self.ttl_ms: dict[int, int] = {}
+        """The TTL of each copied lease."""
+        self.refused: dict[int, str] = {}
+        """Why this cluster rejected a lease."""
+        self.has_lost = False
+        """Whether a lease has expired here, with its keys, because the import or the cluster was stalled."""
+        self.obsolete: set[int] = set()
+        """Leases to revoke if etcd does not have them, once their keys are deleted."""
+        self._stopped = Event()
+        self._renewer = Thread(target=self._keep_alive, daemon=True)
+        self._pool = ThreadPoolExecutor(CONCURRENT_GRANTS)
+
+    def __enter__(self) -> Self:
+        self._renewer.start()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._stopped.set()
+        self._pool.shutdown(cancel_futures=True)
+        self._renewer.join()
+
+    def grant(self, leases: Iterable[int], progress: Callable[[int], None] | None = None) -> None:
+        """Copy the leases that are not here yet, unless they have expired in etcd."""
+        new = {each for each in leases if each and each not in self.ttl_ms and each not in self.refused}
+        for _ in self._pool.map(self._grant, new):
+            if progress:
+                progress(len(self.ttl_ms))
+
+    def _grant(self, lease: int) -> None:
+        if not (ttl_ms := 1_000 * self._source.lease_ttl_s(lease)):
+            return
+        try:
+            # The lease of an earlier run may expire at any moment, so a failed renewal is followed by another grant.
+            while True:
+                with suppress(LeaseExists):
+                    self._store.lease_grant(ttl_ms, lease=lease)
+                    break
+                with suppress(LeaseNotFound):
+                    self._store.lease_keep_alive(lease)
+                    break
+        except (InvalidArgument, PermissionDenied) as error:
+            self.refused[lease] = f"cannot grant its lease {lease:x}: {error.message}"
+        else:
+            self.ttl_ms[lease] = ttl_ms
+
+    def synchronize(self, progress: Callable[[int], None] | None = None) -> None:
+        """Copy all leases of etcd, also those without keys, and revoke the copies of expired leases."""
+        present = self._source.leases()
+        self.grant(present, progress)
+        missing = (set(self.ttl_ms) | self.obsolete) - present
+        self.obsolete = set()
+        list(self._pool.map(self._revoke, missing))
+
+    def _revoke(self, lease: int) -> None:
+        # The list of leases may come from a lagging follower, whereas the leader serves the TTL.
+        if self._source.lease_ttl_s(lease):
+            return
+        self.ttl_ms.pop(lease, None)
+        with suppress(LeaseNotFound, PermissionDenied):
+            if self._store.lease_time_to_live(lease).keys:
+                self.obsolete.add(lease)
+            else:
+                self._store.lease_revoke(lease)
+
+    def renew(self) -> None:
+        """Reset all leases to their full TTL."""
+        leases = list(self.ttl_ms)
+        for at in range(0, len(leases), MAX_EXPIRED_LEASES):
+            try:
+                self._store.lease_keep_alive(*leases[at : at + MAX_EXPIRED_LEASES])
+            except LeaseNotFound as error:
+                for lease in error.details:
+                    if self.ttl_ms.pop(lease, None):
+                        self.has_lost = True
+
+    def _keep_alive(self) -> None:
+        renewed_at = time.monotonic()
+        while not self._stopped.wait(TICK_S):
+            now = time.monotonic()
+            if 1_000 * (now - renewed_at) * RENEWALS >= min(self.ttl_ms.copy().values(), default=0):
+                # The next tick retries. The main thread reports an outage when its own requests fail.
+                with suppress(DanubeRaftError):
+                    self.renew()
+                    renewed_at = now

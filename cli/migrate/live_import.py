@@ -1,0 +1,294 @@
+"""`danube-raft import --from-etcd`: copies a running etcd, and with `--follow` also its later changes.
+
+Clients keep writing while the keys are listed, so the pages show different revisions. A watch starts before the first page, and its changes
+are applied in order after the last page. A compaction therefore affects the import only if the watch is interrupted or falls behind. All
+keys are then read again. No watch shows users and roles, so they are copied after the keys, and again when `--follow` stops.
+
+The import reports success only after it has verified that no copied key or lease has changed in this cluster.
+"""
+
+from __future__ import annotations
+
+import signal
+import socket
+import time
+from collections.abc import Iterator
+from contextlib import closing, contextmanager, suppress
+from threading import Condition, Thread
+from typing import TYPE_CHECKING, Any
+
+from danube_raft.errors import (
+    Compacted,
+    DanubeRaftError,
+    NoConnection,
+    NoLeader,
+    Overloaded,
+    Timeout,
+    Uncertain,
+)
+
+from ..exit_codes import FAILED
+from ..output import Format, line, show_json, warn
+from ..progress import ProgressBar
+from .etcd_client import needs_token
+from .etcd_copy import Copy
+from .etcd_server import COMPACTED, UNAVAILABLE, EtcdFailed
+from .etcd_source import EtcdEvents, EtcdSource, size_of
+from .lease_copy import LeaseCopy
+from .user_copy import UserCopy
+
+if TYPE_CHECKING:
+    from ..options import Settings
+
+POLL_S = 1.0
+"""Interval between two checks of etcd's revision."""
+LEASES_S = 5.0
+"""Interval between two listings of etcd's leases."""
+REPORT_S = 10.0
+"""Interval between two status lines, as long as there are changes."""
+STALLED_S = 10.0
+"""The watch is restarted if changes are missing and none arrives for this long."""
+BUFFER_BYTES = 256 << 20
+"""Changes that wait to be written. The watch is not read while the buffer is full."""
+CHANGE_BYTES = 256
+"""What a change counts in the buffer in addition to its key and value."""
+ATTEMPTS = 5
+"""Attempts to reach a complete copy before the import fails."""
+_TRANSIENT = (Compacted, NoConnection, NoLeader, Overloaded, Timeout, Uncertain)
+"""Errors of this cluster after which `--follow` continues."""
+
+
+class WatchThread:
+    """A thread that buffers the changes in etcd from a revision on."""
+
+    def __init__(self, source: EtcdSource, first: int) -> None:
+        self._buffer: list[EtcdEvents] = []
+        self._bytes = 0
+        self._failure: EtcdFailed | None = None
+        self._changed = Condition()
+        self._socket: socket.socket | None = None
+        self._is_closed = False
+        Thread(target=self._receive, args=(source, first), daemon=True).start()
+
+    def take(self, timeout_s: float) -> EtcdEvents | None:
+        """Remove all buffered changes; None: there were none in time. Raises EtcdFailed after the last change of a failed watch."""
+        with self._changed:
+            self._changed.wait_for(lambda: self._buffer or self._failure, timeout_s)
+            if not self._buffer:
+                if self._failure:
+                    raise self._failure
+                return None
+            buffered, self._buffer, self._bytes = self._buffer, [], 0
+            self._changed.notify_all()
+        return EtcdEvents(buffered[-1].revision, [change for each in buffered for change in each.changes])
+
+    def _receive(self, source: EtcdSource, first: int) -> None:
+        try:
+            for events in source.watch(first, self._opened):
+                with self._changed:
+                    self._changed.wait_for(lambda: self._bytes < BUFFER_BYTES or self._is_closed)
+                    if self._is_closed:
+                        return
+                    self._buffer.append(events)
+                    self._bytes += size_of(events.changes) + CHANGE_BYTES * len(events.changes)
+                    self._changed.notify_all()
+        except EtcdFailed as error:
+            with self._changed:
+                self._failure = error if error.code else EtcdFailed(str(error), UNAVAILABLE)
+                self._changed.notify_all()
+
+    def _opened(self, opened: socket.socket) -> None:
+        self._socket = opened
+        if self._is_closed:
+            self.close()
+
+    def close(self) -> None:
+        """Stop the thread, whether it waits for etcd or for the buffer. The thread closes its connection."""
+        with self._changed:
+            self._is_closed = True
+            self._changed.notify_all()
+        if self._socket is not None:
+            with suppress(OSError):
+                # The method of a TLS socket would also drop the state with which the thread is reading.
+                socket.socket.shutdown(self._socket, socket.SHUT_RDWR)
+
+
+class Follower:
+    """Keeps a copy up to date with etcd."""
+
+    def __init__(self, source: EtcdSource, copy: Copy) -> None:
+        self._source = source
+        self._copy = copy
+        self._watch: WatchThread | None = None
+        self._must_read = True
+        """Whether all keys have to be read before changes can be applied."""
+        self._leases_at = time.monotonic()
+
+    def complete(self) -> None:
+        """Catch up, verify the copy, and renew its leases. Raises EtcdFailed if repeated attempts fail."""
+        copy = self._copy
+        for attempts_left in reversed(range(ATTEMPTS)):
+            try:
+                self.catch_up(0)
+                copy.leases.synchronize()
+            except EtcdFailed as error:
+                if not attempts_left or not (error.code in (COMPACTED, UNAVAILABLE) or needs_token(error)):
+                    raise
+                warn(f"{error}; trying again")
+                continue
+            is_intact = copy.is_intact()
+            copy.leases.renew()
+            if is_intact and not copy.leases.has_lost:
+                return
+            # Only lost leases cause a second copy. It would overwrite what clients have written here.
+            if not attempts_left:
+                raise EtcdFailed(
+                    f"the copy is incomplete after {ATTEMPTS} attempts: copied leases expired here before the import could renew them"
+                    if copy.leases.has_lost
+                    else "the copy differs from etcd because another client changed copied keys in this cluster. Those changes were "
+                    "kept; running the import again would overwrite them"
+                )
+            if copy.leases.has_lost:
+                warn(
+                    "copied leases expired in this cluster before the import could renew them; copying all keys again"
+                )
+
+    def catch_up(self, at_least_s: float) -> bool:
+        """Apply all changes up to now, and keep applying changes for this long. Returns False if a lease was lost."""
+        copy = self._copy
+        try:
+            if self._must_read or copy.leases.has_lost:
+                self._must_read = True
+                self.close()
+                revision = self._source.revision()
+                self._watch = WatchThread(self._source, revision + 1)
+                copy.read_all(revision)
+                self._must_read = False
+            self._apply(self._source.revision(), time.monotonic() + at_least_s)
+        except (EtcdFailed, DanubeRaftError) as error:
+            # A new watch delivers the changes again that were taken but not applied. A failed write may or may not be applied.
+            self.close()
+            self._must_read |= not isinstance(error, EtcdFailed) or error.code == COMPACTED
+            raise
+        return not copy.leases.has_lost
+
+    def _apply(self, target: int, end: float) -> None:
+        copy = self._copy
+        stalled = time.monotonic() + STALLED_S
+        while copy.revision < target or time.monotonic() < end:
+            self._watch = self._watch or WatchThread(self._source, copy.revision + 1)
+            if events := self._watch.take(POLL_S):
+                copy.apply(events.changes)
+                copy.revision = max(copy.revision, events.revision)
+                stalled = time.monotonic() + STALLED_S
+            elif copy.revision < target and time.monotonic() > stalled:
+                raise EtcdFailed(f"the watch is stalled at revision {copy.revision} of {target}", UNAVAILABLE)
+        if time.monotonic() > self._leases_at + LEASES_S:
+            copy.leases.synchronize()
+            self._leases_at = time.monotonic()
+
+    def close(self) -> None:
+        """Close the watch."""
+        if self._watch is not None:
+            self._watch.close()
+            self._watch = None
+
+
+class ImportReport:
+    """Prints the state of a copy, and each refused key once."""
+
+    def __init__(self, copy: Copy, users: UserCopy, how: Format) -> None:
+        self._users = users
+        self._printed_users: dict[str, Any] = {}
+        self._copy = copy
+        self._how = how
+        self._printed: set[str] = set()
+
+    def show(self, state: str, advice: str = "", only_here: int = 0) -> None:
+        """Print one status. `only_here` is the number of keys that are not from etcd."""
+        copy = self._copy
+        counts = {"revision": copy.revision, "keys": len(copy.keys), "leases": len(copy.leases.ttl_ms)}
+        if self._how is Format.JSON:
+            show_json(
+                {"state": state, **counts, "refused": copy.refused}
+                | ({"only_here": only_here} if only_here else {})
+                | ({"auth": self._users.report} if self._users.report else {})
+            )
+            return
+        for key, reason in copy.refused.items():
+            if key not in self._printed:
+                line(f"refused {key}: {reason}")
+        self._printed.update(copy.refused)
+        if self._users.report != self._printed_users:
+            self._printed_users = self._users.report
+            for text in self._users.lines():
+                line(text)
+        numbers = ", ".join(f"{name} {count}" for name, count in counts.items())
+        line(f"{state}: {numbers}" + (f"; {advice}" if advice else ""))
+        if only_here:
+            line(f"keys that etcd does not have: {only_here}; they stay")
+
+
+def import_from(settings: Settings, addresses: str, follow: bool) -> int:
+    """Copy the etcd at these addresses, and `follow` it until Ctrl-C. Returns the exit code."""
+    with (
+        closing(EtcdSource(addresses, settings.timeout_ms)) as source,
+        settings.store(raw=True) as store,
+        LeaseCopy(source, store) as leases,
+    ):
+        if source.cluster_id() == store.status()["cluster_id"]:
+            raise EtcdFailed("it is this cluster itself, or a copy of it")
+        progress = ProgressBar("copying")
+        copy = Copy(source, store, leases, progress)
+        users = UserCopy(source, store)
+        report = ImportReport(copy, users, settings.format())
+        with closing(Follower(source, copy)) as follower:
+            with progress:
+                follower.complete()
+                users.synchronize()
+            if follow:
+                with _interrupts() as pressed:
+                    report.show("in step with etcd", "Ctrl-C ends this as soon as the last change is here")
+                    _follow(follower, copy, report, pressed)
+                    with ProgressBar("copying the last changes"):
+                        follower.complete()
+                        users.synchronize()
+        only_here = copy.only_here()
+    missing = len(copy.refused)
+    state = f"everything is here but {missing} refused keys" if missing else "everything is here"
+    report.show(state, "programs can go on with this cluster", only_here)
+    return FAILED if missing else 0
+
+
+def _follow(follower: Follower, copy: Copy, report: ImportReport, pressed: list[int]) -> None:
+    """Apply changes until Ctrl-C. Outages of either cluster are reported and retried."""
+    reported, reported_at, complaint = copy.revision, time.monotonic(), ""
+    while not pressed:
+        try:
+            is_complete = follower.catch_up(POLL_S)
+        except (EtcdFailed, *_TRANSIENT) as error:
+            if str(error) != complaint:
+                complaint = str(error)
+                warn(f"{complaint}; trying again")
+            time.sleep(POLL_S)
+            continue
+        if is_complete and copy.revision > reported and time.monotonic() > reported_at + REPORT_S:
+            reported, reported_at, complaint = copy.revision, time.monotonic(), ""
+            report.show("in step with etcd")
+
+
+@contextmanager
+def _interrupts() -> Iterator[list[int]]:
+    """A list that is empty until Ctrl-C. The second one ends the program as usual."""
+    pressed: list[int] = []
+
+    def press(number: int, _: object) -> None:
+        if pressed:
+            raise KeyboardInterrupt
+        pressed.append(number)
+
+    before = signal.signal(signal.SIGINT, press)
+    try:
+        yield pressed
+    finally:
+        signal.signal(signal.SIGINT, before)

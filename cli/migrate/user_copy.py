@@ -1,0 +1,185 @@
+"""The users and roles that `import --from-etcd` copies.
+
+- etcd's API reveals no password hashes, so copied users have no password.
+- A user or role that differs from etcd's is changed only if this run wrote it and nothing else has changed it since. Any other is kept and
+  reported. A kept role is granted to no user, because it would permit something else than in etcd.
+- Authentication is never enabled here, because no user could log in.
+- A failure does not fail the import of the keys. It is reported.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from danube_raft.errors import InvalidArgument, PermissionDenied, ProtocolVersion
+from danube_raft.kv.accounts import ROOT, Permission
+from danube_raft.wire.byte_key import bytes_of
+
+from ..output import printable
+from .etcd_server import PERMISSION_DENIED, UNIMPLEMENTED, EtcdFailed, EtcdMethod, Message, binary
+
+if TYPE_CHECKING:
+    from danube_raft.client.sync.store import MetadataStore
+
+    from .etcd_client import EtcdClient
+
+STATUS = EtcdMethod("/etcdserverpb.Auth/AuthStatus", "auth/status")
+USERS = EtcdMethod("/etcdserverpb.Auth/UserList", "auth/user/list")
+USER = EtcdMethod("/etcdserverpb.Auth/UserGet", "auth/user/get")
+ROLES = EtcdMethod("/etcdserverpb.Auth/RoleList", "auth/role/list")
+ROLE = EtcdMethod("/etcdserverpb.Auth/RoleGet", "auth/role/get")
+
+T = TypeVar("T")
+Roles = dict[str, frozenset[Permission]]
+Users = dict[str, frozenset[str]]
+"""By user: its roles."""
+
+
+class UserCopy:
+    """Copies the users and roles of one etcd, once or repeatedly."""
+
+    def __init__(self, source: EtcdClient, store: MetadataStore) -> None:
+        self._source = source
+        self._store = store
+        self._written_roles: Roles = {}
+        self._written_users: Users = {}
+        self._not_copied: dict[str, str] = {}
+        self.report: dict[str, Any] = {}
+        """The result of the last `synchronize`; empty if etcd has no users or roles."""
+
+    def synchronize(self) -> None:
+        """Copy the current users and roles."""
+        self._not_copied = {}
+        is_enabled, found = self._is_enabled(), {}
+        try:
+            roles, users = self._read()
+            found = self._write(roles, users) if roles or users else {}
+        except EtcdFailed as error:
+            if error.code == PERMISSION_DENIED:
+                is_enabled = True
+                self._not_copied["users and roles"] = "only a user with the role root may read them in etcd"
+            elif error.code != UNIMPLEMENTED:
+                self._not_copied["users and roles"] = f"etcd: {error}"
+        except (PermissionDenied, ProtocolVersion) as error:
+            self._not_copied["users and roles"] = error.message
+        self.report = {}
+        if found or self._not_copied:
+            empty: dict[str, Any] = {"users": [], "roles": [], "need_password": []}
+            self.report = empty | found | {"not_copied": self._not_copied, "enabled_in_etcd": is_enabled}
+
+    def lines(self) -> Iterator[str]:
+        """The report as text."""
+        report = self.report
+        if not report:
+            return
+        yield f"users {len(report['users'])}, roles {len(report['roles'])}"
+        yield from (printable(f"not copied: {what}: {why}") for what, why in report["not_copied"].items())
+        if names := printable(", ".join(report["need_password"])):
+            yield f"users without a password: {names}; unless they use certificates, run `danube-raft user password set USER`"
+        yield {
+            True: "authentication is enabled in etcd; the import does not enable it here, `danube-raft auth enable` does",
+            False: "authentication is disabled in etcd",
+            None: "etcd does not report whether authentication is enabled; the import does not enable it here",
+        }[report["enabled_in_etcd"]]
+
+    def _is_enabled(self) -> bool | None:
+        try:
+            return bool(self._source.call(STATUS).get("enabled"))
+        except EtcdFailed:
+            # etcd 3.4 lacks this call.
+            return None
+
+    def _read(self) -> tuple[Roles, Users]:
+        call = self._source.call
+        # etcd reports a made-up permission for the role root.
+        roles = {
+            name: frozenset(map(_permission, () if name == ROOT else call(ROLE, role=name).get("perm", ())))
+            for name in call(ROLES).get("roles", ())
+        }
+        names = call(USERS).get("users", ())
+        return roles, {name: frozenset(call(USER, name=name).get("roles", ())) for name in names}
+
+    def _write(self, roles: Roles, users: Users) -> dict[str, Any]:
+        store = self._store
+        if not store.whoami()["admin"]:
+            raise PermissionDenied("only admins may add them here: use admin.key")
+        roles_here = {
+            name: frozenset(
+                Permission(bytes_of(each["key"]), bytes_of(each["end"] or ""), each["access"])
+                for each in found
+            )
+            for name, found in store.roles().items()
+        }
+        users_here = {name: frozenset(user.get("roles", ())) for name, user in store.users().items()}
+        copied_roles = self._copy("role", roles, roles_here, self._written_roles, self._change_role)
+        usable = {ROOT, *copied_roles}
+        wanted = {name: granted & usable for name, granted in users.items()}
+        for name, granted in users.items():
+            # A user who already has the kept role keeps it.
+            wanted[name] |= granted & users_here.get(name, frozenset())
+            if withheld := ", ".join(sorted(granted - wanted[name])):
+                self._not_copied[f"roles of user {name}"] = f"{withheld} would not permit the same as in etcd"
+        copied_users = self._copy("user", wanted, users_here, self._written_users, self._change_user)
+        here = store.users()
+        return {
+            "users": copied_users,
+            "roles": copied_roles,
+            "need_password": [name for name in users if name in here and not here[name].get("has_password")],
+        }
+
+    def _copy(
+        self,
+        kind: str,
+        wanted: Mapping[str, frozenset[T]],
+        here: Mapping[str, frozenset[T]],
+        written: dict[str, frozenset[T]],
+        change: Callable[[str, frozenset[T] | None, frozenset[T]], None],
+    ) -> list[str]:
+        """Make the users or the roles here equal to etcd's where that is allowed. Returns the names that are equal now."""
+        equal = []
+        for name in sorted(wanted.keys() | written.keys()):
+            old, new = here.get(name), wanted.get(name, frozenset())
+            if old is None and name not in wanted:
+                continue
+            if old != new:
+                if old not in (None, written.get(name)):
+                    self._not_copied[f"{kind} {name}"] = (
+                        "it exists here and differs from etcd's, so it was kept"
+                    )
+                    continue
+                try:
+                    change(name, old, new)
+                except InvalidArgument as error:
+                    self._not_copied[f"{kind} {name}"] = f"it is missing or incomplete here: {error.message}"
+                    continue
+                written[name] = new
+            if name in wanted:
+                equal.append(name)
+            else:
+                self._not_copied[f"removal of {kind} {name}"] = (
+                    "it stays here without what the import had granted"
+                )
+        return equal
+
+    def _change_role(self, name: str, old: frozenset[Permission] | None, new: frozenset[Permission]) -> None:
+        if old is None:
+            self._store.add_role(name)
+        for key, end, _ in sorted((old or frozenset()) - new):
+            self._store.revoke_permission(name, key, end or None)
+        for key, end, access in sorted(new.difference(old or ())):
+            self._store.grant_permission(name, access, key, end or None)
+
+    def _change_user(self, name: str, old: frozenset[str] | None, new: frozenset[str]) -> None:
+        if old is None:
+            self._store.create_user(name)
+        for role in sorted((old or frozenset()) - new):
+            self._store.revoke_role(name, role)
+        for role in sorted(new.difference(old or ())):
+            self._store.grant_role(name, role)
+
+
+def _permission(found: Message) -> Permission:
+    key, end = binary(found.get("key", b"")), binary(found.get("range_end", b""))
+    # Older versions of etcd accept an empty key as the start of a range.
+    return Permission(key or (b"\0" if end else b""), end, found.get("permType", "READ").lower())

@@ -1,0 +1,107 @@
+"""The keys below a prefix at an earlier time: a revision of the running cluster, or a backup file.
+
+`restore` and `export` read the past through this module. Records are in key order.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from ..commands import stream
+from ..exit_codes import FAILED
+from ..options import plain_option
+from ..output import fail, warn
+from ..progress import ProgressBar
+
+if TYPE_CHECKING:
+    from danube_raft.client.record import Record
+
+RevisionOption = Annotated[
+    int | None,
+    plain_option("N", "Read the keys as they were at revision N.", "--revision", min=1),
+]
+BackupOption = Annotated[
+    Path | None,
+    plain_option(
+        "BACKUP",
+        "Read the keys from this backup of danube-raft or etcd; `-` reads stdin.",
+        "--from",
+        dir_okay=False,
+    ),
+]
+
+
+@contextmanager
+def explained_revision(revision: int | None) -> Iterator[None]:
+    """Exit with the remedy if the cluster cannot read `revision`."""
+    from danube_raft.errors import Compacted, FutureRevision
+
+    try:
+        yield
+    except Compacted as error:
+        if revision is None:
+            raise
+        fail(
+            f"cannot read revision {revision}: it is compacted, and the oldest retained revision is {error.details}. "
+            "Read the keys from a backup with --from BACKUP",
+            FAILED,
+        )
+    except FutureRevision as error:
+        raise typer.BadParameter(
+            f"--revision {revision}: the cluster is at revision {error.details}"
+        ) from None
+
+
+class Backup:
+    """A verified backup file, read at its last revision or at an earlier revision that it retains.
+
+    Raises typer.BadParameter if the file is missing or lacks the revision, and the errors of `load_any` if it is corrupt.
+    """
+
+    def __init__(self, file: Path, revision: int | None) -> None:
+        from danube_raft.offline.saved_snapshot import load_any
+
+        with stream.read(file) as path, ProgressBar("reading the backup", 100) as progress:
+            with path.open("rb") as content:
+                if content.read(16).lstrip(b"\xef\xbb\xbf\xff\xfe\0 \t\r\n").startswith(b"{"):
+                    raise typer.BadParameter(
+                        f"{file} is JSON, not a backup: load the output of `export` or etcdctl with `danube-raft import`"
+                    )
+            loaded = load_any(path, progress.reach)
+        for text in (*loaded.warnings, *(f"not read from the backup: {each}" for each in loaded.unsupported)):
+            warn(text)
+        self._machine = loaded.machine
+        history = loaded.machine.history
+        self.cluster_id = loaded.meta.cluster_id
+        """0 if etcd wrote the file."""
+        self.revision = revision or history.revision
+        if not history.compaction_revision <= self.revision <= history.revision:
+            raise typer.BadParameter(
+                f"--revision {revision}: the backup retains revisions {max(1, history.compaction_revision)} to {history.revision}"
+            )
+
+    def records(self, prefix: str | bytes) -> Iterator[Record]:
+        """Yield the records whose key starts with `prefix`."""
+        from danube_raft.client.record import Record
+        from danube_raft.kv.reserved import readable
+        from danube_raft.wire.byte_key import below, bytes_of, key_of
+
+        history = self._machine.history
+        for key in history.past_keys(*below(key_of(bytes_of(prefix)))):
+            if (record := history.at(key, self.revision)) is not None:
+                yield Record(*readable(history, record))  # type: ignore[arg-type]  # a key may be binary
+
+    def is_counter(self, key: str | bytes) -> bool:
+        """Whether `key` is a counter in the backup."""
+        from danube_raft.kv.reserved import reserved_at
+        from danube_raft.wire.arguments import COUNTERS
+
+        reserved = reserved_at(self._machine.feature_level)
+        return (
+            isinstance(key, str) and key.startswith(COUNTERS) and reserved.covers(self._machine.history, key)
+        )

@@ -1,0 +1,362 @@
+"""What the page asks for, as JSON.
+
+- Node and cluster IDs are strings, because JavaScript would round them. `fields.py` has the form of keys and values.
+- No answer costs more because the store is large: a folder is listed page by page, and counted without a walk over its keys.
+"""
+
+from __future__ import annotations
+
+import base64
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
+from typing import Any
+
+from danube_raft.client.record import LockInfo, queue_of
+from danube_raft.client.sync.store import MetadataStore
+from danube_raft.client.transaction import Key, when
+from danube_raft.errors import DanubeRaftError, InvalidArgument, LeaseNotFound
+from danube_raft.kv.accounts import Permission
+from danube_raft.kv.permissions import Rights
+from danube_raft.wire import permissions
+from danube_raft.wire.arguments import WRITE_ACCESS
+from danube_raft.wire.byte_key import bytes_of, key_of, prefix_end
+
+from ..diagnostics.checks import HANGS_MS, LEVELS, Result, run_all
+from ..diagnostics.election_log import election_lines
+from ..diagnostics.survey import SeenNode, Survey, Surveyor
+from ..diagnostics.top import Order, gather
+from ..json_text import value_of
+from ..output import shown_key
+from ..restore.plan import is_lock_key
+from .fields import Query, key_field, key_json, number, record_json
+from .search import search_page
+from .versions import deleted_keys, version_at, versions_of
+
+FRESH_S = 1.0
+"""Several tabs share a survey that is younger than this."""
+ENTRIES = 100
+"""Of one page of a folder."""
+CLUSTER_WIDE = ("majority", "digests", "alarms", "space")
+"""Checks whose findings affect all clients, worst first. They precede other findings of the same level."""
+QUEUES = 50
+"""The most locks whose waiters are read for one response."""
+QUEUE_KEYS = 1_000
+"""The most keys that are read below one lock."""
+WAITERS = 10
+"""The most waiters that are named for one lock."""
+PREVIEW_BYTES = 2_000
+"""Of a value in a list."""
+BATCH_S = 0.5
+BATCH_EVENTS = 25
+"""Of more changes within BATCH_S, the page gets the last ones and their number."""
+SILENT_S = 5.0
+"""A stream sends something at least this often, so that it ends with its page."""
+
+
+def _is_json(raw: bytes) -> bool:
+    try:
+        value_of(raw)
+    except (ValueError, RecursionError):
+        return False
+    return True
+
+
+def _severity(result: Result) -> tuple[int, int]:
+    """The sort key of a check's result: its level, then the checks that affect the whole cluster."""
+    rank = CLUSTER_WIDE.index(result.check) if result.check in CLUSTER_WIDE else len(CLUSTER_WIDE)
+    return LEVELS.index(result.level), rank
+
+
+def _node(node: SeenNode) -> dict[str, Any]:
+    status, member, told = node.status, node.member, node.diagnostics
+    return {
+        "name": node.name,
+        "node_id": str(member.get("node_id") or status.get("node_id", "")),
+        "answers": bool(status),
+        **{name: member.get(name) for name in ("raft_addr", "kind", "reachable", "lag_entries")},
+        **{
+            name: status.get(name)
+            for name in ("role", "term", "disk_free_bytes", "keys", "revision", "state_bytes", "watchers")
+        },
+        "is_stuck": told.get("sync_waits_ms", 0) > HANGS_MS,
+        "low_space": bool(status.get("low_space") or status.get("read_only")),
+        "version": status.get("version", "0.1.0") if status else None,
+        "connections": status.get("counters", {}).get("client_connections"),
+        **{name: told.get(name, ()) for name in ("requests", "syncs")},
+    }
+
+
+class Answers:
+    """Serves the page from a store that has raw values. All methods may raise the errors of the store, and any thread may call them."""
+
+    def __init__(self, store: MetadataStore, endpoints: str) -> None:
+        self.reads: dict[str, Callable[[Query], Any]] = {
+            "cluster": self.cluster, "load": self.load, "folder": self.folder, "key": self.key, "locks": self.locks,
+            "me": self.me, "search": self.search, "history": self.history, "version": self.version, "deleted": self.deleted,
+        }  # fmt: skip
+        self.writes: dict[str, Callable[[Query], Any]] = {
+            "put": self.put,
+            "delete": self.delete,
+            "restore": self.restore,
+        }
+        self._store = store
+        self._endpoints = endpoints
+        self._surveyor = Surveyor(store, endpoints)
+        self._surveying = threading.Lock()
+        self._last: tuple[float, Survey] | None = None
+
+    def _survey(self, fresh_s: float = FRESH_S) -> Survey:
+        with self._surveying:
+            if self._last is None or time.monotonic() - self._last[0] > fresh_s:
+                survey = self._surveyor.take()
+                self._last = time.monotonic(), survey
+            return self._last[1]
+
+    def _rights(self) -> tuple[dict[str, Any], Rights]:
+        me = self._store.whoami()
+        roles = {role: [Permission(*each) for each in found] for role, found in me.get("roles", {}).items()}
+        return me, Rights(me["admin"], tuple(me["read"]), tuple(me["write"]), roles)
+
+    def _readable(self, prefix: bytes) -> list[bytes] | None:
+        """What the user may read below a prefix, where that is not all of it: beginnings of keys."""
+        me, rights = self._rights()
+        if rights.lacks(permissions.read_prefix((key_of(prefix),))) is None:
+            return None
+        paths = {path.removesuffix("*").encode() for path in (*me["read"], *me["write"])}
+        paths |= {
+            path.encode() + b"/" for path in (*me["read"], *me["write"]) if not path.endswith(("*", "/"))
+        }
+        granted = (each for role in (rights.roles or {}).values() for each in role)
+        paths |= {each.key for each in granted if each.access != WRITE_ACCESS}
+        return sorted(path for path in paths if path.startswith(prefix))
+
+    def _readable_prefixes(self, prefix: bytes) -> list[Any]:
+        paths = self._readable(prefix)
+        if paths is None:
+            return [key_of(prefix)]
+        rights = self._rights()[1]
+        whole = [path for path in paths if rights.lacks(permissions.read_prefix((key_of(path),))) is None]
+        return [
+            key_of(path)
+            for path in whole
+            if not any(path.startswith(other) for other in whole if other != path)
+        ]
+
+    # ---------------------------------------------------------------- the cluster
+
+    def cluster(self, _: Query) -> dict[str, Any]:
+        """What is wrong, the nodes with their last minutes, and the last elections."""
+        survey = self._survey()
+        ids = (node.status["cluster_id"] for node in survey.nodes if node.status.get("cluster_id"))
+        return {
+            "cluster_id": str(next(ids, "")),
+            "endpoints": self._endpoints,
+            "checks": [result._asdict() for result in sorted(run_all(survey), key=_severity)],
+            "nodes": [_node(node) for node in survey.nodes],
+            "elections": [each._asdict() for each in election_lines(survey)[:10]],
+        }
+
+    def me(self, _: Query) -> dict[str, Any]:
+        """The user of the access key, and its roles. The name is empty for the cluster's admin and without access keys."""
+        me = self._store.whoami()
+        return {"user": me["user"], "roles": list(me.get("roles", ()))}
+
+    def load(self, query: Query) -> dict[str, Any]:
+        """What `danube-raft top` shows."""
+        order = next((each for each in Order if each == query.get("sort")), Order.REQUESTS)
+        return gather(self._store, self._survey(10 * FRESH_S), order)
+
+    def locks(self, _: Query) -> dict[str, Any]:
+        """All locks that the user may see."""
+        found = [self._store.lock_list(prefix) for prefix in self._readable_prefixes(b"")]
+        held = [lock for some, _ in found for lock in some]
+        contended = [lock for lock in held if lock.waiting][:QUEUES]
+        waiters = {lock.name: self._waiters(lock) for lock in contended}
+        locks = [
+            {
+                "name": shown_key(lock.name),
+                "left_ms": lock.left_ms,
+                "waiting": lock.waiting,
+                "waiters": waiters.get(lock.name, []),
+                **record_json(lock.holder, PREVIEW_BYTES),
+            }
+            for lock in held
+        ]
+        return {"locks": locks, "is_all": all(is_all for _, is_all in found)}
+
+    def _waiters(self, lock: LockInfo) -> list[dict[str, Any]]:
+        """The first waiters of a lock, in queue order."""
+        queue = queue_of(lock.name, self._store.get_prefix(f"{lock.name}/", limit=QUEUE_KEYS))
+        waiters = [record for record in queue if record.key != lock.holder.key]
+        return [record_json(record, PREVIEW_BYTES // 10) for record in waiters[:WAITERS]]
+
+    # ---------------------------------------------------------------- keys
+
+    def folder(self, query: Query) -> dict[str, Any]:
+        """The next keys and folders that begin with `prefix`, from `start` on. A folder ends with its slash."""
+        prefix = key_field(query, "prefix")
+        paths = self._readable(prefix)
+        if paths is not None:
+            whole = set(map(bytes_of, self._readable_prefixes(prefix)))
+            entries = [
+                {**key_json(path), "keys": self._store.count(key_of(path)) if path in whole else None}
+                for path in paths
+            ]
+            return {"prefix": key_json(prefix), "entries": entries, "next": None, "keys": None}
+        start: bytes | None = max(prefix, key_field(query, "start"))
+        entries = []
+        while start is not None and len(entries) < ENTRIES:
+            more, start = self._entries(prefix, start, ENTRIES - len(entries))
+            entries += more
+        return {
+            "prefix": key_json(prefix),
+            "entries": entries,
+            "next": start and start.hex(),
+            "keys": self._store.count(key_of(prefix)),
+        }
+
+    def _entries(self, prefix: bytes, start: bytes, limit: int) -> tuple[list[dict[str, Any]], bytes | None]:
+        """The entries among the next keys, and where to go on; None: that is all."""
+        records = self._store.range(
+            key_of(start), prefix_end(key_of(prefix)), limit=limit + 1, keys_only=True
+        )
+        entries: dict[bytes, int | None] = {}
+        """The number of keys in each folder; None: this is a key."""
+        for record in records:
+            key = bytes_of(record.key)
+            # The slash that a key begins with separates nothing.
+            slash = key.find(b"/", max(1, len(prefix)))
+            name = key if slash < 0 else key[: slash + 1]
+            if name not in entries and len(entries) == limit:
+                start = key
+                break
+            entries[name] = None if slash < 0 else (entries.get(name) or 0) + 1
+        else:
+            if len(records) <= limit:
+                return _listed(entries), None
+            start = key + b"\0"
+            if slash >= 0:
+                # The last folder may go on. "0" follows "/".
+                entries[name], start = self._store.count(key_of(name)), name[:-1] + b"0"
+        return _listed(entries), start
+
+    def key(self, query: Query) -> dict[str, Any]:
+        """A record with its lease, and whether the user may write the key."""
+        key = key_of(key_field(query, "key"))
+        record = self._store.get(key)
+        found: dict[str, Any] = {
+            "key": key_json(key),
+            "may_write": self._rights()[1].lacks((permissions.Need(permissions.WRITE, key),)) is None,
+            "record": None if record is None else record_json(record, None),
+        }
+        if record is not None and record.lease:
+            # The lease may be another user's, and only a leader knows its time.
+            with suppress(DanubeRaftError):
+                lease = self._store.lease_time_to_live(record.lease)
+                found["lease"] = {"ttl_ms": lease.ttl_ms, "left_ms": lease.left_ms, "keys": lease.keys}
+        return found
+
+    def search(self, query: Query) -> dict[str, Any]:
+        """The next keys below `prefix` whose name contains `text`."""
+        return search_page(self._store, self._rights()[1], query)
+
+    def deleted(self, query: Query) -> dict[str, Any]:
+        """The deleted keys below `prefix` whose name contains `text`."""
+        prefixes = self._readable_prefixes(key_field(query, "prefix"))
+        return deleted_keys(self._store, prefixes, query.get("text", ""))
+
+    def history(self, query: Query) -> dict[str, Any]:
+        """The retained versions and deletes of a key, newest first."""
+        return versions_of(self._store, key_of(key_field(query, "key")))
+
+    def version(self, query: Query) -> dict[str, Any]:
+        """The whole record of a key at the revision `at`."""
+        key = key_of(key_field(query, "key"))
+        return record_json(version_at(self._store, key, number(query.get("at", ""))), None)
+
+    def put(self, change: Query) -> dict[str, Any]:
+        """Write a key if it is as the page has shown it: `revision` is its last change, or 0 if it did not exist. It keeps its lease.
+
+        Programs that read JSON would fail on a typing error. So a value that was JSON stays JSON, unless `force` is given.
+        """
+        key, revision = key_of(key_field(change, "key")), number(change.get("revision", ""))
+        try:
+            text = change.get("value", "")
+            raw = (
+                base64.b64decode("".join(text.split()), validate=True)
+                if change.get("encoding") == "base64"
+                else text.encode()
+            )
+        except ValueError:
+            raise InvalidArgument(f"the value is no valid {change.get('encoding', 'text')}") from None
+        old = self._store.get(key)
+        if not change.get("force") and (old is None or _is_json(old.raw or b"")) and not _is_json(raw):
+            return {"is_no_json": True}
+        step = Key(key).put(raw, keep_lease=old is not None and old.lease != 0)
+        self._change(key, revision, step)
+        return {}
+
+    def delete(self, change: Query) -> dict[str, Any]:
+        """Delete a key if it is as the page has shown it."""
+        key = key_of(key_field(change, "key"))
+        self._change(key, number(change.get("revision", "")), Key(key).delete())
+        return {}
+
+    def restore(self, change: Query) -> dict[str, Any]:
+        """Write the value that a key had at the revision `at`, if its last change is still `revision` (0: it does not exist)."""
+        key, revision = key_of(key_field(change, "key")), number(change.get("revision", ""))
+        old = version_at(self._store, key, number(change.get("at", "")))
+        if revision:
+            step = Key(key).put(old.raw or b"", keep_lease=True)
+        elif is_lock_key(bytes_of(key), old.lease):
+            raise InvalidArgument(
+                "cannot restore this version: the key belongs to a lock or an election, and no client would release it"
+            )
+        else:
+            step = Key(key).put(old.raw or b"", lease=old.lease)
+        try:
+            self._change(key, revision, step)
+        except LeaseNotFound:
+            raise DanubeRaftError(
+                f"cannot restore this version: its lease {old.lease} has expired or was revoked"
+            ) from None
+        return {}
+
+    def _change(self, key: str | bytes, revision: int, step: Any) -> None:
+        condition = Key(key).has(mod_revision=revision) if revision else Key(key).is_absent()
+        if not self._store.txn(when(condition).then(step)):
+            raise DanubeRaftError(
+                "another client has changed this key in the meantime, so nothing was written: copy any edits, then reload the key"
+                if revision
+                else "this key exists already"
+            )
+
+    def changes(self, query: Query, last: str) -> Iterator[tuple[int, dict[str, Any]]]:
+        """All changes below `prefix` after the revision `last`, or from now on: each batch with the revision that it reaches."""
+        prefix = key_field(query, "prefix")
+        first = number(last) + 1 if number(last) else None
+        with self._store.watch(
+            self._readable_prefixes(prefix) or [key_of(prefix)], from_revision=first
+        ) as watch:
+            sent_at = 0.0
+            while not watch.closed:
+                newest: deque[Any] = deque(maxlen=BATCH_EVENTS)
+                count, until = 0, time.monotonic() + BATCH_S
+                while (left_s := until - time.monotonic()) > 0 and not watch.closed:
+                    events = watch.changes(max(1, round(1_000 * left_s)))
+                    newest += events
+                    count += len(events)
+                if count or time.monotonic() - sent_at > SILENT_S:
+                    sent_at = time.monotonic()
+                    shown = [
+                        {"kind": event.kind, **record_json(event.record, PREVIEW_BYTES // 10)}
+                        for event in newest
+                    ]
+                    yield watch.revision, {"events": shown, "count": count, "is_connected": watch.connected}
+
+
+def _listed(entries: Mapping[bytes, int | None]) -> list[dict[str, Any]]:
+    return [{**key_json(name), "keys": keys} for name, keys in entries.items()]

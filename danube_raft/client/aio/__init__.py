@@ -1,0 +1,1 @@
+"""The asyncio client: `AsyncMetadataStore` and its watches, mirrors, leases and locks."""

@@ -1,0 +1,289 @@
+"""How the asynchronous store sends its requests, over which endpoints and in which cluster, and how it opens its watches.
+
+`call.py` decides when and where to repeat a single request.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import AsyncIterator, Sequence
+from contextlib import suppress
+from pathlib import Path
+from types import TracebackType
+from typing import Any, Self, TypeVar
+
+from danube_raft.client.aio.channel import AsyncPool, pause
+from danube_raft.client.aio.watch import AsyncWatch
+from danube_raft.client.core import cluster, operation
+from danube_raft.client.core.call import TIMEOUT_MAX_MS, TIMEOUT_MS, Call
+from danube_raft.client.core.endpoints import Endpoints
+from danube_raft.client.core.keyring import Keyring
+from danube_raft.client.core.link import now_ms
+from danube_raft.client.core.mirror_state import too_large
+from danube_raft.client.core.operation import Range, Request, ResultPage
+from danube_raft.client.core.watch_connection import WatchConnection
+from danube_raft.client.core.watch_protocol import WatchOptions, WatchProtocol
+from danube_raft.client.record import Listing, Record
+from danube_raft.client.value import JSON, RAW, Codec
+from danube_raft.errors import (
+    ClusterIdMismatch,
+    DanubeRaftError,
+    InvalidArgument,
+    NoConnection,
+)
+from danube_raft.wire.client import SESSION, STALE, check_call
+
+Consistency = str | None
+"""`session`, `linearizable` or `stale`. None: the level of the store."""
+T = TypeVar("T")
+
+
+class AsyncRequests:
+    """The connections, the session and the settings of a store."""
+
+    def __init__(
+        self,
+        endpoints: str | Sequence[str],
+        timeout_ms: int = TIMEOUT_MS,
+        consistency: str = SESSION,
+        codec: Codec = JSON,
+        raw: bool = False,
+        key: str | None = None,
+        key_file: str | Path | None = None,
+    ) -> None:
+        if type(timeout_ms) is not int or not 1 <= timeout_ms <= TIMEOUT_MAX_MS:
+            raise InvalidArgument(f"timeout_ms must be an integer from 1 to {TIMEOUT_MAX_MS}")
+        # Otherwise only the first read would find a wrong level.
+        check_call("status", (), timeout_ms, consistency)
+        self._endpoints = Endpoints.parse(endpoints)
+        self._timeout_ms = timeout_ms
+        self._consistency = consistency
+        self._codec: Codec = RAW if raw else codec
+        self._pool = AsyncPool(Keyring(key, key_file))
+        self._searched_at = -math.inf
+        """When it was last found out which cluster to use, or that this is not known."""
+        self._two_clusters: str | None = None
+        """The error of that search: two clusters have a leader."""
+
+    async def aclose(self) -> None:
+        """End all watches and handles, and refuse new requests. Requests under way still get their replies."""
+        await self._pool.aclose()
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        await self.aclose()
+
+    async def _call(
+        self,
+        request: Request[Any],
+        consistency: Consistency = None,
+        endpoint: str | None = None,
+        timeout_ms: int | None = None,
+        cluster_id: int = 0,
+    ) -> Call:
+        """Make a request. `cluster_id`: it continues what was begun in that cluster."""
+        endpoints = self._endpoints if endpoint is None else Endpoints((endpoint,))
+        timeout_ms = self._timeout_ms if timeout_ms is None else timeout_ms
+        consistency = self._consistency if consistency is None else consistency
+        started = now_ms()
+        deadline = started + timeout_ms
+        if endpoints is self._endpoints and endpoints.checked and endpoints.is_time_to_look(started):
+            # Before the request: the node that answers it may have been cut off from the others.
+            await self._find_members(timeout_ms / 2)
+            timeout_ms = max(1, round(deadline - now_ms()))
+        while True:
+            if not endpoints.checked:
+                await self._find_cluster(deadline - now_ms())
+                timeout_ms = max(1, round(deadline - now_ms()))
+            try:
+                call = await self._pool.run(
+                    endpoints, request.op, request.args, timeout_ms, consistency, cluster_id=cluster_id
+                )
+                break
+            except ClusterIdMismatch:
+                # The request had no effect. The store may use another cluster from now on, or another endpoint.
+                has_changed = cluster_id not in (0, self._pool.session.cluster_id)
+                # The next attempt needs time for an answer, or a write would be Uncertain.
+                if has_changed or endpoint is not None or now_ms() + 2 * cluster.AGAIN_MS >= deadline:
+                    raise
+            await pause(cluster.AGAIN_MS)
+        return call
+
+    async def _find_members(self, left_ms: float) -> None:
+        """Learn the endpoints of all members: those that the store was given may all be replaced one day. Leave a node without a leader."""
+        with suppress(DanubeRaftError):
+            poll = await self._pool.run(
+                self._endpoints, "members", (), max(1, min(cluster.POLL_MS, round(left_ms)))
+            )
+            assert poll.result is not None
+            members, are_the_leaders = poll.result
+            self._endpoints.add_members([member["client_addr"] for member in members])
+            leaders = [member["node_id"] for member in members if member["is_leader"]]
+            self._endpoints.leader = self._endpoints.nodes.get(leaders[0]) if leaders else None
+            if not are_the_leaders:
+                self._endpoints.silent(self._endpoints.place)
+
+    async def _find_cluster(self, left_ms: float) -> None:
+        """Find out which cluster to use. Raises ClusterIdMismatch if two have a leader."""
+        self._pool.check_usable()
+        asked = now_ms()
+        if not await self._pool.begin_search(left_ms):
+            raise NoConnection("no node has told its cluster in time; nothing was sent")
+        try:
+            # One search serves all requests that wait for it: many searches, one after the other, would take too long.
+            if not self._endpoints.checked and self._searched_at < asked:
+                self._two_clusters = None
+                try:
+                    await self._search(asked + left_ms)
+                except ClusterIdMismatch as error:
+                    self._two_clusters = error.message
+                finally:
+                    self._searched_at = now_ms()
+            if not self._endpoints.checked and self._two_clusters is not None:
+                raise ClusterIdMismatch(self._two_clusters)
+        finally:
+            self._pool.finding.release()
+
+    async def _search(self, deadline: float) -> None:
+        until = (now_ms() + deadline) / 2
+        connect_ms = self._endpoints.connect_ms
+        answers = await self._poll(connect_ms, until)
+        longer_ms = (until - now_ms()) / len(self._endpoints.names)
+        if not answers and longer_ms > connect_ms:
+            # The nodes or their name servers may be far away.
+            answers = await self._poll(longer_ms, until)
+        cluster.decide(self._pool.session, self._endpoints, answers)
+
+    async def _poll(self, connect_ms: float, until: float) -> list[cluster.PollReply]:
+        """Ask every endpoint which cluster it belongs to. Each connection may take `connect_ms`."""
+        answers: list[cluster.PollReply] = []
+        names = self._endpoints.names
+        for place, name in enumerate(names):
+            is_given = place < self._endpoints.given
+            if answers and not is_given:
+                break
+            polled = Endpoints((name,))
+            polled.connect_ms = connect_ms
+            # A silent one leaves time for the others.
+            share_ms = round((until - now_ms()) / (len(names) - place))
+            with suppress(DanubeRaftError):
+                timeout_ms = max(1, min(cluster.POLL_MS, share_ms))
+                poll = await self._pool.run(polled, "leadership_poll", (), timeout_ms, once=True)
+                assert poll.result is not None
+                # An address that the nodes have for a member may mean another cluster's node on this host.
+                if is_given or poll.cluster_id == self._pool.session.cluster_id:
+                    answers.append(
+                        cluster.PollReply(place, poll.cluster_id, poll.revision, poll.node_id, poll.result[0])
+                    )
+        return answers
+
+    async def _send(
+        self,
+        request: Request[T],
+        consistency: Consistency = None,
+        endpoint: str | None = None,
+        timeout_ms: int | None = None,
+        cluster_id: int = 0,
+    ) -> T:
+        call = await self._call(request, consistency, endpoint, timeout_ms, cluster_id)
+        assert call.result is not None
+        return request.read(call.result)
+
+    async def _pages(
+        self, request: Request[ResultPage[T]], consistency: Consistency = None
+    ) -> AsyncIterator[ResultPage[T]]:
+        following: Request[ResultPage[T]] | None = request
+        cluster_id = 0
+        while following is not None:
+            call = await self._call(following, consistency, cluster_id=cluster_id)
+            assert call.result is not None
+            cluster_id = call.cluster_id
+            page = following.read(call.result)._replace(cluster_id=cluster_id)
+            yield page
+            following = page.following
+            # This client has seen the revision of the first page. So a node that lags behind it waits until it has it.
+            consistency = SESSION
+
+    async def _listed(self, what: Range, consistency: Consistency) -> list[Record]:
+        request = operation.records(self._codec, what, what.limit)
+        return [record async for page in self._pages(request, consistency) for record in page.items]
+
+    # ---------------------------------------------------------------- watches
+
+    def watch(
+        self,
+        prefixes: str | bytes | Sequence[str | bytes],
+        *,
+        from_revision: int | None = None,
+        prev: bool = False,
+        keys_only: bool = False,
+        puts: bool = True,
+        deletes: bool = True,
+        latest: bool = False,
+        exact: bool = False,
+    ) -> AsyncWatch:
+        """Watch all changes below one or several prefixes, from `from_revision` or the next revision on.
+
+        With `latest`, a reader that is behind gets only the last change of each key. With `exact`, `prefixes` is a single key, and
+        longer keys do not match; read permission on that key is enough.
+        """
+        options = WatchOptions.of(prefixes, from_revision, prev, keys_only, puts, deletes, latest, exact)
+        return self._watch(options, from_revision, 0)
+
+    def _watch(self, options: WatchOptions, from_revision: int | None, cluster_id: int) -> AsyncWatch:
+        """Open a watch. `cluster_id`: the cluster that the revision is from; 0: the one that the store uses."""
+
+        async def begin(first: int | None) -> WatchConnection:
+            of = cluster_id
+            if first is None:
+                # Without a fixed start, a connection that is lost before the first event would lose events.
+                call = await self._call(operation.present())
+                first, of = call.revision + 1, call.cluster_id
+            elif not self._endpoints.checked:
+                await self._find_cluster(self._timeout_ms)
+            session = self._pool.session
+            places = len(self._endpoints.names)
+            protocol = WatchProtocol(
+                session, self._codec, options, first, of or session.cluster_id, now_ms(), places
+            )
+            return WatchConnection(self._pool.connect, protocol, self._endpoints)
+
+        return AsyncWatch(self._pool, begin, from_revision)
+
+    async def list_and_watch(
+        self,
+        prefix: str | bytes,
+        *,
+        prev: bool = False,
+        keys_only: bool = False,
+        max_bytes: int | None = None,
+    ) -> Listing[AsyncWatch]:
+        """List all records below a prefix, and watch all changes after that listing.
+
+        Raises RequestTooLarge if the records need more memory than `max_bytes`.
+        """
+        with suppress(ClusterIdMismatch):
+            return await self._list_and_watch(prefix, prev, keys_only, max_bytes)
+        # The store has changed to another cluster meanwhile, or cannot use any.
+        return await self._list_and_watch(prefix, prev, keys_only, max_bytes)
+
+    async def _list_and_watch(
+        self, prefix: str | bytes, prev: bool, keys_only: bool, max_bytes: int | None
+    ) -> Listing[AsyncWatch]:
+        request = operation.records(self._codec, Range(prefix, keys_only=keys_only))
+        records: list[Record] = []
+        revision = cluster_id = size = 0
+        # What follows a watch never goes back in time, so its listing must not either.
+        consistency = SESSION if self._consistency == STALE else None
+        async for page in self._pages(request, consistency):
+            records += page.items
+            size += sum([record.memory_bytes for record in page.items])
+            if max_bytes is not None and size > max_bytes:
+                raise too_large(prefix, max_bytes)
+            revision, cluster_id = page.revision, page.cluster_id
+        options = WatchOptions.of(prefix, revision + 1, prev, keys_only, puts=True, deletes=True)
+        return Listing(records, revision, await self._watch(options, revision + 1, cluster_id))

@@ -1,0 +1,1 @@
+"""The parts that the synchronous and the asynchronous client share. This package imports neither of them."""

@@ -1,0 +1,296 @@
+"""One connection to one endpoint.
+
+A link is a DEALER socket with a monitor, which reports at once when the connection was refused or lost. A link never
+connects again: its owner closes it and opens another one. So no request waits for a reply that was lost with a
+connection. Without a connection, a send fails (`IMMEDIATE`), and messages that were queued are dropped with the
+connection. So nothing is delivered minutes later.
+
+Threads and tasks share the code of a watch. It is a generator of `Steps`: it sends and receives without ever blocking,
+and yields a `Wait` when it has nothing to do. A thread waits with a poller (`watch.py`), a task with the event loop
+(`aio/watch.py`). A wait may end early, so the generator checks for itself what has happened. It may be abandoned at
+any yield, and a new one continues. It may also yield an `Inquiry`, and gets the answer.
+
+One revision or listing can have 100,000 keys, and the event loop has leases to renew meanwhile. So every loop over
+them pauses after AT_ONCE of them.
+"""
+
+from __future__ import annotations
+
+import itertools
+import math
+import os
+import struct
+import time
+import types
+from collections.abc import Callable, Generator
+from functools import partial
+from time import sleep  # simulated programs replace `time` by a clock of their own
+from typing import Any, NamedTuple, TypeAlias, TypeVar
+
+import zmq
+
+from danube_raft.client.core.keyring import HANDSHAKE_FAILED, CurveKey, Keyring
+from danube_raft.client.core.poller import new_poller
+from danube_raft.errors import InvalidArgument, Overloaded, Rejected
+from danube_raft.net import is_literal, keep_alive, search
+
+T = TypeVar("T")
+
+SOCKETS_MAX = 16_384
+"""Sockets of one store, including those of its watches."""
+VANISHED_MS = 4_000
+"""A connection is lost when its other end has been out of reach for this long."""
+CONNECT_MAX_MS = 2_000
+"""If a host does not react for this long, the connection counts as refused, and a new link tries again. The operating
+system would continue for minutes, at ever longer intervals."""
+NEVER_MS = 2**31 - 1
+"""The longest pause that ZeroMQ can make before it connects again: 24 days."""
+
+_LOST = HANDSHAKE_FAILED | zmq.EVENT_DISCONNECTED | zmq.EVENT_CONNECT_RETRIED
+# After every failed attempt, ZeroMQ announces the next one. So the last event means "refused".
+
+_numbers = itertools.count()
+"""Each link has an inproc address for its events."""
+
+_EVENT = struct.Struct("=hi")
+"""The first frame of a monitor's message: the event and its value."""
+
+Connect: TypeAlias = Callable[[str], "Link"]
+"""Opens a link to an endpoint."""
+Inquiry: TypeAlias = Callable[[], str]
+"""Finds out why a handshake has failed (`Keyring.refusal`). It may block for a moment."""
+
+
+_CLOCK: int | None = getattr(time, "CLOCK_BOOTTIME", getattr(time, "CLOCK_MONOTONIC", None))
+"""It goes on while the machine is suspended, as the time of a lease does. Not every system has it. Windows has none of these."""
+
+
+def now_ms() -> float:
+    """Monotonic milliseconds."""
+    return (time.monotonic() if _CLOCK is None else time.clock_gettime(_CLOCK)) * 1000.0
+
+
+def whole_ms(left: float) -> int:
+    """A timeout for a poller: never negative, and rounded up so that the poll never ends early."""
+    return max(0, math.ceil(left))
+
+
+BEFORE_A_FORK = "the store was opened before a fork: open another one in the child process"
+
+
+class Owner:
+    """The process that opened a store or handle.
+
+    A ZeroMQ socket does not survive a fork, and two processes with one session would receive each other's replies. So
+    a child process must not use or release what it inherited.
+    """
+
+    def __init__(self) -> None:
+        self.closed = False
+        self._pid = os.getpid()
+
+    @property
+    def forked(self) -> bool:
+        """Whether this process is a child of the owner."""
+        return os.getpid() != self._pid
+
+    def check_usable(self) -> None:
+        """Raise Rejected if the store is closed, or belongs to the parent process."""
+        if self.closed:
+            raise Rejected("the store is closed")
+        self.check_process()
+
+    def check_process(self) -> None:
+        """Raise Rejected if the store belongs to the parent process."""
+        if self.forked:
+            raise Rejected(BEFORE_A_FORK)
+
+
+def open_context() -> zmq.Context[Any]:
+    """Open the ZeroMQ context for all sockets of a store."""
+    context: zmq.Context[Any] = zmq.Context()
+    context.set(zmq.MAX_SOCKETS, SOCKETS_MAX)
+    # A context that nobody has closed closes its sockets when it is collected, or else it would wait for them for ever. It knows them by
+    # weak references, which are gone by then if the sockets are collected with it.
+    context._sockets = set()  # type: ignore[assignment]  # noqa: SLF001
+    return context
+
+
+def _events(socket: zmq.Socket[bytes]) -> int:
+    """What the socket is ready for, as POLLIN and POLLOUT. Reading this also re-arms its descriptor."""
+    return int(socket.getsockopt(zmq.EVENTS))
+
+
+def dealer(context: zmq.Context[Any], key: CurveKey | None) -> zmq.Socket[bytes]:
+    """A DEALER with the options that every client socket needs, not connected yet. Without a key, it speaks in the clear.
+
+    Raises Overloaded if the process cannot open another socket.
+    """
+    try:
+        socket: zmq.Socket[bytes] = context.socket(zmq.DEALER)
+    except zmq.ZMQError as error:
+        raise _no_socket(error) from None
+    socket.linger = 0
+    socket.setsockopt(zmq.IMMEDIATE, 1)
+    keep_alive(socket, VANISHED_MS)
+    if key is not None:
+        socket.curve_serverkey, socket.curve_publickey, socket.curve_secretkey = key
+    return socket
+
+
+def _no_socket(error: zmq.ZMQError | RuntimeError) -> Overloaded:
+    why = getattr(error, "strerror", error)
+    return Overloaded(f"no socket or thread for another connection: {why} (see `ulimit -n` and `ulimit -u`)")
+
+
+class Link:
+    """One connection, from the first attempt to its end. If the endpoint has a name, it begins with the search for an address.
+
+    Raises Overloaded if the process cannot open its sockets.
+    """
+
+    def __init__(self, context: zmq.Context[Any], endpoint: str, keyring: Keyring) -> None:
+        self.endpoint = endpoint
+        self._keyring = keyring
+        self._key = keyring.key_for(endpoint)
+        self._searching = not is_literal(endpoint)
+        self._address = endpoint
+        """The literal address; empty if the search has found none."""
+        self.socket = dealer(context, self._key)
+        self.socket.setsockopt(zmq.RECONNECT_IVL, NEVER_MS)
+        self.socket.setsockopt(zmq.CONNECT_TIMEOUT, CONNECT_MAX_MS)
+        try:
+            self.monitor = self._monitored(context)
+        except (zmq.ZMQError, RuntimeError) as error:
+            self.socket.close()
+            raise _no_socket(error) from None
+        except ValueError as error:
+            self.socket.close()
+            raise InvalidArgument(f"endpoint {endpoint!r}: {error}") from None
+        if not self._searching:
+            self._connect()
+
+    def _monitored(self, context: zmq.Context[Any]) -> zmq.Socket[bytes]:
+        """The socket that receives the result of the search, and then the events of the connection."""
+        events = f"inproc://link-{next(_numbers)}"
+        monitor: zmq.Socket[bytes] = context.socket(zmq.PULL)
+        try:
+            self.socket.monitor(events, _LOST)
+            monitor.connect(events)
+            if self._searching:
+                search(context, self.endpoint, monitor)
+        except (zmq.ZMQError, RuntimeError, ValueError):
+            monitor.close()
+            raise
+        return monitor
+
+    def _connect(self) -> None:
+        self.socket.ipv6 = self._address.startswith("[")
+        try:
+            self.socket.connect(f"tcp://{self._address}")
+        except zmq.ZMQError as error:
+            self.close()
+            raise InvalidArgument(f"endpoint {self.endpoint!r}: {error.strerror}") from None
+
+    @property
+    def connected(self) -> bool:
+        """Whether a message can be sent now."""
+        return bool(_events(self.socket) & zmq.POLLOUT)
+
+    @property
+    def lost(self) -> bool:
+        """Whether the connection was refused or lost, or no address was found. Messages that arrived before can still be received.
+
+        The first call after the end of the search begins to connect.
+        """
+        if self._searching and _events(self.monitor) & zmq.POLLIN:
+            self._searching = False
+            self._address = self.monitor.recv_multipart()[-1].decode()
+            if self._address:
+                self._connect()
+        return not self._address or (not self._searching and bool(_events(self.monitor) & zmq.POLLIN))
+
+    def inquiry(self) -> Inquiry | None:
+        """If the link is lost because its handshake has failed: how to find out why. Call this once, before `close`."""
+        if self._searching:
+            return None
+        try:
+            event, value = _EVENT.unpack(self.monitor.recv_multipart(zmq.NOBLOCK)[0])
+        except zmq.Again:
+            return None
+        if not event & HANDSHAKE_FAILED:
+            return None
+        status = value if event == zmq.EVENT_HANDSHAKE_FAILED_AUTH else 0
+        return partial(self._keyring.refusal, self.endpoint, self._address, self._key, status)
+
+    def wait_connected(self, until: float) -> bool:
+        """Block until the connection is there, refused or lost, or until the time `until`. Returns `connected`."""
+        poller = new_poller()
+        poller.register(self.socket, zmq.POLLOUT)
+        poller.register(self.monitor, zmq.POLLIN)
+        while not (self.connected or self.lost) and now_ms() < until:
+            poller.poll(whole_ms(until - now_ms()))
+        return self.connected
+
+    def ready(self, flags: int) -> bool:
+        """Whether a wait for `flags` is over. Reads the state of both sockets, which re-arms both descriptors."""
+        lost = self.lost
+        return bool(_events(self.socket) & flags) or lost
+
+    def descriptors(self) -> tuple[int, ...]:
+        """The descriptors for an event loop. They are edge-triggered: call `ready` after each event, and before each wait."""
+        return tuple(int(socket.getsockopt(zmq.FD)) for socket in (self.socket, self.monitor))
+
+    def send(self, body: bytes) -> bool:
+        """Send a message. Returns False if there is no connection.
+
+        A message is one frame, and so is the answer to it. If a connection is lost between two frames, libzmq may abort the process.
+        """
+        try:
+            self.socket.send(body, zmq.NOBLOCK)
+        except zmq.Again:
+            return False
+        return True
+
+    def receive(self) -> bytes | None:
+        """The next body that has arrived, or None."""
+        try:
+            return self.socket.recv(zmq.NOBLOCK)
+        except zmq.Again:
+            return None
+
+    def close(self, linger_ms: int = 0) -> None:
+        """Close both sockets. ZeroMQ continues to send the last messages for `linger_ms`."""
+        self.socket.disable_monitor()
+        self.socket.close(linger=linger_ms)
+        self.monitor.close(linger=0)
+
+
+class Wait(NamedTuple):
+    """Wait until a time, or until the link is lost or its socket is ready for `flags`."""
+
+    until: float
+    link: Link | None = None
+    flags: int = zmq.POLLIN
+
+
+PAUSE = Wait(0.0)
+"""Wait for nothing: only let the other tasks of the event loop have a turn."""
+AT_ONCE = 500
+"""After this many events or records, they get one. That takes a few milliseconds."""
+
+MOMENT_S = 0.000_01
+
+
+@types.coroutine
+def turn() -> Generator[None, None, None]:
+    """Let the other tasks of the event loop have a turn, and the other threads, too.
+
+    A thread that waits for the interpreter lock demands it after 5 ms. The event loop releases it more often, but takes it back before the
+    other thread has woken up, which then begins to wait again. So give it a moment.
+    """
+    sleep(MOMENT_S)
+    yield
+
+
+Steps: TypeAlias = Generator[Wait | Inquiry, Any, T]

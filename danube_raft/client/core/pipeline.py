@@ -1,0 +1,275 @@
+"""The pipeline behind `put_many`, `get_many` and `txn_many`: which requests are in flight, and which results are ready. No I/O.
+
+The store reads a batch of items from the input, runs the batch through a sliding window, and then reports its results in input order.
+
+- No request is in flight while the application's iterator or callback runs. They may block or use the store without using up a deadline.
+- Every request is an ordinary `Call`, so each write is applied exactly once. Its deadline starts when it enters the window.
+- A batch never has two puts of one key, because a retry could reorder them. The second put starts the next batch.
+- Jobs start in input order, so the finished jobs are always a prefix of the input.
+- A job that times out interrupts the batch, so that the store can check whether the cluster is still available.
+- Batch and window are limited by count and by bytes. The size of a response is unknown in advance, so the window starts small and
+  expects responses as large as the recent ones.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from typing import Any, Generic, Protocol, TypeVar
+
+from danube_raft.client.core import comparison, operation
+from danube_raft.client.core.call import RETRYABLE, TOO_FAR_AHEAD, Call
+from danube_raft.client.core.comparison import RequestSequence
+from danube_raft.client.core.link import now_ms
+from danube_raft.client.core.multiplexer import Flight, Multiplexer
+from danube_raft.client.core.operation import Request, size_of
+from danube_raft.client.record import MetaOptions
+from danube_raft.client.value import Codec
+from danube_raft.errors import Compacted, DanubeRaftError, InvalidArgument, NoConnection, Overloaded
+from danube_raft.wire.client import needs_serial
+
+BATCH_ITEMS = 10_000
+BATCH_BYTES = 16 << 20
+"""Limits of the input that is read ahead. The byte limit also applies to the results that wait to be reported."""
+WINDOW_FIRST = 64
+WINDOW_REQUESTS = 2_048
+WINDOW_BYTES = 4 << 20
+"""Limits of what is in flight. The window leaves half of the session's serials to other writers."""
+SLOW_MS = 400
+"""The window grows by one with each faster response, and shrinks by one with each slower response, down to WINDOW_FIRST. Otherwise requests
+would queue in a slow cluster until they are retried, which adds to its load."""
+STARTS_MAX = 256
+"""Requests that start before they are sent, so that the node works while the client prepares the next frame."""
+FORGETTING = 0.99
+"""With each response, the expected size of responses shrinks by this factor, unless the response is larger."""
+
+
+class Job:
+    """One item of the input, and its result or error."""
+
+    __slots__ = ("deadline", "error", "item", "key", "plan", "request", "result", "size")
+
+    request: Request[Any]
+    """The next request, unless the item is invalid."""
+
+    def __init__(self, item: Any, prepare: Callable[[Job], None]) -> None:
+        self.item = item
+        self.key: bytes | None = None
+        """Jobs with the same key run sequentially."""
+        self.plan: RequestSequence[Any] | None = None
+        """The source of further requests."""
+        self.deadline = 0.0
+        self.size = 0
+        self.result: Any = None
+        self.error: DanubeRaftError | None = None
+        try:
+            prepare(self)
+            self.size = size_of(self.request.args)
+        except DanubeRaftError as error:
+            self.error = error
+
+    def proceed(self, call: Call, error: DanubeRaftError | None) -> bool:
+        """Process the outcome of the request. Returns whether there is another request. Raises the error of the job."""
+        try:
+            if self.plan is not None and isinstance(error, Compacted):
+                self.request = self.plan.throw(error)
+                return True
+            if error is not None:
+                raise error
+            assert call.result is not None
+            self.result = self.request.read(call.result)
+            if self.plan is None:
+                return False
+            self.request = self.plan.send((self.result, call.revision))
+        except StopIteration as end:
+            self.result = end.value
+            return False
+        return True
+
+
+def prepare_put(codec: Codec, lease: int, job: Job) -> None:
+    """Prepare a job whose item is a (key, value) pair."""
+    if not isinstance(job.item, tuple | list) or len(job.item) != 2:
+        raise InvalidArgument("an item of put_many must be a (key, value) pair")
+    key, value = job.item
+    job.request = operation.put(codec, key, value, MetaOptions.NONE, False, lease)
+    if isinstance(key, str):
+        job.key = key.encode(errors="surrogatepass")
+    elif isinstance(key, bytes):
+        job.key = bytes(key)
+
+
+def prepare_get(codec: Codec, revision: int | None, job: Job) -> None:
+    """Prepare a job whose item is a key."""
+    job.request = operation.get(codec, job.item, revision)
+
+
+def prepare_txn(codec: Codec, job: Job) -> None:
+    """Prepare a job whose item is a transaction."""
+    job.plan = comparison.transact(codec, job.item)
+    job.request = next(job.plan)
+
+
+class SerialPermits(Protocol):
+    """The permits for the serials of a session (see `ClientSession`)."""
+
+    def try_take(self) -> bool:
+        """Take a permit if one is free."""
+
+    def give(self, number: int = 1) -> None:
+        """Return permits."""
+
+
+P = TypeVar("P", bound=SerialPermits)
+
+
+class Pipeline(Generic[P]):
+    """The state of one bulk call. `new_call(request, now, timeout_ms)` creates the call for a request.
+
+    The driver calls `advance` while `is_running`. In between it waits for a permit if `is_starved`, and for a flight to land if
+    `must_wait`. It always ends with `cancel`.
+    """
+
+    def __init__(
+        self,
+        new_call: Callable[[Request[Any], float, int], Call],
+        permits: P,
+        timeout_ms: int,
+        stops_at_error: bool,
+    ) -> None:
+        self.timeout_ms = timeout_ms
+        self.permits = permits
+        self.waiting: deque[Job] = deque()
+        """The jobs of the batch that have not started."""
+        self.is_starved = False
+        """Whether the next write lacks a permit, and no flight of this pipeline can free one."""
+        self.has_timed_out = False
+        """Whether a job has used up its retries. No further job starts until the store resets this."""
+        self.wake: Callable[[], object] = lambda: None
+        """Called when a flight lands and no other landed flight is waiting for `advance`."""
+        self._new_call = new_call
+        self._stops_at_error = stops_at_error
+        self._stopped = False
+        self._can_start = False
+        self._started: list[Job] = []
+        self._continuing: deque[Job] = deque()
+        """Started jobs whose next request waits for the window."""
+        self._flying: dict[Flight, Job] = {}
+        self._landed: list[Flight] = []
+        self._window = WINDOW_FIRST
+        self._request_bytes = self._result_bytes = 0
+        self._expected_bytes = 0.0
+
+    @property
+    def is_running(self) -> bool:
+        """Whether there is work to do before the results are reported."""
+        return bool(self._flying or self._next())
+
+    @property
+    def must_wait(self) -> bool:
+        """Whether `advance` has nothing to do until a flight lands."""
+        return bool(self._flying) and not self._landed and not self._can_start
+
+    @property
+    def has_started(self) -> bool:
+        """Whether any job has started since `take_finished`."""
+        return bool(self._started)
+
+    def take_finished(self) -> list[Job]:
+        """Remove and return the finished jobs, in input order."""
+        assert not self._flying
+        finished, self._started, self._result_bytes = self._started, [], 0
+        return finished
+
+    def advance(self, multiplexer: Multiplexer) -> None:
+        """Process the flights that have landed, and refill the window."""
+        now = now_ms()
+        self._collect(now)
+        self.is_starved = self._can_start = False
+        for _ in range(STARTS_MAX):
+            queue = self._next()
+            if not queue or self._is_full():
+                return
+            job = queue[0]
+            if job.error is None and needs_serial(job.request.op) and not self.permits.try_take():
+                self.is_starved = not self._flying
+                return
+            self._start(multiplexer, self._pop(queue), now)
+        self._can_start = True
+
+    def waited(self, multiplexer: Multiplexer, has_permit: bool) -> None:
+        """Continue after `is_starved`: start the next write with the driver's permit, or fail it."""
+        job = self._pop(self._next())
+        if has_permit:
+            self._start(multiplexer, job, now_ms())
+        else:
+            self._fail(job, Overloaded(TOO_FAR_AHEAD))
+
+    def cancel(self, multiplexer: Multiplexer) -> None:
+        """Abandon the requests in flight, and release their serials."""
+        while self._flying:
+            flight, _ = self._flying.popitem()
+            self.permits.give(flight.call.close())
+            multiplexer.cancel(flight)
+
+    def _next(self) -> deque[Job]:
+        """The queue from which the next request starts."""
+        if self._continuing or self._stopped or self.has_timed_out or self._result_bytes >= BATCH_BYTES:
+            return self._continuing
+        return self.waiting
+
+    def _pop(self, queue: deque[Job]) -> Job:
+        job = queue.popleft()
+        if queue is self.waiting:
+            self._started.append(job)
+        return job
+
+    def _is_full(self) -> bool:
+        flying = len(self._flying)
+        return flying >= self._window or self._request_bytes + flying * self._expected_bytes >= WINDOW_BYTES
+
+    def _start(self, multiplexer: Multiplexer, job: Job, now: float) -> None:
+        if job.error is not None:
+            self._fail(job, job.error)
+            return
+        job.deadline = job.deadline or now + self.timeout_ms
+        left_ms = round(job.deadline - now)
+        try:
+            if left_ms < 1:
+                raise comparison.contended(self.timeout_ms)
+            flight = Flight(self._new_call(job.request, now, left_ms), self._land)
+        except DanubeRaftError as error:
+            self.permits.give(needs_serial(job.request.op))
+            self._fail(job, error)
+            return
+        self._flying[flight] = job
+        self._request_bytes += job.size
+        multiplexer.start(flight, now)
+
+    def _land(self, flight: Flight) -> None:
+        if not self._landed:
+            self.wake()
+        self._landed.append(flight)
+
+    def _collect(self, now: float) -> None:
+        landed, self._landed = self._landed, []
+        slow_before = now - min(SLOW_MS, self.timeout_ms / 4)
+        for flight in landed:
+            job, call = self._flying.pop(flight), flight.call
+            self.permits.give(call.close())
+            self._request_bytes -= job.size
+            self._window += -1 if job.deadline - self.timeout_ms < slow_before else 1
+            size = size_of(call.result or ())
+            self._result_bytes += size
+            self._expected_bytes = max(size, self._expected_bytes * FORGETTING)
+            try:
+                if job.proceed(call, flight.error):
+                    self._continuing.append(job)
+            except DanubeRaftError as error:
+                self._fail(job, error)
+        self._window = min(max(self._window, WINDOW_FIRST), WINDOW_REQUESTS)
+
+    def _fail(self, job: Job, error: DanubeRaftError) -> None:
+        job.error = error
+        self._stopped = self._stops_at_error
+        self.has_timed_out |= isinstance(error, (*RETRYABLE, NoConnection))

@@ -1,0 +1,294 @@
+"""A watch without its sockets: frames go in, complete revisions come out.
+
+`next_revision` is the whole position of a watch: everything before it has arrived completely. Every subscription begins
+there. Events that a node sends again, after a lost connection or a restart, are recognised by their revision and dropped.
+If a revision comes in several frames, it is kept back until it is complete. If the connection is lost first, the
+incomplete revision is dropped.
+
+The node may send only as many bytes as it has credit. It gets credit back when the caller takes a revision, so a slow
+reader slows down only its own watch. Every PROBE_MS the client requests a progress mark, which also keeps the watch alive
+at the node. If the node does not reply within SILENCE_MS, the watch leaves it. `now` is monotonic milliseconds.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+from danube_raft import errors
+from danube_raft.client.core.call import OF_ONE_NODE, REFUSALS_MAX, RETRYABLE, error_of
+from danube_raft.client.core.session import ClientSession
+from danube_raft.client.value import Codec
+from danube_raft.wire import client as wire
+from danube_raft.wire.limits import WATCH_CREDIT_BYTES
+
+PROBE_MS = 5_000
+"""Interval of the requests for a progress mark."""
+HURRY_MS = 20
+"""The same while the caller waits for a mark."""
+SILENCE_MS = 3_000
+"""If a node does not reply to such a request within this time, it is silent."""
+RESUME_MIN_MS = 20
+RESUME_MAX_MS = 1_000
+"""Pause before the watch tries the next endpoint. It doubles until a node replies."""
+
+
+class WatchedRevision(NamedTuple):
+    """All events of one revision as they came from the wire, and the credit in bytes that the node gets back for them."""
+
+    revision: int
+    raw: list[tuple[Any, ...]]
+    credit: int
+
+
+class WatchOptions(NamedTuple):
+    """The prefixes of a watch, and which events it gets."""
+
+    prefixes: tuple[str | bytes, ...]
+    prev: bool = False
+    keys_only: bool = False
+    puts: bool = True
+    deletes: bool = True
+    latest: bool = False
+    credit_bytes: int = WATCH_CREDIT_BYTES
+    """How much the node may send before the caller takes it."""
+    exact: bool = False
+    """Whether the only prefix is a whole key."""
+
+    @staticmethod
+    def of(
+        prefixes: str | bytes | Sequence[str | bytes],
+        from_revision: int | None,
+        prev: bool,
+        keys_only: bool,
+        puts: bool,
+        deletes: bool,
+        latest: bool = False,
+        exact: bool = False,
+    ) -> WatchOptions:
+        """The options for one prefix or several. Raises InvalidArgument or RequestTooLarge."""
+        given: Sequence[str | bytes] = (prefixes,) if isinstance(prefixes, (str, bytes)) else prefixes
+        if not isinstance(given, Sequence):
+            raise errors.InvalidArgument(
+                f"prefixes must be a string or a sequence of strings, not {type(prefixes).__name__}"
+            )
+        if exact and len(given) != 1:
+            raise errors.InvalidArgument("a watch with exact=True takes exactly one key")
+        options = WatchOptions(
+            tuple(given), prev, keys_only, puts, deletes, latest, WATCH_CREDIT_BYTES, exact
+        )
+        wire.check_call(options.op, options.arguments(1 if from_revision is None else from_revision))
+        if not puts and not deletes:
+            raise errors.InvalidArgument("a watch without puts and without deletes would get no events")
+        return options
+
+    @property
+    def op(self) -> str:
+        """The name of the wire operation."""
+        return "watch_key" if self.exact else "watch"
+
+    def arguments(self, from_revision: int) -> tuple[Any, ...]:
+        """The arguments of the wire operation."""
+        return (
+            self.prefixes[0] if self.exact else self.prefixes, from_revision, self.credit_bytes, self.prev, self.keys_only,
+            self.puts, self.deletes, self.latest,
+        )  # fmt: skip
+
+
+class WatchProtocol:
+    """The state of one watch."""
+
+    def __init__(
+        self,
+        session: ClientSession,
+        codec: Codec,
+        options: WatchOptions,
+        from_revision: int,
+        cluster_id: int,
+        now: float,
+        endpoints: int = 1,
+    ) -> None:
+        """`endpoints` is how many the watch can use. If all of them have left its cluster, it ends."""
+        self.ready: deque[WatchedRevision] = deque()
+        self.error: errors.DanubeRaftError | None = None
+        self.next_revision = from_revision
+        self.connected = False
+        self.served = False
+        """Whether the node has replied since the watch is connected."""
+        self.retry_at = now
+        self.codec = codec
+        self._session = session
+        self._options = options
+        self._cluster_id = cluster_id
+        self._endpoints = endpoints
+        self._losses = 0
+        """How often it was lost since a node of its cluster has replied."""
+        self._refusals = 0
+        """How often the handshake has failed for good since then."""
+        self._watch_id = 0
+        self._own_ids: deque[int] = deque(maxlen=8)
+        self._gathering: dict[str, tuple[Any, ...]] = {}
+        """The events of a revision that is not complete yet, by key."""
+        self._gathering_revision = 0
+        self._credit = 0
+        self._probe_at = self._probed_at = now
+        self._silent_at = now
+        self._pause_ms = RESUME_MIN_MS
+
+    # ---------------------------------------------------------------- out
+
+    def subscribe(self, now: float) -> bytes:
+        """The request for all events from `next_revision` on, for a node that is connected."""
+        self._watch_id = self._session.request_id()
+        self._own_ids.clear()
+        self._gathering = {}
+        self._credit = 0
+        self.connected = True
+        self._probe_at, self._probed_at = now + PROBE_MS, now
+        # There may be no events. The reply to the progress request then shows that the node is alive.
+        self._silent_at = now + SILENCE_MS
+        arguments = self._options.arguments(self.next_revision)
+        return wire.pack_request(self._options.op, self._watch_id, *arguments) + self._probe()
+
+    def due(self, now: float) -> bytes | None:
+        """The requests that are due now: credit and keep-alive. None: there are none."""
+        if now >= self._probe_at:
+            self._probe_at, self._probed_at = now + PROBE_MS, now
+            self._silent_at = min(self._silent_at, now + SILENCE_MS)
+            return self._credits() + self._probe()
+        if self._credit >= self._options.credit_bytes // 2:
+            return self._credits()
+        return None
+
+    def hurry(self) -> None:
+        """Request the next progress mark soon: the caller waits for it."""
+        self._probe_at = min(self._probe_at, self._probed_at + HURRY_MS)
+
+    def cancel(self) -> bytes:
+        """The request that ends the subscription."""
+        return wire.pack_request("watch_cancel", self._session.request_id(), self._watch_id)
+
+    def lost(self, now: float, refusal: str = "") -> None:
+        """Record that the connection or the subscription was lost. Subscribe again at `retry_at`, at another endpoint.
+
+        `refusal`: why the node and the store do not accept each other's key. If no endpoint does, the watch ends.
+        """
+        self.connected = self.served = False
+        self._losses += 1
+        self._refusals += bool(refusal)
+        if refusal and self._refusals >= REFUSALS_MAX * self._endpoints:
+            self.error = errors.Unauthenticated(refusal)
+        self.retry_at = now + self._pause_ms
+        self._pause_ms = min(2 * self._pause_ms, RESUME_MAX_MS)
+
+    def next_timer(self) -> float:
+        """The time at which `due` or `silent` may change."""
+        return min(self._probe_at, self._silent_at)
+
+    def silent(self, now: float) -> bool:
+        """Whether the node has not replied in time."""
+        return now >= self._silent_at
+
+    # ---------------------------------------------------------------- in
+
+    def receive(self, reply: tuple[Any, ...], size_bytes: int, now: float) -> int:
+        """Process one reply. `size_bytes` of its body are not counted as credit yet; returns how many remain.
+
+        Only events use credit. They count for the whole body, together with the replies before them.
+        """
+        request_id = reply[wire.R_REQUEST_ID]
+        if request_id != self._watch_id and request_id not in self._own_ids:
+            return size_bytes
+        cluster_id = reply[wire.R_CLUSTER_ID]
+        if self._cluster_id and cluster_id != self._cluster_id:
+            self._strayed(cluster_id, now)
+            return size_bytes
+        if reply[wire.R_STATUS] != wire.STATUS_OK:
+            self._failed(request_id, error_of(reply), now)
+            return size_bytes
+        self._losses = self._refusals = 0
+        self.served = self.connected
+        self._silent_at = max(self._silent_at, max(self._probe_at, now) + SILENCE_MS)
+        self._pause_ms = RESUME_MIN_MS
+        if request_id != self._watch_id or self.error is not None:
+            return size_bytes
+        self._cluster_id = cluster_id
+        frame = reply[wire.R_RESULT :]
+        if frame[0] == wire.FRAME_EVENTS:
+            self._events(frame[1], frame[2], frame[3], size_bytes)
+            return 0
+        if self._gathering_revision <= frame[1]:
+            # The other half had no events for this watch.
+            self._complete()
+        self._delivered(frame[1])
+        return size_bytes
+
+    def take(self) -> WatchedRevision:
+        """Take the next complete revision. `ready` must not be empty."""
+        changes = self.ready.popleft()
+        self._credit += changes.credit
+        return changes
+
+    # ---------------------------------------------------------------- inside
+
+    def _probe(self) -> bytes:
+        own = self._session.request_id()
+        self._own_ids.append(own)
+        return wire.pack_request("watch_progress", own, self._watch_id)
+
+    def _credits(self) -> bytes:
+        own, credit = self._session.request_id(), self._credit
+        self._own_ids.append(own)
+        self._credit = 0
+        return wire.pack_request("watch_credit", own, self._watch_id, credit)
+
+    def _strayed(self, cluster_id: int, now: float) -> None:
+        """Leave a node of another cluster. If the other endpoints have not helped either, the watch ends."""
+        if self.connected:
+            self.lost(now)
+        if self._losses > self._endpoints or self._session.cluster_id not in (0, self._cluster_id):
+            self.error = errors.ClusterIdMismatch(
+                f"the watch of cluster {self._cluster_id} reached cluster {cluster_id}, where its revisions have no meaning: list "
+                "again"
+            )
+
+    def _failed(self, request_id: int, error: errors.DanubeRaftError, now: float) -> None:
+        may_differ = isinstance(error, OF_ONE_NODE) and self._losses + 1 < self._endpoints
+        if request_id != self._watch_id or may_differ or isinstance(error, (*RETRYABLE, errors.Fatal)):
+            # If a node has dropped the watch, it refuses the next probe.
+            if self.connected:
+                self.lost(now)
+        elif self.error is None:
+            self.error = error
+
+    def _events(self, raw: tuple[Any, ...], last: int, more: bool, size_bytes: int) -> None:
+        before = len(self.ready)
+        for fields in raw:
+            key, revision = fields[1][0], fields[1][3]
+            if revision < self.next_revision:
+                continue
+            if revision != self._gathering_revision:
+                self._complete()
+                self._gathering_revision = revision
+            # A key changes only once in a revision. So a second event of a key is a duplicate.
+            self._gathering[key] = fields
+        if not more:
+            self._complete()
+        self._delivered(last - 1 if more else last)
+        if len(self.ready) > before and not more:
+            self.ready[-1] = self.ready[-1]._replace(credit=size_bytes)
+        else:
+            # The caller cannot take half a revision. Without this credit, the node could not send the other half.
+            self._credit += size_bytes
+
+    def _complete(self) -> None:
+        if self._gathering:
+            raw = list(self._gathering.values())
+            self.ready.append(WatchedRevision(self._gathering_revision, raw, 0))
+            self._gathering = {}
+
+    def _delivered(self, revision: int) -> None:
+        if revision >= self.next_revision:
+            self.next_revision = revision + 1
+            self._session.observe(self._cluster_id, revision)

@@ -1,0 +1,344 @@
+"""Consensus' part in snapshots: the hub between kv-server, log-writer and peers.
+
+- At the start the kv-server reports its snapshots. It then loads the newest one that ends with an entry of
+  this log.
+- If there is none, and the log is purged, this node is *without a state*. It votes and acks, since its
+  log is undamaged, but does not campaign and serves no client. It requests a snapshot from the leader, again and
+  again, that reaches the end of what its log has purged. The only voter has no leader to ask, and stops.
+- Chunks of a leader are refused until the kv-server has reported, because it first deletes what the last boot
+  left unfinished.
+- The log is purged only as far as `Retention` allows, and never beyond the applied index. A node that found
+  its disk full purges nothing and takes in no snapshot.
+- A snapshot that was damaged while the node runs is deleted and replaced when sending it fails. Otherwise no peer could
+  catch up with it.
+- While a snapshot is being installed, a request for the chain gets no reply: the installation replaces that
+  part of the log. The kv-server gives up the snapshot that it needed the chain for.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import deque
+from collections.abc import Callable
+from typing import Any
+
+from danube_raft.config import Config
+from danube_raft.errors import Corrupt, DiskFailed, NewerFormat
+from danube_raft.node.consensus.snapshot_receiver import SnapshotReceiver
+from danube_raft.node.consensus.snapshot_sender import SnapshotSender
+from danube_raft.node.handler import KV, LOG
+from danube_raft.raft.core import Core
+from danube_raft.storage.snapshot_store import NEWER_IS_LEFT, NONE_FITS, UNREADABLE_IS_LEFT
+from danube_raft.wire import local, peer
+from danube_raft.wire.entry import Entry, entry_bytes, pack_configuration
+from danube_raft.wire.local import SnapshotDone
+
+ASK_MS = 1_000
+
+log = logging.getLogger("danube_raft.snapshots")
+
+
+class SnapshotCoordinator:
+    """Routes everything about snapshots through consensus.
+
+    `outbox` is that of consensus. `send` sends a message to a peer, in the current term. `name` returns a peer as people know it.
+    """
+
+    def __init__(
+        self,
+        config: Config,
+        outbox: list[tuple[str, Any]],
+        send: Callable[[int, peer.Message], None],
+        name: Callable[[int], str],
+    ) -> None:
+        self._outbox = outbox
+        self._send = send
+        self._retention = Retention(config)
+        self.committed = self._retention.committed
+        self._sender = SnapshotSender(config, outbox, send, name)
+        self.bytes_left = self._sender.bytes_left
+        self.unsent = self._sender.unsent
+        self._receiver = SnapshotReceiver(name)
+        self._has_state = True
+        """Whether the kv-server has a state, or a snapshot to load."""
+        self._ask_at = 0
+        self._kv_reported = False
+        self._found: local.SnapshotsFound | None = None
+        self._chosen: tuple[int, int] | None = None
+        self._may_purge = False
+        self._pinned: int | None = None
+
+    @property
+    def newest_index(self) -> int:
+        """Last index of this node's newest snapshot; 0: it has none."""
+        newest = self._retention.newest
+        return 0 if newest is None else newest.index
+
+    @property
+    def arriving_index(self) -> int:
+        """Last index of the snapshot that this node is receiving; 0: none."""
+        return self._receiver.arriving_index
+
+    def turn(self, core: Core, kv_loaded: bool, now: int) -> None:
+        """Act on all that has arrived. The caller has already taken and passed on the core's output."""
+        self._choose(core)
+        if not self._has_state:
+            self._request_state(core, now)
+        point = self._receiver.install(core, now) if kv_loaded or not self._has_state else None
+        if point is not None:
+            self._outbox.append((LOG, point))
+        self._sender.turn(core.progress, core.followers, self._retention.newest, core.purged_index, now)
+        pinned = self._sender.pinned(now)
+        if self._may_purge or pinned != self._pinned:
+            self._pinned = pinned
+            self._purge(core, pinned, now)
+
+    def is_idle(self, core: Core) -> bool:
+        """Whether `turn` has nothing to do."""
+        return not (
+            core.needs_snapshot
+            or self._may_purge
+            or self._pinned is not None
+            or self._found is not None
+            or not self._has_state
+            or self._receiver.is_whole
+            or self._sender.is_busy
+        )
+
+    def next_timer(self, core: Core) -> int:
+        return self._sender.next_timer() if self._has_state or not _can_ask(core) else self._ask_at
+
+    # ---------------------------------------------------------------- kv-server
+
+    def from_kv(self, core: Core | None, message: local.Message) -> None:
+        if isinstance(message, local.SnapshotsFound):
+            self._kv_reported = True
+            self._found = message
+        elif isinstance(message, local.SnapshotDone):
+            assert core is not None, "the kv-server loads a snapshot first"
+            # A snapshot from before an installation is stale: the log begins after it now.
+            if message.index >= core.purged_index and self._retention.done(message):
+                self._may_purge = True
+        elif isinstance(message, local.SnapshotUnusable):
+            self._retention.unusable(message.index, message.term)
+            self._sender.unusable(message.index, message.term)
+        elif isinstance(message, local.GetChain):
+            assert core is not None, "the kv-server has applied that entry"
+            if not core.installing and message.index >= core.purged_index:
+                self._outbox.append((LOG, local.GetChain(message.index)))
+
+    def _choose(self, core: Core) -> None:
+        """Tell the kv-server which snapshot to load, if it waits for that.
+
+        If the log is purged and no snapshot fits, raises DiskFailed if the disk could not read one, NewerFormat if
+        one is of a later version, and Corrupt if there is no other voter.
+        """
+        found, self._found = self._found, None
+        if found is None:
+            return
+        fit = next((point for point in found.points if core.has(*point)), None)
+        if fit is None and core.purged_index:
+            if found.unreadable:
+                raise DiskFailed(UNREADABLE_IS_LEFT.format(index=core.purged_index, name=found.unreadable))
+            if found.newer:
+                raise NewerFormat(NEWER_IS_LEFT.format(index=core.purged_index, newer=found.newer))
+            if core.is_alone:
+                raise Corrupt(NONE_FITS.format(index=core.purged_index))
+            log.warning(
+                "the log is purged up to entry %d, and no snapshot fits it: this node serves no clients until it has loaded "
+                "a snapshot of the leader's",
+                core.purged_index,
+            )
+            self._has_state = False
+            return
+        if self._chosen is not None:
+            older = "the whole log" if fit is None else f"the older one of index {fit[0]}"
+            log.warning(
+                "the snapshot of index %d cannot be used: this node begins with %s", self._chosen[0], older
+            )
+        self._chosen = fit
+        self._outbox.append((KV, local.LoadSnapshot(*(fit or (0, 0)))))
+
+    def _request_state(self, core: Core, now: int) -> None:
+        """Load the leader's snapshot if it has arrived and ends with an entry of this log. If not, request it."""
+        whole = self._receiver.take_matching(core)
+        if whole is not None:
+            self._begin_with(local.SnapshotInstalled(whole.index, whole.term))
+        elif _can_ask(core) and now >= self._ask_at:
+            self._ask_at = now + ASK_MS
+            self._send(core.leader_id, peer.AskSnapshot(core.purged_index))
+
+    def _begin_with(self, snapshot: local.SnapshotInstalled) -> None:
+        self._has_state = True
+        self._outbox.append((KV, snapshot))
+
+    # ---------------------------------------------------------------- log-writer
+
+    def from_log(self, core: Core, message: local.Message, now: int) -> None:
+        if isinstance(message, local.Chain):
+            self._outbox.append((KV, message))
+        elif isinstance(message, local.Chunk):
+            self._sender.chunk_read(message, now)
+        elif isinstance(message, local.Staged):
+            self._answer(core, self._receiver.staged(message))
+
+    def durable(self, core: Core) -> local.SnapshotInstalled | None:
+        """A write is durable. If it installed a snapshot, the kv-server must load that: returns the message.
+
+        The kv-server must get it after the entries that were committed before, and before all later ones. If it has no
+        state, it gets no entries yet, and the message at once.
+        """
+        reply = self._receiver.installed(core)
+        if reply is None:
+            return None
+        self._retention.installed(reply.index)
+        self._answer(core, reply)
+        installed = local.SnapshotInstalled(reply.index, reply.last_term)
+        if self._has_state:
+            return installed
+        self._begin_with(installed)
+        return None
+
+    def _answer(self, core: Core, reply: peer.SnapshotChunkReply | None) -> None:
+        if reply is not None and core.leader_id and core.role == "follower":
+            self._send(core.leader_id, reply)
+
+    def _purge(self, core: Core, pinned: int | None, now: int) -> None:
+        if core.passive:
+            return
+        wanted = self._retention.purge_to(pinned)
+        index = min(wanted, core.applied_index)
+        # The kv-server may report a snapshot before it reports that it has applied as much: purge the rest later.
+        self._may_purge = index < wanted
+        if index <= core.purged_index:
+            return
+        configuration = pack_configuration(core.configuration_at(index))
+        self._outbox.append((LOG, local.Purge(index, self._retention.stamp_at(index), configuration)))
+        core.purge(index, now)
+        self._retention.forgotten(index)
+
+    # ---------------------------------------------------------------- peers
+
+    def from_peer(self, core: Core, header: peer.Header, message: peer.Message, now: int) -> bool:
+        """Process a chunk, a reply to one, or a request for a snapshot. False: it was refused."""
+        if header.term != core.term or not self._kv_reported:
+            return False
+        if isinstance(message, peer.SnapshotChunkReply):
+            self._sender.replied(header, message, now)
+            return True
+        if isinstance(message, peer.AskSnapshot):
+            if core.role == "leader":
+                self._sender.asked(header.sender, message.index, now)
+                if self.newest_index < message.index:
+                    self._outbox.append((KV, local.WantSnapshot(message.index)))
+            return True
+        assert isinstance(message, peer.SnapshotChunk)
+        wanted = None if self._has_state else core.purged_index
+        todo = self._receiver.chunk(core, header.sender, message, now, wanted)
+        if isinstance(todo, local.StageChunk):
+            self._outbox.append((LOG, todo))
+        else:
+            self._answer(core, todo)
+        return todo is not None
+
+
+def _can_ask(core: Core) -> bool:
+    """Whether there is a leader, and room on the disk for its snapshot."""
+    return core.leader_id != 0 and not core.passive
+
+
+GRAINS = 64
+
+
+class Retention:
+    """How far the log may be purged.
+
+        purged ≤ older kept snapshot
+        purged ≤ newest snapshot − tail
+        purged ≤ a snapshot that is being sent (for a while)
+
+    - Nothing is purged before this node has two snapshots. If the only one proved to be damaged, the node
+      would need the whole log. An installed snapshot is the exception: it comes without the log before it.
+    - The tail spares a follower that lags a little a whole snapshot. It is `snapshot_tail_entries` long, or
+      about `snapshot_tail_bytes` if that is less. The sizes are known only for entries that were committed in
+      this boot, in steps of 1/64 of the tail. For older entries only the number counts.
+    - A snapshot that is being sent pins the log after it, which its receiver needs next. A peer that never
+      catches up must not fill this disk, so the pin ends after `snapshot_pin_ms` or `snapshot_pin_bytes`.
+      Then that peer needs a newer snapshot.
+    """
+
+    def __init__(self, config: Config) -> None:
+        self._config = config
+        self.newest: SnapshotDone | None = None
+        self.older: SnapshotDone | None = None
+        self._grain = max(config.snapshot_tail_bytes // GRAINS, 1)
+        self._bytes = 0
+        self._marks: deque[tuple[int, int]] = deque()
+        """(index, bytes of the log up to there), for the entries committed in this boot."""
+
+    def committed(self, entries: tuple[Entry, ...]) -> None:
+        """Add the sizes of `entries`, which were committed in this order."""
+        if not self._marks:
+            self._marks.append((entries[0].index - 1, 0))
+        self._bytes += sum(map(entry_bytes, entries))
+        if self._bytes - self._marks[-1][1] >= self._grain:
+            self._marks.append((entries[-1].index, self._bytes))
+
+    def done(self, snapshot: SnapshotDone) -> bool:
+        """Add a durable snapshot. False: it is stale, because a newer one exists."""
+        if self.newest is not None and snapshot.index <= self.newest.index:
+            return False
+        self.older, self.newest = self.newest, snapshot
+        return True
+
+    def unusable(self, index: int, term: int) -> None:
+        """That snapshot is damaged, or cannot be read."""
+        kept = [each for each in (self.newest, self.older) if each is not None and each[:2] != (index, term)]
+        self.newest, self.older = (*kept, None, None)[:2]
+
+    def installed(self, index: int) -> None:
+        """An installed snapshot has replaced the log up to `index`, and all earlier snapshots.
+
+        The kv-server will report the installed one.
+        """
+        self.newest = self.older = None
+        self.forgotten(index)
+
+    def forgotten(self, index: int) -> None:
+        """The log was purged up to `index`."""
+        while len(self._marks) > 1 and self._marks[1][0] <= index:
+            self._marks.popleft()
+
+    def purge_to(self, pinned: int | None) -> int:
+        """The index up to which the log is no longer needed; 0: all of it is needed.
+
+        `pinned`: the last index of the oldest snapshot that is being sent.
+        """
+        if self.newest is None or self.older is None:
+            return 0
+        upto = min(self.older.index, self._tail_begins(self.newest.index))
+        if pinned is not None and self._bytes - self._bytes_at(pinned) <= self._config.snapshot_pin_bytes:
+            upto = min(upto, pinned)
+        return max(upto, 0)
+
+    def stamp_at(self, index: int) -> int:
+        """A cluster time that the log had reached at `index`, to which it is purged; 0: unknown.
+
+        It may be too low, because later entries carry later stamps.
+        """
+        older = self.older
+        return older.stamp_ms if older is not None and older.index <= index else 0
+
+    def _tail_begins(self, index: int) -> int:
+        first = index - self._config.snapshot_tail_entries
+        at_end = self._bytes_at(index)
+        enough = [
+            at
+            for at, size in self._marks
+            if at_end - size >= self._config.snapshot_tail_bytes and at <= index
+        ]
+        return max(first, enough[-1]) if enough else first
+
+    def _bytes_at(self, index: int) -> int:
+        """Bytes of the log up to `index`, or up to the last mark before it."""
+        return max((size for at, size in self._marks if at <= index), default=0)

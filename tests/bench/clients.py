@@ -1,0 +1,134 @@
+"""Runs one load through one client library against running nodes.
+
+There is a load program for each language: `etcd/load`, `python/load.py` and `rust/`. All three do the same work:
+
+- The only argument is a JSON object: the fields of `Load`, and `store`, `endpoints`, `warm_up_s` and `seconds`.
+- Client c of n sends one request at a time, for the keys c, c + n, c + 2n and so on, modulo the number of keys.
+- The program prints `begin` after the warm-up and `end` after the measurement, and then a JSON object with its figures.
+- A request that spans `begin` or `end` counts with the share of its duration that lies between them. Otherwise a slow network,
+  with few round trips in a measurement, would give coarse rates. Latencies are those of the responses between `begin` and `end`.
+- A failed request, a missing key or a missing event fails the run.
+
+The load generator of `danube-raft bench` is not a client library. It runs only against danube-raft, as "server capacity".
+"""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import NamedTuple
+
+from tests.bench import programs
+from tests.bench.systems import ETCD, Figures, System
+
+GO, PYTHON, RUST, GENERATOR = "go", "python", "rust", "generator"
+SECONDS = 1.75
+WARM_UP_S = 0.75
+OVERTIME_S = 300.0
+"""A load program is killed if it takes this much longer than its measurement."""
+GENERATOR_PER_S = 40_000
+"""The generator is bounded by a number of requests: this many for each second that a client would run."""
+
+
+class Load(NamedTuple):
+    """The work of one run. `mode` is put or get (linearizable); with Go also watch (puts beside watchers) or next-write."""
+
+    mode: str
+    clients: int = 1
+    instances: int = 1
+    """With Go: the number of client objects, each with its own connections. Python and Rust use one."""
+    keys: int = 1_000
+    value_bytes: int = 256
+    watchers: int = 100
+
+
+def command(client: str, store: str, tree: Path) -> list[str | Path]:
+    """The command of a load program, which is built first if necessary. Raises CannotBuild."""
+    if client == GO:
+        return [programs.go_program("load")]
+    if client == RUST:
+        return [programs.rust_program(tree)]
+    if client == GENERATOR:
+        return [programs.python_of(tree), "-P", "-m", "danube_raft_cli", "bench"]
+    python = programs.python_with_etcd_client() if store == ETCD else programs.python_of(tree)
+    return [python, programs.HERE / "python" / "load.py"]
+
+
+def run(nodes: System, client: str, load: Load, seconds: float) -> Figures:
+    """Measure a load for `seconds`, after a warm-up."""
+    # Some clients prefer the first endpoint. It is always a follower, so the result does not depend on who won the election.
+    leader = nodes.leader()
+    endpoints = nodes.etcd_endpoints if client == GO else nodes.native_endpoints
+    ordered = ",".join(endpoints[leader + 1 :] + endpoints[: leader + 1])
+    start = command(client, nodes.name, nodes.tree)
+    if client == GENERATOR:
+        return _capacity(start, ordered, load, seconds)
+    if load.mode == "next-write":
+        seconds = WARM_UP_S
+    given = {"store": nodes.name, "endpoints": ordered, "warm_up_s": WARM_UP_S, "seconds": seconds}
+    with _running([*start, json.dumps(load._asdict() | given)], seconds + OVERTIME_S) as program:
+        _line(program)
+        began, used = time.monotonic(), nodes.cpu_s()
+        _line(program)
+        cores = (nodes.cpu_s() - used) / (time.monotonic() - began)
+        if load.mode == "next-write":
+            return _fail_over(nodes, leader, program)
+        figures = json.loads(_line(program))
+    assert figures["p50_ms"] >= nodes.delay_ms or load.mode == "get", "the nodes bypass the delaying proxy"
+    return figures | nodes.network | {"nodes_cpu_us_per_op": cores / figures["ops_per_s"] * 1e6}
+
+
+def fill(nodes: System, keys: int) -> None:
+    """Write this many keys, which a load program does before it reads."""
+    run(nodes, GO, Load("get", keys=keys), WARM_UP_S)
+
+
+def _fail_over(nodes: System, leader: int, program: subprocess.Popen[str]) -> Figures:
+    """Kill the leader when the program prints `idle`, and report that on the program's standard input."""
+    _line(program)
+    nodes.kill(leader)
+    print("killed", file=program.stdin, flush=True)
+    figures = json.loads(_line(program))
+    nodes.restart(leader)
+    return figures
+
+
+def _capacity(start: list[str | Path], endpoints: str, load: Load, seconds: float) -> Figures:
+    options = {
+        "clients": load.clients,
+        "connections": load.instances,
+        "total": max(load.clients, round(GENERATOR_PER_S * seconds)),
+        "keys": load.keys,
+        "value-size": load.value_bytes,
+        "endpoints": endpoints,
+        "timeout": "60s",
+        "output": "json",
+    }
+    arguments = [load.mode, "--keep", *(f"--{name}={value}" for name, value in options.items())]
+    done = subprocess.run([*start, *arguments], stdout=subprocess.PIPE, timeout=OVERTIME_S, check=True)
+    figures = json.loads(done.stdout)
+    return {name: figures[name] for name in ("ops_per_s", "p50_ms", "p99_ms", "nodes_cpu_us_per_op")}
+
+
+@contextmanager
+def _running(arguments: list[str | Path], limit_s: float) -> Iterator[subprocess.Popen[str]]:
+    with subprocess.Popen(arguments, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as program:
+        limit = threading.Timer(limit_s, program.kill)
+        limit.start()
+        try:
+            yield program
+        finally:
+            limit.cancel()
+            program.kill()
+
+
+def _line(program: subprocess.Popen[str]) -> str:
+    line = program.stdout.readline()
+    if not line:
+        raise subprocess.CalledProcessError(program.wait(), program.args)
+    return line

@@ -1,0 +1,112 @@
+"""`scripts/bench --compare`: the same work on danube-raft and on etcd, through clients that a user could choose between.
+
+Each round starts one cluster of each store for each network, and runs all cases of that network on them. The stores alternate
+within each case, so both meet the machine in nearly the same state. The store that goes first changes with each round.
+"""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+import tempfile
+from collections.abc import Collection, Sequence
+from contextlib import ExitStack
+from pathlib import Path
+from typing import NamedTuple
+
+from tests.bench import clients
+from tests.bench.clients import GENERATOR, GO, PYTHON, RUST, Load
+from tests.bench.record import Record, Run
+from tests.bench.systems import DANUBE, System
+
+
+class Case(NamedTuple):
+    """A load, and the figure that its row compares."""
+
+    title: str
+    load: Load
+    figure: str = "ops_per_s"
+
+
+CASES = {
+    "next-write": Case(
+        "seconds to the next write after the leader is killed", Load("next-write"), "next_write_s"
+    ),
+    "put-1": Case("puts/s, 1 client", Load("put")),
+    "put-30": Case("puts/s, 30 clients", Load("put", 30)),
+    "put-300": Case("puts/s, 300 clients", Load("put", 300)),
+    "put-1000": Case("puts/s, 1,000 clients", Load("put", 1_000)),
+    "put-spread": Case("puts/s, 1,000 clients on 90 connections", Load("put", 1_000, instances=30)),
+    "get-1": Case("gets/s, 1 client", Load("get")),
+    "get-linearizable": Case("gets/s, 300 clients", Load("get", 300)),
+    "get-1000": Case("gets/s, 1,000 clients", Load("get", 1_000)),
+    "watch": Case("events/s, 100 watchers, 30 writers", Load("watch", 30, instances=10), "events_per_s"),
+    "capacity": Case("puts/s, 1,000 requests in flight", Load("put", 1_000, instances=10)),
+    "put-large": Case("puts/s of 64 KiB, 30 clients", Load("put", 30, value_bytes=64 << 10)),
+}
+"""In the order in which they run. The failover is first because a node with little data restarts quickly. Large values are last
+because they leave work in the background."""
+
+_NATIVE = ("put-1", "put-1000", "get-1", "get-1000")
+_DELAYED = {
+    GO: ("put-1", "put-300", "get-linearizable"),
+    PYTHON: ("put-1", "put-1000"),
+    RUST: ("put-1", "put-1000"),
+}
+PLAN: dict[int, dict[str, Collection[str]]] = {
+    0: {
+        GO: CASES.keys() - {"get-1000", "capacity"},
+        PYTHON: _NATIVE,
+        RUST: _NATIVE,
+        GENERATOR: ("capacity",),
+    },
+    2: _DELAYED,
+    60: _DELAYED,
+}
+"""The cases, by the round trip between the nodes in ms, and by client."""
+
+
+class Step(NamedTuple):
+    """One case with one client on one network: a row of a table."""
+
+    delay_ms: int
+    client: str
+    case: str
+
+
+def steps(cases: Collection[str], chosen_clients: Collection[str], delays_ms: Collection[int]) -> list[Step]:
+    """The selected part of the plan, in the order in which it runs."""
+    return [
+        Step(delay_ms, client, case)
+        for delay_ms, planned in PLAN.items()
+        for case in CASES
+        for client in planned
+        if case in planned[client] and case in cases and client in chosen_clients and delay_ms in delays_ms
+    ]
+
+
+def compare(
+    record: Record, plan: Sequence[Step], rounds: int, systems: Sequence[type[System]], tree: Path
+) -> None:
+    """Run the plan. A run whose load program fails is recorded without figures, and the comparison continues."""
+    for number in range(1, rounds + 1):
+        for delay_ms in dict.fromkeys(step.delay_ms for step in plan):
+            with tempfile.TemporaryDirectory() as directory, ExitStack() as stack:
+                clusters = [
+                    stack.enter_context(system(Path(directory, system.name), delay_ms, tree))
+                    for system in (systems if number % 2 else reversed(systems))
+                ]
+                for step in plan:
+                    for nodes in clusters:
+                        if step.delay_ms == delay_ms and (step.client != GENERATOR or nodes.name == DANUBE):
+                            _measure(record, step, nodes, number)
+
+
+def _measure(record: Record, step: Step, nodes: System, number: int) -> None:
+    try:
+        figures = clients.run(nodes, step.client, CASES[step.case].load, record.conditions["seconds"])
+    except subprocess.SubprocessError as error:
+        print(f"error: {error}", file=sys.stderr)
+        figures = {}
+    run = Run(step.case, nodes.name, figures, step.delay_ms, step.client, number)
+    record.add(run, f"round {number}, {step.delay_ms} ms, {step.client}")

@@ -1,0 +1,52 @@
+"""Three nodes of danube-raft, as one side of a comparison."""
+
+from __future__ import annotations
+
+import signal
+
+import psutil
+from real_cluster import RealCluster
+from real_node import until
+
+from tests.bench.programs import python_of
+from tests.bench.systems import DANUBE, System
+
+
+class Danube(System):
+    """Nodes with the default settings, except that the etcd port is enabled and only warnings are logged."""
+
+    name = DANUBE
+    cluster: RealCluster
+
+    def _start(self) -> None:
+        self.cluster = cluster = RealCluster(self.directory, etcd=True, log_level="warning")
+        self._stack.callback(cluster.close)
+        advertised = self._advertised([node.raft_endpoint for node in cluster.nodes])
+        for node, address in zip(cluster.nodes, advertised, strict=True):
+            node.advertised = address
+            node.python = python_of(self.tree)
+            # Otherwise Python imports the product from the working directory, which may be another checkout.
+            node.environment["PYTHONSAFEPATH"] = "1"
+        cluster.seed()
+        cluster.start()
+        self.native_endpoints = cluster.endpoints
+        self.etcd_endpoints = [node.environment["DANUBE_RAFT_ETCD_LISTEN"] for node in cluster.nodes]
+        with cluster.store() as store:
+            until(lambda: store.status()["feature_level"] > 1, "the new cluster to raise its feature level")
+
+    def _processes(self) -> list[psutil.Process]:
+        return [process for node in self.cluster.nodes for process in node.family()]
+
+    def leader(self) -> int:
+        """See System."""
+        return self.cluster.await_leader().number
+
+    def kill(self, node: int) -> None:
+        """See System."""
+        self.cluster.nodes[node].signal(signal.SIGKILL)
+
+    def restart(self, node: int) -> None:
+        """See System."""
+        self.cluster.nodes[node].kill_all()
+        self.cluster.restart(self.cluster.nodes[node])
+        self.cluster.await_whole()

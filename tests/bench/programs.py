@@ -1,0 +1,86 @@
+"""Builds and installs the programs of a comparison, outside the checkout and outside the project's dependencies.
+
+Go builds etcd, its load program and the delaying proxy (`etcd/`). Cargo builds the Rust load program (`rust/`). The Python client
+of etcd gets its own environment (`python/`). Every step is skipped or quick if its sources have not changed.
+"""
+
+from __future__ import annotations
+
+import functools
+import hashlib
+import os
+import re
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+HERE = Path(__file__).parent
+ROOT = HERE.parents[1]
+CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "danube-raft"
+
+
+class CannotBuild(Exception):
+    """A program cannot be built or installed; the message says what to do."""
+
+
+def _run(*command: str | Path, cwd: Path = HERE) -> None:
+    if shutil.which(command[0]) is None:
+        raise CannotBuild(f"{command[0]} is missing: install it, or select other clients with --clients")
+    if subprocess.run(command, cwd=cwd, stdout=sys.stderr, check=False).returncode:
+        raise CannotBuild(f"{' '.join(map(str, command))} failed, for the reason above")
+
+
+@functools.cache
+def go_program(name: str) -> Path:
+    """The program `server` (etcd), `load` or `delay`. Raises CannotBuild."""
+    program = CACHE / "go-bench" / name
+    _run("go", "build", "-buildvcs=false", "-o", program, f"./{name}", cwd=HERE / "etcd")
+    return program
+
+
+@functools.cache
+def rust_program(tree: Path) -> Path:
+    """The Rust load program, with the client of the checkout `tree`. Raises CannotBuild."""
+    # A manifest cannot take the path of a dependency as an argument, so each checkout gets a copy of the crate.
+    target = CACHE / "rust-bench"
+    crate = target / "crates" / hashlib.sha256(bytes(tree)).hexdigest()[:12]
+    shutil.copytree(HERE / "rust", crate, dirs_exist_ok=True, ignore=shutil.ignore_patterns("target"))
+    manifest = crate / "Cargo.toml"
+    manifest.write_text(manifest.read_text().replace("../../..", str(tree)))
+    _run("cargo", "build", "--release", "--quiet", "--target-dir", target, cwd=crate)
+    return Path(shutil.copy(target / "release" / "bench-load", crate))
+
+
+@functools.cache
+def python_with_etcd_client() -> Path:
+    """This interpreter, in an environment with the Python client of etcd. Raises CannotBuild."""
+    environment, requirements = CACHE / "python-bench", HERE / "python" / "requirements.txt"
+    stamp, wanted = environment / ".installed", f"{sys.version}\n{requirements.read_text()}"
+    if not stamp.exists() or stamp.read_text() != wanted:
+        _run(sys.executable, "-m", "venv", "--clear", environment)
+        _run(
+            environment / "bin" / "pip",
+            "install",
+            "--quiet",
+            "--disable-pip-version-check",
+            "-r",
+            requirements,
+        )
+        stamp.write_text(wanted)
+    return environment / "bin" / "python"
+
+
+def python_of(tree: Path) -> Path:
+    """The interpreter that has the product of the checkout `tree` installed."""
+    return Path(sys.executable) if tree == ROOT else tree / ".venv" / "bin" / "python"
+
+
+def versions() -> dict[str, str]:
+    """The pinned versions of etcd and its clients."""
+    pins = {
+        "etcd": ("etcd/go.mod", r"etcd/server/v3 v(\S+)"),
+        "aetcd": ("python/requirements.txt", r"aetcd==(\S+)"),
+        "etcd-client": ("rust/Cargo.lock", r'name = "etcd-client"\nversion = "(\S+)"'),
+    }
+    return {name: re.findall(pin, (HERE / file).read_text())[0] for name, (file, pin) in pins.items()}

@@ -1,0 +1,105 @@
+"""What danube-raft and etcd have in common for a comparison: three nodes on this machine, and the network between them."""
+
+from __future__ import annotations
+
+import abc
+import json
+import subprocess
+from collections.abc import Sequence
+from contextlib import ExitStack
+from pathlib import Path
+from typing import ClassVar, NamedTuple, Self
+
+import psutil
+
+from tests.bench.programs import ROOT, go_program
+
+Figures = dict[str, float]
+"""What a run measured. Each name ends with its unit."""
+
+DANUBE, ETCD = "danube-raft", "etcd"
+
+
+class Scale(NamedTuple):
+    """How much of the whole is done."""
+
+    share: float
+
+    def of(self, count: int) -> int:
+        """That share of it."""
+        return max(1, round(count * self.share))
+
+
+class System(abc.ABC):
+    """Three running nodes, from `__enter__` to `__exit__`. Nodes are identified by their number, from 0.
+
+    `delay_ms` is the round trip that a proxy adds between the nodes. `tree` is the checkout whose product is measured.
+    """
+
+    name: ClassVar[str]
+
+    def __init__(self, directory: Path, delay_ms: int = 0, tree: Path = ROOT) -> None:
+        self.directory = directory
+        self.delay_ms = delay_ms
+        self.tree = tree
+        self.network: Figures = {}
+        """The measured round trip, if there is a proxy."""
+        self.etcd_endpoints: list[str] = []
+        self.native_endpoints: list[str] = []
+        """The endpoints for the store's own Python and Rust clients."""
+        self._stack = ExitStack()
+
+    def __enter__(self) -> Self:
+        self.directory.mkdir(exist_ok=True)
+        try:
+            self._start()
+        except BaseException:
+            self._stack.close()
+            raise
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._stack.close()
+
+    def _advertised(self, listening: Sequence[str]) -> list[str]:
+        """The addresses at which peers reach these listeners. Starts the proxy if there is a delay."""
+        if not self.delay_ms:
+            return list(listening)
+        command = [go_program("delay"), f"{self.delay_ms}ms", *listening]
+        proxy = self._stack.enter_context(
+            subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+        )
+        self._stack.callback(proxy.kill)
+        report = json.loads(proxy.stdout.readline())
+        self.network = {"round_trip_ms": report["round_trip_ms"]}
+        return report["addresses"]
+
+    def cpu_s(self) -> float:
+        """The CPU time of all nodes so far, including child processes that write or wrote snapshots."""
+        total = 0.0
+        for process in self._processes():
+            try:
+                total += sum(process.cpu_times()[:4])
+            except psutil.NoSuchProcess:
+                continue  # Its parent accounts for it.
+        return total
+
+    @abc.abstractmethod
+    def _start(self) -> None:
+        """Start the nodes, register their cleanup in `_stack`, and wait for a leader."""
+
+    @abc.abstractmethod
+    def _processes(self) -> list[psutil.Process]:
+        """The processes of all nodes."""
+
+    @abc.abstractmethod
+    def leader(self) -> int:
+        """Wait until the nodes agree on a leader, and return it."""
+
+    @abc.abstractmethod
+    def kill(self, node: int) -> None:
+        """Send SIGKILL to all processes of a node, without waiting."""
+
+    @abc.abstractmethod
+    def restart(self, node: int) -> None:
+        """Start a killed node, and wait until it follows the leader."""

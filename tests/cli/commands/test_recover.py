@@ -1,0 +1,318 @@
+"""`node recover`: a new cluster with the best state that is left, and nothing lost by a mistake or a crash."""
+
+import os
+import re
+import shutil
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+from data_dirs import CLUSTER, ENTRIES, NODE, history, made
+from disk_calls import Calls
+from saved_snapshots import CHAIN, old_machine, saved
+from snapshot_store import spoil
+
+from danube_raft.errors import Corrupt
+from danube_raft.kv.machine import Machine
+from danube_raft.kv.relocation import STEP
+from danube_raft.kv.snapshot import encode
+from danube_raft.offline.recover import begin_cluster, read_data_dir
+from danube_raft.offline.saved_snapshot import load, members
+from danube_raft.offline.verify import check, exit_code
+from danube_raft.storage import inspection
+from danube_raft.storage.data_dir import DataDir, SavedIdentity
+from danube_raft.storage.inspection import InspectedLog
+from danube_raft.storage.recovered_dir import RecoveredDir
+from danube_raft.storage.recovery import Point
+from danube_raft.storage.snapshot_store import SnapshotDir
+from danube_raft.wire.entry import VOTER, Member, unpack_configuration
+from danube_raft.wire.peer import NodeInfo
+
+RAFT, CLIENT = "10.9.9.9:7650", "10.9.9.9:7750"
+OLD = SavedIdentity(NODE, CLUSTER)
+ADDRESSES = ("--raft-advertise", RAFT, "--client-advertise", CLIENT)
+
+
+@pytest.fixture
+def backup(tmp_path):
+    return saved(tmp_path)
+
+
+def state(entries=ENTRIES):
+    """The state after the first `entries` of `history`."""
+    machine = Machine()
+    for entry in history(entries):
+        machine.apply(entry)
+    return machine
+
+
+def recovered(run, path):
+    """Recover `path`; what the command prints, and the new state."""
+    done = run("node", "recover", "--data-dir", str(path), "--yes", str(NODE), *ADDRESSES)
+    assert (done.code, done.err) == (0, "")
+    return done.out, sound(path)
+
+
+def sound(path):
+    """The state with which a node would start on `path`, which has to be whole."""
+    findings = check(path)
+    assert exit_code(findings) == 0, findings
+    (file,) = (path / "snapshots").iterdir()
+    return load(file)[1]
+
+
+def identity(path):
+    data_dir = DataDir(path)
+    data_dir.acquire()
+    found = data_dir.identity()
+    data_dir.release()
+    return found
+
+
+def assert_state(machine, expected):
+    """The same keys, moved forward."""
+    assert machine.history.records == expected.history.records
+    assert machine.revision == machine.history.compaction_revision == expected.revision + STEP
+    assert machine.applied_index == expected.applied_index
+
+
+@pytest.mark.parametrize("killed", [False, True], ids=["stopped", "killed"])
+@pytest.mark.parametrize(
+    "kept", [{"snapshots": (), "purged": 0}, {"snapshots": (20, 30), "purged": 20}], ids=["log", "both"]
+)
+def test_a_data_directory_gives_all_that_it_holds(run, tmp_path, kept, killed):
+    """With the last entry too: whether it was committed is unknown."""
+    path = made(tmp_path / "data", killed=killed, **kept)
+    out, machine = recovered(run, path)
+    assert_state(machine, state())
+    assert out.startswith("last entry: 40 of term 3\ntime of that entry: 1970-01-01 00:00:00 UTC\n")
+    assert f"revision: {state().revision}\nkeys: 5\n" in out
+    assert "left out" not in out
+    new = identity(path)
+    assert new.node_id != NODE
+    assert new.cluster_id != CLUSTER
+    assert members(machine).members == (Member(new.node_id, VOTER, RAFT, CLIENT, new.key),)
+    assert read_data_dir(path / "set-aside", OLD).machine.revision == state().revision
+
+
+def test_the_log_begins_behind_the_snapshot(run, tmp_path):
+    path = made(tmp_path / "data")
+    _, machine = recovered(run, path)
+    with closing(InspectedLog(path / "log")) as log:
+        found = log.open()
+    assert found.purged == found.last == found.snapshot
+    assert (found.last.index, found.last.term) == (40, 3)
+    assert (found.hard_state.term, found.hard_state.vote) == (3, 0)
+    assert found.last_stamp_ms == machine.cluster_ms
+    index, payload = found.configurations[-1]
+    assert (index, unpack_configuration(payload)) == (40, members(machine))
+
+
+def test_a_damaged_snapshot_is_left_out(run, tmp_path):
+    """The log continues the older one."""
+    path = made(tmp_path / "data")
+    spoil(next((path / "snapshots").glob("*30.snap")), 150)
+    out, machine = recovered(run, path)
+    assert_state(machine, state())
+    assert re.search(r"left out: snapshot .*30\.snap", out)
+
+
+def test_a_log_of_another_history_is_left_out(run, tmp_path):
+    """What the snapshot holds was committed, so the log has entries that were not."""
+    path = made(tmp_path / "data", snapshots=())
+    store = SnapshotDir(path / "snapshots", CLUSTER)
+    writer = store.writer(30, 3, CHAIN)
+    for chunk in encode(state(30)):
+        writer.write(chunk)
+    writer.commit()
+    out, machine = recovered(run, path)
+    assert_state(machine, state(30))
+    assert "left out: log entry 31 does not continue entry 30 (chain broken)" in out
+
+
+def test_a_damaged_entry_between_snapshot_and_end_ends_the_log(run, tmp_path, monkeypatch):
+    path = made(tmp_path / "data")
+    monkeypatch.setattr(inspection._DamagedDatabase, "scan", damaging(inspection._DamagedDatabase.scan, 35))
+    out, machine = recovered(run, path)
+    assert_state(machine, state(34))
+    assert "last entry: 34 of term 3\n" in out
+    assert "left out: log entry 35 does not match its checksum; so the log is used up to entry 34\n" in out
+    assert "left out: entries up to 40: this node had stored them, and has lost them" in out
+
+
+def damaging(real, damaged):
+    """`scan`, for a log with a flipped bit in one entry."""
+
+    def scan(database, first):
+        for key, data in real(database, first):
+            wrong = int.from_bytes(key) == damaged
+            yield key, data[:-1] + bytes([data[-1] ^ 1]) if wrong else data
+
+    return scan
+
+
+def test_a_damaged_log_file_is_used_up_to_the_damage(run, tmp_path):
+    """All entries are in one record of RocksDB's write-ahead log here, so none is left: but the snapshot is."""
+    path = made(tmp_path / "data", killed=True)
+    (file,) = (path / "log").glob("*.log")
+    spoil(file, file.stat().st_size // 2)
+    out, machine = recovered(run, path)
+    assert_state(machine, state(30))
+    assert "left out: entries up to 40: this node had stored them" in out
+
+
+def test_nothing_is_begun_with_nothing(run, tmp_path):
+    path = made(tmp_path / "data")
+    for file in (path / "snapshots").iterdir():
+        spoil(file, 150)
+    before = sorted(path.rglob("*"))
+    done = run("node", "recover", "--data-dir", str(path), "--yes", str(NODE))
+    assert done.code == 11
+    assert "holds no state to begin with; snapshot " in done.err
+    assert "log entry 1 is missing: the next one is entry 21" in done.err
+    assert sorted(path.rglob("*")) == before
+
+
+@pytest.mark.parametrize("typed", ["", "8", str(CLUSTER)])
+def test_without_the_right_node_id_nothing_changes(run, tmp_path, typed):
+    path = made(tmp_path / "data")
+    before = sorted(path.rglob("*"))
+    done = run("node", "recover", "--data-dir", str(path), "--yes", typed)
+    assert done.code == 2
+    assert "last entry: 40 of term 3" in done.out, "an operator can compare nodes"
+    assert "nothing was changed" in done.err
+    assert sorted(path.rglob("*")) == before
+    assert identity(path).node_id == NODE
+
+
+# ---------------------------------------------------------------- from a backup
+
+
+def test_a_backup_gives_a_node_of_its_own(run, backup, tmp_path):
+    path, old = tmp_path / "deep" / "data", old_machine()
+    done = run("node", "recover", "--from", str(backup), "--data-dir", str(path), *ADDRESSES)
+    assert (done.code, done.err) == (0, "")
+    assert "set-aside" not in done.out
+    machine = sound(path)
+    assert machine.revision == old.revision + STEP
+    new = identity(path)
+    assert members(machine).members == (Member(new.node_id, VOTER, RAFT, CLIENT, new.key),)
+    with closing(InspectedLog(path / "log")) as log:
+        assert log.open().last == Point(old.applied_index, 2, CHAIN)
+    again = run("node", "recover", "--from", str(backup), "--data-dir", str(path), *ADDRESSES)
+    assert again.code == 2
+    assert "is not empty" in again.err
+
+
+def test_a_backup_replaces_nothing(run, backup, tmp_path):
+    other = tmp_path / "other"
+    other.mkdir()
+    (other / "letter").write_text("dear")
+    for path in (made(tmp_path / "node"), other):
+        before = sorted(path.rglob("*"))
+        assert run("node", "recover", "--from", str(backup), "--data-dir", str(path)).code == 2
+        assert sorted(path.rglob("*")) == before
+    assert run("node", "recover", "--data-dir", str(other)).code == 2, "no node was there"
+    assert [file.name for file in other.iterdir()] == ["letter"]
+
+
+def test_an_empty_volume_is_empty(run, backup, tmp_path):
+    path = tmp_path / "volume"
+    (path / "lost+found").mkdir(parents=True)
+    assert run("node", "recover", "--from", str(backup), "--data-dir", str(path)).code == 0
+    sound(path)
+    assert (path / "lost+found").is_dir()
+
+
+def test_a_damaged_backup_touches_nothing(run, backup, tmp_path):
+    spoil(backup, backup.stat().st_size // 2)
+    assert run("node", "recover", "--from", str(backup), "--data-dir", str(tmp_path / "data")).code == 11
+    assert not (tmp_path / "data").exists()
+
+
+def test_a_directory_in_use_is_left_alone(run, tmp_path):
+    path = made(tmp_path / "data")
+    data_dir = DataDir(path)
+    data_dir.acquire()
+    try:
+        assert run("node", "recover", "--data-dir", str(path), "--yes", str(NODE)).code == 10
+    finally:
+        data_dir.release()
+
+
+# ---------------------------------------------------------------- seeds
+
+
+@pytest.mark.parametrize(("initialised", "leader", "code"), [(True, 3, 2), (True, 0, 0), (False, 3, 0)])
+def test_a_cluster_with_a_leader_is_joined_instead(run, tmp_path, monkeypatch, initialised, leader, code):
+    info = NodeInfo(3, CLUSTER, "h:1", "h:2", (), initialised, leader, 1)
+    monkeypatch.setattr(
+        "danube_raft.node.transport.peer_probe.ask_seeds",
+        lambda config, _cluster, _wait_ms: dict.fromkeys(config.seed_nodes, info),
+    )
+    path = made(tmp_path / "data")
+    done = run("node", "recover", "--data-dir", str(path), "--yes", str(NODE), "--seed-nodes", "h:1")
+    assert done.code == code
+    assert ("it logs the command that adds it" in done.err) == bool(code)
+    assert (identity(path).node_id == NODE) == bool(code)
+
+
+# ---------------------------------------------------------------- interrupted
+
+
+class Interrupted(Exception):
+    """As far as the disk can tell, the process has ended here."""
+
+
+def begin(path):
+    """`node recover` without its questions."""
+    directory = RecoveredDir(path)
+    directory.hold(empty=False)
+    try:
+        begin_cluster(directory, read_data_dir(path, OLD), RAFT, CLIENT, lambda _: 100)
+    finally:
+        directory.release()
+
+
+def test_an_interrupted_recovery_loses_nothing_and_can_be_repeated(run, tmp_path, monkeypatch):
+    """At a sample of its system calls, and before each one that moves a file."""
+    monkeypatch.setattr(os, "fsync", os.fstat)  # Nothing loses power here, and syncs took most of the time.
+    original = made(tmp_path / "data")
+
+    def copy(name):
+        return Path(shutil.copytree(original, tmp_path / name))
+
+    with pytest.MonkeyPatch.context() as patch:
+        calls = Calls(patch)
+        begin(copy("whole"))
+    moving = len(calls.made) - 1 - calls.made[::-1].index("unlink")
+    refused = 0
+    moves = [at for at, name in enumerate(calls.made) if at >= moving and name in ("unlink", "replace")]
+    for number in (*range(0, moving, 30), *moves):
+        path = copy(str(number))
+        with pytest.MonkeyPatch.context() as patch:
+            Calls(patch, number, Interrupted(), for_good=True)
+            with pytest.raises(Interrupted):
+                begin(path)
+        if (path / "recovered").exists() or (path / "recovered.tmp").exists():
+            with pytest.raises(Corrupt, match="run it again"):
+                DataDir(path).acquire()
+            refused += 1
+        if identity_of_a_start(path) != 101:
+            assert "now holds node" in recovered(run, path)[0]
+        assert_state(sound(path), state())
+        assert read_data_dir(path / "set-aside", OLD).machine.revision == state().revision
+    assert refused > 10
+
+
+def identity_of_a_start(path):
+    """The id of the node that would start on `path`; 0 if none would."""
+    try:
+        return identity(path).node_id
+    except Corrupt:
+        return 0
+
+
+def test_files_that_remain_owned_by_root_are_reported(run, backup, tmp_path):
+    done = run("node", "recover", "--from", str(backup), "--data-dir", str(tmp_path / "data"))
+    assert (f"`chown -R USER {tmp_path / 'data'}`" in done.out) == (os.geteuid() == 0)

@@ -1,0 +1,137 @@
+"""What `node recover` and `snapshot status` report about a state: its time, and the credentials that become valid again."""
+
+import os
+import time
+from pathlib import Path
+
+import data_dirs
+import pytest
+from etcd_files import Edited, real, written
+from kv_driver import Driver
+from saved_snapshots import saved
+
+from danube_raft.kv.record import CREATED_AT_MS
+from danube_raft.offline.saved_snapshot import load
+from danube_raft.wire.entry import KIND_NOOP, NO_ORIGIN, Entry
+from danube_raft.wire.passwords import hash_password
+
+RELEASES = Path(__file__).parents[2] / "data"
+CREATED, UPDATED = "2023-11-14T22:13:21Z", "2023-11-14T22:14:21Z"
+
+
+@pytest.fixture
+def recover(run, tmp_path):
+    def call(file):
+        done = run("node", "recover", "--data-dir", str(tmp_path / "data"), "--from", str(file))
+        assert done.code == 0, done.err
+        return done.out.splitlines()
+
+    return call
+
+
+def updated(level=3):
+    """A state whose keys were created at CREATED, and whose last entry is an update at UPDATED."""
+    driver = Driver(level)
+    driver.do("put", "/a", b"1")
+    driver.do("put", b"/\xff" if level > 1 else "/b", b"1")
+    driver.do("allocate_id", "ids", 1)
+    driver.tick(60_000)
+    driver.do("put", "/a", b"2")
+    return driver.machine
+
+
+def after_election():
+    machine = updated()
+    machine.apply(Entry(machine.applied_index + 1, 2, KIND_NOOP, machine.cluster_ms, 0, NO_ORIGIN, b""))
+    return machine
+
+
+EXACT = {"time": UPDATED}, "2023-11-14 22:14:21 UTC"
+BOUNDED = {"time": None, "not_before": CREATED}, "unknown, but not before 2023-11-14 22:13:21 UTC"
+UNKNOWN = {"time": None}, "unknown"
+FILES = {
+    "level 3": (lambda directory: saved(directory, updated()), *EXACT),
+    "level 2": (lambda directory: saved(directory, updated(2)), *BOUNDED),
+    "level 1": (lambda directory: saved(directory, updated(1)), *BOUNDED),
+    "after an election": (lambda directory: saved(directory, after_election()), *BOUNDED),
+    "etcd port": (lambda directory: written(directory, updated()), *BOUNDED),
+    "etcd port, level 1": (lambda directory: written(directory, updated(1)), *BOUNDED),
+    "etcd port, then etcd": (lambda directory: Edited(written(directory, updated())).save(), *UNKNOWN),
+    "etcd": (real, *UNKNOWN),
+}
+
+
+@pytest.mark.parametrize(("create", "fields", "text"), FILES.values(), ids=FILES)
+def test_the_time_comes_from_the_content_and_never_from_the_mtime(
+    run, recover, tmp_path, create, fields, text
+):
+    file = create(tmp_path)
+    os.utime(file, (2_000_000_000, 2_000_000_000))
+    status = run("snapshot", "status", str(file), "-o", "json").json
+    assert {name: status[name] for name in ("time", "not_before") if name in status} == fields
+    assert f"time: {fields['time'] or 'unknown'}" in run("snapshot", "status", str(file)).out.splitlines()
+    assert f"time of that entry: {text}" in recover(file)
+
+
+@pytest.mark.parametrize("release", ["0.1.0", "0.2.0"])
+def test_snapshots_of_earlier_releases_have_a_lower_bound(run, release):
+    file = max((RELEASES / release / "node" / "snapshots").iterdir())
+    newest_ms = max(record[CREATED_AT_MS] for record in load(file)[1].history.records.values())
+    status = run("snapshot", "status", str(file), "-o", "json").json
+    assert status["time"] is None
+    assert status["not_before"] == time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(newest_ms // 1000))
+
+
+def test_a_log_that_ends_with_an_election_is_not_dated_1970(run, tmp_path, monkeypatch):
+    *entries, write, last = data_dirs.history()
+    noop = last._replace(kind=KIND_NOOP, wall_ms=0, origin=NO_ORIGIN, payload=b"")
+    log = [*entries, write._replace(wall_ms=1_700_000_001_000), noop]
+    monkeypatch.setattr(data_dirs, "history", lambda *_, **__: log)
+    path = data_dirs.made(tmp_path / "data")
+    done = run("node", "recover", "--data-dir", str(path), "--yes", str(data_dirs.NODE))
+    assert f"time of that entry: {BOUNDED[1]}\n" in done.out
+
+
+@pytest.mark.parametrize("write", [saved, written])
+def test_recover_lists_users_credentials_and_roles_but_no_secret(recover, tmp_path, write):
+    driver, password_hash = Driver(), hash_password(b"secret")
+    driver.do("user_set", "broker", ("/topics",), ("/cluster*",), False)
+    driver.do("user_key_add", "broker", "host7", "a" * 40)
+    driver.do("user_key_add", "broker", "host1", "b" * 40)
+    driver.do("user_set", "operator", (), (), True)
+    driver.do("user_create", "root", password_hash, bytes(32))
+    driver.do("user_grant_role", "root", "root")
+    driver.do("role_add", "empty")
+    driver.do("role_add", "patroni")
+    driver.do("role_grant", "patroni", b"/service/", b"/service0", "readwrite")
+    driver.do("role_grant", "patroni", b"/\xff", b"", "read")
+    driver.do("role_grant", "patroni", b"/z", b"\0", "write")
+    driver.do("auth_enable")
+    lines = recover(write(tmp_path, driver.machine))
+    start = lines.index("users: 3")
+    assert lines[start + 1 : start + 8] == [
+        "  broker: access keys host1, host7; read /topics; write /cluster*",
+        "  operator: no access key; admin",
+        "  root: no access key; password; roles root",
+        "roles: 2",
+        "  empty: no permissions",
+        r"  patroni: readwrite from '/service/' to '/service0'; write from '/z'; read '/\xff'",
+        "auth enabled: yes",
+    ]
+    assert "even if they were removed or replaced later" in lines[start + 8]
+    assert password_hash.decode() not in "".join(lines)
+
+
+def test_recover_lists_the_users_of_etcd(recover, tmp_path):
+    assert {"users: 3", "roles: 1", "auth enabled: yes"} <= set(recover(real(tmp_path)))
+
+
+def test_a_state_without_users_gets_no_warning(recover, tmp_path):
+    lines = recover(saved(tmp_path, updated()))
+    assert {"users: 0", "auth enabled: no"} <= set(lines)
+    assert not any(line.startswith("warning") for line in lines)
+
+
+def test_a_missing_backup_is_a_usage_error(run, tmp_path):
+    done = run("node", "recover", "--data-dir", str(tmp_path / "data"), "--from", str(tmp_path / "none"))
+    assert (done.code, "does not exist" in done.err, (tmp_path / "data").exists()) == (2, True, False)

@@ -1,0 +1,104 @@
+"""Pipes, devices, links and `-` in place of a file: they are written and read, and never replaced."""
+
+import os
+import stat
+import sys
+from pathlib import Path
+
+import pytest
+from saved_snapshots import saved
+
+from danube_raft.errors import DiskFailed
+from danube_raft.storage.snapshot_file import glance
+from danube_raft_cli.commands import snapshot_download, stream
+
+
+def write(file, data):
+    """Write as a command does; returns the path that it was given."""
+    place: Path
+    with stream.written(file) as place:
+        place.write_bytes(data)
+    return place
+
+
+def test_a_link_stays_a_link_and_the_file_behind_it_is_written(tmp_path):
+    for name, target in (("new", "later"), ("old", "there")):
+        (tmp_path / name).symlink_to(target)
+    (tmp_path / "there").write_bytes(b"old")
+    for name, target in (("new", "later"), ("old", "there")):
+        assert write(tmp_path / name, b"snapshot") == tmp_path / target
+        assert (tmp_path / name).is_symlink()
+        assert (tmp_path / target).read_bytes() == b"snapshot"
+
+
+def test_a_named_pipe_gets_all_of_it_and_stays_a_pipe(tmp_path, threads):
+    pipe, data = tmp_path / "pipe", bytes(range(256)) * 1_000
+    os.mkfifo(pipe)
+    got = threads.submit(pipe.read_bytes)
+    place = write(pipe, data)
+    assert got.result(10) == data
+    assert stat.S_ISFIFO(pipe.stat().st_mode)
+    assert not place.exists()
+
+
+def test_a_pipe_gets_nothing_of_a_snapshot_that_fails_but_its_end(tmp_path, threads):
+    pipe = tmp_path / "pipe"
+    os.mkfifo(pipe)
+    got = threads.submit(pipe.read_bytes)
+    with pytest.raises(DiskFailed), stream.written(pipe) as place:
+        place.write_bytes(b"half")
+        raise DiskFailed
+    assert got.result(10) == b""
+
+
+def test_a_pipe_whose_reader_has_gone_is_an_error():
+    """A backup that nobody has got is none."""
+    reading, writing = os.pipe()
+    os.close(reading)
+    with pytest.raises(DiskFailed, match="Broken pipe"):
+        write(Path(f"/dev/fd/{writing}"), b"snapshot")
+    os.close(writing)
+
+
+def test_a_device_is_written_to_and_not_replaced():
+    write(Path("/dev/null"), b"snapshot")
+    assert stat.S_ISCHR(Path("/dev/null").stat().st_mode)
+
+
+def test_a_terminal_gets_no_snapshot(run):
+    controller, terminal = os.openpty()
+    try:
+        done = run("snapshot", "save", os.ttyname(terminal), "--endpoints", "127.0.0.1:1")
+    finally:
+        os.close(controller)
+        os.close(terminal)
+    assert (done.code, done.out) == (2, "")
+    assert "a terminal cannot show a snapshot" in done.err
+
+
+@pytest.mark.parametrize("name", ["-", "/dev/stdout"])
+def test_standard_output_gets_the_snapshot_and_nothing_else(run, tmp_path, monkeypatch, name):
+    meta = glance(saved(tmp_path))
+
+    def save(store, file, wait_ms, progress):
+        file.write_bytes(b"snapshot")
+        return meta
+
+    monkeypatch.setattr(snapshot_download, "save", save)
+    monkeypatch.chdir(tmp_path)
+    done = run("snapshot", "save", name, "--endpoints", "127.0.0.1:1", "-o", "json")
+    assert (done.code, done.out) == (0, "snapshot")
+    assert f'"sha256":"{meta.sha256.hex()}"' in done.err
+    assert sorted(path.name for path in tmp_path.iterdir()) == ["backup.snap"]
+
+
+def test_a_snapshot_is_read_from_a_pipe_and_from_standard_input(run, tmp_path, monkeypatch, threads):
+    file, pipe = saved(tmp_path), tmp_path / "pipe"
+    shown = run("snapshot", "status", str(file))
+    assert shown.code == 0
+    os.mkfifo(pipe)
+    threads.submit(pipe.write_bytes, file.read_bytes())
+    assert run("snapshot", "status", str(pipe)) == shown
+    with file.open() as stdin:
+        monkeypatch.setattr(sys, "stdin", stdin)
+        assert run("snapshot", "status", "-") == shown

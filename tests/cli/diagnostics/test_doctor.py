@@ -1,0 +1,304 @@
+"""`danube-raft doctor` and `top`: what they make of a real node, and of answers with one fault in them."""
+
+import copy
+import re
+import socket
+import time
+from types import SimpleNamespace
+
+import pytest
+from real_node import at_newest_level, free_ports, own_node, until
+
+from danube_raft import MetadataStore
+from danube_raft.errors import NoConnection
+from danube_raft_cli.diagnostics import availability, checks, top
+from danube_raft_cli.diagnostics.survey import HANGS, REFUSES, UNREACHABLE, UNRESOLVED, Survey, Surveyor
+
+
+@pytest.fixture(scope="module")
+def seen(live):
+    """What a real node answers."""
+    with MetadataStore(live.endpoint) as store:
+        at_newest_level(store)
+        return Surveyor(store, live.endpoint).take().nodes[0]
+
+
+@pytest.fixture
+def three(seen):
+    """Three sound nodes with such answers. host1 leads."""
+    nodes = [copy.deepcopy(seen) for _ in range(3)]
+    for number, node in enumerate(nodes, 1):
+        node.member |= {
+            "node_id": number,
+            "client_addr": f"host{number}:7750",
+            "raft_addr": f"host{number}:7650",
+        }
+        node.status |= {"node_id": number, "leader_id": 1, "role": "leader" if number == 1 else "follower"}
+        node.diagnostics |= {
+            "syncs": [(0, 10, 20, 3)],
+            "requests": [],
+            "sync_waits_ms": 0,
+            "memory_left_bytes": 1 << 34,
+        }
+        node.diagnostics |= {"descriptors": 30, "descriptors_max": 1_024}
+        node.clock_ms = node.answer_ms = 1
+    return Survey(nodes)
+
+
+def troubles(survey):
+    return [each for each in checks.run_all(survey) if each.level in (checks.PROBLEM, checks.WARNING)]
+
+
+def test_a_sound_cluster_has_no_trouble(three):
+    assert not troubles(three)
+    assert "3 of 3 voters work, 2 must: 1 may fail" in [each.text for each in checks.run_all(three)]
+
+
+@pytest.mark.parametrize(
+    ("part", "fault", "check", "level", "words"),
+    [
+        ("diagnostics", {"syncs": [(0, 10, 1_500, 400)]}, "disk", "problem", "takes 150 ms"),
+        (
+            "diagnostics",
+            {"syncs": [(60_000, 10, 9_000, 900), (0, 10, 300, 40)]},
+            "disk",
+            "warning",
+            "takes 30 ms",
+        ),
+        ("diagnostics", {"sync_waits_ms": 1_400}, "disk", "problem", "1.4 s and is not done"),
+        ("diagnostics", {"requests": [(0, 9, 0, 2, 1_600, 900)]}, "writes", "problem", "takes 800 ms"),
+        ("diagnostics", {"memory_left_bytes": 5 << 20}, "memory", "problem", "5.0 MiB left"),
+        ("diagnostics", {"descriptors": 512}, "descriptors", "problem", "no more clients at 512"),
+        (
+            "diagnostics",
+            {"etcd_certificate_expiry_seconds": 1},
+            "certificates",
+            "problem",
+            "expired on 1970-01-01",
+        ),
+        (
+            "diagnostics",
+            {"etcd_client_ca_expiry_seconds": 86_400, "wall_ms": 1_000_000, "restart_at_ms": 0},
+            "certificates",
+            "warning",
+            "etcd_client_ca_file of host2:7750 expires on 1970-01-02",
+        ),
+        ("diagnostics", {"etcd_reload_error": "mismatch"}, "certificates", "warning", "mismatch"),
+        (
+            "diagnostics",
+            {"etcd_unready": "the etcd port does not listen: x"},
+            "nodes",
+            "problem",
+            "etcd port",
+        ),
+        (
+            "diagnostics",
+            {"snapshots_failed_at_ms": 5, "wall_ms": 10**6, "digests_failed_at_ms": 999_000},
+            "jobs",
+            "warning",
+            "digest",
+        ),
+        ("diagnostics", {"snapshots_failed_at_ms": 999_000, "wall_ms": 10**6}, "jobs", "warning", "snapshot"),
+        ("__dict__", {"advertised_port": REFUSES}, "nodes", "warning", "nothing listens at its advertised"),
+        ("status", {"alarms": [[2, "nospace"]], "applied_index": 1 << 40}, "alarms", "problem", "NOSPACE"),
+        ("member", {"lag_entries": 5_000}, "lag", "warning", "5,000 entries"),
+        ("status", {"version": "9.9"}, "versions", "warning", "9.9 on host2:7750"),
+        ("status", {"leader_id": 0}, "nodes", "problem", "cut off from the leader host1:7750"),
+        ("status", {"low_space": True}, "nodes", "problem", "no space"),
+        ("__dict__", {"clock_ms": 90_001}, "clocks", "warning", "90 s ahead"),
+    ],
+)
+def test_one_fault_is_one_line_with_its_node_and_a_step(three, part, fault, check, level, words):
+    getattr(three.nodes[1], part).update(fault)
+    (found,) = troubles(three)
+    assert (found.check, found.level) == (check, level)
+    assert words in found.text
+    assert "host2:7750" in found.text
+    assert found.step
+
+
+def test_how_many_may_fail(three):
+    told = []
+    for node in three.nodes[1:]:
+        node.status, node.diagnostics, node.silence, node.member["reachable"] = {}, {}, REFUSES, False
+        told += [(each.level, each.text) for each in troubles(three) if each.check == "majority"]
+    assert told == [
+        ("warning", "2 of 3 voters work, 2 must: none may fail"),
+        ("problem", "1 of 3 voters work, 2 must: nothing can be written"),
+    ]
+
+
+@pytest.mark.parametrize(("age_s", "count"), [(60, 0), (7_200, 1)])
+def test_a_learner_is_forgotten_after_an_hour(three, age_s, count):
+    three.nodes[2].member["kind"] = "learner"
+    three.history = [SimpleNamespace(node_id=3, wall_ms=1_000 * (time.time() - age_s))]
+    assert ["members promote host3:7650" in each.step for each in troubles(three)] == [True] * count
+
+
+def test_the_cause_of_an_election_is_the_one_that_the_old_leader_knows(three):
+    three.nodes[0].diagnostics["elections"] = [
+        (4_000, 3, "elected", "this node was elected: host2:7650 (node 2) was silent")
+    ]
+    assert "host1:7750 was elected: host2:7750 was silent" in troubles(three)[0].text
+    three.nodes[1].diagnostics["elections"] = [
+        (5_000, 2, "lost", "this node lost the leadership: a sync took 1.4 s")
+    ]
+    assert "host2:7750 lost the leadership: a sync took 1.4 s" in troubles(three)[0].text
+
+
+def test_a_node_of_the_first_release_tells_less(three):
+    for node in three.nodes:
+        node.diagnostics = {}
+        del node.status["version"], node.status["feature_level"]
+    assert not troubles(three)
+    assert "rights" in [each.check for each in checks.run_all(three)]
+
+
+def test_doctor_asks_a_real_node(tell):
+    found = {each["check"]: each for each in tell("doctor", "--output", "json").json}
+    assert found["nodes"]["level"] == "ok"
+    assert found["majority"]["text"] == "1 of 1 voters work, 1 must: none may fail"
+    assert {"disk", "memory", "descriptors", "versions", "learners", "backups"} <= found.keys()
+
+
+def test_doctor_tells_a_node_that_has_ended_from_one_that_hangs(run):
+    with socket.create_server(("127.0.0.1", 0)) as hanging:
+        endpoints = [f"127.0.0.1:{port}" for port in (*free_ports(1), hanging.getsockname()[1])]
+        done = run("doctor", "--endpoints", ",".join(endpoints), "--timeout", "200ms")
+    assert done.code == 4
+    for line, endpoint, silence in zip(done.out.splitlines(), endpoints, (REFUSES, HANGS), strict=True):
+        assert line.startswith("PROBLEM")
+        assert f"{endpoint} does not answer: {availability._SILENCES[silence][0]}" in line
+
+
+def test_top_names_the_busiest_prefix_and_prints_keys_as_text(tell, live, monkeypatch):
+    with MetadataStore(live.endpoint) as store, store.watch("/top/watched/") as watch:
+        until(lambda: watch.changes(10) or watch.connected, "the watch")
+        monkeypatch.setattr(
+            top,
+            "time",
+            SimpleNamespace(sleep=lambda _: [store.put(f"/top/\x1b[2J/{n}", n) for n in range(30)]),
+        )
+        found = tell("top", "--output", "json", "--sort", "writes").json
+        shown = tell("top").out
+    assert found["prefixes"][0]["prefix"] == "/top/\x1b[2J/"
+    assert found["prefixes"][0]["writes_per_s"] == found["clients"][0]["writes_per_s"] > 0
+    assert found["clients"][0]["host"] == "127.0.0.1"
+    assert [each["prefix"] for each in found["prefixes"] if each["watches"]] == ["/top/watched/"]
+    assert "/top/" in shown
+    assert "\x1b" not in shown
+
+
+def test_a_crash_soon_after_a_transfer_is_not_taken_for_it(three):
+    three.nodes[0].diagnostics["elections"] = [
+        (9_000, 2, "lost", "this node lost the leadership: it handed over")
+    ]
+    three.nodes[2].diagnostics["elections"] = [
+        (8_900, 3, "elected", "host2:7650 (node 2) was elected"),
+        (1_000, 4, "elected", "this node was elected: the connection was closed"),
+    ]
+    assert "the connection was closed (2 elections" in troubles(three)[0].text
+
+
+def test_an_endpoint_of_another_cluster_is_named(run, live, tmp_path):
+    with own_node(tmp_path / "data") as other:
+        done = run("doctor", "--endpoints", f"{live.endpoint},{other.endpoint}")
+    assert done.code == 1
+    assert f"{other.endpoint} does not serve: it belongs to cluster" in done.out.splitlines()[0]
+
+
+def test_a_voter_whose_disk_hangs_does_not_count(three):
+    three.nodes[1].diagnostics["sync_waits_ms"] = 10_000
+    assert "2 of 3 voters work, 2 must: none may fail" in [each.text for each in troubles(three)]
+
+
+def silence(node, how=REFUSES, raft_port="", reachable=None):
+    node.status, node.diagnostics, node.silence, node.raft_port = {}, {}, how, raft_port
+    node.member["reachable"] = reachable
+
+
+def assert_no_destructive_advice(survey):
+    for each in checks.run_all(survey):
+        assert not re.search(r"recover|remove|delete|move the data|compact", f"{each.text} {each.step}"), each
+
+
+@pytest.mark.parametrize("how", [REFUSES, HANGS, UNREACHABLE, UNRESOLVED])
+@pytest.mark.parametrize("silent", [(1, 2), (0, 1)], ids=["followers", "leader"])
+def test_voters_that_the_leader_reaches_count_and_client_advertise_is_named(three, how, silent):
+    for at in silent:
+        silence(three.nodes[at], how, reachable=True)
+    assert [(each.check, "client_advertise" in each.step) for each in troubles(three)] == [
+        ("nodes", True)
+    ] * 2
+    assert "3 of 3 voters work, 2 must: 1 may fail" in [each.text for each in checks.run_all(three)]
+    assert_no_destructive_advice(three)
+
+
+@pytest.mark.parametrize(
+    ("how", "raft_port", "ending"),
+    [
+        (REFUSES, REFUSES, "nothing can be written"),
+        (REFUSES, HANGS, "from this host; the state of 2 more is unknown"),
+        (UNREACHABLE, "", "from this host; the state of 2 more is unknown"),
+    ],
+)
+def test_quorum_loss_comes_first_and_is_certain_only_if_the_voters_are_down(three, how, raft_port, ending):
+    three.nodes[0].status |= {"role": "candidate", "leader_id": 0}
+    for node in three.nodes[1:]:
+        silence(node, how, raft_port)
+    first = troubles(three)[0]
+    assert (first.check, first.level) == ("majority", "problem")
+    assert first.text.endswith(ending)
+    assert_no_destructive_advice(three)
+
+
+def test_a_follower_with_a_leader_rules_out_quorum_loss(three):
+    for node in three.nodes[:2]:
+        silence(node, UNREACHABLE)
+    (found,) = [each for each in troubles(three) if each.check == "majority"]
+    assert found.level == "warning"
+    assert found.text.endswith("host1:7750 leads")
+
+
+def test_voters_that_respond_without_a_leader_are_no_quorum(three):
+    for node in three.nodes:
+        node.status |= {"role": "candidate", "leader_id": 0}
+    assert troubles(three)[0].text == "3 of 3 voters respond, but they have no leader: nothing can be written"
+
+
+def test_a_member_with_an_open_raft_port_may_wait_for_its_seeds(three):
+    silence(three.nodes[1], raft_port=HANGS, reachable=False)
+    found = troubles(three)[0]
+    assert "its Raft port is open" in found.text
+    assert "waiting for its seed nodes" in found.step
+
+
+def test_an_empty_node_a_foreign_seed_a_learner_and_a_held_level_get_no_destructive_advice(three):
+    three.nodes[1].status |= {
+        "leader_id": 0,
+        "missing": "host3:7650 (node 3)",
+        "lost": "The data of host3:7650 is lost: another, empty node answers there. If a majority has lost its data, run `node recover`",
+        "other_cluster": "the seed node host9:7650 belongs to another cluster (9). Decide which one is right, move the data directories",
+    }
+    three.nodes[2].member["kind"] = "learner"
+    for node in three.nodes:
+        node.status["feature_level"] = 1
+    steps = " ".join(each.step for each in checks.run_all(three))
+    assert all(words in steps for words in ("is mounted", "seed_nodes", "promote", "hold-feature-level"))
+    assert_no_destructive_advice(three)
+
+
+def test_a_member_that_has_just_exited_is_not_blamed_on_client_advertise(three):
+    leader, dead = three.nodes[:2]
+    dead.member["client_addr"], dead.member["raft_addr"] = (f"127.0.0.1:{port}" for port in free_ports(2))
+    leader.member["client_addr"] = leader.endpoint
+    contact = iter([True, False])
+
+    def status(endpoint):
+        if endpoint != leader.endpoint:
+            raise NoConnection("refused")
+        return leader.status | {"members": [leader.member, dead.member | {"reachable": next(contact)}]}
+
+    store = SimpleNamespace(status=status, diagnostics=lambda _: leader.diagnostics)
+    (found,) = availability.nodes(Surveyor(store, leader.endpoint).take())
+    assert found.text.endswith("its client port and its Raft port refuse connections")

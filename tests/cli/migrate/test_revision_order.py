@@ -1,0 +1,48 @@
+"""An import keeps the order of locks, elections and queues, and still writes other keys in full transactions."""
+
+import base64
+import json
+
+from danube_raft import MetadataStore
+from danube_raft_cli.migrate.revision_order import KeyChange, batches, replay
+
+ITEM = b"/order/queue/17000000000000000%02d"
+
+
+def test_ordinary_keys_and_the_keys_of_one_lease_fill_transactions():
+    changes = [KeyChange(b"/%d" % number, b"", number % 2 * 7, number, number) for number in range(256)]
+    assert [len(batch) for batch in batches(changes)] == [128, 128]
+
+
+def test_waiters_and_recreated_keys_start_a_new_transaction():
+    holder, waiter, gone = (
+        KeyChange(b"job/20", b"", 0x20),
+        KeyChange(b"job/10", b"", 0x10),
+        KeyChange(b"job/20", None),
+    )
+    assert list(batches([holder, waiter, gone, holder])) == [[holder], [waiter, gone], [holder]]
+
+
+def test_waiters_are_deleted_before_the_holder():
+    changes = replay([KeyChange(b"job/10", b"", 0x10, 3, 3), KeyChange(b"job/20", b"", 0x20, 2, 2)])
+    assert [change.key for change in changes if change.value is None] == [b"job/10", b"job/20"]
+
+
+def test_a_file_keeps_both_orders_also_over_an_earlier_import(tell, live, tmp_path):
+    def imported(*rows):
+        kvs = [
+            {"key": base64.b64encode(key).decode(), "value": "MQ==", "lease": lease}
+            | {"create_revision": created, "mod_revision": modified}
+            for key, lease, created, modified in rows
+        ]
+        (tmp_path / "keys.json").write_text(json.dumps({"kvs": kvs}))
+        assert tell("import", str(tmp_path / "keys.json"), "--lease-ttl", "1m").code == 0
+        with MetadataStore(live.endpoint, raw=True) as store:
+            records = store.get_prefix("/order/")
+        orders = [each.create_revision for each in records], [each.mod_revision for each in records]
+        return [[sorted(order).index(revision) for revision in order] for order in orders]
+
+    first, second = (b"/order/job/10", 0x10), (b"/order/job/20", 0x20)
+    queue = (ITEM % 1, 0, 5, 5), (ITEM % 2, 0, 4, 4)
+    assert imported((*first, 3, 3), (*second, 2, 9), *queue) == [[1, 0, 3, 2], [0, 3, 2, 1]]
+    assert imported((*first, 3, 3), (*second, 10, 10), *queue) == [[0, 3, 2, 1], [0, 3, 2, 1]]

@@ -1,0 +1,63 @@
+"""What people type who know other stores: the error names the command that does it here."""
+
+from itertools import takewhile
+
+import pytest
+from typer.main import get_command
+
+from danube_raft_cli.main import app
+from danube_raft_cli.suggestions import HABITS
+
+COMMANDS = get_command(app)
+
+
+def command_of(words):
+    """The words that name a command, as far as there is one."""
+    command, found = COMMANDS, []
+    for word in words:
+        command = getattr(command, "commands", {}).get(word)
+        if command is None:
+            break
+        found.append(word)
+    return " ".join(found)
+
+
+@pytest.mark.parametrize(
+    ("typed", "meant"),
+    [
+        ("snapshot restore backup.db", "danube-raft node recover --from SNAPSHOT"),
+        ("set /k v", "danube-raft put"),
+        ("SET /k v", "danube-raft put"),
+        ("--output json rm /k", "danube-raft delete"),
+        ("member list", "danube-raft members"),
+        ("members list", "danube-raft members"),
+        ("member add n4", "danube-raft members add"),
+        ("endpoint health", "danube-raft node status"),
+        ("lease keepalive 1", "danube-raft lease keep-alive"),
+    ],
+)
+def test_a_habit_is_answered_with_the_command(run, typed, meant):
+    done = run(*typed.split())
+    assert (done.code, done.out) == (2, "")
+    assert f"use `{meant}`" in done.err
+
+
+def test_an_option_of_etcdctl_is_answered_with_the_one_here(run):
+    for typed in ("-w json", "--write-out=json"):
+        assert "use `--output`" in run("get", "/k", *typed.split()).err
+
+
+def test_no_habit_hides_a_command_and_each_leads_to_one():
+    for typed, meant in HABITS.items():
+        assert command_of(typed.split()) != typed
+        words = list(takewhile(lambda word: word.islower() and word[0] != "-", meant.split()))
+        assert command_of(words) == " ".join(words), meant
+
+
+def test_other_words_get_the_nearest_command(run):
+    assert "Did you mean 'watch'" in run("wacth").err
+
+
+def test_a_number_that_is_none_is_explained(run):
+    assert "'--limit': expected a whole number; see" in run("get", "/k", "--limit", "1k").err
+    assert "'--limit': expected at least 1; see" in run("get", "/k", "--limit", "0").err

@@ -1,0 +1,88 @@
+"""Values between the shell and the store: what somebody types, or pipes in, comes back as it was."""
+
+import io
+import json
+import sys
+
+import pytest
+
+from danube_raft.client.value import JSON, are_equal
+from danube_raft_cli.commands.kv import stored
+from danube_raft_cli.output import json_text, plain_value, text_value
+
+
+@pytest.mark.parametrize(
+    "typed",
+    [
+        "1.10",
+        "12345e6",
+        "1E5",
+        "1e5",
+        "-0",
+        "-0.0",
+        "0.1000000000000000055",
+        "9" * 50,
+        "[1.0,2.50]",
+        '{"a":[1E1]}',
+    ],
+)
+def test_numbers_keep_the_digits_that_were_typed(typed):
+    data = stored(typed)
+    assert data == typed.encode()
+    assert text_value(data) == json_text(plain_value(data)) == typed
+    assert JSON.decode(data) == json.loads(typed)
+
+
+@pytest.mark.parametrize(
+    "typed", ["007", "1_000", "+5", ".5", "5.", "0x10", "NaN", "Infinity", "1,5", "True", "nul", " a b "]
+)
+def test_what_is_no_json_is_text(typed):
+    assert text_value(stored(typed)) == f'"{typed}"'
+    assert JSON.decode(stored(typed)) == typed
+
+
+@pytest.mark.parametrize(
+    "data",
+    [
+        b'{ "b": 1.0,\r\n\t"a": [true, "\\u20ac"] }', '"a\x7fb\x85c\u2028d"'.encode(), b'"\\u0007\\n"', b"null", b'"5"', b'""',
+        b'{"a":1,"a":2}', '"5 €"'.encode(), b" 7 ", b'{"v":1.10,"n":-0}', b"[1e999]",
+    ],
+    ids=repr,
+)  # fmt: skip
+def test_what_get_prints_is_an_equal_value_on_one_line(data):
+    printed = text_value(data)
+    assert printed.isprintable()
+    if data != b"[1e999]":  # which no program could read
+        again = stored(printed)
+        assert are_equal(JSON, again, data)
+        assert stored(text_value(again)) == again
+
+
+def test_digits_are_kept_at_any_depth_that_python_reads():
+    """One value that cannot be printed would end a whole listing."""
+    deep = "[" * 700 + "1.10" + "]" * 700
+    assert json_text(plain_value(stored(deep))) == deep
+
+
+def test_the_line_end_behind_a_json_value_is_not_printed():
+    """Scripts compare what `get` prints: `echo 5 | danube-raft put k - --raw` has stored one."""
+    assert text_value(b"5\n") == "5"
+    assert text_value(b'{\n  "a": 1\n}\n') == '{   "a": 1 }'
+
+
+def test_json_output_is_json_whatever_is_stored():
+    for data, shown in ((b"NaN", '"NaN"'), (b"[1e999]", "[1e999]"), (b'"\\ud800"', r'"\ud800"')):
+        assert json_text(plain_value(data)) == shown
+        json.loads(shown, parse_constant=pytest.fail)
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-32", "utf-16-le", "utf-16-be"])
+def test_a_file_from_windows_is_the_text_that_it_shows(encoding, monkeypatch):
+    for text, data in (
+        ('{\r\n  "a": "5 €"\r\n}\r\n', '{"a":"5 €"}'),
+        ("hello\r\n", '"hello"'),
+        ("two\nlines\n\n", r'"two\nlines\n"'),
+        ("5", "5"),
+    ):
+        monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO(text.encode(encoding))))
+        assert stored("-") == data.encode()

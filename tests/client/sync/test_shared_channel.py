@@ -1,0 +1,128 @@
+"""Concurrent threads of the synchronous store share one channel."""
+
+import os
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from fake_node import HOLD, LIMIT_S, LOST, OK, refuse
+
+from danube_raft import MetadataStore, errors
+from danube_raft.client.core import call
+from danube_raft.client.core.multiplexer import Multiplexer
+from danube_raft.client.sync import channel
+from danube_raft.wire import client as wire
+
+
+@pytest.fixture(autouse=True)
+def always_shared(monkeypatch):
+    monkeypatch.setattr(channel, "SHARE_FROM", 1)
+
+
+@pytest.fixture
+def patient(impatient, monkeypatch):
+    """No retry and no timer wakes the driver."""
+    monkeypatch.setattr(call, "ATTEMPT_MS", 60_000)
+    monkeypatch.setattr("danube_raft.client.core.endpoints.CONNECT_MS", 60_000)
+
+
+def held_put(node, store, threads, key):
+    count = len(node.of("put"))
+    node.script.append(HOLD)
+    put = threads.submit(store.put, key, 1)
+    node.until(lambda: len(node.of("put")) > count)
+    return put
+
+
+def test_threads_share_a_connection_and_each_gets_its_own_results(node):
+    def work(name):
+        for number in range(1, 21):
+            assert store.put(f"/{name}", [name, number]).version == number
+            assert store.get(f"/{name}").value == [name, number]
+
+    node.script += [*[OK] * 50, refuse(errors.NoLeader("none"))] * 10 + [LOST]
+    with MetadataStore(node.endpoint) as store, ThreadPoolExecutor(32) as workers:
+        list(workers.map(work, range(32), timeout=30))
+    assert len(node.connections) == 1
+    assert len(node.bodies) < len(node.requests)
+    assert node.revision == 1 + 32 * 20
+    assert store._pool.context.closed
+
+
+def test_a_new_request_wakes_the_driver_and_an_error_reaches_only_its_thread(node, threads, patient):
+    with MetadataStore(node.endpoint, timeout_ms=60_000) as store:
+        driver = held_put(node, store, threads, "/a")
+        node.script.append(refuse(errors.LeaseNotFound("gone")))
+        assert type(threads.submit(store.put, "/b", 1).exception(LIMIT_S)) is errors.LeaseNotFound
+        assert threads.submit(store.put, "/b", 1).result(LIMIT_S).version == 1
+        node.release()
+        assert driver.result(LIMIT_S).version == 1
+
+
+def test_a_waiting_thread_takes_over_when_the_driver_is_done(node, threads, patient):
+    with MetadataStore(node.endpoint, timeout_ms=60_000) as store:
+        puts = [held_put(node, store, threads, f"/{number}") for number in range(3)]
+        held = node.do(lambda: [node._held.pop(0) for _ in puts])
+        for put, reply in zip(puts, held, strict=True):
+            node._held.append(reply)
+            node.release()
+            assert put.result(LIMIT_S).version == 1
+
+
+def test_the_main_thread_never_drives_because_signal_handlers_interrupt_it(node):
+    with MetadataStore(node.endpoint) as store:
+        assert threading.current_thread() is threading.main_thread()
+        store.put("/a", 1)
+        assert not store._pool._shared
+
+
+def test_a_finalizer_in_the_driver_may_use_the_store(node, threads, monkeypatch):
+    flush, written = Multiplexer.flush, []
+
+    def interrupted(multiplexer, link):
+        written.append(store.put("/finalizer", 1).version)
+        flush(multiplexer, link)
+
+    monkeypatch.setattr(Multiplexer, "flush", interrupted)
+    with MetadataStore(node.endpoint) as store:
+        assert threads.submit(store.put, "/a", 1).result(LIMIT_S).version == 1
+    assert written[0] == 1
+
+
+def test_an_exception_in_the_driver_fails_the_other_requests_as_uncertain(
+    node, threads, patient, monkeypatch
+):
+    def killed(*_):
+        raise SystemExit
+
+    with MetadataStore(node.endpoint, timeout_ms=60_000) as store:
+        driver, follower = (held_put(node, store, threads, key) for key in ("/a", "/b"))
+        with monkeypatch.context() as patch:
+            patch.setattr(Multiplexer, "_deliver", killed)
+            node.release()
+            assert type(driver.exception(LIMIT_S)) is SystemExit
+        assert type(follower.exception(LIMIT_S)) is errors.Uncertain
+        assert threads.submit(store.put, "/a", 2).result(LIMIT_S).version == 2
+    assert node.requests[-1][wire.LOW_WATER] == 3
+
+
+def test_requests_fail_over_together(node, other, threads, patient):
+    with MetadataStore([node.endpoint, other.endpoint], timeout_ms=60_000) as store:
+        puts = [held_put(node, store, threads, f"/{number}") for number in range(3)]
+        node.down()
+        assert [put.result(LIMIT_S).version for put in puts] == [1, 1, 1]
+    assert sorted(put[wire.SERIAL] for put in other.of("put")) == [1, 2, 3]
+    node.up()
+
+
+def test_the_last_request_of_a_closed_store_releases_the_channel(node, threads, patient):
+    store = MetadataStore(node.endpoint, timeout_ms=60_000)
+    puts = [held_put(node, store, threads, key) for key in ("/a", "/b")]
+    (shared,) = store._pool._shared
+    pipe = os.fstat(shared._wake)
+    store.close()
+    assert os.fstat(shared._wake).st_ino == pipe.st_ino
+    node.release()
+    assert [put.result(LIMIT_S).version for put in puts] == [1, 1]
+    assert store._pool.context.closed
+    assert not shared._close_pipe.alive

@@ -1,0 +1,77 @@
+"""Changes of the members: the store repeats its request until the leader reports that the change is done."""
+
+import pytest
+from fake_node import LOST, OK
+
+from danube_raft import errors
+from danube_raft.client.core import operation
+from danube_raft.wire.client import ARGS
+from danube_raft.wire.entry import Change
+
+
+@pytest.fixture(autouse=True)
+def at_once(monkeypatch):
+    """Requests for the same change follow each other at once."""
+    monkeypatch.setattr(operation, "CHANGE_AGAIN_MS", 1)
+
+
+def test_the_request_is_repeated_until_the_change_is_done(store, node):
+    node.waits.extend([("fetches the log", 7, 700), ("fetches the log", 1, 100)])
+    seen = []
+    answer = store.add_member("h:1", replace=9, progress=seen.append)
+    assert answer == {"node_id": 3, "raft_addr": "host3:7650", "done": True, "kind": "voter"}
+    assert [(each["waiting"], each["entries"], each["bytes"]) for each in seen] == [
+        ("fetches the log", 7, 700),
+        ("fetches the log", 1, 100),
+    ]
+    assert [request[ARGS:] for request in node.of("change_members")] == [
+        ("add", "h:1", False, "9", False)
+    ] * 3
+
+
+def test_every_change_names_the_node_by_address_or_id(store, node):
+    store.promote_member(9)
+    store.demote_member("9", force=True)
+    store.remove_member("h:1")
+    store.transfer_leadership(9)
+    assert [request[ARGS : ARGS + 2] for request in node.of("change_members")] == [
+        ("promote", "9"), ("demote", "9"), ("remove", "h:1"), ("transfer", "9"),
+    ]  # fmt: skip
+
+
+def test_a_transfer_stays_with_the_node_that_the_leader_has_chosen(store, node):
+    """The new leader gets the next request. Without a name it would choose again, and hand over at once."""
+    node.waits.append(("host3:7650 to win its election", None, None))
+    store.transfer_leadership()
+    assert [request[ARGS + 1] for request in node.of("change_members")] == ["", "3"]
+
+
+def test_a_change_that_may_still_be_made_is_uncertain_with_the_last_reason(store, node):
+    node.waits.extend([("it does not answer", None, None)] * 100_000)
+    with pytest.raises(errors.Uncertain, match="not done within 100 ms: host3:7650: it does not answer"):
+        store.add_member("h:1", timeout_ms=100)
+
+
+def test_a_change_without_any_answer_is_uncertain(store, node):
+    node.script.extend([LOST] * 100)
+    with pytest.raises(errors.Uncertain, match="no answer to change_members"):
+        store.remove_member("h:1", timeout_ms=100)
+
+
+def test_a_change_outlasts_the_loss_of_the_leader(node, make):
+    node.waits.append(("fetches the log", 7, 700))
+    node.script.extend([OK, LOST, LOST])
+    with make(node.endpoint, timeout_ms=400) as store:
+        assert store.add_member("h:1", timeout_ms=20_000)["done"]
+    assert len(node.of("change_members")) >= 4
+
+
+def test_a_refusal_ends_the_wait(store, node):
+    node.waits.append(("fetches the log", 7, 700))
+    node.script.extend([OK, errors.MemberNotFound("h:1 is no member")])
+    with pytest.raises(errors.MemberNotFound):
+        store.promote_member("h:1")
+
+
+def test_the_history_lists_what_the_configuration_keeps(store):
+    assert store.member_history() == [Change(1_700_000_000_000, "added", 3, "host3:7650", "members add")]

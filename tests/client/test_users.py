@@ -1,0 +1,48 @@
+"""What the store makes of the arguments and answers of operations on users."""
+
+import pytest
+
+from danube_raft.client.core import operation
+from danube_raft.errors import InvalidArgument
+from danube_raft.wire.client import check_call
+from danube_raft.wire.passwords import verify_password
+
+
+def test_one_path_is_no_list_of_its_characters():
+    """`("/", "a")` would be a right to every key."""
+    request = operation.user_set("u", "/a", ["/b", "/c"], admin=False)
+    assert request.args == ("u", ("/a",), ("/b", "/c"), False)
+    check_call(request.op, request.args)
+
+
+def test_a_wrong_key_is_refused_before_it_is_sent():
+    with pytest.raises(InvalidArgument, match="Z85"):
+        check_call("user_key_add", ("u", "h", "secret"))
+
+
+def test_only_the_hash_of_a_password_is_sent():
+    first, second = (operation.with_password("user_password", "u", "größe") for _ in range(2))
+    check_call(first.op, first.args)
+    assert verify_password("größe".encode(), first.args[1])
+    assert first.args[2] != second.args[2]
+
+
+@pytest.mark.parametrize("password", ["", b"x" * 73, "\udc80", 5])
+def test_a_bad_password_is_rejected(password):
+    with pytest.raises(InvalidArgument, match="the password"):
+        operation.with_password("user_create", "u", password)
+
+
+@pytest.mark.parametrize(
+    ("given", "sent"),
+    [
+        (("/a", None, False), (b"/a", b"")),
+        (("/a", "/c", False), (b"/a", b"/c")),
+        (("/a/", None, True), (b"/a/", b"/a0")),
+        ((b"a\xff", None, True), (b"a\xff", b"b")),
+        ((b"\xff", None, True), (b"\xff", b"\0")),
+        (("", None, True), (b"\0", b"\0")),
+    ],
+)
+def test_the_keys_of_a_permission_are_encoded_as_by_etcdctl(given, sent):
+    assert operation.bounds(*given) == sent

@@ -1,0 +1,22 @@
+"""Which rights a range needs."""
+
+import pytest
+
+from danube_raft.wire.byte_key import ByteKey
+from danube_raft.wire.permissions import shared_prefix
+
+
+@pytest.mark.parametrize(
+    ("start", "end", "prefix"),
+    [
+        ("/t/", "/t0", "/t/"),
+        ("/t/a", "/t/c", "/t/"),
+        ("/a", "/b", "/a"),
+        # Between these two are keys that are no UTF-8.
+        ("/x\x7f", "/x\x80", "/x"),
+        ("/é", "/ê", "/é"),
+        ("/é", "/í", ByteKey(b"/\xc3")),
+    ],
+)
+def test_the_prefix_covers_all_keys_of_the_range(start, end, prefix):
+    assert shared_prefix(start, end) == prefix
