@@ -1,7 +1,8 @@
-"""Danube's replicated metadata store. `MetadataStore` is its client, `AsyncMetadataStore` the same for asyncio, `Node` a node inside a program.
+"""A distributed key-value store for cluster metadata, replicated with Raft.
 
-The public names are imported when they are first used, so that `import danube_raft` costs nothing: a node's processes and the command line
-load what they need and no more.
+`MetadataStore` is the synchronous client, `AsyncMetadataStore` is the asyncio client, and `Node` embeds a node in an
+application. Public names are imported lazily, so that `import danube_raft` is fast, and node processes and the command
+line load only the modules that they need.
 """
 
 from __future__ import annotations
@@ -56,7 +57,7 @@ _MODULES = (
     "errors", "client.record", "client.state", "client.transaction", "client.core.leader_view", "client.sync.watch",
     "client.sync.store",
 )  # fmt: skip
-"""Each public name is in one of these, but for those below. The first ones load the least."""
+"""The modules to search for a public name, cheapest import first. The tables below list the exceptions."""
 _ASYNC_MODULES = ("client.aio.watch", "client.aio.store")
 _ALONE = {"Node": ("node.embed.node",), "__version__": ("version",)}
 

@@ -1,4 +1,4 @@
-"""`python -m danube_raft` is `danube-raft`."""
+"""Entry point of `python -m danube_raft`, which is equivalent to the `danube-raft` command."""
 
 from __future__ import annotations
 

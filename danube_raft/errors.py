@@ -1,23 +1,25 @@
-"""Every error of danube-raft, in one tree.
+"""The exception hierarchy of danube-raft.
 
     DanubeRaftError
-    ├── Rejected            not applied
+    ├── Rejected            the request was not applied
     │   ├── InvalidArgument, KeyEmpty, RequestTooLarge, TooManyOperations, DuplicateKey
     │   ├── Compacted, FutureRevision
     │   ├── LeaseNotFound, LeaseExists
     │   ├── NotLeader, NoLeader, Overloaded, Timeout, NoConnection, LearnerNotReady, NoSpace
-    │   ├── MemberNotFound, MemberExists, ClusterIdMismatch
+    │   ├── MemberNotFound, MemberExists, MembersChanging, ClusterIdMismatch
     │   └── PermissionDenied, Unauthenticated, ProtocolVersion
-    ├── Uncertain           may have been applied: repeat it with the same session and serial
-    │   ├── StaleSerial     the session has forgotten the result: repeating it is of no use
-    │   └── Incomplete      a bulk write stopped early: it lists which items were applied
-    └── Fatal               this node or this data cannot be used
-        ├── Corrupt, DiskFailed (DiskFull), StateLost
+    ├── Uncertain           the write may have been applied; a retry is safe only with the same session and serial
+    │   ├── StaleSerial     the session no longer has the result, so a retry cannot reveal it
+    │   └── Incomplete      a bulk write stopped early; the error lists which items were applied
+    └── Fatal               the node or its data is unusable
+        ├── Corrupt, StateLost, PromisesLost, RemovedFromCluster
+        ├── DiskFailed
+        │   └── DiskFull
         └── ConfigInvalid, PortInUse, DataDirInUse, NewerFormat, CrashLoop
 
-The first two kinds travel on the wire as a stable code (below 100: Rejected; 100 to 149: Uncertain; from 150:
-Fatal), a message that names the problem and what to do, and details. Low-level errors are mapped to these once,
-where they arise. A broken invariant is an AssertionError, which is never caught.
+On the wire, an error consists of a stable code, a message that states the problem and the remedy, and details. Codes
+below 100 are `Rejected`, codes from 100 to 149 are `Uncertain`, and codes from 150 are `Fatal`. Low-level exceptions
+are mapped to these classes once, where they occur. A violated invariant raises `AssertionError`, which is never caught.
 """
 
 from __future__ import annotations
@@ -26,14 +28,17 @@ from typing import Any, ClassVar
 
 
 class DanubeRaftError(Exception):
-    """Base of all errors. `code` is the stable number on the wire; `details` is a plain value for programs."""
+    """Base class of all danube-raft errors."""
 
     code: ClassVar[int] = 0
+    """The stable error code in the client protocol."""
 
     def __init__(self, message: str = "", details: Any = None) -> None:
         super().__init__(message)
         self.message = message
+        """A human-readable description of the error."""
         self.details = details
+        """Machine-readable data whose meaning depends on the error class, or None."""
 
 
 class Rejected(DanubeRaftError):
@@ -43,19 +48,19 @@ class Rejected(DanubeRaftError):
 
 
 class InvalidArgument(Rejected):
-    """The request itself is wrong: repeating it is of no use."""
+    """The request is invalid. Retrying it will not help."""
 
     code = 2
 
 
 class KeyEmpty(Rejected):
-    """A key or prefix must not be empty here."""
+    """The operation requires a non-empty key or prefix."""
 
     code = 3
 
 
 class RequestTooLarge(Rejected):
-    """A key, a value or the whole request is over its limit."""
+    """A key, a value or the whole request exceeds its size limit, or a mirror or listing exceeds `max_bytes`."""
 
     code = 4
 
@@ -73,7 +78,7 @@ class DuplicateKey(Rejected):
 
 
 class Compacted(Rejected):
-    """The history no longer has the requested revision. `details` is the compaction revision."""
+    """The requested revision has been compacted. `details` is the compaction revision."""
 
     code = 7
 
@@ -85,61 +90,61 @@ class FutureRevision(Rejected):
 
 
 class LeaseNotFound(Rejected):
-    """The lease does not exist, or has ended."""
+    """The lease has expired, was revoked or never existed. Also raised when a lease or lock is lost."""
 
     code = 9
 
 
 class LeaseExists(Rejected):
-    """A lease with that id exists already."""
+    """A lease with the requested ID already exists."""
 
     code = 10
 
 
 class NotLeader(Rejected):
-    """This node is not the leader. `details` is the leader's node id, or None."""
+    """The node is not the leader. `details` is the leader's node ID, or None."""
 
     code = 11
 
 
 class NoLeader(Rejected):
-    """The cluster had no leader until the deadline."""
+    """The cluster had no leader before the request timed out."""
 
     code = 12
 
 
 class Overloaded(Rejected):
-    """A queue is full. Try again after a short pause."""
+    """A queue is full. Retry after a short delay."""
 
     code = 13
 
 
 class Timeout(Rejected):
-    """The deadline has passed. A read has no reply, or a write never left the node that had accepted it."""
+    """A read or a wait timed out, or a write timed out before it left the node that had accepted it."""
 
     code = 14
 
 
 class LearnerNotReady(Rejected):
-    """The learner cannot be promoted yet: its log lags too far behind the leader's."""
+    """The learner cannot be promoted yet, because its log lags too far behind the leader's."""
 
     code = 15
 
 
 class MemberNotFound(Rejected):
-    """No member has that id."""
+    """No member has the given ID."""
 
     code = 16
 
 
 class MemberExists(Rejected):
-    """A member with that id or address exists already."""
+    """A member with the given ID or address already exists."""
 
     code = 17
 
 
 class MembersChanging(Rejected):
-    """Another change of the members is under way."""
+    """Another membership change is in progress."""
 
     code = 25
 
@@ -151,13 +156,13 @@ class ClusterIdMismatch(Rejected):
 
 
 class PermissionDenied(Rejected):
-    """The user has no right to do this."""
+    """The user does not have permission for the operation."""
 
     code = 19
 
 
 class Unauthenticated(Rejected):
-    """The user is unknown."""
+    """Authentication failed: the user is unknown, or the access key is missing or was not accepted."""
 
     code = 20
 
@@ -169,77 +174,78 @@ class NoSpace(Rejected):
 
 
 class ProtocolVersion(Rejected):
-    """This node does not know the protocol version or the operation of the message."""
+    """The node does not support the protocol version or the operation of the request."""
 
     code = 22
 
 
 class NoConnection(Rejected):
-    """No endpoint could be reached, so nothing was sent. Only clients raise this."""
+    """No endpoint was reachable, so the request was not sent. Only the client raises this error."""
 
     code = 24
 
 
 class Uncertain(DanubeRaftError):
-    """The write or change of the members was sent, but has no result: it may have been applied, or may be soon."""
+    """The outcome of a write or membership change is unknown. It may have been applied, or may still be applied."""
 
     code = 100
 
 
 class StaleSerial(Uncertain):
-    """The write may have been applied: its session has forgotten the result. Repeating the write does not show it."""
+    """The write may have been applied, but its session no longer has the result. A retry cannot reveal the outcome."""
 
     code = 101
 
 
 class Fatal(DanubeRaftError):
-    """This node or its data cannot be used. A node that stops with this error returns `exit_code`."""
+    """The node or its data is unusable."""
 
     code = 150
     exit_code: ClassVar[int] = 1
+    """The exit code of a node that stops with this error."""
 
 
 class Corrupt(Fatal):
-    """Stored data is damaged."""
+    """Stored data is corrupt."""
 
     code = 151
     exit_code = 11
 
 
 class DiskFailed(Fatal):
-    """A write to the disk has failed, so what is on the disk is unknown."""
+    """A disk write failed, so the state on disk is unknown."""
 
     code = 152
     exit_code = 12
 
 
 class DiskFull(DiskFailed):
-    """The disk was full during a write, so what is on the disk is unknown."""
+    """The disk filled up during a write, so the state on disk is unknown."""
 
     code = 158
 
 
 class StateLost(Fatal):
-    """The state of this node is wrong or damaged. It starts again without it, and the leader sends its own."""
+    """The node's state has diverged or is corrupt. The node restarts without it, and recovers it from the leader."""
 
     code = 159
 
 
 class PromisesLost(Fatal):
-    """The disk has lost votes or acknowledged entries of this node, so it must not use its node id again."""
+    """The disk has lost votes or acknowledged entries, so the node must not reuse its node ID."""
 
     code = 160
 
 
 class RemovedFromCluster(Fatal):
-    """This node is no member of its cluster any more."""
+    """The node is no longer a member of its cluster."""
 
     code = 161
     exit_code = 17
 
 
 class ConfigInvalid(Fatal):
-    """A setting is unknown or has a bad value."""
+    """A setting is unknown or has an invalid value."""
 
     code = 153
     exit_code = 2
@@ -253,21 +259,21 @@ class PortInUse(Fatal):
 
 
 class DataDirInUse(Fatal):
-    """Another node runs on the data directory."""
+    """Another node is using the data directory."""
 
     code = 155
     exit_code = 10
 
 
 class NewerFormat(Fatal):
-    """A newer version wrote the data, and this one cannot read it."""
+    """The data was written by a newer release, in a format that this release cannot read."""
 
     code = 156
     exit_code = 14
 
 
 class CrashLoop(Fatal):
-    """The processes of the node die again and again."""
+    """The node's processes are crashing repeatedly."""
 
     code = 157
     exit_code = 13
@@ -285,7 +291,7 @@ BY_CODE: dict[int, type[DanubeRaftError]] = _tree(DanubeRaftError)
 
 
 def from_wire(code: int, message: str, details: Any = None) -> DanubeRaftError:
-    """The error of a reply. The range of an unknown code still shows its kind."""
+    """Build the error for a wire response. An unknown code maps to `Rejected`, `Uncertain` or `Fatal` by its range."""
     kind = BY_CODE.get(code)
     if kind is None:
         kind = Rejected if code < Uncertain.code else Uncertain if code < Fatal.code else Fatal
@@ -293,21 +299,22 @@ def from_wire(code: int, message: str, details: Any = None) -> DanubeRaftError:
 
 
 class Incomplete(Uncertain):
-    """`put_many` or `txn_many` stopped before the end of its input. Only clients raise this, so it has no wire code of its own.
+    """`put_many` or `txn_many` stopped before the end of its input.
 
-    The first `attempted` items were applied, except for those in `failures`. Later items were not sent. `__cause__` is the error that
-    stopped the call.
+    The first `attempted` items were applied, except for those in `failures`. Later items were not sent. `__cause__` is
+    the error that stopped the call. Only the client raises this error, so it has no wire code of its own.
     """
 
     attempted: int
+    """The number of input items that were attempted."""
     failures: list[tuple[int, Any, DanubeRaftError]]
-    """(position in the input, item, error) of each failed item, in input order."""
+    """The `(index, item, error)` of each failed item, in input order."""
 
     @classmethod
     def of(
         cls, attempted: int, failures: list[tuple[int, Any, DanubeRaftError]], cause: DanubeRaftError
     ) -> Incomplete:
-        """Create the error with its message."""
+        """Create the error with its message. For internal use."""
         failed = (
             f", of which {len(failures)} failed (the first at index {failures[0][0]})" if failures else ""
         )

@@ -1,12 +1,14 @@
-"""Fixtures for the tests of programs that keep something in danube-raft. pytest finds them when the package is installed.
+"""pytest fixtures for applications that use danube-raft. pytest loads them automatically if the package is installed.
 
+```python
 def test_a_broker_registers(danube_store):
     register("b1", danube_store)
     assert danube_store.keys("/brokers/") == ["/brokers/b1"]
+```
 
-danube_store      a `MetadataStore` on a node of the test's own, with nothing in it, ready in less than 50 ms
-danube_node       that node; `danube_node.endpoint` is for other clients
-danube_cluster    three nodes in processes of their own, which the test can kill and start again
+- `danube_store`: a `MetadataStore` connected to an empty, per-test node, which is ready in less than 50 ms.
+- `danube_node`: that node. Other clients can connect to `danube_node.endpoint`.
+- `danube_cluster`: three nodes in separate processes, which the test can kill and restart.
 """
 
 from __future__ import annotations
@@ -29,7 +31,7 @@ if TYPE_CHECKING:
     from danube_raft.node.embed.local_cluster import LocalNode
 
 HOST = "127.0.0.1"
-MEMORY = Path("/dev/shm")  # noqa: S108 -- a directory with a random name is made there
+MEMORY = Path("/dev/shm")  # noqa: S108 -- only the parent of a randomly named directory
 SMALL: dict[str, Any] = {
     "ballast_bytes": 0,
     "low_space_bytes": 0,
@@ -37,21 +39,21 @@ SMALL: dict[str, Any] = {
     "client_advertise": "",
     "raft_advertise": "",
 }
-"""Settings of a node whose data nobody keeps. The environment may have others, for a node that is to last."""
+"""Settings for a throwaway node. They override environment variables that are meant for a production node."""
 NODES = 3
 PORTS = 3 * NODES
 FIRST_PORT = 10_000
 LAST_PORT = 32_000
-"""Below the ports that systems give to outgoing connections."""
+"""Below the ephemeral port range."""
 
 
 @contextlib.contextmanager
 def held_ports(count: int) -> Iterator[int]:
-    """The first of so many ports in a row, which no other test gets until the end.
+    """Reserve `count` consecutive ports for the duration of the block, and yield the first.
 
-    A bound socket holds each of them. A node can listen there all the same, since both sockets allow that.
+    A bound socket reserves each port. A node can still listen on it, because both sockets set SO_REUSEADDR.
     """
-    # Not `random` itself: tests seed it, and the workers of xdist all in the same way.
+    # Avoid the global generator, because tests seed it, identically in every xdist worker.
     source = random.SystemRandom()
     while True:
         base = source.randrange(FIRST_PORT, LAST_PORT - count)
@@ -70,32 +72,36 @@ def held_ports(count: int) -> Iterator[int]:
 
 
 class Cluster:
-    """Three nodes on this machine."""
+    """A local three-node cluster, provided by the `danube_cluster` fixture."""
 
     def __init__(self, nodes: Sequence[LocalNode]) -> None:
         self.nodes = nodes
+        """The nodes, for use with `kill` and `start`."""
         self.endpoints = ",".join([node.config.client_address for node in nodes])
-        """For stores in other processes."""
+        """The comma-separated client addresses, for clients that the test does not create with `store`."""
 
     def store(self, **settings: Any) -> MetadataStore:
-        """A store that knows all nodes. Close it after use."""
+        """Return a client for all nodes. `settings` are passed to `MetadataStore`. Close the client after use."""
         return danube_raft.MetadataStore(self.endpoints, key_file="", **settings)
 
     def leader(self) -> LocalNode:
-        """The node that leads now. Waits until there is one."""
+        """Return the current leader, waiting up to 30 seconds for an election."""
         with self.store(timeout_ms=30_000) as store:
-            # Only a leader confirms this.
+            # A linearizable read succeeds only when there is a leader.
             store.revision(consistency="linearizable")
             leading = {member["client_addr"] for member in store.members() if member["is_leader"]}
         return next(node for node in self.nodes if node.config.client_address in leading)
 
     def kill(self, *nodes: LocalNode) -> None:
-        """Kill nodes, as a power failure does. Their data stays."""
+        """Kill the given nodes with SIGKILL. Their data directories are kept."""
         for node in nodes:
             node.kill()
 
     def start(self, *nodes: LocalNode) -> None:
-        """Start killed nodes again, and wait until they are ready. That takes a majority: if all were killed, start them together."""
+        """Restart killed nodes, and wait until they are ready.
+
+        A node needs a quorum to become ready, so if all nodes were killed, start them in a single call.
+        """
         for node in nodes:
             node.start()
         _await_ready(nodes)
@@ -109,7 +115,7 @@ def _await_ready(nodes: Sequence[LocalNode]) -> None:
 
 @pytest.fixture
 def danube_node() -> Iterator[Node]:
-    """A node of this test's own, with nothing in it. It runs in threads of the test's process."""
+    """Provide an empty node for one test. The node runs in threads of the test process."""
     in_memory = str(MEMORY) if os.access(MEMORY, os.W_OK) else None
     with (
         tempfile.TemporaryDirectory(prefix="danube-raft-", dir=in_memory) as directory,
@@ -129,14 +135,14 @@ def danube_node() -> Iterator[Node]:
 
 @pytest.fixture
 def danube_store(danube_node: Node) -> Iterator[MetadataStore]:
-    """A store of this test's own, with nothing in it."""
+    """Provide a client that is connected to the empty node of the `danube_node` fixture."""
     with danube_raft.MetadataStore(danube_node.endpoint, key_file="") as store:
         yield store
 
 
 @pytest.fixture
 def danube_cluster(tmp_path: Path) -> Iterator[Cluster]:
-    """Three nodes of this test's own, for tests of what happens when one fails."""
+    """Provide a three-node cluster for one test, to test how an application handles node failures."""
     from danube_raft.node.embed.local_cluster import ClusterPlan, running  # noqa: PLC0415 -- every run of pytest loads this module
 
     with held_ports(PORTS) as base, running(tmp_path, ClusterPlan(NODES, base), **SMALL) as nodes:

@@ -1,4 +1,4 @@
-"""The version of the installed package, which tells builds apart, and the interpreter that runs it."""
+"""The version of the installed package, which identifies the build, and the version of the Python interpreter."""
 
 import platform
 import sysconfig
@@ -11,9 +11,9 @@ except PackageNotFoundError:
 
 
 def interpreter() -> str:
-    """The version of Python, and whether it was built without optimisation: then a node takes a fifth more processor time.
+    """Return the Python version, with a note if the build is unoptimised, which costs a node about 20% more CPU time.
 
-    Linux distributions optimise theirs, whose prefix is /usr, without saying so in this variable.
+    Linux distributions optimise their interpreters (prefix /usr) without recording it in CONFIG_ARGS.
     """
     built_with = str(sysconfig.get_config_var("CONFIG_ARGS"))
     is_optimised = "--enable-optimizations" in built_with or "'--prefix=/usr'" in built_with

@@ -2,17 +2,18 @@
 
     python broker.py NAME ENDPOINTS [SPEED]
 
-It is registered as long as it lives, saves the cursors of its topics, and reports its load. It has mirrors of what it must know. The brokers
-elect a leader, which gives the topics of dead brokers to living ones. With SPEED 8, leases and load reports are eight times as fast.
+Each broker registers itself with a lease, saves the cursors of its topics, reports its load, and mirrors the metadata
+that it needs. The brokers elect a leader, which reassigns the topics of dead brokers. With SPEED 8, leases expire and
+load is reported eight times as fast.
 
-    /brokers/BROKER         the broker lives: the key goes with its lease
-    /topics/BROKER/TOPIC    the broker serves this topic
-    /cursors/TOPIC          how far the subscribers have read
-    /load/BROKER            the last load report
-    /policies/NAMESPACE     settings that people change
-    /leader/LEASE           candidates of the election
+    /brokers/BROKER         the registration of a live broker, deleted when its lease expires
+    /topics/BROKER/TOPIC    assigns the topic to the broker
+    /cursors/TOPIC          the read position of the subscribers
+    /load/BROKER            the latest load report
+    /policies/NAMESPACE     settings that operators change
+    /leader/LEASE           the candidates in the election
 
-`scripts/bench broker-day` runs ten of these and checks what they see and do.
+`scripts/bench broker-day` runs ten brokers and checks their behaviour.
 """
 
 from __future__ import annotations
@@ -29,20 +30,20 @@ from danube_raft import AsyncLock, AsyncMetadataStore, AsyncMirror, Key, errors,
 LEASE_S, REPORT_S, CURSOR_S = 32.0, 30.0, 10.0
 REPORT_BYTES = 200_000
 CURSOR_TURNS = 100
-"""The topics take turns, so that their cursors are not saved all at once."""
+"""Cursors are saved in this many staggered groups, rather than all at once."""
 MOVED = 20
-"""Topics that one transaction moves."""
+"""The number of topics that one transaction moves."""
 
 
 class Broker:
-    """One broker, from its registration to its end."""
+    """One broker, for the lifetime of its registration."""
 
     def __init__(self, name: str, store: AsyncMetadataStore, speed: float) -> None:
         self.name, self.store, self.speed = name, store, speed
         self.ttl_ms = round(LEASE_S / speed * 1_000)
 
     async def run(self) -> None:
-        """Serve until the registration is lost. Raises LeaseNotFound then."""
+        """Serve until the registration is lost, then raise LeaseNotFound."""
         async with AsyncExitStack() as stack:
             lease = await stack.enter_async_context(self.store.lease(self.ttl_ms))
             await self.store.put(f"/brokers/{self.name}", "serving", lease=lease)
@@ -56,13 +57,13 @@ class Broker:
                 tasks.create_task(self.lead(brokers, topics))
 
     async def report_load(self) -> None:
-        """Tell the others how busy this broker is."""
+        """Publish this broker's load periodically."""
         while True:
             await self.store.put(f"/load/{self.name}", random.randbytes(REPORT_BYTES // 2).hex())
             await asyncio.sleep(REPORT_S / self.speed)
 
     async def save_cursors(self, topics: AsyncMirror) -> None:
-        """Save how far the subscribers have read, for each topic every CURSOR_S."""
+        """Save the cursor of each topic every CURSOR_S seconds."""
         async with asyncio.TaskGroup() as saves:
             for turn in count():
                 for key in topics.children(f"/topics/{self.name}")[turn % CURSOR_TURNS :: CURSOR_TURNS]:
@@ -70,7 +71,7 @@ class Broker:
                 await asyncio.sleep(CURSOR_S / CURSOR_TURNS)
 
     async def lead(self, brokers: AsyncMirror, topics: AsyncMirror) -> None:
-        """Wait for the election, and look after the topics while this broker leads."""
+        """Campaign for leadership, and reassign topics while this broker is the leader."""
         while True:
             with suppress(errors.LeaseNotFound):
                 async with self.store.election("/leader").campaign(self.name, ttl_ms=self.ttl_ms) as lead:
@@ -79,7 +80,7 @@ class Broker:
                         await asyncio.sleep(1 / self.speed)
 
     async def move_topics(self, lead: AsyncLock, living: list[str], topics: AsyncMirror) -> None:
-        """Give the topics of dead brokers to living ones. The fence makes a leader harmless that does not know of its successor."""
+        """Reassign the topics of dead brokers. The fence prevents a deposed leader from writing."""
         orphans = [key for key in topics if key.split("/")[2] not in living]
         for start in range(0, len(orphans), MOVED):
             heir = random.choice(living)
@@ -95,7 +96,7 @@ class Broker:
 
 
 async def main(name: str, endpoints: str, speed: str = "1") -> None:
-    """Run one broker. If it loses its registration, it begins again."""
+    """Run one broker, and register it again if its registration is lost."""
     async with AsyncMetadataStore(endpoints, timeout_ms=30_000) as store:
         while True:
             with suppress(errors.LeaseNotFound):

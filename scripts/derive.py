@@ -1,7 +1,8 @@
-"""Writes the synchronous store and its base classes from the asynchronous ones. With `--check` it writes nothing, and fails if it would.
+"""Generate the synchronous client and its base classes from the asyncio sources. With `--check`, fail if stale.
 
-The rules only leave out what waits. So the asynchronous code is written in such a way that the rest is good synchronous
-code: no comprehension that would only copy, no `(await …)` in the middle of an expression.
+The rules only strip the asynchronous syntax and rename, in code and docstrings alike. Write the asyncio sources so that
+the result is idiomatic synchronous code: no comprehension that would only copy, and no `(await …)` inside an
+expression.
 """
 
 from __future__ import annotations
@@ -13,19 +14,24 @@ from pathlib import Path
 
 CLIENT = Path(__file__).parent.parent / "danube_raft" / "client"
 TWINS = {
-    "requests": "How the synchronous store sends its requests and opens its watches.",
-    "administration": "The methods of the synchronous store for operators.",
-    "bulk": "The methods of the synchronous store that take many items.",
-    "store": "The synchronous store: what a Python program uses.",
-    "election": "Elections of the synchronous store: locks whose value shows who leads.",
+    "requests": "Request dispatch for the synchronous client: endpoint and cluster discovery, pagination, and opening watches.",
+    "administration": "Administrative methods of the synchronous client.",
+    "bulk": "Bulk methods of the synchronous client.",
+    "store": "The synchronous client, `MetadataStore`.",
+    "election": "Leader elections for the synchronous client. An election is a lock whose value identifies the leader.",
 }
-"""By name of the synchronous module: what it is. Its source is `aio/NAME.py`."""
+"""The description of each generated module, by name. Its source is `aio/NAME.py`."""
 DOCSTRING = '''"""Generated from `aio/{name}.py` by `scripts/derive.py`. Do not edit: change the source and run `scripts/fix`.
 
 {what}
 """
 '''
 RULES = (
+    # The synchronous pool has a module of its own.
+    (
+        r"\baio\.channel import AsyncPool, ",
+        "aio.pool import AsyncPool\nfrom danube_raft.client.aio.channel import ",
+    ),
     (r"\basync (?=def |for |with )", ""),
     (r"\bawait ", ""),
     (r"\bAsync(?=[A-Z])", ""),
@@ -36,7 +42,7 @@ RULES = (
 
 
 def derive(name: str) -> str:
-    """The synchronous twin of asynchronous code, in the format of the project."""
+    """Return the formatted source of one synchronous module."""
     text = (CLIENT / "aio" / f"{name}.py").read_text()
     for pattern, replacement in RULES:
         text = re.sub(pattern, replacement, text)

@@ -3,7 +3,7 @@
     record, value, transaction, state    the types that applications use; pickles refer to these module paths
     core/                                what both clients share: operations, retries, sessions, connections, the watch protocol
     aio/                                 the asyncio client
-    sync/                                the client for threads, with the same module names
+    sync/                                the synchronous client, with mostly the same module names
 
 Mirrors, connections, leases and locks need background work, which is implemented once, in `aio/`. The synchronous store runs that code
 in a thread (`sync/background.py`).

@@ -1,8 +1,8 @@
-"""The values that a store returns: records, events, and the results of writes. They have no behaviour but decoding.
+"""Result types of the client: records, events and write results. They are plain data, apart from value decoding.
 
-A record keeps the bytes of its value and decodes them only when `value` is read. So a listing of 100,000 keys decodes
-only the values that its reader needs. `value` is None for a stored JSON null, in a listing of keys alone, and in the
-record of a delete event; `raw` shows the difference.
+A record keeps its value as bytes and decodes it only when `value` is read, so a listing of 100,000 keys decodes only
+the values that the application uses. `value` is None for a stored JSON null, in a keys-only listing, and in the record
+of a delete event. `raw` distinguishes a stored null from a missing value.
 """
 
 from __future__ import annotations
@@ -24,53 +24,64 @@ PUT: Final = "put"
 DELETE: Final = "delete"
 
 RECORD_BYTES: Final = 500
-"""Memory that a record takes beside its key and value, measured with 100,000 of them in a mirror."""
+"""Memory overhead of a record in addition to its key and value, measured in a mirror of 100,000 records."""
 
 
 @dataclass(frozen=True, slots=True)
 class Record:
-    """A key as it is, or was, at some revision. Two records are equal when all that is stored is.
+    """A key with its value and metadata at some revision. Records are equal if all their stored fields are equal.
 
-    To make one for a test: `Record("/topics/orders", b'{"partitions":3}', 5, 5, 1, 0, 0)`.
+    To construct a record in a test: `Record("/topics/orders", b'{"partitions":3}', 5, 5, 1, 0, 0)`.
     """
 
     key: str
-    """A key that is no valid UTF-8 is `bytes` here. Only clients of etcd write such keys, so the type leaves them out."""
+    """The key. It is `bytes` if it is not valid UTF-8, which the annotation omits because only etcd clients write such
+    keys."""
     raw: bytes | None
+    """The encoded value, or None in a keys-only result or a delete event."""
     create_revision: int
+    """The revision at which the key was created."""
     mod_revision: int
+    """The revision at which the key was last modified."""
     version: int
+    """The number of writes to the key since it was created, starting at 1."""
     lease: int
+    """ID of the lease that the key is attached to, or 0."""
     created_at_ms: int
+    """Creation time of the key by the leader's wall clock, in milliseconds since the Unix epoch."""
     codec: Codec = field(default=JSON, repr=False, compare=False)
+    """The codec that decodes `value`."""
 
     @property
     def value(self) -> Any:
-        """The decoded value. Raises InvalidArgument if the bytes are not what the codec expects."""
+        """The decoded value, or None if `raw` is None. Raises `InvalidArgument` if decoding fails."""
         return None if self.raw is None else self.codec.decode(self.raw)
 
     @property
     def memory_bytes(self) -> int:
-        """About the memory that it takes."""
+        """Approximate memory usage of the record in bytes."""
         return RECORD_BYTES + len(self.key) + len(self.raw or b"")
 
     @staticmethod
     def of(fields: Sequence[Any], codec: Codec) -> Record:
-        """From the wire."""
+        """Build a record from its wire representation. For internal use."""
         key, raw, create_revision, mod_revision, version, lease, created_at_ms = fields[:7]
         if type(key) is not str:
-            # Among strings, it can be sorted by its bytes.
+            # The unpacked key sorts by its bytes among string keys.
             key = unpacked_key(key)
         return Record(key, raw, create_revision, mod_revision, version, lease, created_at_ms, codec)
 
 
 @dataclass(frozen=True, slots=True)
 class Event:
-    """One change: `kind` is "put" or "delete". `previous` is the record before it, if the watch has `prev` and there was one."""
+    """A change to one key, delivered by a watch or mirror."""
 
     kind: str
+    """`"put"` or `"delete"`."""
     record: Record
+    """The record after the change. For a delete, it has no value."""
     previous: Record | None = None
+    """The record before the change, if the key existed. A watch includes it only with `prev=True`."""
 
     @property
     def key(self) -> str:
@@ -79,7 +90,7 @@ class Event:
 
     @property
     def value(self) -> Any:
-        """The new value; None for a delete."""
+        """The new value, or None for a delete."""
         return self.record.value
 
     @property
@@ -89,7 +100,7 @@ class Event:
 
     @staticmethod
     def of(fields: Sequence[Any], codec: Codec) -> Event:
-        """From the wire."""
+        """Build an event from its wire representation. For internal use."""
         kind, record, previous = fields[:3]
         return Event(
             PUT if kind == wire.PUT_EVENT else DELETE,
@@ -99,113 +110,134 @@ class Event:
 
 
 def record_of(fields: Sequence[Any] | None, codec: Codec) -> Record | None:
-    """A record from the wire, if there is one."""
+    """Build a record from its wire representation, or return None for a missing record."""
     return None if fields is None else Record.of(fields, codec)
 
 
 class Versioned(NamedTuple):
-    """One key from `get_bulk`. The value is bytes."""
+    """One entry of the result of `get_bulk`."""
 
     key: str
+    """The key."""
     value: bytes
+    """The undecoded value."""
     version: int
+    """The number of writes to the key since it was created."""
 
 
 class Listing(NamedTuple, Generic[W]):
-    """Result of `list_and_watch`: the records as of `revision`, and a watch of all later changes."""
+    """The result of `list_and_watch`."""
 
     records: list[Record]
+    """The records as of `revision`, in key order."""
     revision: int
+    """The revision of the listing."""
     watch: W
+    """A watch of all changes after `revision`."""
 
 
 class Written(NamedTuple):
-    """Result of a put. `renewed`: it only renewed the TTL."""
+    """The result of a put."""
 
     revision: int
+    """The `mod_revision` of the key after the put."""
     version: int
+    """The version of the key after the put."""
     previous: Record | None
+    """The previous record, if it was requested and the key existed."""
     renewed: bool = False
+    """Whether `put_with_ttl` only renewed the TTL, because the value was unchanged."""
 
     @staticmethod
     def of(result: Sequence[Any], codec: Codec) -> Written:
-        """From the wire."""
+        """Build the result from its wire representation. For internal use."""
         revision, version, previous = result[:3]
         return Written(revision, version, record_of(previous, codec), len(result) > 3 and bool(result[3]))
 
 
 class Swapped(NamedTuple):
-    """Result of compare_and_swap. If `swapped` is false, `current` is the present record (None: the key does not exist)."""
+    """The result of `compare_and_swap`. It is true if the new value was stored."""
 
     swapped: bool
+    """Whether the new value was stored."""
     revision: int
+    """The `mod_revision` of the key after the operation."""
     version: int
+    """The version of the key after the operation."""
     current: Record | None
+    """The current record if the comparison failed. None if it succeeded or the key does not exist."""
 
     def __bool__(self) -> bool:
         return self.swapped
 
 
 class Revision(NamedTuple):
-    """Passed to compare_and_swap: the key must have been changed last at this revision."""
+    """An `expected` argument for `compare_and_swap` that compares the key's `mod_revision` instead of its value."""
 
     number: int
+    """The expected `mod_revision`."""
 
 
 class LeaseInfo(NamedTuple):
-    """A lease: the time that it was granted for, what is left of it, and the number of its keys."""
+    """The status of a lease, returned by `lease_time_to_live` and `lease_list`."""
 
     lease: int
+    """The lease ID."""
     ttl_ms: int
+    """The granted TTL in milliseconds."""
     left_ms: int
+    """Time until the lease expires, in milliseconds."""
     keys: int
+    """The number of keys attached to the lease."""
 
 
 class LockInfo(NamedTuple):
-    """A lock or election: the record of its holder, about how much time that one's lease has left, and how many others wait."""
+    """The status of a lock or election, returned by `lock_list`."""
 
     name: str
+    """Name of the lock or election."""
     holder: Record
+    """The record of the current holder."""
     left_ms: int
+    """Approximate time until the holder's lease expires, in milliseconds."""
     waiting: int
+    """The number of waiters."""
 
 
 class Place(NamedTuple):
-    """A place in the queue for a lock. It is true if the lock is held.
-
-    `token` is the `create_revision` of the key `NAME/LEASE`. A transaction with `Key("NAME/LEASE").has(create_revision=token)` has an
-    effect only while the lock is held.
-    """
+    """A position in a lock's queue, returned by `try_lock`. It is true if the lock is held."""
 
     token: int
+    """The fencing token, which is the `create_revision` of the key `NAME/LEASE`. Once the lock is acquired, the
+    condition `Key("NAME/LEASE").has(create_revision=token)` holds only until it is released or lost."""
     ahead: int
+    """The number of queue entries ahead of this one. 0 means that the lock is held."""
 
     def __bool__(self) -> bool:
         return self.ahead == 0
 
 
 def queue_of(name: str, records: Sequence[Record]) -> list[Record]:
-    """Of the records below the name of a lock or election: the places in its queue. The first one is that of its holder."""
+    """Select the queue entries from the records under a lock's name, in queue order. The first entry is the holder."""
     start = len(name) + 1
     places = [record for record in records if isinstance(record.key, str) and record.key[start:].isdigit()]
     return sorted(places, key=lambda record: (record.create_revision, record.key))
 
 
 def lease_id(lease: SupportsIndex) -> int:
-    """The id of a lease that the program holds, or of one that is given by its id."""
+    """Return the ID of a lease object, or the argument itself if it is an ID."""
     try:
         return lease if type(lease) is int else index(lease)
     except TypeError:
-        raise InvalidArgument(f"a lease or its id is expected, not {type(lease).__name__}") from None
+        raise InvalidArgument(f"expected a lease or a lease ID, not {type(lease).__name__}") from None
 
 
 class MetaOptions(Enum):
-    """Options of `get` and `put`, as in the Rust danube-raft.
-
-    WITH_PREFIX: `get` returns every record whose key begins with the given one. WITH_PREV_KEY: `put` also returns the old
-    record. For a `get`, which changes nothing, it has no effect.
-    """
+    """Options for `get` and `put`, compatible with the Rust implementation of danube-raft."""
 
     NONE = "none"
+    """No option."""
     WITH_PREFIX = "with_prefix"
+    """`get` returns all records whose keys start with the given key."""
     WITH_PREV_KEY = "with_prev_key"
+    """`put` also returns the previous record. Has no effect on `get`."""

@@ -1,4 +1,4 @@
-"""The states of what works for a store in the background: connections, mirrors, leases and locks."""
+"""The states of the objects that a client maintains in the background: connections, mirrors, leases and locks."""
 
 from __future__ import annotations
 
@@ -10,24 +10,28 @@ from danube_raft.errors import LeaseNotFound
 
 
 class State(Enum):
-    """CONNECTED; SUSPENDED: begin nothing new; LOST: stop. What is LOST has ended for good: open another one.
+    """The state of a connection, mirror, lease or lock.
 
-    A lease or lock is SUSPENDED when no node has renewed it for 2/5 of its TTL, and LOST after 2/3 of it. So there is always a third of
-    the TTL left to stop what must not go on without it. Connections and mirrors are SUSPENDED while no node serves them that has a leader.
+    A lease or lock becomes `SUSPENDED` after 2/5 of its TTL without a successful renewal, and `LOST` after 2/3. This
+    leaves the application a third of the TTL to stop any work that depends on it. A connection or mirror is `SUSPENDED`
+    while it cannot reach a node that has a leader.
     """
 
     CONNECTED = "connected"
+    """The lease or lock is held, or the connection or mirror is up to date."""
     SUSPENDED = "suspended"
+    """Contact with the cluster is interrupted and may recover. Do not start new work."""
     LOST = "lost"
+    """The object has failed or was closed. This state is final: stop the work, and open a new object."""
 
 
 Listener: TypeAlias = Callable[[State], object]
-"""Is called with every new state. Until its first call, the state is CONNECTED."""
+"""A callback that receives each new state. Until its first call, it may assume CONNECTED."""
 
 
 def reports_loss(kind: type[BaseException] | None) -> bool:
-    """Whether a block that ends with this type of error (None: without one) raises LeaseNotFound if its lease was lost.
+    """Whether a block that exits with this exception type (or None) should raise LeaseNotFound for a lost lease.
 
-    The loss has probably caused the error, which stays as the context of LeaseNotFound.
+    The loss is the likely cause of the exception, which remains attached as the context of LeaseNotFound.
     """
     return kind is None or (issubclass(kind, Exception) and kind is not LeaseNotFound)

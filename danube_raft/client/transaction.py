@@ -1,4 +1,4 @@
-"""Transactions, written like a sentence:
+"""The transaction builder.
 
     from danube_raft import Key, when
 
@@ -8,12 +8,12 @@
         .otherwise(Key("/topics/orders/owner").get())
     )
 
-`Key`, `Prefix` and `Counter` make conditions and steps. A step is typed by what it returns, and the outcome is indexed with it:
+`Key`, `Prefix` and `Counter` build conditions and steps. A step is typed by its result, and indexes the outcome:
 
     owner = Key("/topics/orders/owner").get()
     print(store.txn(when().then(owner))[owner])
 
-What a record has can be compared, too, and a transaction can be a step of another:
+Record fields support comparison operators, and transactions can be nested:
 
     when(Key("/config").mod_revision < 7, Prefix("/brokers/").version == 1).then(when(Key("/a").exists()).then(Key("/b").delete()))
 """
@@ -35,23 +35,23 @@ Result = tuple[Any, ...]
 
 
 class Value(NamedTuple):
-    """A value that the store has yet to encode."""
+    """A value that the client's codec has not encoded yet."""
 
     value: Any
 
 
 class Condition(NamedTuple):
-    """Something that must hold: a field of a key, and what is expected of it. With an `end`, of every key from `key` on and below it."""
+    """A transaction condition on one field of a key, or with `end`, of every key in the range `[key, end)`."""
 
     field: str
     key: str | bytes
     expected: Any
     relation: str = EQUAL
     end: str | bytes | None = None
-    """Empty: no bound."""
+    """End of the range. None means a single key, and an empty end means no upper bound."""
 
     def encoded(self, codec: Codec) -> tuple[Any, ...]:
-        """The condition of the wire."""
+        """Return the wire representation of the condition. For internal use."""
         field, key, expected, relation, end = self
         if type(expected) is Value:
             expected = codec.encode(expected.value)
@@ -59,12 +59,12 @@ class Condition(NamedTuple):
 
     @property
     def is_simple(self) -> bool:
-        """Whether it is one that nodes of 0.1.0 know."""
+        """Whether this is an equality condition on a single key, the only kind that release 0.1.0 supports."""
         return self.relation == EQUAL and self.end is None
 
 
 class Step(Generic[T]):
-    """One thing that a transaction does, and how to read what it returns."""
+    """One operation of a transaction. Index the `Outcome` with the step to get its result."""
 
     __slots__ = ("arguments", "name", "read")
 
@@ -74,7 +74,10 @@ class Step(Generic[T]):
         self.read = read
 
     def encoded(self, codec: Codec) -> tuple[Any, ...]:
-        """The step of the wire. Where the last arguments have their defaults, it leaves them out: nodes of 0.1.0 do not know all of them."""
+        """Return the wire representation of the step. For internal use.
+
+        Trailing default arguments are omitted, because release 0.1.0 does not support all of them.
+        """
         arguments = list(self.arguments)
         defaults = STEPS[self.name].defaults
         while arguments[-1] is defaults[len(arguments) - 1]:
@@ -82,19 +85,22 @@ class Step(Generic[T]):
         return self.name, *[codec.encode(each.value) if type(each) is Value else each for each in arguments]
 
     def __deepcopy__(self, memo: dict[int, Any]) -> Self:
-        """Itself: a copy of an outcome is indexed with the same steps."""
+        """Return the step itself, so that the original steps can index a copy of an outcome."""
         return self
 
 
 class RangeResult(NamedTuple):
-    """Records of a range. `more`: there are others beyond the limit. `total`: the number of keys in the range, if it was asked for."""
+    """The result of a range read in a transaction."""
 
     records: list[Record]
+    """The matching records, in the requested order."""
     more: bool
+    """Whether more records match than the limit allowed."""
     total: int | None = None
+    """The number of keys in the range, if `total=True` was given."""
 
 
-# How to read what a step returns. Functions of the module, so that steps and outcomes can be pickled.
+# Decoders of step results. They are module-level functions so that steps and outcomes can be pickled.
 
 
 def _number(result: Result, _: Codec) -> int:
@@ -119,7 +125,7 @@ def _found(result: Result, codec: Codec) -> RangeResult:
 
 
 class Fields(TypedDict, total=False):
-    """What `Key.has` compares."""
+    """The record fields that `Key.has` can compare."""
 
     value: Any
     version: int
@@ -129,9 +135,10 @@ class Fields(TypedDict, total=False):
 
 
 class Field:
-    """A field of one key or of several, to be compared with `==`, `!=`, `<` or `>`. A key that does not exist has zeros and no value.
+    """A record field of a key or range. Compare it with `==`, `!=`, `<` or `>` to build a condition.
 
-    Of several keys, all must be so. Values can only be compared in a store with `raw=True`, which compares their bytes.
+    A missing key has no value, and its numeric fields are 0. A condition on a range must hold for every key in it. The
+    field `value` is compared as bytes, and a client that uses JSON rejects it: open the client with `raw=True`.
     """
 
     __slots__ = ("_end", "_key", "_name")
@@ -145,7 +152,7 @@ class Field:
         wanted = Value(expected) if self._name == "value" else index(expected)
         return Condition(self._name, self._key, wanted, relation, self._end)
 
-    def __eq__(self, expected: object) -> Condition:  # type: ignore[override]  # as in every language of queries
+    def __eq__(self, expected: object) -> Condition:  # type: ignore[override]  # as in other query builders
         return self._compared("=", expected)
 
     def __ne__(self, expected: object) -> Condition:  # type: ignore[override]
@@ -161,57 +168,68 @@ class Field:
 
 
 class _Comparable:
-    """Has the fields of one key, or of all keys in a span."""
+    """Provides the comparable fields of a key or key range."""
 
     _span: tuple[str | bytes, str | bytes | None]
-    """The first key, and the end: None for one key, empty for no bound."""
+    """The first key and the range end. The end is None for a single key, and empty for no upper bound."""
 
     @property
     def value(self) -> Field:
-        """The stored bytes."""
+        """The stored bytes, for comparison with `==`, `!=`, `<` or `>`. Use a client with `raw=True`."""
         return Field("value", *self._span)
 
     @property
     def version(self) -> Field:
-        """How often the key was put since it exists."""
+        """The number of writes since the key was created, for comparison with `==`, `!=`, `<` or `>`."""
         return Field("version", *self._span)
 
     @property
     def mod_revision(self) -> Field:
-        """The revision of the last change."""
+        """The revision of the last modification, for comparison with `==`, `!=`, `<` or `>`."""
         return Field("mod_revision", *self._span)
 
     @property
     def create_revision(self) -> Field:
-        """The revision since which the key exists."""
+        """The revision at which the key was created, for comparison with `==`, `!=`, `<` or `>`."""
         return Field("create_revision", *self._span)
 
     @property
     def lease(self) -> Field:
-        """The id of the lease; 0: none."""
+        """The lease ID (0 without a lease), for comparison with `==`, `!=`, `<` or `>`."""
         return Field("lease", *self._span)
 
 
 class Key(_Comparable):
-    """The key `name` of the store."""
+    """Builds transaction conditions and steps for the key `name`.
+
+    In comparisons, a missing key has no value, and its numeric fields are 0.
+    """
 
     def __init__(self, name: str | bytes) -> None:
         self.name = name
+        """The key."""
         self._span = name, None
 
     def exists(self) -> Condition:
-        """The key exists."""
+        """Return a condition that holds if the key exists."""
         return Condition(EXISTS, self.name, True)
 
     def is_absent(self) -> Condition:
-        """The key does not exist."""
+        """Return a condition that holds if the key does not exist."""
         return Condition(EXISTS, self.name, False)
 
     def has(self, **fields: Unpack[Fields]) -> tuple[Condition, ...]:
-        """The record of the key has these fields: `value`, `version`, `mod_revision`, `create_revision` or `lease`."""
+        """Return conditions that hold if the key's record has the given field values.
+
+        Args:
+            **fields: One or more of `value`, `version`, `mod_revision`, `create_revision` and `lease`.
+
+        Raises:
+            InvalidArgument: No field or an unknown field was given.
+        """
         if not fields or not fields.keys() <= Fields.__annotations__.keys():
             raise InvalidArgument(
-                f"has() takes any of {', '.join(Fields.__annotations__)}; for the key itself there is exists()"
+                f"has() takes one or more of {', '.join(Fields.__annotations__)}; to test for existence, use exists()"
             )
         wanted: dict[str, Any] = {**fields}
         if "value" in fields:
@@ -223,39 +241,54 @@ class Key(_Comparable):
     def put(
         self, value: Any, *, lease: SupportsIndex = 0, prev: bool = False, keep_lease: bool = False
     ) -> Step[Written]:
-        """Store a value. With `keep_lease`, the key stays under its lease; it must exist then."""
+        """Return a step that sets the value of the key. Its result is a `Written`.
+
+        Args:
+            value: The value, which the client's codec encodes.
+            lease: A lease or lease ID to attach the key to.
+            prev: Include the previous record in the result.
+            keep_lease: Keep the key's current lease. The key must exist.
+        """
         return Step("put", (self.name, Value(value), prev, lease_id(lease), False, keep_lease), Written.of)
 
     def attach(self, lease: SupportsIndex, *, prev: bool = False) -> Step[Written]:
-        """Put the key, which must exist, under another lease (0: none). It keeps its value."""
+        """Return a step that attaches the key to another lease and keeps its value. The key must exist.
+
+        Args:
+            lease: A lease or lease ID. 0 detaches the key from its lease.
+            prev: Include the previous record in the result.
+        """
         return Step("put", (self.name, b"", prev, lease_id(lease), True, False), Written.of)
 
     def delete(self) -> Step[int]:
-        """Delete the key. Returns the number of deleted keys: 0 or 1."""
+        """Return a step that deletes the key. Its result is the number of deleted keys (0 or 1)."""
         return Step("delete", (self.name, False), _number)
 
     def take(self) -> Step[Record | None]:
-        """Delete the key. Returns its record."""
+        """Return a step that deletes the key. Its result is the deleted record, or None."""
         return Step("delete", (self.name, True), _taken)
 
     def get(self) -> Step[Record | None]:
-        """Read the record, as it is after the earlier steps."""
+        """Return a step that reads the key, including the effects of earlier steps. Its result is a record or None."""
         return Step("get", (self.name,), _found_record)
 
 
 class Keys(_Comparable):
-    """All keys from `start` on and below `end` (None: no bound)."""
+    """Builds transaction conditions and steps for the keys with `start <= key < end`. An `end` of None is unbounded.
+
+    A comparison must hold for every key in the range.
+    """
 
     def __init__(self, start: str | bytes, end: str | bytes | None) -> None:
         self._span = start, "" if end is None else end
         self._start, self._end = start, end
 
     def take(self) -> Step[list[Record]]:
-        """Delete all of them. Returns their records."""
+        """Return a step that deletes all keys in the range. Its result is the list of deleted records."""
         return Step("delete_range", (self._start, self._end, True), _all_taken)
 
     def delete(self) -> Step[int]:
-        """Delete all of them. Returns their number."""
+        """Return a step that deletes all keys in the range. Its result is the number of deleted keys."""
         return Step("delete_range", (self._start, self._end, False), _number)
 
     def get(
@@ -272,10 +305,22 @@ class Keys(_Comparable):
         max_create_revision: int | None = None,
         total: bool = False,
     ) -> Step[RangeResult]:
-        """Read the records, as they are after the earlier steps, or at a past `revision`.
+        """Return a step that reads the range, including the effects of earlier steps.
 
-        `order` is "key", "value", "version", "create_revision" or "mod_revision". `total` also returns the number of keys, whatever the limit
-        and the revisions. A transaction visits 100,000 records at most; sorted by anything but the key, those beyond the limit count, too.
+        The result of the step has `records`, `more` (whether `limit` excluded any records) and `total`. A transaction
+        can visit at most 100,000 records. Unless the order is by key, records beyond `limit` also count as visited.
+
+        Args:
+            limit: Maximum number of records to return.
+            keys_only: Omit the values.
+            order: The sort field: `"key"`, `"value"`, `"version"`, `"create_revision"` or `"mod_revision"`.
+            descending: Sort in descending order.
+            revision: A past revision to read at.
+            min_mod_revision: Omit records with a lower `mod_revision`.
+            max_mod_revision: Omit records with a higher `mod_revision`.
+            min_create_revision: Omit records with a lower `create_revision`.
+            max_create_revision: Omit records with a higher `create_revision`.
+            total: Also count all keys in the range, regardless of `limit` and the revision filters.
         """
         revisions = min_mod_revision, max_mod_revision, min_create_revision, max_create_revision
         prefix, start, end = self._where()
@@ -290,22 +335,26 @@ class Keys(_Comparable):
 
 
 class Prefix(Keys):
-    """All keys that begin with the prefix `name`."""
+    """Builds transaction conditions and steps for all keys that start with the prefix `name`.
+
+    A comparison must hold for every key with the prefix.
+    """
 
     def __init__(self, name: str | bytes) -> None:
         super().__init__(name, prefix_end(key_of(bytes_of(name))))
         self.name = name
+        """The prefix."""
 
     def is_empty(self) -> Condition:
-        """There is no such key."""
+        """Return a condition that holds if no key has the prefix."""
         return Condition(EMPTY, self.name, True)
 
     def is_not_empty(self) -> Condition:
-        """There is at least one."""
+        """Return a condition that holds if at least one key has the prefix."""
         return Condition(EMPTY, self.name, False)
 
     def delete(self) -> Step[int]:
-        """Delete all of them. Returns their number."""
+        """Return a step that deletes all keys with the prefix. Its result is the number of deleted keys."""
         return Step("delete_prefix", (self.name,), _number)
 
     def _where(self) -> tuple[str | bytes, str | bytes | None, str | bytes | None]:
@@ -313,18 +362,19 @@ class Prefix(Keys):
 
 
 class Counter:
-    """A counter of `allocate_monotonic_id`."""
+    """Builds transaction steps for the ID counter `name`, which `allocate_monotonic_id` also uses."""
 
     def __init__(self, name: str) -> None:
         self.name = name
+        """Name of the counter."""
 
     def allocate(self, count: int = 1) -> Step[int]:
-        """Allocate `count` ids in a row. Returns the first."""
+        """Return a step that allocates `count` consecutive IDs. Its result is the first ID."""
         return Step("allocate_id", (self.name, count), _number)
 
 
 class Nested(Step["Outcome"]):
-    """A transaction as a step of another. Its conditions compare the state before all steps."""
+    """A nested transaction. Its conditions are evaluated against the state before any step runs."""
 
     __slots__ = ("txn",)
 
@@ -337,23 +387,25 @@ class Nested(Step["Outcome"]):
 
 
 class Txn(NamedTuple):
-    """What `when` makes: conditions and two branches."""
+    """An immutable transaction with conditions and two branches. Create it with `when`, and run it with `txn`."""
 
     conditions: tuple[Condition, ...] = ()
+    """The conditions, all of which must hold for the `then` branch to run."""
     steps: tuple[Step[Any], ...] = ()
+    """The steps of the `then` branch."""
     others: tuple[Step[Any], ...] = ()
+    """The steps of the `otherwise` branch."""
 
     def then(self, *steps: Step[Any] | Txn) -> Txn:
-        """Do this if all conditions hold."""
+        """Return a copy that also runs these steps or nested transactions if all conditions hold."""
         return self._replace(steps=self.steps + _steps(steps))
 
     def otherwise(self, *steps: Step[Any] | Txn) -> Txn:
-        """Do this if not."""
+        """Return a copy that also runs these steps or nested transactions if any condition fails."""
         return self._replace(others=self.others + _steps(steps))
 
     def arguments(self, codec: Codec) -> tuple[Any, ...]:
-        """The arguments of the wire operation."""
-
+        """Return the arguments of the wire operation. For internal use."""
         return (
             tuple([each.encoded(codec) for each in self.conditions]),
             tuple([step.encoded(codec) for step in self.steps]),
@@ -361,13 +413,13 @@ class Txn(NamedTuple):
         )
 
     def outcome(self, result: Result, codec: Codec) -> Outcome:
-        """Read the result of the wire operation."""
+        """Decode the result of the wire operation. For internal use."""
         held, results = result[:2]
         branch = self.steps if held else self.others
         if results is None:
             raise Uncertain(
-                f"the transaction was applied, and its conditions {'held' if held else 'did not hold'}; but its first answer was lost, "
-                "and its results were too large for the nodes to keep"
+                f"the transaction was applied, and its conditions {'held' if held else 'did not hold'}, but its results are "
+                "unavailable: the first response was lost, and they were too large for the nodes to keep"
             )
         return Outcome(
             held, branch, [step.read(each, codec) for step, each in zip(branch, results, strict=True)]
@@ -375,14 +427,19 @@ class Txn(NamedTuple):
 
 
 class Outcome:
-    """What a transaction did. It is true if the conditions held."""
+    """The result of a transaction. It is true if all conditions held.
+
+    `outcome[step]` returns the result of a step or nested transaction, and raises `KeyError` if the step is not in the
+    branch that ran. `outcome[0]` returns the result of the first step.
+    """
 
     def __init__(self, held: bool, steps: tuple[Step[Any], ...], results: list[Any]) -> None:
         self.held = held
+        """Whether all conditions held."""
         self.revision = 0
         """The revision of the store after the transaction."""
         self.results = results
-        """What the steps of the branch returned, in order."""
+        """The result of each step of the branch that ran, in order."""
         self._steps = steps
 
     def __bool__(self) -> bool:
@@ -398,21 +455,31 @@ class Outcome:
     def __getitem__(self, step: int) -> Any: ...
 
     def __getitem__(self, step: Step[T] | Txn | int) -> T | Any:
-        """What this step returned, or the step at this place. Raises KeyError if the step belongs to the other branch."""
+        """Return the result of a step, given the step or its position. Raises KeyError if the step did not run."""
         if isinstance(step, int):
             return self.results[step]
         for each, result in zip(self._steps, self.results, strict=True):
             if each is step or (isinstance(each, Nested) and each.txn is step):
                 return result
         name = TXN if isinstance(step, Txn) else step.name
-        raise KeyError(f"the {name} was not done: it belongs to the other branch")
+        raise KeyError(f"the {name} step did not run: it belongs to the other branch")
 
     def __repr__(self) -> str:
         return f"Outcome(held={self.held}, revision={self.revision}, results={self.results})"
 
 
 def when(*conditions: Condition | Sequence[Condition]) -> Txn:
-    """Begin a transaction with its conditions; without any, `then` is always done."""
+    """Start building a transaction. Add its branches with `.then(*steps)` and `.otherwise(*steps)`.
+
+    ```python
+    owner = Key("/topics/orders/owner")
+    outcome = store.txn(when(owner.is_absent()).then(owner.put("b2")).otherwise(owner.get()))
+    ```
+
+    Args:
+        *conditions: Conditions, or sequences of conditions, that must all hold for the `then` branch to run. Without
+            conditions, the `then` branch always runs.
+    """
     flat: list[Condition] = []
     for each in conditions:
         flat += (each,) if isinstance(each, Condition) else each

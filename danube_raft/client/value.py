@@ -1,10 +1,10 @@
-"""How Python values become bytes, and back; and when two stored values are equal.
+"""Value codecs, and equality of stored values.
 
-The default is JSON with sorted keys and without blanks. The command line can print such values, and other languages can
-read them. `RAW` stores bytes as they are. Anything with the two methods of `Codec` is a codec. NaN and infinity are not JSON
-and are refused.
+The default codec writes compact JSON with sorted keys, which the command line can print and other languages can read.
+It rejects NaN and infinity, because they are not valid JSON. `RAW` stores bytes unchanged. Any object with the two
+methods of `Codec` is a codec.
 
-A program in another language may write the same JSON value as other bytes. So what compares stored values asks `are_equal`.
+Other clients may encode the same JSON value as different bytes, so always compare stored values with `are_equal`.
 """
 
 from __future__ import annotations
@@ -16,21 +16,21 @@ from danube_raft.errors import InvalidArgument
 
 
 def _number(text: str) -> float | int:
-    """A number with a point or an exponent: an integer if it has the value of one."""
+    """Parse a JSON number with a fraction or exponent. Integral values become integers."""
     value = float(text)
     return int(value) if value.is_integer() else value
 
 
-# Kept outside of the codec: records have one, and Python can neither copy nor pickle these.
+# These are not attributes of the codec, because records refer to it and they cannot be copied or pickled.
 _encode = json.JSONEncoder(sort_keys=True, separators=(",", ":"), ensure_ascii=False, allow_nan=False).encode
 _decode = json.JSONDecoder().decode
 _decode_equal = json.JSONDecoder(parse_float=_number).decode
 
 
 class Codec(Protocol):
-    """Converts values to bytes and back. Raises InvalidArgument for values that it cannot convert.
+    """Converts values to and from bytes. Raises `InvalidArgument` for a value that it cannot convert.
 
-    This one stores objects of a dataclass or pydantic model, with all that JSON has no form for, such as datetimes:
+    This example stores instances of a dataclass or pydantic model, including types that JSON lacks, such as datetimes:
 
         class Jobs:
             adapter = pydantic.TypeAdapter(Job)
@@ -43,27 +43,27 @@ class Codec(Protocol):
     """
 
     def encode(self, value: Any) -> bytes:
-        """The bytes to store."""
+        """Encode a value as the bytes to store."""
 
     def decode(self, data: bytes) -> Any:
-        """The value that was stored as these bytes."""
+        """Decode stored bytes into a value."""
 
 
 class JsonCodec:
-    """JSON, sorted keys, compact, UTF-8."""
+    """Encodes values as compact UTF-8 JSON with sorted keys."""
 
     def encode(self, value: Any) -> bytes:
-        """Raises InvalidArgument for a value that JSON cannot represent."""
+        """Encode a value as JSON. Raises InvalidArgument if JSON cannot represent it."""
         try:
             return _encode(value).encode()
         except (TypeError, ValueError, RecursionError) as error:
             raise InvalidArgument(
-                f"the value cannot be written as JSON: {error}. Convert it before, or teach the store to write such values: "
+                f"cannot encode the value as JSON: {error}. Convert it first, or use a custom codec: "
                 "MetadataStore(…, codec=…)"
             ) from None
 
     def decode(self, data: bytes) -> Any:
-        """Raises InvalidArgument for bytes that are not JSON, such as those of a program with another codec."""
+        """Decode JSON. Raises InvalidArgument for other bytes, such as a value written with another codec."""
         try:
             return _decode(data.decode())
         except (ValueError, RecursionError):
@@ -71,21 +71,21 @@ class JsonCodec:
 
 
 class RawCodec:
-    """Bytes as they are."""
+    """Stores bytes unchanged."""
 
     def encode(self, value: Any) -> bytes:
-        """Raises InvalidArgument for anything but bytes."""
+        """Return the value as bytes. Raises InvalidArgument unless it is a bytes-like object."""
         if not isinstance(value, bytes | bytearray | memoryview):
             raise InvalidArgument(f"a raw value must be bytes, not {type(value).__name__}")
         return bytes(value)
 
     def decode(self, data: bytes) -> bytes:
-        """The same bytes."""
+        """Return the bytes unchanged."""
         return data
 
 
 class JsonTextCodec(RawCodec):
-    """JSON that the caller has written and will read: its values are bytes, and compare as JSON."""
+    """Stores JSON that the caller encodes and decodes. Values are bytes, but are compared as JSON."""
 
 
 JSON = JsonCodec()
@@ -101,9 +101,9 @@ def stores_json(codec: Codec) -> bool:
 def are_equal(codec: Codec, one: bytes, other: bytes) -> bool:
     """Whether two stored values are equal.
 
-    JSON values are, if Python reads the same from them. Blanks, the order of names and the spelling of strings do not count. If an
-    object has a name twice, the last one counts. Numbers are equal if Python's `==` says so: 1, 1.0 and 1e0 are, also 0 and -0.0.
-    true is not 1, and "1" is not 1. All other values are equal if their bytes are.
+    JSON values are equal if they decode to the same value, regardless of whitespace, member order and string escapes.
+    If an object has a duplicate name, the last value wins. Numbers are compared with Python's `==`, so 1, 1.0 and 1e0
+    are equal, as are 0 and -0.0. Neither true nor "1" equals 1. All other values are compared as bytes.
     """
     if one == other or not stores_json(codec):
         return one == other
@@ -114,5 +114,5 @@ def are_equal(codec: Codec, one: bytes, other: bytes) -> bool:
 
 
 def _normal(data: bytes) -> str:
-    """The same text for all equal JSON values. Raises ValueError for what is not JSON, such as NaN."""
+    """Return the canonical form of a JSON value. Raises ValueError for invalid JSON, including NaN."""
     return _encode(_decode_equal(data.decode()))

@@ -74,14 +74,18 @@ def test_a_handle_of_its_own_takes_a_key(keyed, broker):
 
 
 REFUSALS = {
-    "unknown": ([OLD], line(OLD, STRANGER), r"does not know this key \(the given key\): it was removed, or"),
+    "unknown": ([OLD], line(OLD, STRANGER), r"rejected the access key \(the given key\): it was removed, or"),
     "of another cluster": (
         [OLD],
         line(OTHER),
-        "does not prove to be a node of the cluster that the given key is for: .* danube-raft user key add USER HOLDER",
+        "failed to authenticate as a node of the cluster that the given key is for: .* danube-raft user key add USER HOLDER",
     ),
-    "missing": ([OLD], None, "needs a key: set DANUBE_RAFT_KEY_FILE or --key-file"),
-    "needless": ([], line(OLD), "does not use keys; this client has one .* sends nothing unencrypted"),
+    "missing": ([OLD], None, "requires an access key: set DANUBE_RAFT_KEY_FILE or --key-file"),
+    "needless": (
+        [],
+        line(OLD),
+        "does not use access keys, but this client has one .* will not connect unencrypted",
+    ),
 }
 
 
@@ -214,13 +218,13 @@ def test_a_store_that_is_refused_reads_its_key_file_again(keyed, make, broker):
         keyed.known = {credentials.public(STRANGER)}
         change([NEW], line(NEW, STRANGER))
         # A write may have left over the old connection, and would be uncertain.
-        with pytest.raises(errors.Unauthenticated, match="does not know this key"):
+        with pytest.raises(errors.Unauthenticated, match="rejected the access key"):
             store.get("/a")
         broker.unlink()
         keyed.down()
         keyed.secrets = []
         keyed.up()
-        with pytest.raises(errors.Unauthenticated, match="does not use keys"):
+        with pytest.raises(errors.Unauthenticated, match="does not use access keys"):
             store.get("/a")
 
 
@@ -258,7 +262,7 @@ def test_the_nearest_key_wins(tmp_path, monkeypatch):
     assert found(key=given[3]) == given[3]
     assert found(key_file=write(tmp_path / "b.key", given[4])) == given[4]
     assert find(None, "") == ((), "")
-    with pytest.raises(errors.InvalidArgument, match="exclude each other"):
+    with pytest.raises(errors.InvalidArgument, match="mutually exclusive"):
         find(given[0], tmp_path / "a.key")
 
 

@@ -95,7 +95,10 @@ async def test_the_time_of_a_lease_counts_from_when_its_renewal_was_sent():
 
 
 def test_a_lease_that_somebody_ends_is_lost(danube_store):
-    with pytest.raises(errors.LeaseNotFound, match="it has ended"), danube_store.lease(ttl_ms=300) as lease:
+    with (
+        pytest.raises(errors.LeaseNotFound, match="it expired or was revoked"),
+        danube_store.lease(ttl_ms=300) as lease,
+    ):
         danube_store.lease_revoke(lease)
         until(lambda: lease.state is State.LOST, "the news")
 
@@ -161,7 +164,7 @@ def test_nobody_takes_a_lock_for_his_own_before_he_holds_it(danube_store, thread
 
 async def test_a_lock_is_lost_although_somebody_has_put_its_key_back(danube_node):
     async with AsyncMetadataStore(danube_node.endpoint) as store:
-        with pytest.raises(errors.LeaseNotFound, match="somebody has deleted or changed its key"):
+        with pytest.raises(errors.LeaseNotFound, match="its key was deleted or modified"):
             async with store.lock("/locks/plan") as lock:
                 # This blocks the event loop, so the lock has not begun to watch its key.
                 with MetadataStore(danube_node.endpoint) as other:
@@ -173,7 +176,7 @@ async def test_a_lock_is_lost_although_somebody_has_put_its_key_back(danube_node
 async def test_whoever_loses_a_lock_is_cancelled_and_can_change_nothing(danube_node):
     ended = []
     async with AsyncMetadataStore(danube_node.endpoint) as store:
-        with pytest.raises(errors.LeaseNotFound, match="somebody has deleted or changed its key"):
+        with pytest.raises(errors.LeaseNotFound, match="its key was deleted or modified"):
             async with store.lock("/locks/plan") as lock:
                 fenced = when(lock.fence).then(Key("/plan").put("mine"))
                 assert await store.txn(fenced)
@@ -229,7 +232,7 @@ def test_closing_a_store_ends_the_waits_for_locks(danube_store, danube_node, thr
         with MetadataStore(danube_node.endpoint) as store:
             waiting = threads.submit(store.lock("/locks/a").open)
             until(lambda: len(danube_store.keys("/locks/a/")) == 2, "a place in the queue")
-        with pytest.raises(errors.Rejected, match="/locks/a was closed before it was free"):
+        with pytest.raises(errors.Rejected, match="/locks/a was closed before it was acquired"):
             waiting.result(LIMIT_S)
         assert danube_store.keys("/locks/a/") == [held.key]
 
@@ -461,7 +464,7 @@ async def test_what_is_closed_while_it_opens_stays_closed(danube_node):
             opening = asyncio.create_task(kept.open())
             await asyncio.wait({opening}, timeout=0)  # it has begun
             await kept.aclose()
-            with pytest.raises(errors.Rejected, match="was closed before"):
+            with pytest.raises(errors.Rejected, match="was closed while it was opening"):
                 await opening
             assert kept.state is State.LOST
         assert await store.lease_list() == []

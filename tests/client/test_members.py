@@ -54,7 +54,7 @@ def test_a_change_that_may_still_be_made_is_uncertain_with_the_last_reason(store
 
 def test_a_change_without_any_answer_is_uncertain(store, node):
     node.script.extend([LOST] * 100)
-    with pytest.raises(errors.Uncertain, match="no answer to change_members"):
+    with pytest.raises(errors.Uncertain, match="no response to change_members"):
         store.remove_member("h:1", timeout_ms=100)
 
 

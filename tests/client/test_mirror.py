@@ -183,7 +183,7 @@ async def test_a_mirror_lists_again_after_a_compaction_and_reports_only_what_is_
 def test_a_mirror_that_would_need_too_much_memory_ends_and_leaves_nothing_out(danube_store):
     danube_store.put("/m/a", "x" * 1_000)
     with (
-        pytest.raises(errors.RequestTooLarge, match="'/m/' take more than 1000 bytes"),
+        pytest.raises(errors.RequestTooLarge, match="'/m/' need more than 1000 bytes"),
         danube_store.mirror("/m/", max_bytes=1_000),
     ):
         pass
@@ -212,7 +212,7 @@ def test_a_closed_mirror_does_not_pretend_to_be_empty(danube_store):
     with pytest.raises(errors.Rejected, match="closed"):
         mirror["/m/a"]
     assert mirror.state is State.LOST
-    with pytest.raises(errors.Rejected, match="make another one"):
+    with pytest.raises(errors.Rejected, match="before: create a new"):
         mirror.open()
 
 
@@ -247,7 +247,7 @@ def test_a_listener_that_would_wait_for_its_own_thread_is_told_so(danube_store):
 
     danube_store.put("/m/a", 1)
     with danube_store.mirror("/m/", on_change=wait):
-        assert "do this in another thread" in str(told[0])
+        assert "make it from another thread" in str(told[0])
 
 
 def _record(key, revision):

@@ -60,7 +60,7 @@ async def test_the_error_of_a_lease_names_a_slow_listener(danube_node):
 
 
 async def test_a_task_that_blocks_the_event_loop_is_not_taken_for_the_network(danube_node):
-    with pytest.raises(errors.LeaseNotFound, match="a task blocked it, or this program was paused"):
+    with pytest.raises(errors.LeaseNotFound, match="a task blocked it, or the process was paused"):
         async with AsyncMetadataStore(danube_node.endpoint) as store, store.lease(ttl_ms=TTL_MS):
             block(TTL_MS / 1_000)
             await asyncio.Event().wait()
@@ -71,7 +71,7 @@ def test_if_no_node_renews_a_lease_the_error_tells_why(danube_node):
         lease = store.lease(ttl_ms=TTL_MS).open()
         danube_node.stop()
         until(lambda: lease.state is State.LOST, "the loss")
-        with pytest.raises(errors.LeaseNotFound, match="no node could do that") as caught:
+        with pytest.raises(errors.LeaseNotFound, match="no node confirmed a renewal") as caught:
             lease.check()
     assert isinstance(caught.value.__cause__, errors.DanubeRaftError)
 
@@ -150,7 +150,7 @@ def test_a_lock_that_no_node_could_give_is_not_called_taken(danube_node):
         lock = store.lock("/l", wait_ms=300)
         lock._inner._send = unreachable
         with pytest.raises(
-            errors.Timeout, match="no node could tell within 300 ms whether /l is free: nothing there"
+            errors.Timeout, match="could not determine within 300 ms whether /l is free: nothing there"
         ):
             lock.open()
 
@@ -167,7 +167,7 @@ async def test_the_error_of_a_request_names_a_slow_callback(node, monkeypatch):
         if changes:
             block(0.3)
 
-    with pytest.raises(errors.Timeout, match=r"meanwhile .*slow_report \(.*\) ran for 0\.3"):
+    with pytest.raises(errors.Timeout, match=r"; .*slow_report \(.*\) ran for 0\.3\d* s during the wait"):
         async with (
             AsyncMetadataStore(node.endpoint, timeout_ms=200) as store,
             store.mirror("/m/", on_change=slow_report) as mirror,
@@ -189,7 +189,7 @@ def test_a_mirror_whose_first_report_fails_leaves_nothing_open(danube_store):
 def test_a_mirror_that_was_closed_before_it_was_opened_stays_closed(danube_store):
     mirror = danube_store.mirror("/m/")
     mirror.close()
-    with pytest.raises(errors.Rejected, match="make another one"):
+    with pytest.raises(errors.Rejected, match="before: create a new"):
         mirror.open()
 
 
@@ -212,5 +212,5 @@ def test_a_listener_that_nobody_would_await_is_refused(danube_store):
     async def listener(_):
         """It would never run."""
 
-    with danube_store.lease() as lease, pytest.raises(errors.InvalidArgument, match="an ordinary function"):
+    with danube_store.lease() as lease, pytest.raises(errors.InvalidArgument, match="a regular function"):
         lease.add_listener(listener)

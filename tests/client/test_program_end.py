@@ -50,6 +50,6 @@ def test_what_a_program_forgets_to_close_does_not_keep_it_alive(danube_store):
     """Python stops the threads first, and collects generators and other objects afterwards. These close what they hold."""
     (endpoint,) = danube_store._endpoints.names
     done = ran(sys.executable, "-c", HOLDS, endpoint)
-    assert (done.stdout, done.stderr) == ("2\nthe program ends\n", "")
+    assert (done.stdout, done.stderr) == ("2\nthe Python interpreter is shutting down\n", "")
     assert danube_store.get("/late") is not None
     assert danube_store.keys("/locks/") == [], "nobody has to wait for them"

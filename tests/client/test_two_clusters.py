@@ -102,7 +102,7 @@ def test_a_watch_ends_when_only_another_cluster_is_left(node, other, store):
     with store.watch("/") as watch:
         serve(node, watch)
         succeed(node, other)
-        with pytest.raises(errors.ClusterIdMismatch, match="list again"):
+        with pytest.raises(errors.ClusterIdMismatch, match="list and watch again"):
             next(watch)
 
 

@@ -69,7 +69,7 @@ def test_outcomes_and_transactions_can_be_copied_and_pickled():
 def test_a_store_says_that_it_cannot_be_pickled():
     with MetadataStore("127.0.0.1:1") as store:
         for held in (store, store.mirror("/a"), store.lock("/a"), store.lease()):
-            with pytest.raises(TypeError, match="a store cannot be pickled: open another one"):
+            with pytest.raises(TypeError, match="a store cannot be pickled: open a new store"):
                 pickle.dumps(held)
         assert isinstance(copy.copy(store), MetadataStore)
 
@@ -89,7 +89,7 @@ def test_records_and_events_are_frozen_and_take_these_arguments():
 
 
 def test_a_misspelt_field_of_a_condition_is_an_error_at_once():
-    with pytest.raises(errors.InvalidArgument, match=r"takes any of value, version"):
+    with pytest.raises(errors.InvalidArgument, match=r"takes one or more of value, version"):
         Key("/a").has(valu=1)
     with pytest.raises(errors.InvalidArgument):
         Key("/a").has(exists=True)
@@ -109,5 +109,5 @@ def test_keys_prefixes_and_counters_tell_their_names():
     ids=lambda value: type(value).__name__,
 )  # fmt: skip
 def test_a_value_that_json_cannot_hold_is_refused_with_the_way_out(value):
-    with pytest.raises(errors.InvalidArgument, match=r"Convert it before, .*codec="):
+    with pytest.raises(errors.InvalidArgument, match=r"Convert it first, .*codec="):
         JSON.encode(value)

@@ -1,4 +1,4 @@
-"""The methods of the asynchronous store for operators: nodes, members, snapshots, digests, users and roles."""
+"""Administrative methods of the asyncio client: nodes, members, snapshots, digests, users and roles."""
 
 from __future__ import annotations
 
@@ -34,75 +34,106 @@ from danube_raft.wire.entry import Change
 
 
 class AsyncAdministration(AsyncRequests):
-    """What an operator does with a cluster. Most of it needs the key of an admin, if the cluster has keys."""
+    """Cluster administration. With authentication enabled, most methods require an admin's access key."""
 
     async def status(self, endpoint: str | None = None) -> dict[str, Any]:
-        """The status of the node at `endpoint`, or of any node."""
+        """Return the status report of the node at `endpoint` (`host:port`), or of any node by default."""
         return await self._send(Request("status", (), lambda result: dict(result[0])), None, endpoint)
 
     async def diagnostics(self, endpoint: str | None = None) -> dict[str, Any]:
-        """What `danube-raft doctor` knows of the node at `endpoint`, or of any node: its last minutes, elections, restarts and host."""
+        """Return the diagnostics of the node at `endpoint` (`host:port`), or of any node by default.
+
+        This is the data that `danube-raft doctor` analyzes: the last minutes of activity, elections, restarts and host
+        information.
+        """
         return await self._send(Request("diagnostics", (), lambda result: dict(result[0])), None, endpoint)
 
     async def usage(self, endpoint: str | None = None) -> dict[str, Any]:
-        """The load on the node at `endpoint`, or on any node: `clients`, `prefixes` and `slowest`, within the last `window_ms`.
+        """Return the load on the node at `endpoint` (`host:port`), or on any node by default.
 
-        A node counts from the first call on, until half a minute after the last one. So the first answer has only the watches.
+        A node starts collecting usage at the first call and stops 30 seconds after the last call, so the first response
+        reports only watches.
+
+        Returns:
+            A dict with `clients`, `prefixes` and `slowest`, which cover the last `window_ms` milliseconds.
         """
         return await self._send(Request("usage", (), lambda result: dict(result[0])), None, endpoint)
 
     async def lock_list(self, prefix: str | bytes = "") -> tuple[list[LockInfo], bool]:
-        """The locks and elections below a prefix, as one node knows them; and whether these are all, which a huge store may not find out."""
+        """List the locks and elections under `prefix`, from one node's local state.
+
+        Returns:
+            The locks, and whether the list is complete. In a very large store it may be incomplete.
+        """
         return await self._send(operation.locks(self._codec, prefix))
 
     async def whoami(self) -> dict[str, Any]:
-        """Whose key this store has, and what that user may do. `client_port`: the public keys that nodes prove to clients.
+        """Return the user that this client's access key belongs to, and that user's permissions.
 
-        A user with roles also has `roles`: by role, the key, range end and access of each permission.
+        In the result, `client_port` lists the public keys with which nodes authenticate to clients. For a user with
+        roles, `roles` maps each role to the key, range end and access type of its permissions.
         """
         return await self._send(Request("whoami", (), lambda result: dict(result[0])))
 
     async def snapshot_take(self, index: int = 0) -> tuple[int, SavedMeta | None]:
-        """Request a snapshot that reaches an index of the log (0: the applied index of the node).
+        """Request a snapshot that includes the log up to `index`.
 
-        Returns that index, and the snapshot or None. If it is None, call this again with the index.
+        Args:
+            index: A log index. 0 means the node's applied index.
+
+        Returns:
+            The index, and the snapshot's metadata. If the metadata is None, the snapshot is not ready: call this method
+            again with the returned index.
         """
         return await self._send(operation.snapshot_take(index))
 
     async def snapshot_chunk(self, meta: SavedMeta, offset: int) -> bytes | None:
-        """Read up to 1 MiB of a snapshot's file. Empty after its end; None if a newer snapshot has replaced it.
+        """Read up to 1 MiB of a snapshot file.
 
-        All chunks must come from one node, so open a store with one endpoint.
+        All chunks must come from the same node, so use a client with a single endpoint.
+
+        Args:
+            meta: The metadata that `snapshot_take` returned.
+            offset: Offset into the file in bytes.
+
+        Returns:
+            The chunk, empty bytes at the end of the file, or None if a newer snapshot has replaced the file.
         """
         return await self._send(operation.snapshot_chunk(meta, offset))
 
     async def digest(self) -> int:
-        """Make every node hash its state at one index of the log. Returns that index for `digest_reports`."""
+        """Have every node hash its state at the same log index. Return that index, for use with `digest_reports`."""
         return await self._send(Request("digest", (), number))
 
     async def digest_reports(
         self, index: int = 0, endpoint: str | None = None
     ) -> tuple[int, list[NodeDigest]]:
-        """The hashes at an index (0: at that of the newest digest) that the node at `endpoint`, or any node, knows.
+        """Return the state hashes that one node has collected for a digest.
 
-        Returns the index, and one row for each node that has reported its hash.
+        Args:
+            index: The log index that `digest` returned. 0 means the latest digest.
+            endpoint: The node to query, as `host:port`. Defaults to any node.
+
+        Returns:
+            The index, and one entry for each node that has reported its hash.
         """
         return await self._send(operation.digest_reports(index), None, endpoint)
 
     async def members(self) -> list[dict[str, Any]]:
-        """The members of the cluster as the leader knows them; if it does not answer, as another node knows them.
+        """List the members of the cluster, as reported by the leader.
 
-        That node does not know how far the others are: their `match_index` is None.
+        If the leader does not respond, another node reports its own view, in which the `match_index` of the other
+        members is None.
         """
         return await self._send(Request("members", (), lambda result: list(result[0])))
 
     async def member_history(self) -> list[Change]:
-        """The last changes of the members, the newest last: when, what, which node and why."""
+        """List recent membership changes, oldest first, with the time, action, node and reason of each."""
         return await self._send(
             Request("member_history", (), lambda result: [Change(*row[:5]) for row in result[0]])
         )
 
-    # ---------------------------------------------------------------- changes of the members
+    # ---------------------------------------------------------------- membership changes
 
     async def add_member(
         self,
@@ -113,12 +144,22 @@ class AsyncAdministration(AsyncRequests):
         timeout_ms: int | None = None,
         progress: Progress | None = None,
     ) -> MemberAnswer:
-        """Add the node at a Raft address as a voter, or as a learner, once it has the data. `replace` names the member that it
-        replaces.
+        """Add a node to the cluster, and wait until it has caught up and the change is complete.
 
-        This and the other changes wait until the change is done, and return the node's `node_id` and `raft_addr`. A node is
-        named by its Raft address or its node id. `progress` is called while they wait. After `timeout_ms` (by default that of
-        the store) they raise Uncertain, since the cluster may still finish the change: call the method again to wait for it.
+        Args:
+            address: Raft address of the new node, as `host:port`.
+            learner: Add the node as a learner instead of a voter.
+            replace: Raft address or node ID of a member that the new node replaces.
+            timeout_ms: How long to wait for the change, in milliseconds. Defaults to the client's timeout.
+            progress: Called repeatedly during the wait with a dict: `waiting` describes the current step, and `entries`
+                and `bytes` give the node's remaining lag, or are None.
+
+        Returns:
+            A dict with the member's `node_id` and `raft_addr`.
+
+        Raises:
+            Uncertain: The change did not complete in time. The cluster may still complete it: call the method again to
+                keep waiting.
         """
         request = operation.change_members("add", address, learner=learner, replace=replace)
         return await self._change(request, timeout_ms, progress)
@@ -126,7 +167,10 @@ class AsyncAdministration(AsyncRequests):
     async def promote_member(
         self, node: NodeName, *, timeout_ms: int | None = None, progress: Progress | None = None
     ) -> MemberAnswer:
-        """Make a learner a voter."""
+        """Promote a learner, given by its Raft address or node ID, to a voter.
+
+        `timeout_ms`, `progress`, the result and the errors are as in `add_member`.
+        """
         return await self._change(operation.change_members("promote", node), timeout_ms, progress)
 
     async def demote_member(
@@ -137,7 +181,11 @@ class AsyncAdministration(AsyncRequests):
         timeout_ms: int | None = None,
         progress: Progress | None = None,
     ) -> MemberAnswer:
-        """Make a voter a learner. `force`: even if too few healthy voters are left for a majority."""
+        """Demote a voter, given by its Raft address or node ID, to a learner.
+
+        With `force`, demote it even if too few healthy voters would remain for a quorum. `timeout_ms`, `progress`, the
+        result and the errors are as in `add_member`.
+        """
         return await self._change(operation.change_members("demote", node, force=force), timeout_ms, progress)
 
     async def remove_member(
@@ -148,13 +196,21 @@ class AsyncAdministration(AsyncRequests):
         timeout_ms: int | None = None,
         progress: Progress | None = None,
     ) -> MemberAnswer:
-        """Remove a member for good. `force`: even if too few healthy voters are left for a majority."""
+        """Permanently remove a member, given by its Raft address or node ID.
+
+        With `force`, remove it even if too few healthy voters would remain for a quorum. `timeout_ms`, `progress`, the
+        result and the errors are as in `add_member`.
+        """
         return await self._change(operation.change_members("remove", node, force=force), timeout_ms, progress)
 
     async def transfer_leadership(
         self, node: NodeName | None = None, *, timeout_ms: int | None = None, progress: Progress | None = None
     ) -> MemberAnswer:
-        """Make a voter the leader; without `node`, the leader chooses one."""
+        """Transfer leadership to a voter, given by its Raft address or node ID.
+
+        Without `node`, the leader chooses its successor. `timeout_ms`, `progress`, the result and the errors are as in
+        `add_member`.
+        """
         return await self._change(operation.change_members("transfer", node), timeout_ms, progress)
 
     async def _change(
@@ -173,7 +229,7 @@ class AsyncAdministration(AsyncRequests):
             if left_ms <= 0:
                 raise operation.not_done(answer, timeout_ms)
             request = operation.repeated(request, answer)
-            # The leader may change meanwhile. A node that has begun to join continues with the next leader.
+            # The leader may change during the wait. A node that has started to join continues with the next leader.
             with suppress(NoConnection, NoLeader, ClusterIdMismatch, Uncertain):
                 left_ms = min(left_ms, self._timeout_ms)
                 answer = await self._send(request, None, None, left_ms, call.cluster_id)
@@ -182,10 +238,14 @@ class AsyncAdministration(AsyncRequests):
     # ---------------------------------------------------------------- users
 
     async def users(self, name: str = "") -> dict[str, dict[str, Any]]:
-        """All users by name, or only the named user: `admin`, `read`, `write`, and `keys` with the public key of each key owner.
+        """Return all users, or only the user `name`.
 
-        `roles` and `has_password` are present for users who have them. Admins see all users, and any user sees itself by name. Other callers
-        need permission to read the users' records, which exist only for users with access keys or paths.
+        Admins can list all users, and any user can query itself by name. Other callers need read permission on the user
+        records, which exist only for users with access keys or paths.
+
+        Returns:
+            A dict by user name. Each user has `admin`, `read`, `write` and `keys` (the public key of each key owner).
+            `roles` and `has_password` are present only for users that have them.
         """
         status = await self.status()
         if operation.has_roles(status):
@@ -197,62 +257,109 @@ class AsyncAdministration(AsyncRequests):
         return {each: user for each, user in users.items() if name in ("", each)}
 
     async def create_user(self, name: str, password: str | bytes | None = None) -> None:
-        """Add a user with any name and without permissions. Raises InvalidArgument if the user exists.
+        """Create a user without permissions.
 
-        The password has 1 to 72 bytes and is for the etcd port. Only its hash is sent.
+        Args:
+            name: The user name. Unlike `set_user`, this method accepts any name.
+            password: A password for the etcd port, 1 to 72 bytes long. The client sends only its hash.
+
+        Raises:
+            InvalidArgument: The user already exists.
         """
         await self._send(await in_thread(operation.with_password, "user_create", name, password))
 
     async def set_password(self, name: str, password: str | bytes) -> None:
-        """Set the password of a user, which invalidates its tokens. Raises InvalidArgument if the user does not exist."""
+        """Set a user's password (1 to 72 bytes), and invalidate the user's tokens.
+
+        Raises:
+            InvalidArgument: The user does not exist.
+        """
         await self._send(await in_thread(operation.with_password, "user_password", name, password or b""))
 
     async def remove_password(self, name: str) -> None:
-        """Remove the password of a user, which invalidates its tokens. Raises InvalidArgument if the user does not exist."""
+        """Remove a user's password, and invalidate the user's tokens.
+
+        Raises:
+            InvalidArgument: The user does not exist.
+        """
         await self._send(operation.with_password("user_password", name, None))
 
     async def grant_role(self, name: str, role: str) -> None:
-        """Grant a role to a user. The role `root` makes the user an admin. Raises InvalidArgument if either does not exist."""
+        """Grant a role to the user `name`. The role `root` makes the user an admin.
+
+        Raises:
+            InvalidArgument: The user or the role does not exist.
+        """
         await self._send(operation.plain("user_grant_role", name, role))
 
     async def revoke_role(self, name: str, role: str) -> None:
-        """Revoke a role from a user. Raises InvalidArgument if the user does not have the role."""
+        """Revoke a role from the user `name`.
+
+        Raises:
+            InvalidArgument: The user does not have the role.
+        """
         await self._send(operation.plain("user_revoke_role", name, role))
 
     async def set_user(self, name: str, read: Paths = (), write: Paths = (), *, admin: bool = False) -> int:
-        """Add a user, or replace the rights of one, who keeps its keys. Returns the revision.
+        """Create a user, or replace the path permissions of an existing user, who keeps its access keys.
 
-        `/a` is that key and all keys below `/a/`, `/a*` every key that begins with `/a`, `*` every key. Who may write may also read.
+        The path `/a` matches that key and all keys under `/a/`, `/a*` matches all keys that start with `/a`, and `*`
+        matches all keys.
+
+        Args:
+            name: The user name.
+            read: A path, or a sequence of paths, that the user may read.
+            write: A path, or a sequence of paths, that the user may read and write.
+            admin: Make the user an admin.
+
+        Returns:
+            The revision of the change.
         """
         return await self._send(operation.user_set(name, read, write, admin))
 
     async def remove_user(self, name: str) -> int:
-        """Remove a user with all its keys. Returns the number of removed users: 0 or 1."""
+        """Remove a user and all its access keys. Return the number of removed users (0 or 1)."""
         return await self._send(Request("user_remove", (name,), number))
 
     async def add_user_key(self, name: str, holder: str, public_key: str) -> int:
-        """Let the holder of a key (in Z85) act as that user. Returns the revision."""
+        """Register an access key for a user, and return the revision of the change.
+
+        Args:
+            name: The user name.
+            holder: Name of the key owner, which identifies this access key among those of the user.
+            public_key: The public half of the access key, in Z85 encoding.
+        """
         return await self._send(Request("user_key_add", (name, holder, public_key), number))
 
     async def remove_user_key(self, name: str, holder: str) -> int:
-        """Refuse that key from now on. Returns the number of removed keys: 0 or 1."""
+        """Revoke the user's access key whose owner is `holder`. Return the number of removed access keys (0 or 1)."""
         return await self._send(Request("user_key_remove", (name, holder), number))
 
     # ---------------------------------------------------------------- roles
 
     async def roles(self, role: str = "") -> dict[str, list[dict[str, Any]]]:
-        """All roles by name, or only the named role. Each permission has `access`, `key` and `end`, as `grant_permission` takes them.
+        """Return all roles, or only the given role. Admins can list all roles, and any user can query its own by name.
 
-        Admins see all roles, and any user sees its own roles by name.
+        Returns:
+            The permissions of each role, by role name. A permission has `access`, `key` and `end`, in the form that
+            `grant_permission` accepts.
         """
         return await self._send(operation.role_list(role)) if operation.has_roles(await self.status()) else {}
 
     async def add_role(self, role: str) -> None:
-        """Add a role without permissions. Raises InvalidArgument if the role exists."""
+        """Create a role without permissions.
+
+        Raises:
+            InvalidArgument: The role already exists.
+        """
         await self._send(operation.plain("role_add", role))
 
     async def remove_role(self, role: str) -> None:
-        """Remove a role, and revoke it from its users. Raises InvalidArgument if the role does not exist."""
+        """Remove a role, and revoke it from all users.
+
+        Raises:
+            InvalidArgument: The role does not exist.
+        """
         await self._send(operation.plain("role_remove", role))
 
     async def grant_permission(
@@ -264,34 +371,54 @@ class AsyncAdministration(AsyncRequests):
         *,
         prefix: bool = False,
     ) -> None:
-        """Grant a role `read`, `write` or `readwrite` access to a key, a prefix, or the keys from `key` up to but excluding `end`.
+        """Grant a role access to a key, prefix or range, replacing any permission it has for exactly the same keys.
 
-        As in etcd, `write` does not include reading, and a zero byte as `end` means no end. This replaces the role's permission for exactly
-        the same keys. Raises InvalidArgument if the role does not exist or the range is empty.
+        Args:
+            role: The role name.
+            access: `"read"`, `"write"` or `"readwrite"`. As in etcd, `"write"` does not include read access.
+            key: The key, the prefix, or the first key of the range.
+            end: End of the range, exclusive. A single zero byte means no upper bound.
+            prefix: Treat `key` as a prefix. Mutually exclusive with `end`.
+
+        Raises:
+            InvalidArgument: The role does not exist, or the range is empty.
         """
         await self._send(operation.plain("role_grant", role, *operation.bounds(key, end, prefix), access))
 
     async def revoke_permission(
         self, role: str, key: str | bytes, end: str | bytes | None = None, *, prefix: bool = False
     ) -> None:
-        """Revoke a permission of a role. Raises InvalidArgument unless it was granted for exactly these keys."""
+        """Revoke a permission from a role. `key`, `end` and `prefix` are as in `grant_permission`.
+
+        Raises:
+            InvalidArgument: The role has no permission for exactly these keys.
+        """
         await self._send(operation.plain("role_revoke", role, *operation.bounds(key, end, prefix)))
 
     # ---------------------------------------------------------------- authentication
 
     async def enable_auth(self) -> None:
-        """Require a password or a certificate on the etcd port.
+        """Enable authentication on the etcd port, which then requires a password or a client certificate.
 
-        Raises InvalidArgument unless the user `root` has the role `root`, or if other hosts can reach a node that has no cluster key.
+        Raises:
+            InvalidArgument: The user `root` does not have the role `root`, or a node without a cluster key is reachable
+                from other hosts.
         """
         await self._send(operation.plain("auth_enable"))
 
     async def disable_auth(self) -> None:
-        """Stop requiring credentials on the etcd port. A cluster with a cluster key still requires them from other hosts."""
+        """Disable authentication on the etcd port.
+
+        A cluster with a cluster key still requires credentials from clients on other hosts.
+        """
         await self._send(operation.plain("auth_disable"))
 
     async def auth_status(self) -> dict[str, Any]:
-        """`enabled`: whether authentication is enabled. `revision` counts the changes of passwords and roles. Requires a quorum."""
+        """Return the authentication status of the etcd port. Requires a quorum.
+
+        Returns:
+            A dict with `enabled`, and with `revision`, which counts changes to passwords and roles.
+        """
         # A node reports its own state. The read makes it catch up, and the store stays with a node that has responded.
         await self._send(operation.present(), LINEARIZABLE)
         status = await self.status()

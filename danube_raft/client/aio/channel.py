@@ -6,8 +6,9 @@ loop, and a task wakes only once, for the outcome. If a task is cancelled, its r
 The descriptors of a link are edge-triggered, so its state is read after each send and receive (`_Line.turn`). The store belongs to the
 event loop that first used it, as its timers and futures do.
 
-At most WRITES_MAX writes, LOCKS_MAX requests for locks and OTHERS_MAX others are in flight. More wait for a place, within
-their deadline. So does a write that is too far ahead of the oldest one in flight (see `ClientSession`).
+At most WRITES_MAX writes, LOCKS_MAX lock requests and OTHERS_MAX other requests are in flight. Further requests wait
+for a permit until their deadline, as does a write that is too far ahead of the oldest write in flight (see
+`ClientSession`).
 """
 
 from __future__ import annotations
@@ -53,7 +54,7 @@ parallel."""
 OTHERS_MAX = 1_024
 """Reads and other requests in flight at the same time."""
 LOCKS_MAX = 16_384
-"""Requests for locks in flight at the same time. They may wait for long, and must not keep the renewals of leases from being sent."""
+"""Lock requests in flight at the same time. The separate limit keeps long waits from blocking lease renewals."""
 
 
 async def in_thread(function: Callable[..., T], *args: Any) -> T:
@@ -62,7 +63,7 @@ async def in_thread(function: Callable[..., T], *args: Any) -> T:
 
 
 async def pause(ms: float) -> None:
-    """Wait for a time; not at all if it is negative."""
+    """Sleep for `ms` milliseconds. A negative duration does not wait."""
     await asyncio.sleep(ms / 1000)
 
 
@@ -128,7 +129,7 @@ class _Line:
         self._link.close()
 
     def soon(self) -> None:
-        """Take a turn after the tasks that are ready have run."""
+        """Schedule `turn` to run after the tasks that are ready."""
         if not self._scheduled:
             self._scheduled = True
             self._loop.call_soon(self.turn)
@@ -158,7 +159,7 @@ class AsyncCloses(Protocol):
     """A watch or handle."""
 
     async def aclose(self) -> None:
-        """End it."""
+        """Close the watch or handle."""
 
 
 class AsyncPool:
@@ -170,12 +171,12 @@ class AsyncPool:
         self.session = ClientSession()
         self.owner = Owner()
         self.finding = asyncio.Lock()
-        """Held by the request that finds out which cluster to use."""
+        """Held by the request that performs cluster discovery."""
         self._loop: asyncio.AbstractEventLoop | None = None
         self._choosing = threading.Lock()
-        """Held by the thread that makes its event loop that of the store."""
+        """Held while a thread binds the client to its event loop."""
         self._open: WeakSet[AsyncCloses] = WeakSet()
-        """The open watches and handles of the store. A watch that the program has dropped ends by itself."""
+        """The client's open watches and handles. An unreferenced watch is closed when it is garbage-collected."""
         self.queued: set[Callable[[], Awaitable[None]]] = set()
         """The `aclose` methods of locks that the store still waits for."""
         self.revoking: dict[asyncio.Task[None], None] = {}
@@ -194,7 +195,7 @@ class AsyncPool:
         self._others = AsyncPermits(OTHERS_MAX)
 
     async def begin_search(self, timeout_ms: float) -> bool:
-        """Take `finding`, to release it later. Returns False if others hold it all that time."""
+        """Acquire `finding`, which the caller must release. Returns False on timeout."""
         if not self.finding.locked():
             return await self.finding.acquire()
         with contextlib.suppress(TimeoutError):
@@ -223,7 +224,7 @@ class AsyncPool:
                 self._loop = self._loop or loop
         if loop is not self._loop:
             raise Rejected(
-                "the store belongs to the event loop that first used it: open another one in this loop"
+                "the store belongs to the event loop that first used it: open a new store in this loop"
             )
         return loop
 
@@ -237,7 +238,7 @@ class AsyncPool:
         once: bool = False,
         cluster_id: int = 0,
     ) -> Call:
-        """Make a request; returns its call, which has a result. Raises the error of the request."""
+        """Send a request, and return its completed call. Raises the error of a failed request."""
         started = now_ms()
         loop = self.check_usable()
         is_write = needs_serial(op)
@@ -376,15 +377,15 @@ class AsyncPool:
         self._open.discard(what)
 
     async def aclose(self) -> None:
-        """Refuse new requests, end all watches and handles, wait for the requests under way, and release everything.
+        """Reject new requests, close all watches and handles, wait for the requests in flight, and release everything.
 
-        In a forked process this does nothing: everything belongs to the parent.
+        In a forked process this does nothing, because all resources belong to the parent process.
         """
         if self.owner.forked:
             return
         loop = self.check_loop()
         try:
-            # To leave a queue takes a request.
+            # Leaving a lock's queue needs a request, so do it before new requests are rejected.
             await asyncio.gather(*[aclose() for aclose in self.queued])
         finally:
             self.owner.closed = True
@@ -401,7 +402,7 @@ class AsyncPool:
                 await asyncio.shield(self._idle)
         finally:
             self._release()
-            # Ending the context waits until the watches' last messages have left. It ends even if this call is cancelled.
+            # Terminating the context waits for the watches' last messages. It completes even if this call is cancelled.
             if self._ending is None:
                 self._ending = self._end_context(loop)
         await asyncio.shield(self._ending)
@@ -410,7 +411,7 @@ class AsyncPool:
         try:
             return loop.run_in_executor(None, self.context.term)
         except RuntimeError:
-            # The main thread has ended: Python has no executors any more.
+            # The main thread has exited, so executors are no longer available.
             self.context.term()
             ended = loop.create_future()
             ended.set_result(None)

@@ -1,4 +1,4 @@
-"""Elections of the asynchronous store: locks whose value shows who leads. `scripts/derive.py` writes `election.py` from this file."""
+"""Leader elections for the asyncio client. An election is a lock whose value identifies the leader."""
 
 from __future__ import annotations
 
@@ -12,17 +12,24 @@ from danube_raft.wire.client import LINEARIZABLE
 
 
 class AsyncElection:
-    """An election. Of the candidates that still live, the first one leads."""
+    """A leader election among clients, created by `AsyncMetadataStore.election`. The oldest live candidate leads."""
 
     def __init__(self, store: AsyncRequests, name: str) -> None:
         self.name = name
+        """Name of the election, which is the prefix of its keys."""
         self._store = store
 
     def campaign(self, value: Any, *, ttl_ms: int = 30_000, wait_ms: int | None = None) -> AsyncLock:
-        """A lock that the leader holds. `value` shows the others who that is."""
+        """Create the lock that the leader holds. To campaign, use it as a context manager or call its `open` method.
+
+        Args:
+            value: Identifies this candidate to other clients, which read it with `leader`.
+            ttl_ms: TTL of the candidate's lease in milliseconds.
+            wait_ms: How long to wait to win, in milliseconds, before raising `Timeout`. None waits indefinitely.
+        """
         return AsyncLock(self._store, self.name, ttl_ms, wait_ms, value)
 
     async def leader(self) -> Record | None:
-        """The record of the leader, with its value; None: nobody leads now."""
-        records = await self._store._listed(Range(f"{self.name}/"), LINEARIZABLE)  # noqa: SLF001 -- they are parts of one
+        """Return the current leader's record, or None if there is no leader. The read is linearizable."""
+        records = await self._store._listed(Range(f"{self.name}/"), LINEARIZABLE)  # noqa: SLF001 -- internal to the client
         return next(iter(queue_of(self.name, records)), None)

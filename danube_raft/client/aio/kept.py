@@ -1,9 +1,9 @@
-"""What connections, mirrors, leases and locks have in common: a task of the store works for them in the background.
+"""Base class of connections, mirrors, leases and locks, each of which is maintained by a background task.
 
-They begin with `async with` or `open`, and end with the block or `aclose`. They have a state, and call their listeners with every change
-of it. If a listener raises an exception, the event loop logs it.
+These objects are opened with `async with` or `open`, and closed by leaving the block or with `aclose`. Each has a
+state, and calls its listeners when the state changes. The event loop logs any exception that a listener raises.
 
-A listener assumes CONNECTED until it is called. So it is called at once if it is added in another state.
+A listener assumes CONNECTED until its first call, so a listener that is added in another state is called immediately.
 """
 
 from __future__ import annotations
@@ -30,10 +30,10 @@ from danube_raft.errors import (
 )
 
 AGAIN = (*RETRYABLE, NoConnection, Compacted, FutureRevision, ClusterIdMismatch, Fatal)
-"""Errors after which another attempt may succeed, here or at another node."""
+"""Errors after which a retry may succeed, on the same node or on another."""
 AGAIN_MIN_MS = 100
 AGAIN_MAX_MS = 2_000
-"""Pause after a failed attempt. It doubles each time."""
+"""Bounds of the exponential backoff after a failed attempt."""
 
 
 class AsyncKept(ABC):
@@ -44,20 +44,23 @@ class AsyncKept(ABC):
         self._listeners: list[Listener] = []
         self._told = State.CONNECTED
         self._loop: asyncio.AbstractEventLoop | None = None
-        """Where it lives. None: it was never open."""
+        """The event loop that runs the background task, or None before `open`."""
 
     @property
     @abstractmethod
     def state(self) -> State:
-        """CONNECTED, SUSPENDED or LOST, at this moment."""
+        """The current state: `CONNECTED`, `SUSPENDED` or `LOST`."""
 
     def add_listener(self, listener: Listener) -> None:
-        """Call `listener` with every new state, soon after it has changed, and with the present one unless that is CONNECTED.
+        """Register a callback that receives each new `State` shortly after the state changes.
 
-        The listener must return soon: everything else waits for it.
+        If the object is open and not `CONNECTED`, the listener is also called with the current state. It must be a
+        regular function that returns quickly, because it blocks all background work, including lease renewals.
         """
         if inspect.iscoroutinefunction(listener):
-            raise InvalidArgument("a listener must be an ordinary function; it may create a task")
+            raise InvalidArgument(
+                "a listener must not be async: use a regular function, which may create a task"
+            )
         if self._loop is None:
             self._listeners.append(listener)
             return
@@ -73,11 +76,11 @@ class AsyncKept(ABC):
 
     @abstractmethod
     async def open(self) -> Self:
-        """Begin without a `with` block. Call `aclose` at the end."""
+        """Open the object without an `async with` block, and return it. Call `aclose` after use."""
 
     @abstractmethod
     async def aclose(self) -> None:
-        """End it."""
+        """Close the object and stop its background task."""
 
     async def __aenter__(self) -> Self:
         return await self.open()
@@ -89,13 +92,13 @@ class AsyncKept(ABC):
 
     @property
     def _forked(self) -> bool:
-        """Whether it belongs to the parent process. Then no task works for it here."""
-        return self._store._pool.owner.forked  # noqa: SLF001 -- they are parts of one
+        """Whether the object was inherited through a fork, in which case its task does not run in this process."""
+        return self._store._pool.owner.forked  # noqa: SLF001 -- internal to the client
 
     def _may_close(self) -> bool:
         """Whether this process can close it. Raises Rejected in another event loop."""
         if not self._forked:
-            self._store._pool.check_loop()  # noqa: SLF001 -- they are parts of one
+            self._store._pool.check_loop()  # noqa: SLF001 -- internal to the client
         return not self._forked
 
     def _tell(self, state: State) -> None:
@@ -105,10 +108,10 @@ class AsyncKept(ABC):
                 call_soon(listener, state)
 
     def _failed(self, error: Exception) -> Rejected:
-        """Log a bug in what works for it. Returns the error that its owner gets."""
+        """Log an unexpected exception of the background task, and return the error to raise to the application."""
         asyncio.get_running_loop().call_exception_handler(
-            {"message": f"{type(self).__name__} has ended because of a bug", "exception": error}
+            {"message": f"{type(self).__name__} stopped because of a bug", "exception": error}
         )
-        failure = Rejected(f"it has ended because of a bug: {error!r}")
+        failure = Rejected(f"the background task stopped because of a bug: {error!r}")
         failure.__cause__ = error
         return failure

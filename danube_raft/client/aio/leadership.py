@@ -1,9 +1,10 @@
-"""The leadership handle for tasks. It polls its node in a background task; see `leader_view.py`.
+"""The leadership handle for asyncio, which polls its node in a background task (see `core/leader_view.py`).
 
-The task does not hold the handle while it waits, so a handle that the program has dropped is collected, and ends the task.
+The task keeps only a weak reference to the handle while it waits, so an unreferenced handle is garbage-collected, which
+cancels the task.
 """
 
-# ruff: noqa: SLF001 -- the handle and its task are parts of one
+# ruff: noqa: SLF001 -- the polling task is part of the handle
 
 from __future__ import annotations
 
@@ -19,9 +20,10 @@ from danube_raft.errors import DanubeRaftError
 
 
 class AsyncLeadershipHandle(Attachment):
-    """Which node leads, as the node at one endpoint sees it. Opened by `AsyncMetadataStore.leadership`, in a running loop.
+    """Tracks the Raft leader, as seen by one node. Opened by `AsyncMetadataStore.leadership` in a running event loop.
 
-    If that node cannot be reached, or has not replied for 3 s, the leader is unknown. The handle reconnects by itself.
+    The leader is unknown while the node is unreachable or has not responded for 3 seconds. The handle reconnects
+    automatically. Reading its properties sends no request.
     """
 
     def __init__(self, endpoint: str, pool: AsyncPool) -> None:
@@ -34,9 +36,14 @@ class AsyncLeadershipHandle(Attachment):
         pool.opened(self)
 
     async def wait(self, timeout_ms: int | None = None, known: Leadership | None = None) -> Leadership | None:
-        """Wait until the state differs from `known` (None: from the present state), and return it.
+        """Wait for the leadership state to change.
 
-        Returns None if that does not happen in time, or if the handle is closed.
+        Args:
+            timeout_ms: How long to wait, in milliseconds. None waits indefinitely.
+            known: The state to compare with. Defaults to the current state.
+
+        Returns:
+            The new state, or None on timeout or if the handle is closed.
         """
         self._pool.check_loop()
         known = known or self.state
@@ -47,7 +54,7 @@ class AsyncLeadershipHandle(Attachment):
         return self._change_from(known)
 
     async def changes(self) -> AsyncIterator[Leadership]:
-        """Yield the present state, and then every change until the handle is closed. A slow reader gets the newest state."""
+        """Yield the current state, then each change until the handle is closed. A slow reader skips to the latest."""
         self._pool.check_loop()
         state: Leadership | None = self.state
         while state is not None and not self._ended:
@@ -55,7 +62,7 @@ class AsyncLeadershipHandle(Attachment):
             state = await self.wait(None, state)
 
     async def aclose(self) -> None:
-        """Close the handle. Tasks that wait for a change get None."""
+        """Close the handle. Pending calls to `wait` return None."""
         if self._ended:
             return
         self._pool.check_loop()
@@ -74,18 +81,18 @@ class AsyncLeadershipHandle(Attachment):
 
 
 def _end(loop: asyncio.AbstractEventLoop, task: asyncio.Task[None]) -> None:
-    """End the task of a handle that was collected, in whichever thread."""
+    """Cancel the task of a garbage-collected handle. May be called from any thread."""
     with contextlib.suppress(RuntimeError):  # the loop is closed
         loop.call_soon_threadsafe(task.cancel)
 
 
 async def _attend(held: ref[AsyncLeadershipHandle]) -> None:
-    """Poll the node as long as somebody holds the handle. A bug closes the handle, and is logged."""
+    """Poll the node while the handle is referenced. An unexpected exception is logged, and closes the handle."""
     try:
         await _poll(held)
     except Exception as error:  # noqa: BLE001 -- the event loop logs it
         asyncio.get_running_loop().call_exception_handler(
-            {"message": "a leadership handle has ended because of a bug", "exception": error}
+            {"message": "a leadership handle stopped because of a bug", "exception": error}
         )
         if (handle := held()) is not None:
             handle._closed = True

@@ -1,17 +1,18 @@
-"""Leases and locks that a task keeps alive until the end of their block.
+"""Leases and locks for asyncio, which a background task keeps alive until they are closed.
 
-    last renewal      2/5 TTL: SUSPENDED     2/3 TTL: LOST               TTL: others may have it
+    last renewal      2/5 TTL: SUSPENDED     2/3 TTL: LOST               TTL: others may acquire it
     ├─────────────────┼──────────────────────┼───────────────────────────┤
-                                               time to stop what needs it
+                                               time to stop dependent work
 
-The nodes count the time of a lease from when they have got the request, and this program from before it has sent it. So the program
-always notices the end first. A program that was stopped notices nothing. Then the fencing token of a lock protects the data: a
-transaction with `fence` has no effect after the lock was lost.
+Nodes count the TTL from when they receive a renewal, and the client counts from before it sends the renewal, so the
+client always detects the expiry first. A paused process detects nothing. In that case the lock's fencing token protects
+the data, because a transaction conditioned on `fence` has no effect after the lock is lost.
 
-A TTL does not run while the cluster has no leader, so a lease that was lost in an outage still exists afterwards. A task revokes it as soon as
-a node responds, but not before its owner has closed it or the whole TTL has passed.
+TTLs do not advance while the cluster has no leader, so a lease that was lost in an outage still exists afterwards. A
+task revokes it as soon as a node responds, but not before the application has closed it or the full TTL has passed.
 
-A lock is a lease with a place in the queue of a name. The lease is its own, so several tasks of a program can wait for the same lock.
+A lock is a lease with a position in a named queue. Each lock object has its own lease, so several tasks of one
+application can wait for the same lock.
 """
 
 from __future__ import annotations
@@ -37,57 +38,60 @@ T = TypeVar("T")
 
 TTL_MIN_MS = 100
 RENEWALS = 5
-"""Renewals in the time of one TTL."""
+"""Number of renewals per TTL."""
 SUSPENDED_SHARE = 2 / 5
 LOST_SHARE = 2 / 3
-"""Parts of the TTL. A lease that was not renewed for this long is SUSPENDED or LOST."""
+"""Fractions of the TTL without a renewal after which a lease is SUSPENDED or LOST."""
 REVOKE_AGAIN_MS = 500
 """The pause before a failed revocation is retried."""
 CLOSE_MIN_MS = 500
 """How long `aclose` waits for the revocation of a lease whose TTL has passed. The store may be closed right afterwards."""
 QUEUE_MS = 20_000
-"""How long one request waits for a lock, before the next one is sent."""
+"""How long a single lock request waits before the next request is sent."""
 
 
 class AsyncLease(AsyncKept):
-    """A lease that ends with its block, or when this program ends. Its keys go with it.
+    """A lease that is renewed in the background. Created by `AsyncMetadataStore.lease`.
 
-        async with store.lease(ttl_ms=30_000) as lease:
-            await store.put("/brokers/b1", "10.0.0.7:6650", lease=lease)
-            await serve()
+    ```python
+    async with store.lease(ttl_ms=30_000) as lease:
+        await store.put("/brokers/b1", "10.0.0.7:6650", lease=lease)
+        await serve()
+    ```
 
-    If it is lost, the block is cancelled and raises LeaseNotFound.
+    Leaving the block revokes the lease and deletes its keys. If the process dies, the lease expires after its TTL. If
+    the lease is lost, the block is cancelled and raises `LeaseNotFound`.
     """
 
     def __init__(self, store: AsyncRequests, ttl_ms: int) -> None:
         super().__init__(store)
         if type(ttl_ms) is not int or ttl_ms < TTL_MIN_MS:
             raise InvalidArgument(
-                f"ttl_ms = {ttl_ms!r}: expected at least {TTL_MIN_MS} milliseconds, or the lease could not be renewed in time"
+                f"ttl_ms = {ttl_ms!r}: expected at least {TTL_MIN_MS} milliseconds, because a shorter lease cannot be renewed in time"
             )
         self._ttl_ms = ttl_ms
         self._name = "the lease"
         self._id = 0
         self._cluster_id = 0
-        """The cluster that has granted it. In another one, somebody else's lease may have the same id."""
+        """The cluster that granted the lease. In another cluster, the same ID may identify another client's lease."""
         self._exists = False
         """Whether the nodes may still have the lease."""
         self._closed = False
         self._renewed = -math.inf
-        """When the last request began that has renewed it."""
+        """When the last successful renewal was started."""
         self._reason = "it is not open"
-        """Why it is LOST."""
+        """Why the lease is LOST. Empty while it is not."""
         self._cause: Exception | None = None
-        """The error that is the reason, if there is one."""
+        """The error that caused the loss, if any."""
         self._tasks: list[asyncio.Task[None]] = []
-        """What works for it in the background."""
+        """The background tasks of the lease."""
         self._revoking: asyncio.Task[None] | None = None
         """Revokes the lease after it was lost."""
         self._timer: asyncio.TimerHandle | None = None
         self._look_at = math.inf
         """When the timer is due."""
         self._late_ms = 0.0
-        """How late it came at worst since the last renewal, which is how long the event loop stood still."""
+        """The timer's largest delay since the last renewal, which measures how long the event loop was blocked."""
         self._block: asyncio.Timeout | None = None
         """Cancels the block."""
 
@@ -95,7 +99,7 @@ class AsyncLease(AsyncKept):
 
     @property
     def id(self) -> int:
-        """The id of the lease. Methods that take a lease accept the lease itself, too."""
+        """The lease ID. Methods that take a lease ID also accept the lease object."""
         return self._id
 
     def __index__(self) -> int:
@@ -103,7 +107,7 @@ class AsyncLease(AsyncKept):
 
     @property
     def state(self) -> State:
-        """CONNECTED, SUSPENDED or LOST, at this moment."""
+        """The current state: `CONNECTED`, `SUSPENDED` or `LOST`."""
         passed = (now_ms() - self._renewed) / self._ttl_ms
         if self._reason or passed >= LOST_SHARE or self._forked:
             return State.LOST
@@ -111,33 +115,39 @@ class AsyncLease(AsyncKept):
 
     @property
     def ttl_ms(self) -> int:
-        """It ends this long after its last renewal."""
+        """The TTL in milliseconds. The lease expires this long after its last renewal."""
         return self._ttl_ms
 
     @property
     def left_ms(self) -> int:
-        """The time that is left at least, unless somebody ends the lease."""
+        """A lower bound on the time until the lease expires, in milliseconds, unless it is revoked."""
         return int(max(0.0, self._renewed + self._ttl_ms - now_ms()))
 
     def check(self) -> None:
-        """Raise LeaseNotFound if it is lost."""
+        """Raise `LeaseNotFound` if the lease or lock is lost or not held."""
         if self.state is State.LOST:
             raise LeaseNotFound(f"lost {self._name}: {self._reason or self._silence()}") from self._cause
 
     async def open(self) -> Self:
-        """Begin without a `with` block. Then nothing is cancelled if it is lost. Call `aclose` at the end."""
+        """Grant the lease without an `async with` block, and return it. Call `aclose` after use.
+
+        Without a block, no task is cancelled if the lease is lost. Use `check` or `add_listener` to detect the loss.
+        """
         if self._id:
-            raise Rejected("it was opened before: make another one")
+            raise Rejected(f"{self._name} was opened before: create a new lease or lock")
         await self._begin()
         return self
 
     async def aclose(self) -> None:
-        """Revoke the lease. If no node responds, a task retries until the store is closed. In a forked process this does nothing."""
+        """Revoke the lease. In a forked process, this does nothing.
+
+        If no node responds, a background task retries until the client is closed.
+        """
         if not self._may_close():
             return
         self._closed = True
         self._reason = self._reason or "it was closed"
-        self._told = State.LOST  # its owner knows
+        self._told = State.LOST  # listeners are not notified of an explicit close
         self._stop()
         if self._revoking is not None:
             self._revoking.cancel()
@@ -170,16 +180,16 @@ class AsyncLease(AsyncKept):
             try:
                 await block.__aexit__(kind, error, trace)
             except TimeoutError:
-                kind = None  # the lease was lost, which has cancelled the block
+                kind = None  # the block was cancelled because the lease was lost
             if reports_loss(kind):
                 self.check()
         finally:
             await self.aclose()
 
-    # ---------------------------------------------------------------- keeping it alive
+    # ---------------------------------------------------------------- renewal
 
     async def _begin(self) -> None:
-        """Begin a new lease."""
+        """Grant a new lease and start renewing it."""
         begun = now_ms()
         granted = await self._store._call(Request("lease_grant", (self._ttl_ms,), number))  # noqa: SLF001
         assert granted.result is not None
@@ -189,13 +199,13 @@ class AsyncLease(AsyncKept):
         self._late_ms, self._look_at = 0.0, math.inf
         if self._closed:
             await self.aclose()
-            raise Rejected(f"{self._name} was closed before it was open")
+            raise Rejected(f"{self._name} was closed while it was opening")
         self._loop = asyncio.get_running_loop()
         self._tasks = [asyncio.create_task(self._guard(self._keep_alive), name="danube-raft-lease")]
         self._look()
 
     def _stop(self) -> None:
-        """Keep it alive no longer, and cancel its block."""
+        """Stop renewing the lease, and cancel its block."""
         if self._timer is not None:
             self._timer.cancel()
         for task in self._tasks:
@@ -204,10 +214,10 @@ class AsyncLease(AsyncKept):
             self._block.reschedule(0)
 
     async def _guard(self, work: Callable[[], Awaitable[None]]) -> None:
-        """Run a task of the lease. If a bug ends the task, the lease is lost."""
+        """Run a background task of the lease. An unexpected exception marks the lease as lost."""
         try:
             await work()
-        except Exception as error:  # noqa: BLE001 -- the owner must learn of it
+        except Exception as error:  # noqa: BLE001 -- reported to the application
             self._cause = error
             self._lose(self._failed(error).message)
 
@@ -223,7 +233,7 @@ class AsyncLease(AsyncKept):
                 if isinstance(error, LeaseNotFound) or self._was_replaced(self._cluster_id):
                     self._ended()
                     return
-                # The next attempt may succeed, and the time is limited.
+                # Retry quickly, because little time remains.
                 pause_ms = min(AGAIN_MIN_MS, self._ttl_ms / RENEWALS)
                 continue
             if self.state is State.LOST:
@@ -235,17 +245,17 @@ class AsyncLease(AsyncKept):
             pause_ms = max(0.0, begun + self._ttl_ms / RENEWALS - now_ms())
 
     async def _renew(self) -> None:
-        # A later answer is of no use. With this timeout, the next node gets the request in time if one is frozen.
-        timeout_ms = min(self._store._timeout_ms, round(LOST_SHARE * self._ttl_ms))  # noqa: SLF001 -- parts of one
+        # A later response would be useless. This timeout also leaves time to fail over from a frozen node.
+        timeout_ms = min(self._store._timeout_ms, round(LOST_SHARE * self._ttl_ms))  # noqa: SLF001 -- internal to the client
         await self._send(lease_keep_alive((self._id,)), timeout_ms)
 
     async def _send(self, request: Request[T], timeout_ms: int | None = None) -> T:
-        """Make a request about this lease, in its cluster only."""
+        """Send a request about this lease, pinned to the cluster that granted it."""
         return await self._store._send(request, timeout_ms=timeout_ms, cluster_id=self._cluster_id)  # noqa: SLF001
 
     def _was_replaced(self, cluster_id: int) -> bool:
         """Whether the store has moved from this cluster to another, where the lease does not exist."""
-        return self._store._pool.session.cluster_id not in (0, cluster_id)  # noqa: SLF001 -- parts of one
+        return self._store._pool.session.cluster_id not in (0, cluster_id)  # noqa: SLF001 -- internal to the client
 
     async def _revoke(self, lease_id: int, cluster_id: int) -> bool:
         """Try to revoke a lease. Returns False if a retry may succeed."""
@@ -257,7 +267,7 @@ class AsyncLease(AsyncKept):
 
     def _revoke_after(self, delay_ms: int) -> None:
         """Start a task that revokes the current lease after a delay, and retries until a node responds."""
-        pool, lease = self._store._pool, (self._id, self._cluster_id)  # noqa: SLF001 -- parts of one
+        pool, lease = self._store._pool, (self._id, self._cluster_id)  # noqa: SLF001 -- internal to the client
         if not self._exists or pool.owner.closed:
             return
 
@@ -273,7 +283,7 @@ class AsyncLease(AsyncKept):
         self._revoking.add_done_callback(pool.revoking.pop)
 
     def _look(self) -> None:
-        """Report a change of the state, and look again when it may change by itself."""
+        """Report any state change, and set a timer for the next transition."""
         if self._timer is not None:
             self._timer.cancel()
             self._late_ms = max(self._late_ms, now_ms() - self._look_at)
@@ -293,11 +303,11 @@ class AsyncLease(AsyncKept):
         text = f"it was not renewed for {LOST_SHARE * self._ttl_ms / 1_000:.3g} s"
         callback, ran_ms = callbacks(self._loop).slowest(self._renewed)
         if ran_ms >= self._ttl_ms / RENEWALS:
-            return f"{text}, because {callback} ran for {ran_ms / 1_000:.3g} s: everything else waits for listeners and on_change"
+            return f"{text}, because {callback} ran for {ran_ms / 1_000:.3g} s: listeners and on_change block lease renewals"
         late_ms = max(self._late_ms, now_ms() - self._look_at)
         if late_ms >= self._ttl_ms / RENEWALS:
-            return f"{text}, because the event loop stood still for {late_ms / 1_000:.3g} s: a task blocked it, or this program was paused"
-        return f"{text}: no node could do that"
+            return f"{text}, because the event loop stalled for {late_ms / 1_000:.3g} s: a task blocked it, or the process was paused"
+        return f"{text}, because no node confirmed a renewal"
 
     def _lose(self, reason: str) -> None:
         """Record the loss: call the listeners, and cancel the block."""
@@ -311,21 +321,24 @@ class AsyncLease(AsyncKept):
     def _ended(self) -> None:
         """Record that the nodes no longer have the lease."""
         self._exists = False
-        self._lose("it has ended")
+        self._lose("it expired or was revoked")
 
     def _grace_ms(self) -> int:
-        """The time that the owner of the lost lease has to stop."""
+        """The time that the application has to stop its work after losing the lease."""
         return self.left_ms
 
 
 class AsyncLock(AsyncLease):
-    """A lock, which one client of the cluster holds at a time: first come, first served.
+    """A distributed lock, granted in request order. Created by `AsyncMetadataStore.lock` or `AsyncElection.campaign`.
 
-        async with store.lock("/locks/plan") as lock:
-            await store.txn(when(lock.fence).then(Key("/plan").put("rebalance")))
+    ```python
+    async with store.lock("/locks/plan") as lock:
+        await store.txn(when(lock.fence).then(Key("/plan").put("rebalance")))
+    ```
 
-    If it is lost, the block is cancelled and raises LeaseNotFound. Nobody else has the lock before another third of the TTL is over,
-    unless somebody has taken it away. The transaction changes nothing if the lock was lost.
+    If the lock is lost, the block is cancelled and raises `LeaseNotFound`. No other client can acquire the lock for
+    another third of the TTL, unless its key was deleted or its lease revoked. A transaction conditioned on `fence` has
+    no effect after the lock is lost.
     """
 
     def __init__(self, store: AsyncRequests, name: str, ttl_ms: int, wait_ms: int | None, value: Any) -> None:
@@ -335,48 +348,52 @@ class AsyncLock(AsyncLease):
         self._wait_ms = wait_ms
         self._value = value
         self._wait: asyncio.Timeout | None = None
-        """Ends the wait for the lock when somebody closes it."""
+        """Interrupts the wait for the lock when the lock is closed."""
 
     @property
     def state(self) -> State:
-        """CONNECTED, SUSPENDED or LOST, at this moment."""
-        # While it waits for the lock, only the lease is safe.
+        """The current state: `CONNECTED`, `SUSPENDED` or `LOST`."""
+        # A waiter has a live lease but does not hold the lock, so it must not report CONNECTED.
         state = super().state
         return state if self._token or state is State.LOST else State.SUSPENDED
 
     def check(self) -> None:
-        """Raise LeaseNotFound if it is lost."""
+        """Raise `LeaseNotFound` if the lease or lock is lost or not held."""
         super().check()
         self._check_held()
 
     @property
     def token(self) -> int:
-        """The fencing token: it grows with every holder. 0: not held yet."""
+        """The fencing token, which increases with each new holder. It is 0 until the lock is acquired."""
         return self._token
 
     @property
     def key(self) -> str:
-        """The key that exists as long as the lock is held. Deleting it takes the lock away."""
+        """The key that exists while the lock is held. Deleting it releases the lock."""
         return f"{self._name}/{self._id}"
 
     @property
     def fence(self) -> Sequence[Condition]:
-        """Conditions for a transaction that must have no effect if the lock was lost: `when(lock.fence)`.
+        """Transaction conditions that hold only while this lock is held. Use them as `when(lock.fence)`.
 
-        Raises LeaseNotFound if it was never held.
+        Raises:
+            LeaseNotFound: The lock has not been acquired yet.
         """
-        # A key that does not exist has the create_revision 0, so the condition would hold.
+        # A missing key has create_revision 0, so the condition would hold for the token 0.
         self._check_held()
         return Key(self.key).has(create_revision=self._token)
 
     async def open(self) -> Self:
-        """Wait for the lock, without a `with` block. Raises Timeout after `wait_ms`.
+        """Acquire the lock without an `async with` block, and return it. Call `aclose` to release it.
 
-        Then nothing is cancelled if the lock is lost. Call `aclose` at the end.
+        Without a block, no task is cancelled if the lock is lost. Use `check` or `add_listener` to detect the loss.
+
+        Raises:
+            Timeout: The lock was not acquired within `wait_ms`.
         """
         until = math.inf if self._wait_ms is None else now_ms() + self._wait_ms
         await super().open()
-        queued = self._store._pool.queued  # noqa: SLF001 -- a store that is closed closes what waits
+        queued = self._store._pool.queued  # noqa: SLF001 -- closing the client closes its waiting locks
         queued.add(self.aclose)
         async with AsyncExitStack() as stack:
             stack.push_async_callback(self.aclose)
@@ -384,7 +401,7 @@ class AsyncLock(AsyncLease):
                 async with asyncio.timeout(None) as self._wait:
                     await self._acquire(until)
             except TimeoutError:
-                raise Rejected(f"{self._name} was closed before it was free") from None
+                raise Rejected(f"the lock {self._name} was closed before it was acquired") from None
             finally:
                 queued.discard(self.aclose)
             stack.pop_all()
@@ -393,7 +410,7 @@ class AsyncLock(AsyncLease):
         return self
 
     async def aclose(self) -> None:
-        """Release it now. If a task waits for it, that gets Rejected."""
+        """Release the lock. If a task is still waiting to acquire this lock object, it gets `Rejected`."""
         if self._may_close() and self._wait is not None:
             with suppress(RuntimeError):  # the wait is over
                 self._wait.reschedule(0)
@@ -404,7 +421,7 @@ class AsyncLock(AsyncLease):
             raise LeaseNotFound(f"{self._name} is not held yet")
 
     def _tell(self, state: State) -> None:
-        # Until it is held, nobody relies on it.
+        # Listeners are notified only after the lock is acquired.
         if self._token:
             super()._tell(state)
 
@@ -416,7 +433,7 @@ class AsyncLock(AsyncLease):
             if now_ms() >= until:
                 if self._cause is not None:
                     raise Timeout(
-                        f"no node could tell within {self._wait_ms} ms whether {self._name} is free: {self._cause}"
+                        f"could not determine within {self._wait_ms} ms whether {self._name} is free: {self._cause}"
                     ) from self._cause
                 raise Timeout(f"{self._name} was not free within {self._wait_ms} ms")
             # The lease is lost, and its queue position with it. Revoke it, and queue again with a new lease.
@@ -426,7 +443,7 @@ class AsyncLock(AsyncLease):
                 await self._begin()
 
     async def _queue(self, until: float) -> bool:
-        """Wait for the lock. Returns False if the time is over, or if the lease has ended meanwhile."""
+        """Wait for the lock. Returns False on timeout, or if the lease is lost during the wait."""
         pause_ms = AGAIN_MIN_MS
         while self.state is not State.LOST:
             wait_ms = int(max(0, min(QUEUE_MS, until - now_ms())))
@@ -449,21 +466,21 @@ class AsyncLock(AsyncLease):
         return False
 
     async def _watch(self) -> None:
-        """Wait until somebody deletes or changes the key."""
+        """Mark the lock as lost when its key is deleted or modified."""
         while True:
-            # Whether the nodes can be reached is for `_keep_alive` to judge.
+            # `_keep_alive` detects unreachable nodes, so errors are ignored here.
             with suppress(DanubeRaftError):
                 records, _, watch = await self._store.list_and_watch(self.key, keys_only=True)
                 async with watch:
-                    # If somebody has put it back, it is not the key of this lock.
+                    # A key that was deleted and recreated no longer represents this lock.
                     held = [(record.key, record.create_revision) for record in records]
                     if (self.key, self._token) not in held or await self._changes(watch):
-                        self._lose("somebody has deleted or changed its key")
+                        self._lose("its key was deleted or modified")
                         return
             await asyncio.sleep(AGAIN_MAX_MS / 1_000)
 
     async def _changes(self, watch: AsyncWatch) -> bool:
-        """Wait for a change of the key; other keys may begin with it. Returns False if the watch has ended."""
+        """Wait for a change of the lock's key, ignoring longer keys. Returns False if the watch is closed."""
         async for event in watch:
             if event.key == self.key:
                 return True

@@ -1,10 +1,10 @@
-"""Connections and mirrors: a task that keeps a watch alive, and what it learns.
+"""Connections and mirrors for asyncio. Each runs a background task that keeps a watch open.
 
     list ─► watch ─► Compacted, or another cluster: list again
 
-A connection watches nothing, so its watch only shows whether a node serves it. A mirror is a connection with contents (`mirror_state.py`). It
-never goes back in time, since the store sends the newest revision that it has seen with every listing. It does so only if its cluster was
-replaced by another, as after `danube-raft node recover`.
+A connection watches no keys, so its watch only shows whether a node is serving it. A mirror is a connection with
+contents (`core/mirror_state.py`). A mirror never goes back in time, because each listing carries the newest revision
+that the client has seen. The only exception is a replaced cluster, for example after `danube-raft node recover`.
 """
 
 from __future__ import annotations
@@ -37,18 +37,18 @@ from danube_raft.errors import (
 )
 
 OnChange: TypeAlias = Callable[[list[Event]], object]
-"""Gets all changes of one revision, each with the record that it has replaced."""
+"""A callback that receives the events of one revision, each with the previous record."""
 
 LOOK_MS = 1_000
-"""How often the state of a quiet watch is read."""
+"""Interval at which the state of an idle watch is checked."""
 PATIENCE_MS = 2 * LOOK_MS
-"""If the watch finds another node within this time, the state stays CONNECTED."""
+"""If the watch fails over to another node within this time, the state stays CONNECTED."""
 REVISIONS_AT_ONCE = 16
-"""After this many revisions, other tasks get a turn. They also get one in the middle of a large revision (see `mirror_state.py`)."""
+"""Yield to other tasks after this many revisions. `core/mirror_state.py` also yields within a large revision."""
 
 
 class AsyncConnection(AsyncKept):
-    """Whether a node serves the store now that follows a leader."""
+    """Monitors whether the client can reach a node that has a leader. Created by `AsyncMetadataStore.connection`."""
 
     def __init__(self, store: AsyncRequests) -> None:
         super().__init__(store)
@@ -58,39 +58,40 @@ class AsyncConnection(AsyncKept):
         self._served_at = -math.inf
         """When the watch was last seen connected."""
         self._waiting: dict[asyncio.Future[None], int] = {}
-        """The revision that each caller waits for. It stays for the next wait for events if the caller has left, as with a timeout of 0."""
+        """The revision that each caller waits for. If the caller has left, as with a timeout of 0, its entry still
+        applies to the next wait for events."""
         self._patience: asyncio.Timeout | None = None
-        """Ends the wait for events that is under way, so that the next one can be for an earlier revision."""
+        """Interrupts the current wait for events, so that the next wait can target an earlier revision."""
 
     @property
     def state(self) -> State:
-        """CONNECTED, SUSPENDED or LOST, at this moment."""
+        """The current state: `CONNECTED`, `SUSPENDED` or `LOST`."""
         if self._over or self._task is None or self._forked:
             return State.LOST
         connected = self._watch is not None and self._watch.connected
         return State.CONNECTED if connected or now_ms() < self._served_at + PATIENCE_MS else State.SUSPENDED
 
     async def open(self) -> Self:
-        """Begin without a `with` block. Call `aclose` at the end."""
+        """Open the connection or mirror without an `async with` block, and return it. Call `aclose` after use."""
         if self._task is not None or self._over:
-            raise Rejected("it was opened or closed before: make another one")
+            raise Rejected("the mirror or connection was opened or closed before: create a new one")
         self._use(await self._begin_first())
         if self._over:
             if self._watch is not None:
                 await self._watch.aclose()
-            raise Rejected("it was closed before it was open")
+            raise Rejected("the mirror or connection was closed while it was opening")
         self._loop = asyncio.get_running_loop()
         self._task = self._loop.create_task(self._attend(), name="danube-raft-mirror")
         self._tell(self.state)
         return self
 
     async def aclose(self) -> None:
-        """End it. In a forked process this does nothing."""
+        """Close the connection or mirror, and stop its background task. In a forked process, this does nothing."""
         if not self._may_close():
             return
-        # Its owner has closed it, and needs no report.
+        # Listeners are not notified of an explicit close.
         self._told = State.LOST
-        self._end(Rejected("it is closed"))
+        self._end(Rejected("the mirror or connection is closed"))
         if self._task is not None:
             self._task.cancel()
             await asyncio.wait([self._task])
@@ -98,7 +99,7 @@ class AsyncConnection(AsyncKept):
     # ---------------------------------------------------------------- what a mirror overrides
 
     async def _begin_first(self) -> AsyncWatch | None:
-        """Open the first watch. None: no node makes it possible yet."""
+        """Open the first watch. Returns None if no node is available yet."""
         with suppress(*AGAIN):
             return await self._begin()
         return None
@@ -122,21 +123,21 @@ class AsyncConnection(AsyncKept):
             while True:
                 if self._watch is not None:
                     async with self._watch as watch:
-                        # The next node may know of rights that this one does not know yet. If none does, the next listing fails.
+                        # Another node may already have a new permission. If none has it, the next listing fails.
                         with suppress(*AGAIN, PermissionDenied, Unauthenticated):
                             await self._follow(watch)
                 self._use(await self._begin_again())
         except DanubeRaftError as error:
             self._end(error)
-        except Exception as error:  # noqa: BLE001 -- the owner must learn of it
+        except Exception as error:  # noqa: BLE001 -- reported to the application
             self._end(self._failed(error))
         finally:
-            # A program that ends its event loop cancels all tasks.
-            is_closed = self._store._pool.owner.closed  # noqa: SLF001 -- they are parts of one
-            self._end(Rejected("the store is closed" if is_closed else "its task was cancelled"))
+            # Shutting down an event loop cancels all its tasks.
+            is_closed = self._store._pool.owner.closed  # noqa: SLF001 -- internal to the client
+            self._end(Rejected("the store is closed" if is_closed else "the background task was cancelled"))
 
     async def _begin_again(self) -> AsyncWatch:
-        """Open the next watch as soon as a node makes it possible."""
+        """Open the next watch, retrying until a node is available."""
         pause_ms = AGAIN_MIN_MS
         while True:
             with suppress(*AGAIN):
@@ -146,7 +147,7 @@ class AsyncConnection(AsyncKept):
             pause_ms = min(2 * pause_ms, AGAIN_MAX_MS)
 
     async def _follow(self, watch: AsyncWatch) -> None:
-        """Process what the watch delivers. Ends only with an error."""
+        """Process the events of the watch. Exits only by raising an error."""
         turns, ask_at = 0, now_ms() + MEMBERS_MS
         while not watch.closed:
             events: list[Event] = []
@@ -173,19 +174,19 @@ class AsyncConnection(AsyncKept):
         raise Rejected("the store is closed")
 
     async def _ask(self) -> None:
-        """Make a request, as a store that is in use does. With it, the store learns of new members."""
+        """Send an empty read, which triggers member discovery in an otherwise idle client."""
         with suppress(TimeoutError, *AGAIN):
             async with asyncio.timeout(LOOK_MS / 1_000):
-                await self._store._call(present())  # noqa: SLF001 -- they are parts of one
+                await self._store._call(present())  # noqa: SLF001 -- internal to the client
 
     async def _reach(self, revision: int, timeout_ms: int) -> None:
-        """Wait until everything up to a revision was taken. Raises Timeout."""
-        loop = self._store._pool.check_loop()  # noqa: SLF001 -- they are parts of one
+        """Wait until all events up to a revision have been applied. Raises Timeout."""
+        loop = self._store._pool.check_loop()  # noqa: SLF001 -- internal to the client
         waiter = loop.create_future()
         self._waiting[waiter] = revision
-        # If no wait is under way, the next one is for this revision as well.
+        # If the task is not waiting for events, its next wait includes this revision.
         if self._patience is not None:
-            with suppress(RuntimeError):  # it is ending already
+            with suppress(RuntimeError):  # the timeout has already expired
                 self._patience.reschedule(loop.time())
         try:
             async with asyncio.timeout(timeout_ms / 1_000):
@@ -204,34 +205,42 @@ class AsyncConnection(AsyncKept):
 
 
 class AsyncMirror(AsyncConnection, Mirrored):
-    """A read-only mapping of all records below a prefix, in the memory of this program. A read costs no request.
+    """A live, read-only mapping from the keys under a prefix to their records. Created by `AsyncMetadataStore.mirror`.
 
-        async with store.mirror("/topics/") as topics:
-            print(topics["/topics/orders"].value)
+    ```python
+    async with store.mirror("/topics/") as topics:
+        print(topics["/topics/orders"].value)
+    ```
 
-    It follows the store: whole revisions at once, never back in time. While it cannot do so, its state is SUSPENDED, and it shows the last
-    revision that it has. If it cannot go on at all, because it would need more than `max_bytes` or has lost its rights, its state is LOST,
-    and every read raises the reason.
+    Reads are served from memory, without a request. The mirror applies each revision atomically and never goes back in
+    time. While it cannot follow the cluster, it is `SUSPENDED` and serves its last revision. If it fails permanently,
+    for example because it exceeds `max_bytes` or loses read permission, it is `LOST` and every read raises the error.
     """
 
     def __init__(
         self, store: AsyncRequests, prefix: str | bytes, on_change: OnChange | None, max_bytes: int
     ) -> None:
         if inspect.iscoroutinefunction(on_change):
-            raise InvalidArgument("on_change must be an ordinary function; it may create a task")
+            raise InvalidArgument(
+                "on_change must not be async: use a regular function, which may create a task"
+            )
         self.contents = Contents(prefix, max_bytes, reports=on_change is not None)
         AsyncConnection.__init__(self, store)
         Mirrored.__init__(self, self.contents)
         self._on_change = on_change
 
     async def wait(self, revision: int, timeout_ms: int = 5_000) -> None:
-        """Wait until the mirror shows a revision, such as that of a write of your own. Raises Timeout."""
+        """Wait until the mirror has reached `revision`, for example to read your own write.
+
+        Raises:
+            Timeout: The revision was not reached within `timeout_ms` milliseconds.
+        """
         self._contents.check()
         if self._contents.revision < revision:
             await self._reach(revision, timeout_ms)
 
     async def _begin_first(self) -> AsyncWatch:
-        # Before the first listing there is nothing to read, so `open` raises its error.
+        # A mirror is unusable without its first listing, so `open` raises the error.
         return await self._begin()
 
     async def _begin(self) -> AsyncWatch:

@@ -1,6 +1,6 @@
-"""How the asynchronous store sends its requests, over which endpoints and in which cluster, and how it opens its watches.
+"""Request dispatch for the asyncio client: endpoint and cluster discovery, pagination, and opening watches.
 
-`call.py` decides when and where to repeat a single request.
+`core/call.py` decides when and where to retry a single request.
 """
 
 from __future__ import annotations
@@ -34,12 +34,12 @@ from danube_raft.errors import (
 from danube_raft.wire.client import SESSION, STALE, check_call
 
 Consistency = str | None
-"""`session`, `linearizable` or `stale`. None: the level of the store."""
+"""`session`, `linearizable` or `stale`. None selects the client's default consistency level."""
 T = TypeVar("T")
 
 
 class AsyncRequests:
-    """The connections, the session and the settings of a store."""
+    """Base class of the client, which holds its connections, session and settings."""
 
     def __init__(
         self,
@@ -53,7 +53,7 @@ class AsyncRequests:
     ) -> None:
         if type(timeout_ms) is not int or not 1 <= timeout_ms <= TIMEOUT_MAX_MS:
             raise InvalidArgument(f"timeout_ms must be an integer from 1 to {TIMEOUT_MAX_MS}")
-        # Otherwise only the first read would find a wrong level.
+        # Validate the consistency level now, rather than at the first read.
         check_call("status", (), timeout_ms, consistency)
         self._endpoints = Endpoints.parse(endpoints)
         self._timeout_ms = timeout_ms
@@ -61,12 +61,12 @@ class AsyncRequests:
         self._codec: Codec = RAW if raw else codec
         self._pool = AsyncPool(Keyring(key, key_file))
         self._searched_at = -math.inf
-        """When it was last found out which cluster to use, or that this is not known."""
+        """When the last cluster discovery finished, with or without a result."""
         self._two_clusters: str | None = None
-        """The error of that search: two clusters have a leader."""
+        """The error message of that discovery, if it found two clusters with a leader."""
 
     async def aclose(self) -> None:
-        """End all watches and handles, and refuse new requests. Requests under way still get their replies."""
+        """Close the client and its watches and handles. Requests in flight complete, and new requests are rejected."""
         await self._pool.aclose()
 
     async def __aenter__(self) -> Self:
@@ -85,14 +85,14 @@ class AsyncRequests:
         timeout_ms: int | None = None,
         cluster_id: int = 0,
     ) -> Call:
-        """Make a request. `cluster_id`: it continues what was begun in that cluster."""
+        """Send a request. A nonzero `cluster_id` pins it to the cluster in which a multi-request operation started."""
         endpoints = self._endpoints if endpoint is None else Endpoints((endpoint,))
         timeout_ms = self._timeout_ms if timeout_ms is None else timeout_ms
         consistency = self._consistency if consistency is None else consistency
         started = now_ms()
         deadline = started + timeout_ms
         if endpoints is self._endpoints and endpoints.checked and endpoints.is_time_to_look(started):
-            # Before the request: the node that answers it may have been cut off from the others.
+            # Refresh before the request, because the node that would serve it may be partitioned.
             await self._find_members(timeout_ms / 2)
             timeout_ms = max(1, round(deadline - now_ms()))
         while True:
@@ -105,16 +105,19 @@ class AsyncRequests:
                 )
                 break
             except ClusterIdMismatch:
-                # The request had no effect. The store may use another cluster from now on, or another endpoint.
+                # The request was not applied. The client may now switch to another cluster or endpoint.
                 has_changed = cluster_id not in (0, self._pool.session.cluster_id)
-                # The next attempt needs time for an answer, or a write would be Uncertain.
+                # Retry only if there is time for a response, because a write would otherwise be Uncertain.
                 if has_changed or endpoint is not None or now_ms() + 2 * cluster.AGAIN_MS >= deadline:
                     raise
             await pause(cluster.AGAIN_MS)
         return call
 
     async def _find_members(self, left_ms: float) -> None:
-        """Learn the endpoints of all members: those that the store was given may all be replaced one day. Leave a node without a leader."""
+        """Discover the endpoints of all members, and fail over if the current node has no leader.
+
+        Discovery is necessary because all configured endpoints may eventually be replaced.
+        """
         with suppress(DanubeRaftError):
             poll = await self._pool.run(
                 self._endpoints, "members", (), max(1, min(cluster.POLL_MS, round(left_ms)))
@@ -128,13 +131,13 @@ class AsyncRequests:
                 self._endpoints.silent(self._endpoints.place)
 
     async def _find_cluster(self, left_ms: float) -> None:
-        """Find out which cluster to use. Raises ClusterIdMismatch if two have a leader."""
+        """Determine which cluster to use. Raises ClusterIdMismatch if two clusters have a leader."""
         self._pool.check_usable()
         asked = now_ms()
         if not await self._pool.begin_search(left_ms):
-            raise NoConnection("no node has told its cluster in time; nothing was sent")
+            raise NoConnection("timed out fetching the cluster ID; the request was not sent")
         try:
-            # One search serves all requests that wait for it: many searches, one after the other, would take too long.
+            # All waiting requests share one discovery, because consecutive discoveries would take too long.
             if not self._endpoints.checked and self._searched_at < asked:
                 self._two_clusters = None
                 try:
@@ -154,12 +157,12 @@ class AsyncRequests:
         answers = await self._poll(connect_ms, until)
         longer_ms = (until - now_ms()) / len(self._endpoints.names)
         if not answers and longer_ms > connect_ms:
-            # The nodes or their name servers may be far away.
+            # The nodes or their DNS servers may have high latency.
             answers = await self._poll(longer_ms, until)
         cluster.decide(self._pool.session, self._endpoints, answers)
 
     async def _poll(self, connect_ms: float, until: float) -> list[cluster.PollReply]:
-        """Ask every endpoint which cluster it belongs to. Each connection may take `connect_ms`."""
+        """Query the cluster ID of every endpoint, with a connect timeout of `connect_ms` each."""
         answers: list[cluster.PollReply] = []
         names = self._endpoints.names
         for place, name in enumerate(names):
@@ -168,13 +171,13 @@ class AsyncRequests:
                 break
             polled = Endpoints((name,))
             polled.connect_ms = connect_ms
-            # A silent one leaves time for the others.
+            # Share the remaining time, so that an unresponsive endpoint cannot use all of it.
             share_ms = round((until - now_ms()) / (len(names) - place))
             with suppress(DanubeRaftError):
                 timeout_ms = max(1, min(cluster.POLL_MS, share_ms))
                 poll = await self._pool.run(polled, "leadership_poll", (), timeout_ms, once=True)
                 assert poll.result is not None
-                # An address that the nodes have for a member may mean another cluster's node on this host.
+                # On this host, a discovered member address may lead to a node of another cluster.
                 if is_given or poll.cluster_id == self._pool.session.cluster_id:
                     answers.append(
                         cluster.PollReply(place, poll.cluster_id, poll.revision, poll.node_id, poll.result[0])
@@ -205,7 +208,7 @@ class AsyncRequests:
             page = following.read(call.result)._replace(cluster_id=cluster_id)
             yield page
             following = page.following
-            # This client has seen the revision of the first page. So a node that lags behind it waits until it has it.
+            # The session has seen the revision of the first page, so a lagging node waits until it has caught up.
             consistency = SESSION
 
     async def _listed(self, what: Range, consistency: Consistency) -> list[Record]:
@@ -226,21 +229,32 @@ class AsyncRequests:
         latest: bool = False,
         exact: bool = False,
     ) -> AsyncWatch:
-        """Watch all changes below one or several prefixes, from `from_revision` or the next revision on.
+        """Watch the keys under one or more prefixes. Close the watch after use.
 
-        With `latest`, a reader that is behind gets only the last change of each key. With `exact`, `prefixes` is a single key, and
-        longer keys do not match; read permission on that key is enough.
+        Args:
+            prefixes: A key prefix, or a sequence of prefixes.
+            from_revision: First revision to deliver. Defaults to the next revision.
+            prev: Include the previous record in each event.
+            keys_only: Omit the values.
+            puts: Deliver put events.
+            deletes: Deliver delete events.
+            latest: If the consumer lags, deliver only the latest change of each key.
+            exact: Treat `prefixes` as a single key, so that longer keys do not match. Read permission on that key is
+                sufficient.
+
+        Returns:
+            An iterator of events in revision order.
         """
         options = WatchOptions.of(prefixes, from_revision, prev, keys_only, puts, deletes, latest, exact)
         return self._watch(options, from_revision, 0)
 
     def _watch(self, options: WatchOptions, from_revision: int | None, cluster_id: int) -> AsyncWatch:
-        """Open a watch. `cluster_id`: the cluster that the revision is from; 0: the one that the store uses."""
+        """Open a watch. `cluster_id` is the cluster that the revision belongs to, or 0 for the current cluster."""
 
         async def begin(first: int | None) -> WatchConnection:
             of = cluster_id
             if first is None:
-                # Without a fixed start, a connection that is lost before the first event would lose events.
+                # Fix the start revision, or a disconnect before the first event could skip events.
                 call = await self._call(operation.present())
                 first, of = call.revision + 1, call.cluster_id
             elif not self._endpoints.checked:
@@ -262,13 +276,23 @@ class AsyncRequests:
         keys_only: bool = False,
         max_bytes: int | None = None,
     ) -> Listing[AsyncWatch]:
-        """List all records below a prefix, and watch all changes after that listing.
+        """List the records under a prefix, and watch all later changes without a gap.
 
-        Raises RequestTooLarge if the records need more memory than `max_bytes`.
+        Args:
+            prefix: The key prefix.
+            prev: Include the previous record in each event.
+            keys_only: Omit the values from records and events.
+            max_bytes: Memory limit for the listed records, in bytes. None means no limit.
+
+        Returns:
+            The records, their revision, and a watch that starts at the next revision. Close the watch after use.
+
+        Raises:
+            RequestTooLarge: The records exceed `max_bytes`.
         """
         with suppress(ClusterIdMismatch):
             return await self._list_and_watch(prefix, prev, keys_only, max_bytes)
-        # The store has changed to another cluster meanwhile, or cannot use any.
+        # The client has switched to another cluster during the listing, or has no usable cluster.
         return await self._list_and_watch(prefix, prev, keys_only, max_bytes)
 
     async def _list_and_watch(
@@ -277,7 +301,7 @@ class AsyncRequests:
         request = operation.records(self._codec, Range(prefix, keys_only=keys_only))
         records: list[Record] = []
         revision = cluster_id = size = 0
-        # What follows a watch never goes back in time, so its listing must not either.
+        # A watch consumer must never go back in time, so the listing cannot be a stale read.
         consistency = SESSION if self._consistency == STALE else None
         async for page in self._pages(request, consistency):
             records += page.items

@@ -1,8 +1,8 @@
-"""A watch as an asynchronous iterator of events; `watch_connection.py` does the work on its socket.
+"""A watch as an asynchronous iterator of events. `core/watch_connection.py` handles the socket.
 
-The task that iterates also waits and sends; there is no background task. If the task is cancelled while it waits, no
-event is lost: the next iteration continues where it was. `aclose` may come from any task: it wakes the waiting task, and
-the sockets are closed when that task has left them. If the program drops the watch, they are closed, too.
+There is no background task: the iterating task does the I/O. Cancelling it during a wait loses no events, and the next
+iteration resumes at the same position. Any task may call `aclose`, which wakes the waiting task and closes the sockets
+once that task has stopped using them. The sockets are also closed when the watch is garbage-collected.
 """
 
 from __future__ import annotations
@@ -21,11 +21,15 @@ T = TypeVar("T")
 
 
 class AsyncWatch:
-    """Events in order of revision, without gap or duplicate: iterate over it, or call `changes`.
+    """An asynchronous iterator of events in revision order, without gaps or duplicates.
 
-    It begins when it is first awaited, entered or iterated, and ends when `aclose` is called. Raises Compacted
-    (`details`: the compaction revision) if the history no longer has the next revision, and ClusterIdMismatch if the
-    endpoints belong to another cluster now. One task iterates at a time; others wait.
+    Create a watch with `AsyncMetadataStore.watch` or `list_and_watch`, and iterate over it or call `changes`. It starts
+    when it is first awaited, entered or iterated, reconnects automatically, and runs until `aclose` is called. Only one
+    task reads at a time, and other readers wait.
+
+    Raises:
+        Compacted: The next revision has been compacted. `details` is the compaction revision.
+        ClusterIdMismatch: The endpoints now belong to a different cluster.
     """
 
     def __init__(
@@ -65,22 +69,27 @@ class AsyncWatch:
         return event
 
     async def changes(self, timeout_ms: int | None = None, up_to: int | None = None) -> list[Event]:
-        """All events of the next revision. Empty if none comes in time, or if the watch is closed.
+        """Wait for the next revision with matching events, and return all of its events.
 
-        With `up_to`, it is also empty as soon as it is certain that no event up to that revision is missing.
+        Args:
+            timeout_ms: How long to wait, in milliseconds. None waits indefinitely.
+            up_to: Stop waiting once all events up to this revision are known to have been delivered.
+
+        Returns:
+            The events, or an empty list if the wait stopped or the watch is closed.
         """
         return await self._run(lambda connection: connection.changes(timeout_ms, up_to), [])
 
     @property
     def revision(self) -> int:
-        """All events up to this revision have been returned: a new watch can continue from the next one."""
+        """The revision up to which all events have been delivered. A new watch can resume at the next revision."""
         if self._connection is not None:
             return self._connection.revision
         return 0 if self._from_revision is None else self._from_revision - 1
 
     @property
     def connected(self) -> bool:
-        """Whether a node serves the watch now."""
+        """Whether a node is currently serving the watch."""
         return self._connection is not None and self._connection.connected
 
     @property
@@ -89,7 +98,7 @@ class AsyncWatch:
         return self._closed
 
     async def aclose(self) -> None:
-        """End the watch. An iteration that waits in another task ends."""
+        """Close the watch. An iteration that is waiting in another task stops."""
         if self._closed or self._pool.owner.forked:
             return
         self._pool.check_loop()
@@ -98,17 +107,17 @@ class AsyncWatch:
             self._connection.closed = True
         self._waiter.wake()
         self._pool.ended(self)
-        # If this task is cancelled here, the task inside still closes the sockets when it leaves.
+        # If this task is cancelled here, the task that holds the lock still closes the sockets.
         async with self._lock:
             self._release()
 
     async def __aexit__(self, *_: object) -> None:
         await self.aclose()
 
-    # ---------------------------------------------------------------- inside
+    # ---------------------------------------------------------------- internals
 
     async def _run(self, steps: Callable[[WatchConnection], Steps[T]], if_closed: T) -> T:
-        """Drive steps of the connection to their end; returns their result, or `if_closed`."""
+        """Run steps of the connection to completion, and return their result, or `if_closed` for a closed watch."""
         self._pool.check_loop()
         async with self._lock:
             try:
@@ -123,18 +132,18 @@ class AsyncWatch:
             self._connection.release()
 
     async def _begun(self) -> WatchConnection | None:
-        """The connection, which begins now if it has not yet; None if the watch is closed."""
+        """Return the connection, starting it if necessary, or None if the watch is closed."""
         if self._connection is None and not self._closed:
             self._pool.check_usable()
             self._connection = await self._begin(self._from_revision)
             finalize(self, _release, self._pool.owner, self._connection).atexit = False
-            # Another task may have closed the watch meanwhile. It waits for the lock now.
+            # Another task may have closed the watch concurrently, and is now waiting for the lock.
             self._connection.closed = self._closed
         return None if self._closed else self._connection
 
 
 def _release(owner: Owner, connection: WatchConnection) -> None:
-    """Close the sockets of a watch that nobody holds. In a forked process they belong to the parent."""
+    """Close the sockets of a garbage-collected watch, unless they belong to the parent process."""
     if not owner.forked:
         connection.release()
 
@@ -142,8 +151,8 @@ def _release(owner: Owner, connection: WatchConnection) -> None:
 class _LoopWaiter:
     """Drives steps and waits in the calling task. After `wake`, it never waits again.
 
-    The descriptors of a link are edge-triggered (`Link.descriptors`). So its state is read right before the event loop
-    waits for them, and again after every event.
+    The descriptors of a link are edge-triggered (`Link.descriptors`), so the link's state is checked immediately before
+    each wait, and again after every event.
     """
 
     def __init__(self) -> None:
@@ -151,13 +160,13 @@ class _LoopWaiter:
         self._future: asyncio.Future[None] | None = None
 
     def wake(self) -> None:
-        """End the present wait, and all later ones."""
+        """Interrupt the current wait and all later waits."""
         self._woken = True
         if self._future is not None:
             set_once(self._future)
 
     async def run(self, steps: Steps[T]) -> T:
-        """Drive the steps to their end; returns their result or raises their error."""
+        """Run the steps to completion, and return their result or raise their error."""
         try:
             step = next(steps)
             while True:
@@ -182,7 +191,7 @@ class _LoopWaiter:
                 return
             left = (wait.until - now_ms()) / 1000
             if left <= 0:
-                # Somebody may call `changes` with a timeout of 0 again and again.
+                # Yield, because the application may poll `changes` in a loop with a timeout of 0.
                 await asyncio.sleep(0)
                 return
             future = self._future = loop.create_future()

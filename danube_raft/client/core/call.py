@@ -1,17 +1,18 @@
-"""One request, from its first attempt to its outcome: every decision of the client, without I/O.
+"""The lifecycle of one request: all retry, failover and timeout decisions of the client, without I/O.
 
 The caller owns the sockets and the clock (`now` is monotonic milliseconds). It sends what `next` returns, reports the
-result with `sent` or `unreachable`, passes every reply to `receive`, and waits until `wait_until`. This ends when there
-is a `result`, or when `next` raises. The synchronous and the asynchronous store share this code, so they behave alike.
+outcome with `sent` or `unreachable`, passes every reply to `receive`, and waits until `wait_until`. The call is
+complete when `result` is set or `next` raises. The synchronous and asyncio clients share this code, so they behave
+identically.
 
-- If a connection is refused or lost, the next endpoint gets the request at once; if an endpoint is silent, after 1 s at most.
-  This continues until the deadline.
-- All attempts of a write have the same serial, so the write happens once.
-- Every attempt has its own request id, which identifies late replies. A late success counts. A late refusal settles only
-  its own attempt.
-- If any attempt of a write is unsettled, the write does not end as Rejected, unless the refusal holds for every attempt.
-  At the deadline it is Uncertain.
-- A request belongs to one cluster, and never continues in another one (`cluster.py`).
+- If a connection is refused or lost, the request fails over to the next endpoint immediately. If an endpoint does not
+  respond, it fails over after at most 1 s. Retries continue until the deadline.
+- All attempts of a write carry the same serial, so the nodes deduplicate them.
+- Each attempt has its own request ID, which identifies late replies. A late success completes the call. A late
+  rejection settles only its own attempt.
+- A write with an unsettled attempt never fails as Rejected, unless the rejection applies to every attempt. At the
+  deadline, it fails as Uncertain.
+- A request belongs to one cluster, and is never retried in another cluster (`cluster.py`).
 """
 
 from __future__ import annotations
@@ -28,51 +29,49 @@ from danube_raft.wire.declarations import WRITE
 from danube_raft.wire.operations import OPERATIONS
 
 TIMEOUT_MS = 5_000
-"""Deadline of a request, unless the caller sets another one."""
+"""Default timeout of a request."""
 TIMEOUT_MAX_MS = 2**31 - 1
-"""The longest deadline: 24 days, which is the longest timeout that every system call accepts."""
+"""The maximum timeout: 24 days, the longest that all relevant system calls accept."""
 ATTEMPT_MS = 1_000
-"""If an endpoint is silent for this long, or for half of the timeout, the next one gets the request."""
+"""A request fails over if its endpoint does not respond within this time, or within half of the timeout."""
 ANSWER_MS = 50
-"""A node answers this long before the deadline. Otherwise the client would not learn that a write was not applied."""
+"""The node must respond this long before the deadline, so that the client can learn that a write was not applied."""
 BACKOFF_MIN_MS = 10
 BACKOFF_MAX_MS = 500
-"""Pause after a refusal that may be temporary. It doubles each time, with jitter."""
+"""Bounds of the exponential backoff, with jitter, after a retryable rejection."""
 
 REFUSALS_MAX = 3
-"""After this many refusals, an endpoint does not accept the key. The first ones may have other causes: a key file may have two keys, and the
-node may have restarted in the middle of a handshake."""
+"""Failed handshakes after which an endpoint is considered to reject the access key. The first failures may have other
+causes: the key file may contain two keys, or the node may have restarted during a handshake."""
 
-TOO_FAR_AHEAD = (
-    "too many writes of this store have begun since the oldest one without an answer; try again shortly"
-)
-"""The error text of a write that was not sent, because its session had no place for it (see `ClientSession`)."""
+TOO_FAR_AHEAD = "the write was not sent: too many writes have started since the oldest one still in flight; try again shortly"
+"""The error message for a write whose session has no free serial (see `ClientSession`)."""
 
 RETRYABLE = (errors.NotLeader, errors.NoLeader, errors.Overloaded, errors.Timeout, errors.Uncertain)
-"""Errors that another node may not have, or the same node a little later."""
+"""Errors for which a retry may succeed, on another node or later on the same node."""
 
 OF_ONE_NODE = (
     errors.Fatal, errors.NoSpace, errors.ProtocolVersion, errors.PermissionDenied, errors.Unauthenticated,
 )  # fmt: skip
-# Refusals that may hold for this node only: its disk, its data and its version are its own, and a new right may not have reached it
-# yet. So the request goes to every endpoint once. If all refuse it, the whole cluster does.
+# Rejections that may be specific to one node, because they depend on its disk, data or version, or on a new permission
+# that it has not applied yet. The request tries every endpoint once, and fails only if all of them reject it.
 
 _SETTLES_ALL = (
     errors.InvalidArgument, errors.KeyEmpty, errors.RequestTooLarge, errors.TooManyOperations,
     errors.DuplicateKey, errors.Compacted, errors.FutureRevision, errors.LeaseNotFound, errors.LeaseExists,
 )  # fmt: skip
-# Refusals that depend on the command, not on the node. So an earlier attempt with the same serial was either never
-# applied, or refused in the same way.
+# Rejections that depend on the command, not on the node. Any earlier attempt with the same serial was therefore either
+# never applied or rejected in the same way.
 
 _WAIT_PLACE = 2
-"""Place of `wait_ms` among the arguments of `lock`: how long the node may wait before it answers."""
+"""Index of `wait_ms` in the arguments of `lock`, which is how long the node may delay its response."""
 
 DELETE_MS = 2_000
-"""After this time, a node that still deletes a very large prefix reports how many keys it has deleted. As long as that number grows, the
-request continues beyond its deadline."""
+"""After this time, a node that is still deleting a large prefix reports how many keys it has deleted. The deadline is
+extended while that number grows."""
 
 _OF_ANY_CLUSTER = ("status", "leadership_poll")
-"""Operations that report about a node, whichever cluster it belongs to."""
+"""Operations that describe a node, regardless of which cluster it belongs to."""
 
 
 class Attempt(NamedTuple):
@@ -85,8 +84,11 @@ class Attempt(NamedTuple):
 
 
 class Call:
-    """One request. With `once`, it ends with its first attempt, which may take until the deadline. `cluster_id`: it continues what
-    was begun in that cluster, so it is not sent to another one. `is_quiet`: see `Endpoints.first`."""
+    """One request and its attempts.
+
+    With `once`, there is a single attempt, which may take until the deadline. A nonzero `cluster_id` pins the request
+    to that cluster. For `is_quiet`, see `Endpoints.first`.
+    """
 
     __slots__ = (
         "_args", "_attempt_ms", "_attempts", "_backoff_ms", "_begun", "_consistency", "_current", "_deadline", "_endpoints",
@@ -116,7 +118,7 @@ class Call:
         self.node_id = 0
         """The node that replied."""
         self.cluster_id = cluster_id
-        """The cluster that the request is for; 0: not known yet."""
+        """The cluster that the request is for, or 0 if it is not known yet."""
         self.wait_until = now
         self.is_write = wire.needs_serial(op)
         self._has_effect = OPERATIONS[op].kind == WRITE or op == "change_members"
@@ -133,39 +135,38 @@ class Call:
         self._removed = 0
         """How many keys a `delete_prefix` has deleted so far."""
         self._patient_until = now + waits_ms
-        """Until then, a node may wait for a lock. Each attempt names the time that is left, or its answer would come too late."""
+        """When the wait for a lock ends. Each attempt sends the remaining time, so its response is not late."""
         self._once = once
         self._attempt_ms = timeout_ms if once else ATTEMPT_MS
         if timeout_ms < 2 * ATTEMPT_MS and not once and len(endpoints.names) > 1:
             # Even a short timeout leaves time for a second endpoint, since the first one may be frozen.
             self._attempt_ms = max(1, timeout_ms // 2)
-        # With `members`, a store finds out whether the node that it reads from has been cut off.
+        # `members` goes to the node that serves reads, to detect whether that node is partitioned.
         self._place = endpoints.place if op == "members" else endpoints.first(self.is_write, is_quiet, now)
         self._leader = None if self._place == endpoints.place else self._place
-        """The place of the leader, if the request begins there instead of at the endpoint that the store prefers."""
+        """Index of the leader's endpoint, if the request starts there instead of at the preferred endpoint."""
         self._attempts: dict[int, int] = {}
-        """The place of the endpoint by request id, for every attempt that was sent."""
+        """The endpoint index of every attempt that was sent, by request ID."""
         self._unsettled: tuple[int, ...] = ()
         """The request ids of the attempts that were sent and not rejected."""
         self._current = 0
-        """Request id of the current attempt, which may not be sent yet; 0 in a pause."""
+        """Request ID of the current attempt, which may not have been sent yet. 0 during a backoff."""
         self._begun = False
         self._backoff_ms = BACKOFF_MIN_MS
         self._passed_over = 0
-        """How many refusals have led to another endpoint because they may hold for one node only."""
+        """The number of failovers caused by rejections that may be specific to one node."""
         self._refusals: tuple[int, ...] = ()
-        """The place of the endpoint for each rejection of the access key."""
+        """The endpoint index of each rejection of the access key."""
         self._refusal = ""
-        """Why it was refused the last time."""
+        """The reason for the last rejection of the access key."""
         self._error: errors.DanubeRaftError | None = None
 
     def close(self) -> int:
-        """End the call. Every write needs this once, whatever its outcome. Returns how many permits for writes are free
-        again."""
+        """Release the call's serial, and return the number of freed write permits. Call once for every write."""
         return 0 if self._serial is None else self._session.end_write(self._serial)
 
     def next(self, now: float) -> Attempt | None:
-        """What to send now; None: wait until `wait_until`. If the request has failed, raises its error."""
+        """Return the attempt to send now, or None to wait until `wait_until`. Raises the error of a failed request."""
         if self._current in self._attempts and now >= min(self.wait_until, self._deadline):
             self._endpoints.silent(self._place)
         if now >= self._deadline:
@@ -199,7 +200,7 @@ class Call:
     def unreachable(self, endpoint: str, now: float, refusal: str = "") -> None:
         """Record that the connection to an endpoint was refused or lost, or was not established in time.
 
-        `refusal`: why the node and the store do not accept each other's key. Raises Unauthenticated if no endpoint can help.
+        `refusal` is the reason for an authentication failure. Raises Unauthenticated if no endpoint is left to try.
         """
         if not self._current or self._endpoints.names[self._place] != endpoint:
             return
@@ -209,12 +210,15 @@ class Call:
         self._again(now, 0)
 
     def _key_refused(self, refusal: str) -> bool:
-        """Count a refusal. Returns whether the endpoint does not accept the key. Raises Unauthenticated if no other one can help."""
+        """Count a failed handshake, and return whether the endpoint rejects the access key.
+
+        Raises Unauthenticated if no other endpoint can be expected to accept it.
+        """
         self._refusal = refusal
         self._refusals += (self._place,)
         if self._refusals.count(self._place) < REFUSALS_MAX:
             return False
-        # If the store has had answers, an endpoint that is down may come back.
+        # If the access key has worked before, keep trying, because an endpoint that is down may recover.
         places = range(len(self._endpoints.names))
         if not self._endpoints.answered or all(
             self._refusals.count(place) >= REFUSALS_MAX for place in places
@@ -223,11 +227,11 @@ class Call:
         return True
 
     def unable(self, error: errors.DanubeRaftError) -> errors.DanubeRaftError:
-        """The outcome if the client itself cannot continue: `error`, unless an attempt of a write is unsettled."""
+        """Return the error for a local failure: `error`, or Uncertain if a write has an unsettled attempt."""
         return self._failure() if self._has_effect and self._unsettled else error
 
     def receive(self, reply: tuple[Any, ...], now: float) -> None:
-        """Process one reply. Replies to other requests, or after the end of this one, are ignored."""
+        """Process one reply. Ignores replies to other requests, and replies after the call has completed."""
         request_id = reply[wire.R_REQUEST_ID]
         if request_id not in self._attempts or self.result is not None:
             return
@@ -244,12 +248,12 @@ class Call:
                 self._session.seen.observe(self.cluster_id, self.revision)
             return
         if self._session.token is not None:
-            # The next attempt of a `lock` tells how much its client has seen.
+            # The next attempt of a `lock` reports the newest revision that the client has seen.
             self._session.observe(reply[wire.R_CLUSTER_ID], reply[wire.R_REVISION])
         self._refused(request_id, error_of(reply), now)
 
     def _check_cluster(self, cluster_id: int) -> None:
-        """Raise an error if the request is for that cluster, and the store uses another one now."""
+        """Raise an error if the client has switched from the given cluster to another."""
         token = self._session.seen.token
         used = 0 if token is None else token[0]
         if cluster_id == used or not cluster_id or not used or self._op in _OF_ANY_CLUSTER:
@@ -261,8 +265,8 @@ class Call:
 
     def _body(self, now: float) -> bytes:
         left = self._deadline - now
-        # A node need not answer a read after the attempt has ended. It should answer a write until shortly before the deadline, since a
-        # late success counts.
+        # A response to a read is not needed after the attempt times out. A write may be acknowledged until shortly
+        # before the deadline, because a late success completes the call.
         args, waits_ms = self._args, 0
         if self._op == "lock":
             waits_ms = max(0, round(self._patient_until - now))
@@ -282,7 +286,7 @@ class Call:
         head = (wire.VERSION, self._op, self._current, round(left) or 1, self._consistency, token)
         body = codec.pack((*head, *session, *args))
         if len(body) > limits.REQUEST_BYTES:
-            # An earlier attempt may have been sent: its request id was lower, which may take fewer bytes.
+            # An earlier attempt may have been sent, because its lower request ID may have needed fewer bytes.
             raise self.unable(
                 errors.RequestTooLarge(
                     f"the request has {len(body)} bytes; the limit is {limits.REQUEST_BYTES}"
@@ -295,11 +299,11 @@ class Call:
             self._unsettled = tuple([each for each in self._unsettled if each != request_id])
         elif type(error.details) is int and self._op == "delete_prefix" and error.details > self._removed:
             self._removed = error.details
-            # It was not applied before this reply, so every node still has its session.
+            # The delete was not complete before this reply, so every node still has its session.
             self._progress_at = now
             self._deadline = max(self._deadline, now + self._timeout_ms)
             self._backoff_ms = BACKOFF_MIN_MS
-            # One node at a time is enough.
+            # Wait for the next progress report instead of also sending the request to another node.
             self._attempt_ms = DELETE_MS + ATTEMPT_MS
         if self.is_write and self._unsettled and isinstance(error, _SETTLES_ALL):
             self._unsettled = ()
@@ -320,7 +324,7 @@ class Call:
             self._rotate()
             self._again(now, 0)
         elif isinstance(error, RETRYABLE) or (repeats and self._unsettled):
-            # With a short timeout, its refusal may come too late for another attempt.
+            # Avoid this node for new requests. With a short timeout, its rejection may leave no time for a retry.
             self._endpoints.silent(self._place)
             self._rotate()
             self._again(now, self._backoff_ms * self._session.random.uniform(0.5, 1.0))
@@ -329,8 +333,8 @@ class Call:
             raise error
 
     def _may_differ(self, error: errors.DanubeRaftError) -> bool:
-        """Whether another node may serve what this one refuses."""
-        # A revision that this node does not have yet may exist.
+        """Whether another node may serve a request that this node rejected with `error`."""
+        # A revision that this node has not applied yet may exist on other nodes.
         return isinstance(error, OF_ONE_NODE) or (
             isinstance(error, errors.FutureRevision) and not self._has_effect
         )
@@ -353,7 +357,7 @@ class Call:
             trouble = unresolved(self._endpoints.names)
             hint = trouble and f": {trouble}"
             return errors.NoConnection(f"no connection to {names} {waited}; nothing was sent{hint}")
-        # Connected, but never a reply: this may be another port, such as the one for peers.
+        # A connection that never produced a reply may lead to the wrong port, such as the Raft port.
         hint = "" if self._endpoints.answered else "; is this a client port?"
         if self._has_effect and self._unsettled:
             details = (
@@ -361,11 +365,11 @@ class Call:
             )
             hint = hint and "; is there a leader, and is this a client port?"
             return errors.Uncertain(
-                f"no answer to {self._op} from {names} {waited}; it may be applied{hint}", details
+                f"no response to {self._op} from {names} {waited}; it may be applied{hint}", details
             )
         if self._error is not None:
             return self._error
-        return errors.Timeout(f"no answer to {self._op} from {names} {waited}{hint}")
+        return errors.Timeout(f"no response to {self._op} from {names} {waited}{hint}")
 
 
 def error_of(reply: tuple[Any, ...]) -> errors.DanubeRaftError:

@@ -1,7 +1,7 @@
-"""The functions of a program that the event loop calls: listeners, and `on_change` of mirrors.
+"""Timing of the application callbacks that the event loop runs: listeners, and `on_change` of mirrors.
 
-While one of them runs, everything else in the event loop waits: requests, and the renewals of leases. So each is timed. The error of a
-lease that was lost meanwhile names it, instead of the network.
+A running callback blocks everything else in the event loop, including requests and lease renewals. Each call is timed,
+so that the error for a lost lease can name the slow callback instead of blaming the network.
 """
 
 from __future__ import annotations
@@ -21,9 +21,9 @@ from danube_raft.errors import DanubeRaftError, NoConnection, Timeout, Uncertain
 T = TypeVar("T")
 
 SLOW_MS = 50
-"""Shorter calls are forgotten."""
+"""Calls shorter than this are not recorded."""
 SLOW_MAX = 100
-"""How many slow calls are remembered."""
+"""Maximum number of slow calls to record."""
 
 
 class _Call(NamedTuple):
@@ -38,7 +38,7 @@ class Callbacks:
     def __init__(self) -> None:
         self._slow: tuple[_Call, ...] = ()
         self._running: tuple[_Call, ...] = ()
-        """One or none."""
+        """The call in progress, if any."""
 
     def run(self, callback: Callable[[Any], object], argument: Any) -> None:
         """Call a callback, in the event loop."""
@@ -53,7 +53,7 @@ class Callbacks:
             self._running = ()
 
     def slowest(self, since: float) -> tuple[str, float]:
-        """The callback that has run for longest since a time, and for how many milliseconds. Without a slow one, this is 0."""
+        """Return the name and total milliseconds of the slowest callback since a time, or 0 ms if none was slow."""
         now = now_ms()
         times = {"": 0.0}
         for call in (*self._slow, *self._running):
@@ -64,11 +64,11 @@ class Callbacks:
         return max(times.items(), key=itemgetter(1))
 
     def explain(self, error: DanubeRaftError, since: float) -> None:
-        """If a callback has delayed the answer to a request, name it in the error."""
+        """If a slow callback delayed the response to a request, name it in the error."""
         callback, ran_ms = self.slowest(since)
         if isinstance(error, (NoConnection, Timeout, Uncertain)) and ran_ms > (now_ms() - since) / 2:
             error.message += (
-                f"; meanwhile {callback} ran for {ran_ms / 1_000:.3g} s, and everything else waited for it"
+                f"; {callback} ran for {ran_ms / 1_000:.3g} s during the wait and blocked the event loop"
             )
             error.args = (error.message,)
 
@@ -77,17 +77,17 @@ _OF_LOOPS: WeakKeyDictionary[asyncio.AbstractEventLoop, Callbacks] = WeakKeyDict
 
 
 def callbacks(loop: asyncio.AbstractEventLoop | None = None) -> Callbacks:
-    """The callbacks of an event loop, by default the running one, whichever store they belong to."""
+    """Return the callback timings of an event loop (by default the running loop), which all its clients share."""
     return _OF_LOOPS.setdefault(loop or asyncio.get_running_loop(), Callbacks())
 
 
 def call_soon(callback: Callable[[T], object], argument: T) -> None:
-    """Let the running event loop call a callback."""
+    """Schedule a timed callback on the running event loop."""
     asyncio.get_running_loop().call_soon(callbacks().run, callback, argument)
 
 
 def _name(callback: Callable[..., object]) -> str:
-    """What a programmer calls it, and where it is."""
+    """Return the qualified name and source location of a callback."""
     while isinstance(callback, partial):
         callback = callback.func
     name = getattr(callback, "__qualname__", type(callback).__qualname__)

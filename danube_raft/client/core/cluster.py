@@ -1,14 +1,14 @@
-"""Which cluster a store uses. No I/O.
+"""Cluster selection. No I/O.
 
-The endpoints of a store may belong to two clusters: by mistake, or because `node recover` has begun a new one. So every
-request names the cluster that the store uses, and the nodes of another cluster refuse it. After such a refusal, and before
-its first request, the store polls each of its endpoints (`leadership_poll`), and decides here:
+A client's endpoints may belong to two clusters, either by mistake or because `node recover` has created a new cluster.
+Every request therefore carries a cluster ID, and nodes of other clusters reject it. Before its first request, and after
+such a rejection, the client polls each endpoint (`leadership_poll`) and applies these rules:
 
-- Only a cluster with a leader counts. If two have one, every request raises ClusterIdMismatch as long as that is so.
-- The store stays with the cluster of its first answer until that has no leader and another one has.
-- When the store changes to another cluster, it forgets the revisions of the old one. Writes in flight end as Uncertain.
-- A node that was cut off or frozen reads from its old state, where a key may not exist yet. So the store begins at a node that follows a
-  leader, and its first read shows at least the newest revision that any endpoint has reported.
+- Only clusters with a leader count. While two clusters have a leader, every request raises ClusterIdMismatch.
+- The client stays with the cluster of its first response until that cluster has no leader and another cluster does.
+- When the client switches clusters, it forgets the revisions of the old cluster. Writes in flight fail as Uncertain.
+- A partitioned or frozen node serves old state, in which a key may not exist yet. The client therefore starts at a node
+  that has a leader, and its first read reflects at least the newest revision that any endpoint reported.
 """
 
 from __future__ import annotations
@@ -23,27 +23,27 @@ from danube_raft.errors import ClusterIdMismatch
 POLL_MS = 1_000
 """If an endpoint does not reply to the poll within this time, its cluster is unknown."""
 AGAIN_MS = 100
-"""Pause after a request that was refused by a node of another cluster."""
+"""Delay before retrying a request that a node of another cluster rejected."""
 
 
 class PollReply(NamedTuple):
-    """What one endpoint has replied."""
+    """The reply of one endpoint to the poll."""
 
     place: int
     cluster_id: int
     revision: int
     node_id: int
     leader_id: int
-    """0: it knows no leader."""
+    """0 if the node has no known leader."""
 
     @property
     def has_leader(self) -> bool:
-        """Whether its cluster has a leader, as far as it knows."""
+        """Whether the node reported a leader."""
         return self.leader_id != 0
 
 
 def decide(session: ClientSession, endpoints: Endpoints, answers: Sequence[PollReply]) -> None:
-    """Choose the cluster, and an endpoint of it. Raises ClusterIdMismatch if two clusters have a leader."""
+    """Select the cluster and one of its endpoints. Raises ClusterIdMismatch if two clusters have a leader."""
     led = sorted({answer.cluster_id for answer in answers if answer.has_leader})
     if len(led) > 1:
         parts = [f"cluster {cluster_id} at {_names(endpoints, answers, cluster_id)}" for cluster_id in led]
@@ -64,7 +64,7 @@ def decide(session: ClientSession, endpoints: Endpoints, answers: Sequence[PollR
     session.observe(session.cluster_id, newest)
     places = [answer.place for answer in own if answer.has_leader]
     if not places:
-        # A node that lags cannot catch up now.
+        # Without a leader, a lagging node cannot catch up.
         places = [answer.place for answer in own if answer.revision == newest]
     if endpoints.place not in places:
         endpoints.place = places[0]

@@ -1,11 +1,11 @@
-"""Writes that depend on a value: compare_and_swap and transactions. No I/O.
+"""Value comparison for `compare_and_swap` and transactions. No I/O.
 
-The nodes compare values as bytes, and other programs may write equal JSON with other bytes. So if a comparison fails, the client
-looks at what is stored and compares the values itself. If they are equal, it repeats the write and expects the stored bytes. Each
-attempt is atomic, and only the last one has an effect.
+Nodes compare values as bytes, but other clients may encode equal JSON as different bytes. When a comparison fails, the
+client therefore reads the stored value and compares it locally. If the values are equal, it retries the write with the
+stored bytes as the expected value. Each attempt is atomic, and only the last attempt has an effect.
 
-A `RequestSequence` yields its requests one after the other. For each it gets the result, and the revision at which it was applied. A read of
-that revision raises Compacted in the plan if the nodes have dropped it meanwhile: then the plan begins again.
+A `RequestSequence` yields its requests one at a time, and receives the result and revision of each. If a read at such a
+revision fails with Compacted, the error is thrown into the sequence, which starts over.
 """
 
 from __future__ import annotations
@@ -26,12 +26,12 @@ T = TypeVar("T")
 RequestSequence = Generator[Request[Any], tuple[Any, int], T]
 
 ROUNDS = 10
-"""How often `_in_rounds` tries to be faster than those who change the same records."""
+"""Maximum number of optimistic attempts that `_in_rounds` makes under contention."""
 
 
 def contended(timeout_ms: int) -> Timeout:
-    """The error of a plan that has not finished by its deadline."""
-    return Timeout(f"others changed the same keys for {timeout_ms} ms; nothing was written")
+    """Return the error for a request sequence that did not finish before its deadline."""
+    return Timeout(f"concurrent writes kept changing the same keys for {timeout_ms} ms; nothing was written")
 
 
 def compare_and_swap(
@@ -43,7 +43,7 @@ def compare_and_swap(
         swapped: Swapped
         swapped, revision = yield request
         if not swapped and swapped.current is None and swapped.version:
-            # The first answer was lost, and the record was too large to be kept for the second.
+            # The first response was lost, and the record was too large for the nodes to keep for the retry.
             try:
                 record, _ = yield operation.get(codec, key, revision)
             except Compacted:
@@ -60,7 +60,7 @@ def compare_and_swap(
 
 
 def transact(codec: Codec, what: Txn) -> RequestSequence[Outcome]:
-    """Do one branch of a transaction."""
+    """Run a transaction, comparing JSON values by their decoded form."""
     request = operation.txn(codec, what)
     if not stores_json(codec):
         return (yield from _at_once(request))
@@ -74,7 +74,7 @@ def transact(codec: Codec, what: Txn) -> RequestSequence[Outcome]:
     if all(each.field != "value" for each in conditions):
         return (yield from _at_once(request))
     if any(step.name not in ("get", "range") for step in what.others):
-        # The nodes must not take the other branch only because of another spelling.
+        # The `otherwise` branch writes, so the nodes must not take it merely because of a different JSON encoding.
         check_call(request.op, request.args)
         return (yield from _in_rounds(codec, what, conditions))
     while True:
@@ -91,12 +91,12 @@ def transact(codec: Codec, what: Txn) -> RequestSequence[Outcome]:
 
 
 def _check_comparable(what: Txn, *, is_nested: bool = False) -> None:
-    """Raise InvalidArgument if the nodes would compare values in another way than this program."""
+    """Raise InvalidArgument for a JSON value condition that the nodes could only compare as bytes."""
     for condition in what.conditions:
         if condition.field == "value" and (is_nested or not condition.is_simple):
             raise InvalidArgument(
-                "equal JSON can have different bytes, so only has(value=…) compares it, and not in a transaction in another: for the rest, "
-                "open the store with raw=True, or use `txn --compare-bytes`"
+                "JSON values can be compared only with has(value=…) in a top-level transaction, because equal JSON can have "
+                "different bytes: to compare bytes, open the store with raw=True, or use `txn --compare-bytes`"
             )
     for step in (*what.steps, *what.others):
         if isinstance(step, Nested):
@@ -110,7 +110,11 @@ def _at_once(request: Request[Outcome]) -> RequestSequence[Outcome]:
 
 
 def _in_rounds(codec: Codec, what: Txn, conditions: tuple[Condition, ...]) -> RequestSequence[Outcome]:
-    """Expect that the conditions hold. If not, look which branch is to be taken, and take it if nothing has changed meanwhile."""
+    """Run a transaction optimistically.
+
+    First assume that the conditions hold. If that fails, read the keys to choose the branch, and run it on the
+    condition that they have not changed.
+    """
     held, reasons = True, conditions
     for _ in range(ROUNDS):
         chosen = Txn(reasons, what.steps if held else what.others)
@@ -120,14 +124,14 @@ def _in_rounds(codec: Codec, what: Txn, conditions: tuple[Condition, ...]) -> Re
             outcome.revision = revision
             return outcome
         held, reasons = yield from _look(codec, conditions, None)
-    # Somebody changes the records all the time. Then let the nodes decide: they compare bytes, but always come to an end.
+    # Under constant contention, let the nodes choose the branch. They compare bytes, but this always terminates.
     return (yield from _at_once(operation.txn(codec, what)))
 
 
 def _look(
     codec: Codec, conditions: tuple[Condition, ...], revision: int | None
 ) -> RequestSequence[tuple[bool, tuple[Condition, ...]]]:
-    """Whether all conditions hold, and why: the nodes can check the reasons, which compare no values but the stored bytes."""
+    """Evaluate the conditions locally. Also return byte-level guards with which nodes can verify the result."""
     reasons = []
     for condition in conditions:
         held, reason = yield from _look_at(codec, condition, revision)
@@ -162,7 +166,7 @@ def _look_at(
 def _look_at_all(
     codec: Codec, condition: Condition, revision: int | None
 ) -> RequestSequence[tuple[bool, Condition]]:
-    """The same for a condition with a relation or an end."""
+    """Evaluate a condition that has a relation or a range end, like `_look_at`."""
     field, key, expected, relation, end = condition
     if end is None:
         record, _ = yield operation.get(codec, key, revision)

@@ -1,4 +1,4 @@
-"""The addresses of the nodes: which one a request tries first, and which are down. No I/O."""
+"""Endpoint selection: which node a request tries first, and which nodes are down. No I/O."""
 
 from __future__ import annotations
 
@@ -10,25 +10,25 @@ CONNECT_MS = 200
 """If a connection is neither established nor refused within this time, the request tries the next endpoint."""
 RETRY_MIN_MS = 20
 RETRY_MAX_MS = 200
-"""Pause before a request tries an unreachable endpoint again. It doubles each time."""
+"""Bounds of the exponential backoff before an unreachable endpoint is retried."""
 
 QUIET_MS = 20
-"""If a write takes longer, the cluster is busy. Then the followers take their share of the clients, as they do of all reads."""
+"""A slower write indicates a busy cluster. Writes then use the preferred endpoint, like reads, to spread the load."""
 FRESH_MS = 20
-"""For this long after a write at the leader, the other nodes may lack it."""
+"""For this long after a write at the leader, the other nodes may not have applied it."""
 
 QUOTES = " \t\r\n'\""
-"""What may stand around a value in a variable: `docker --env-file` passes quotes on."""
+"""Characters to strip from an environment variable's value, because `docker --env-file` keeps quotes."""
 MEMBERS_MS = 10_000
-"""How often a store that is in use looks for new members."""
+"""Interval at which an active client discovers new members."""
 
 
 class Endpoints:
     """Addresses `host:port` in the order of preference, and which of them are down.
 
-    All requests of a store share this. An endpoint without a connection is *down*. After a pause, one request tries it
-    again; the others use it only when it has answered. Otherwise hundreds of requests would connect to a dead cluster
-    all the time.
+    All requests of a client share this object. An unreachable endpoint is marked *down*. After a backoff, a single
+    request retries it, and other requests use it only after it has responded. This prevents hundreds of requests from
+    constantly reconnecting to a dead cluster.
     """
 
     def __init__(self, names: tuple[str, ...]) -> None:
@@ -38,36 +38,36 @@ class Endpoints:
             if not isinstance(name, str) or not _is_address(name):
                 raise InvalidArgument(f"endpoint {name!r}: expected host:port with a port from 1 to 65535")
         self.names = names
-        """Those that the store was given, and behind them those of other members."""
+        """The configured endpoints, followed by those of discovered members."""
         self.given = len(names)
         self.place = 0
-        """The place of the endpoint that answered last."""
+        """Index of the preferred endpoint, which is the one that responded last."""
         self.leader: int | None = None
-        """The place of the leader, when the store last asked for it. Without other load a write is fastest there."""
+        """Index of the leader's endpoint at the last discovery. In an idle cluster, writes are fastest there."""
         self.nodes: dict[int, int] = {}
-        """By node id: the place of an endpoint that has answered."""
+        """The index of an endpoint that has responded, by node ID."""
         self._write_ms = 0.0
         """How long the last write took."""
         self._fresh_until = 0.0
         self.answered = False
-        """Whether any endpoint has ever answered."""
+        """Whether any endpoint has ever responded."""
         self.checked = len(names) == 1
-        """Whether the store knows which cluster to use (`cluster.py`). A single endpoint belongs to one cluster only."""
+        """Whether the cluster has been selected (`cluster.py`). With a single endpoint, there is nothing to select."""
         self.connect_ms: float = CONNECT_MS
         """How long a connection may take before the request tries the next endpoint."""
         self._down: dict[int, tuple[float, int]] = {}
-        """By place: when to try it again, and the pause after that."""
+        """By endpoint index: the time of the next retry, and the backoff after it."""
         self._look_at = 0.0
 
     def is_time_to_look(self, now: float) -> bool:
-        """Whether to look for new members now. A store that was just opened has time."""
+        """Whether member discovery is due. A new client first waits for a full interval."""
         due = 0 < self._look_at <= now
         if due or not self._look_at:
             self._look_at = now + MEMBERS_MS
         return due
 
     def add_members(self, names: Sequence[str]) -> None:
-        """Use the endpoints of all members beside those that were given. A new one takes the place of one that was removed."""
+        """Add the endpoints of discovered members. A new member reuses the index of a removed member."""
         known = list(self.names)
         left = [place for place in range(self.given, len(known)) if known[place] not in names]
         for name in names:
@@ -93,9 +93,9 @@ class Endpoints:
         return Endpoints(tuple(given))
 
     def first(self, is_write: bool, is_quiet: bool, now: float) -> int:
-        """The place that a request tries first. `is_quiet`: the store has no other request under way, and no watch.
+        """Return the index of the endpoint to try first. `is_quiet` means no other request in flight, and no watch.
 
-        A watch shows a write sooner if both are at the same node.
+        A watch sees a write sooner if both use the same node.
         """
         if self.leader is not None and (
             (is_quiet and self._write_ms < QUIET_MS) if is_write else now < self._fresh_until
@@ -104,7 +104,7 @@ class Endpoints:
         return self.place
 
     def served(self, place: int, at_leader: bool, is_write: bool, took_ms: float, now: float) -> None:
-        """Record that a request was served at `place`. `at_leader`: it went there only because that is the leader."""
+        """Record that `place` served a request. `at_leader` means that it was chosen only because it is the leader."""
         if is_write:
             self._write_ms = took_ms
         if not at_leader:
@@ -113,7 +113,7 @@ class Endpoints:
             self._fresh_until = now + FRESH_MS
 
     def choose(self, place: int, now: float) -> int | None:
-        """The first endpoint from `place` on that is not down. None: wait until `retry_at`."""
+        """Return the first endpoint from `place` on that is not down, or None to wait until `retry_at`."""
         for step in range(len(self.names)):
             candidate = (place + step) % len(self.names)
             retry_at, pause_ms = self._down.get(candidate, (0.0, 0))
@@ -129,19 +129,19 @@ class Endpoints:
         return min((retry_at for retry_at, _ in self._down.copy().values()), default=0.0)
 
     def unreachable(self, place: int, now: float) -> None:
-        """Record that there is no connection to that endpoint: new requests begin with the next one."""
+        """Mark an endpoint as down. New requests start at the next endpoint."""
         self._down.setdefault(place, (now + RETRY_MIN_MS, 2 * RETRY_MIN_MS))
         self.silent(place)
 
     def silent(self, place: int) -> None:
-        """Record that the endpoint has not answered in time, or cannot serve now: new requests begin with the next one."""
+        """Record that an endpoint timed out or cannot serve now. New requests start at the next endpoint."""
         if place == self.leader:
             self.leader = None
         if place == self.place:
             self.place = (place + 1) % len(self.names)
 
     def reached(self, place: int) -> None:
-        """Record that the endpoint has answered."""
+        """Record that an endpoint has responded."""
         self.answered = True
         self._down.pop(place, None)
 

@@ -1,18 +1,19 @@
-"""The keys of a store, and why a handshake with a node has failed.
+"""The access keys of a client, and the diagnosis of failed handshakes.
 
-With a key, every connection of a store is encrypted (CURVE): the node proves that it belongs to the cluster, and the store
-proves which key it has. Without a key, nothing is encrypted (NULL). A port accepts one of these mechanisms, never both.
+With an access key, every connection is encrypted and mutually authenticated (CURVE): the node as a member of the
+cluster, and the client by its access key. Without one, nothing is encrypted (NULL). A port accepts only one mechanism.
 
-While the key of a cluster is replaced, a key file has two lines, and each node proves one of them. So the keyring remembers
-for each endpoint which key to use next. If a node refuses a key, the keyring also reads the file again: a program that runs
-needs no restart for this.
+While the cluster key is being rotated, a key file has two lines, and each node matches one of them. The keyring
+therefore remembers which key to use next for each endpoint. After a rejection it also reloads the key file, so that a
+running application does not need a restart.
 
-In most cases a port refuses a client by closing the connection, and ZeroMQ reports no reason. A node that is stopping closes it
-as well, and so does a proxy without a node behind it. Only then does it help to try again. So the keyring opens another
-connection and reads which mechanism the port uses.
+A port usually rejects a client by closing the connection, for which ZeroMQ reports no reason. A stopping node, or a
+proxy without a backend, also closes the connection, and only in those cases can a retry help. To distinguish them, the
+keyring opens another connection and reads the port's mechanism.
 
-A node that has as many connections as it may have closes a new one without a reason, too. It does so only after it has proven its
-own key, and it refuses an unknown key with a reason even then. So the keyring connects once more, with a new key.
+A node at its connection limit also closes a new connection without a reason. It does so only after authenticating
+itself, and still rejects an unknown key with a reason. To detect this case, the keyring connects again with a random
+key.
 """
 
 from __future__ import annotations
@@ -34,14 +35,14 @@ from danube_raft.wire import credentials
 from danube_raft.wire.credentials import UserKey
 
 KEY_VARIABLE = "DANUBE_RAFT_KEY"
-"""May hold the text of a key."""
+"""The environment variable that may contain the text of an access key."""
 FILE_VARIABLE = "DANUBE_RAFT_KEY_FILE"
 DEFAULT_FILE = os.path.expanduser("~/.config/danube-raft/key")  # noqa: PTH111 -- `Path` fails for a user without a home
 
 GREETING_MS = 200
-"""How long a port may take to name its mechanism. It has accepted a connection just before."""
+"""How long to wait for a port's greeting. It can be short, because the port has just accepted a connection."""
 _GREETING = b"\xff" + bytes(8) + b"\x7f\x03\x00"
-"""The beginning of ZMTP 3.0. The other end replies with its mechanism, at these bytes."""
+"""The start of a ZMTP 3.0 greeting. The peer's greeting contains its mechanism at the offsets in `_MECHANISM`."""
 _MECHANISM = slice(12, 32)
 HANDSHAKE_FAILED = (
     zmq.EVENT_HANDSHAKE_FAILED_AUTH
@@ -49,55 +50,55 @@ HANDSHAKE_FAILED = (
     | zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL
 )
 _UNKNOWN_KEY = 400
-"""The reply of a node that does not know the key of the store (ZAP, RFC 27)."""
+"""The status with which a node rejects an unknown access key (ZAP, RFC 27)."""
 
 
 class CurveKey(NamedTuple):
-    """What a ZeroMQ client needs for one connection, in Z85."""
+    """The CURVE keys for one connection, in Z85 encoding."""
 
     server: bytes
     public: bytes
     secret: bytes
 
     def __repr__(self) -> str:
-        """Without the secret: programs log the variables of a traceback."""
+        """Omit the secret key, because applications may log the local variables of a traceback."""
         return f"CurveKey({self.public!r})"
 
 
 class Keyring:
-    """The keys of one store, as `find` finds them. Thread-safe."""
+    """The access keys of one client, as located by `find`. Thread-safe."""
 
     def __init__(self, key: str | None = None, key_file: str | Path | None = None) -> None:
         self._given = key, key_file
         held, self._source = find(key, key_file)
         self._user = held[0].secret if held else b""
-        """The secret key of the user. A store never takes another one: the nodes keep sessions for each key, so a write that is
-        repeated with another key could happen twice."""
+        """The user's secret key. It never changes, because nodes keep sessions per key, so a write that is retried with
+        another key could be applied twice."""
         self._keys = self._usable(held) or [None]
-        """None: connect in the clear."""
+        """None stands for an unencrypted connection."""
         self._next: dict[str, CurveKey | None] = {}
 
     def __reduce__(self) -> str:
-        """Explain why nothing that belongs to a store can be pickled. Programs that pass one to `multiprocessing` come here."""
-        raise TypeError("a store cannot be pickled: open another one in the other process")
+        """Reject pickling with a clear error, for example when a client is passed to `multiprocessing`."""
+        raise TypeError("a store cannot be pickled: open a new store in the other process")
 
     def _usable(self, held: Sequence[UserKey]) -> list[CurveKey | None]:
         public, secret = credentials.public(self._user).encode() if held else b"", z85.encode(self._user)
         return [CurveKey(z85.encode(key.port), public, secret) for key in held if key.secret == self._user]
 
     def key_for(self, endpoint: str) -> CurveKey | None:
-        """The key for the next connection to an endpoint; None: connect in the clear."""
+        """Return the key for the next connection to an endpoint, or None for an unencrypted connection."""
         return self._next.get(endpoint, self._keys[0])
 
     def refusal(self, endpoint: str, address: str, key: CurveKey | None, status: int) -> str:
-        """Why the handshake with this key has failed; empty if it may succeed the next time.
+        """Return why the handshake with this key failed, or an empty string if a retry may succeed.
 
-        `status` is what the node has replied; 0: nothing. Then this connects to its literal `address`, and may block for a moment.
+        `status` is the node's ZAP status. If it is 0, this method probes the literal `address` and may block briefly.
         """
         if status == _UNKNOWN_KEY:
             text = (
-                f"does not know this key ({self._source}): it was removed, or belongs to another cluster; an admin can make "
-                "one: danube-raft user key add USER HOLDER"
+                f"rejected the access key ({self._source}): it was removed, or belongs to another cluster; an admin can generate "
+                "a new key: danube-raft user key add USER HOLDER"
             )
         else:
             text = "" if status else self._mismatch(address, key)
@@ -112,19 +113,19 @@ class Keyring:
     def _mismatch(self, address: str, key: CurveKey | None) -> str:
         mechanism = _mechanism(address)
         if mechanism == b"CURVE" and key is None:
-            return f"needs a key: set {FILE_VARIABLE} or --key-file"
+            return f"requires an access key: set {FILE_VARIABLE} or --key-file"
         if mechanism == b"CURVE" and key is not None and not _refuses_strangers(address, key.server):
             return (
-                f"does not prove to be a node of the cluster that {self._source} is for: this key belongs to another cluster, or "
-                "the cluster's key was replaced since; an admin can make one: danube-raft user key add USER HOLDER"
+                f"failed to authenticate as a node of the cluster that {self._source} is for: the access key belongs to another "
+                "cluster, or the cluster key was rotated; an admin can generate a new key: danube-raft user key add USER HOLDER"
             )
         if mechanism == b"NULL" and key is not None:
-            return f"does not use keys; this client has one ({self._source}) and sends nothing unencrypted"
+            return f"does not use access keys, but this client has one ({self._source}) and will not connect unencrypted"
         return ""
 
 
 def _mechanism(address: str) -> bytes:
-    """The mechanism of a port: `CURVE` with keys, `NULL` without. Empty if no node is there."""
+    """Return the ZMTP mechanism of a port (`CURVE` or `NULL`), or empty bytes if no node responds."""
     host, _, port = address.rpartition(":")
     greeting = b""
     with contextlib.suppress(OSError):
@@ -137,7 +138,7 @@ def _mechanism(address: str) -> bytes:
 
 
 def _refuses_strangers(address: str, server: bytes) -> bool:
-    """Whether the port refuses a new key as unknown. Only a port with the key `server` can do that."""
+    """Whether the port rejects a random key as unknown, which only a port with the key `server` can do."""
     with zmq.Context() as context, context.socket(zmq.DEALER) as stranger:
         stranger.linger = 0
         stranger.ipv6 = address.startswith("[")
@@ -153,13 +154,13 @@ def _refuses_strangers(address: str, server: bytes) -> bool:
 
 
 def find(key: str | None, key_file: str | Path | None) -> tuple[Sequence[UserKey], str]:
-    """The keys that a program has given, or else those of its environment, or else those of its user; and where they are from.
+    """Return the access keys and their source: the arguments, else the environment, else the user's default file.
 
-    `key` is the text of a key, `key_file` the path of a file. If that is empty, here or in its variable, the store connects in
-    the clear. Raises ConfigInvalid if there is no good key where one should be.
+    `key` is the text of an access key, and `key_file` is a path. An empty path, as an argument or in the environment,
+    selects an unencrypted connection. Raises ConfigInvalid if the selected source has no valid access key.
     """
     if key is not None and key_file is not None:
-        raise InvalidArgument("key and key_file exclude each other")
+        raise InvalidArgument("key and key_file are mutually exclusive")
     source = "the given key"
     if key is None and key_file is None:
         source, key = KEY_VARIABLE, os.environ.get(KEY_VARIABLE, "").strip(QUOTES) or None
@@ -175,5 +176,5 @@ def find(key: str | None, key_file: str | Path | None) -> tuple[Sequence[UserKey
 
 
 def _path(written: str) -> str:
-    """The path without quotes around it, and with the home directory for `~`. One that exists as it is written stays."""
+    """Strip surrounding quotes from a path and expand `~`, unless the path exists as written."""
     return written if os.access(written, os.F_OK) else os.path.expanduser(written.strip(QUOTES))  # noqa: PTH111 -- see above

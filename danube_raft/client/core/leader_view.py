@@ -1,8 +1,8 @@
-"""Which node leads, as one node sees it: what the handles for threads and for tasks share.
+"""Leader tracking, shared by the synchronous and asyncio leadership handles.
 
-A handle polls one node with `leadership_poll`. The node replies as soon as its term or its leader differs from those in
-the request, so the handle learns of a change at once. If the connection is lost, or if the last reply is older than
-HOLD_MS, the leader is unknown. The last known term stays.
+A handle long-polls one node with `leadership_poll`. The node responds as soon as its term or leader differs from the
+values in the request, so changes are reported immediately. If the connection is lost, or the last response is older
+than HOLD_MS, the leader is unknown. The last known term is kept.
 """
 
 from __future__ import annotations
@@ -22,16 +22,20 @@ PAUSE_MS = 100
 
 
 class Leadership(NamedTuple):
-    """Which node leads, as the node `node_id` sees it (None: it has never replied). `is_leader`: that node itself."""
+    """The Raft leadership state, as seen by one node."""
 
     is_leader: bool
+    """Whether the observed node is the leader."""
     current_leader: int | None
+    """Node ID of the leader, or None if the leader is unknown."""
     node_id: int | None
+    """Node ID of the observed node, or None until it first responds."""
     term: int
+    """The last known Raft term."""
 
 
 class Attachment:
-    """What the polls of one node have shown. Reading the properties sends no request."""
+    """The state learned from polling one node. Reading the properties sends no request."""
 
     def __init__(self, endpoint: str, owner: Owner) -> None:
         (self._endpoint,) = Endpoints((endpoint,)).names
@@ -42,36 +46,36 @@ class Attachment:
 
     @property
     def state(self) -> Leadership:
-        """All properties, read at one moment."""
+        """A consistent snapshot of `is_leader`, `current_leader`, `node_id` and `term`."""
         if now_ms() < self._holds_until and not self._ended:
             return self._seen
         return self._seen._replace(is_leader=False, current_leader=None)
 
     @property
     def is_leader(self) -> bool:
-        """Whether the node leads."""
+        """Whether the observed node is the leader."""
         return self.state.is_leader
 
     @property
     def current_leader(self) -> int | None:
-        """Node id of the leader; None: unknown."""
+        """Node ID of the leader, or None if the leader is unknown."""
         return self.state.current_leader
 
     @property
     def node_id(self) -> int | None:
-        """The node that the handle is attached to; None until it has first replied."""
+        """Node ID of the observed node, or None until it first responds."""
         return self.state.node_id
 
     @property
     def term(self) -> int:
-        """The last known term."""
+        """The last known Raft term."""
         return self.state.term
 
     # ---------------------------------------------------------------- for the handles
 
     @property
     def _ended(self) -> bool:
-        """Whether the polls have ended: the handle is closed, or this process is a forked child."""
+        """Whether polling has stopped, because the handle is closed or this process is a forked child."""
         return self._closed or self._owner.forked
 
     def _change_from(self, known: Leadership) -> Leadership | None:

@@ -1,17 +1,17 @@
 """One connection to one endpoint.
 
-A link is a DEALER socket with a monitor, which reports at once when the connection was refused or lost. A link never
-connects again: its owner closes it and opens another one. So no request waits for a reply that was lost with a
-connection. Without a connection, a send fails (`IMMEDIATE`), and messages that were queued are dropped with the
-connection. So nothing is delivered minutes later.
+A link is a DEALER socket with a monitor, which reports a refused or lost connection immediately. A link never
+reconnects: its owner closes it and opens a new link, so no request waits for a reply that was lost with a connection.
+Sending fails without a connection (`IMMEDIATE`), and queued messages are dropped with the connection, so no message is
+delivered minutes late.
 
-Threads and tasks share the code of a watch. It is a generator of `Steps`: it sends and receives without ever blocking,
-and yields a `Wait` when it has nothing to do. A thread waits with a poller (`watch.py`), a task with the event loop
-(`aio/watch.py`). A wait may end early, so the generator checks for itself what has happened. It may be abandoned at
-any yield, and a new one continues. It may also yield an `Inquiry`, and gets the answer.
+Threads and tasks share the watch implementation, which is a generator of `Steps`. It sends and receives without
+blocking, and yields a `Wait` when it is idle. A thread waits with a poller (`sync/watch.py`), and a task with the event
+loop (`aio/watch.py`). A wait may return early, so the generator rechecks its state. It may be abandoned at any yield,
+and a new generator then resumes the work. It may also yield an `Inquiry`, whose result the driver sends back.
 
-One revision or listing can have 100,000 keys, and the event loop has leases to renew meanwhile. So every loop over
-them pauses after AT_ONCE of them.
+A revision or listing can have 100,000 keys, and the event loop must keep renewing leases while they are processed.
+Every loop over such keys therefore yields after AT_ONCE items.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ import time
 import types
 from collections.abc import Callable, Generator
 from functools import partial
-from time import sleep  # simulated programs replace `time` by a clock of their own
+from time import sleep  # the simulator replaces `time` with its own clock
 from typing import Any, NamedTuple, TypeAlias, TypeVar
 
 import zmq
@@ -37,17 +37,17 @@ from danube_raft.net import is_literal, keep_alive, search
 T = TypeVar("T")
 
 SOCKETS_MAX = 16_384
-"""Sockets of one store, including those of its watches."""
+"""Maximum number of sockets per client, including those of its watches."""
 VANISHED_MS = 4_000
-"""A connection is lost when its other end has been out of reach for this long."""
+"""A connection is considered lost when its peer has been unreachable for this long."""
 CONNECT_MAX_MS = 2_000
-"""If a host does not react for this long, the connection counts as refused, and a new link tries again. The operating
-system would continue for minutes, at ever longer intervals."""
+"""If a host does not respond within this time, the connection counts as refused, and a new link retries. The operating
+system would keep trying for minutes, at increasing intervals."""
 NEVER_MS = 2**31 - 1
-"""The longest pause that ZeroMQ can make before it connects again: 24 days."""
+"""The longest reconnect interval that ZeroMQ supports: 24 days."""
 
 _LOST = HANDSHAKE_FAILED | zmq.EVENT_DISCONNECTED | zmq.EVENT_CONNECT_RETRIED
-# After every failed attempt, ZeroMQ announces the next one. So the last event means "refused".
+# ZeroMQ announces a retry after every failed attempt, so EVENT_CONNECT_RETRIED means that the connection was refused.
 
 _numbers = itertools.count()
 """Each link has an inproc address for its events."""
@@ -58,11 +58,11 @@ _EVENT = struct.Struct("=hi")
 Connect: TypeAlias = Callable[[str], "Link"]
 """Opens a link to an endpoint."""
 Inquiry: TypeAlias = Callable[[], str]
-"""Finds out why a handshake has failed (`Keyring.refusal`). It may block for a moment."""
+"""Diagnoses a failed handshake (`Keyring.refusal`). It may block briefly."""
 
 
 _CLOCK: int | None = getattr(time, "CLOCK_BOOTTIME", getattr(time, "CLOCK_MONOTONIC", None))
-"""It goes on while the machine is suspended, as the time of a lease does. Not every system has it. Windows has none of these."""
+"""Preferably a clock that advances during system suspend, as a lease's TTL does. Windows has neither clock."""
 
 
 def now_ms() -> float:
@@ -75,7 +75,7 @@ def whole_ms(left: float) -> int:
     return max(0, math.ceil(left))
 
 
-BEFORE_A_FORK = "the store was opened before a fork: open another one in the child process"
+BEFORE_A_FORK = "the store was opened before a fork: open a new store in the child process"
 
 
 class Owner:
@@ -110,19 +110,20 @@ def open_context() -> zmq.Context[Any]:
     """Open the ZeroMQ context for all sockets of a store."""
     context: zmq.Context[Any] = zmq.Context()
     context.set(zmq.MAX_SOCKETS, SOCKETS_MAX)
-    # A context that nobody has closed closes its sockets when it is collected, or else it would wait for them for ever. It knows them by
-    # weak references, which are gone by then if the sockets are collected with it.
+    # When an unclosed context is garbage-collected, it must close its sockets, or it waits for them forever. pyzmq
+    # tracks them with weak references, which are already cleared if the sockets are collected together with the
+    # context.
     context._sockets = set()  # type: ignore[assignment]  # noqa: SLF001
     return context
 
 
 def _events(socket: zmq.Socket[bytes]) -> int:
-    """What the socket is ready for, as POLLIN and POLLOUT. Reading this also re-arms its descriptor."""
+    """Return the socket's readiness as POLLIN and POLLOUT flags. Reading it also re-arms the socket's descriptor."""
     return int(socket.getsockopt(zmq.EVENTS))
 
 
 def dealer(context: zmq.Context[Any], key: CurveKey | None) -> zmq.Socket[bytes]:
-    """A DEALER with the options that every client socket needs, not connected yet. Without a key, it speaks in the clear.
+    """Create an unconnected DEALER with the standard client options. Without a key, it is unencrypted.
 
     Raises Overloaded if the process cannot open another socket.
     """
@@ -144,7 +145,7 @@ def _no_socket(error: zmq.ZMQError | RuntimeError) -> Overloaded:
 
 
 class Link:
-    """One connection, from the first attempt to its end. If the endpoint has a name, it begins with the search for an address.
+    """One connection, from the first attempt until it is closed. A host name is first resolved to an address.
 
     Raises Overloaded if the process cannot open its sockets.
     """
@@ -155,7 +156,7 @@ class Link:
         self._key = keyring.key_for(endpoint)
         self._searching = not is_literal(endpoint)
         self._address = endpoint
-        """The literal address; empty if the search has found none."""
+        """The literal address, or an empty string if name resolution failed."""
         self.socket = dealer(context, self._key)
         self.socket.setsockopt(zmq.RECONNECT_IVL, NEVER_MS)
         self.socket.setsockopt(zmq.CONNECT_TIMEOUT, CONNECT_MAX_MS)
@@ -171,7 +172,7 @@ class Link:
             self._connect()
 
     def _monitored(self, context: zmq.Context[Any]) -> zmq.Socket[bytes]:
-        """The socket that receives the result of the search, and then the events of the connection."""
+        """Create the socket that receives the result of name resolution, and then the connection's events."""
         events = f"inproc://link-{next(_numbers)}"
         monitor: zmq.Socket[bytes] = context.socket(zmq.PULL)
         try:
@@ -199,9 +200,9 @@ class Link:
 
     @property
     def lost(self) -> bool:
-        """Whether the connection was refused or lost, or no address was found. Messages that arrived before can still be received.
+        """Whether the connection was refused or lost, or name resolution failed. Earlier messages remain readable.
 
-        The first call after the end of the search begins to connect.
+        The first read of this property after name resolution starts connecting.
         """
         if self._searching and _events(self.monitor) & zmq.POLLIN:
             self._searching = False
@@ -211,7 +212,7 @@ class Link:
         return not self._address or (not self._searching and bool(_events(self.monitor) & zmq.POLLIN))
 
     def inquiry(self) -> Inquiry | None:
-        """If the link is lost because its handshake has failed: how to find out why. Call this once, before `close`."""
+        """If the handshake failed, return a function that diagnoses it. Call once, before `close`."""
         if self._searching:
             return None
         try:
@@ -224,7 +225,7 @@ class Link:
         return partial(self._keyring.refusal, self.endpoint, self._address, self._key, status)
 
     def wait_connected(self, until: float) -> bool:
-        """Block until the connection is there, refused or lost, or until the time `until`. Returns `connected`."""
+        """Block until the connection is established, refused or lost, or until `until`. Returns `connected`."""
         poller = new_poller()
         poller.register(self.socket, zmq.POLLOUT)
         poller.register(self.monitor, zmq.POLLIN)
@@ -244,7 +245,8 @@ class Link:
     def send(self, body: bytes) -> bool:
         """Send a message. Returns False if there is no connection.
 
-        A message is one frame, and so is the answer to it. If a connection is lost between two frames, libzmq may abort the process.
+        Requests and responses are single frames, because libzmq may abort the process if a connection is lost between
+        the frames of a message.
         """
         try:
             self.socket.send(body, zmq.NOBLOCK)
@@ -275,19 +277,20 @@ class Wait(NamedTuple):
 
 
 PAUSE = Wait(0.0)
-"""Wait for nothing: only let the other tasks of the event loop have a turn."""
+"""A wait that only yields to the other tasks of the event loop."""
 AT_ONCE = 500
-"""After this many events or records, they get one. That takes a few milliseconds."""
+"""Events or records to process before yielding to other tasks. A batch takes a few milliseconds."""
 
 MOMENT_S = 0.000_01
 
 
 @types.coroutine
 def turn() -> Generator[None, None, None]:
-    """Let the other tasks of the event loop have a turn, and the other threads, too.
+    """Yield to the other tasks of the event loop, and to other threads.
 
-    A thread that waits for the interpreter lock demands it after 5 ms. The event loop releases it more often, but takes it back before the
-    other thread has woken up, which then begins to wait again. So give it a moment.
+    A thread that waits for the GIL requests it after 5 ms. The event loop releases the GIL more often, but reacquires
+    it before the other thread wakes up, which restarts that thread's wait. A short sleep lets the other thread acquire
+    it.
     """
     sleep(MOMENT_S)
     yield

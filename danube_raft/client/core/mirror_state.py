@@ -1,18 +1,21 @@
-"""What a mirror holds in memory. No I/O.
+"""The in-memory state of a mirror. No I/O.
 
-One task changes the contents, any thread reads them, and every reader sees whole revisions. A revision or listing can have hundreds of
-thousands of keys, so the task puts it in a few keys at a time, and other tasks go on in between:
+One task updates the contents, any thread may read them, and readers always see complete revisions. A revision or
+listing can have hundreds of thousands of keys, so the task applies it in batches and yields to other tasks between
+them:
 
-    new keys into the order ─► all records, in one step ─► deleted keys out of the order
+    add new keys to the sorted index ─► update all records in one step ─► remove deleted keys from the index
 
-- Single keys are read without a lock. The one step is `dict.update`, which does not give up the interpreter's lock. The records of deleted
-  keys are None until they are removed.
-- The order has more keys than the revision before and after that step. So a listing skips the keys without a record.
-- Nobody lists the keys while their order changes: that takes a lock, which is never held during a pause. The task waits for it without
-  blocking its event loop. A signal handler may have interrupted a reader, and wait for something else in that loop.
+- Single-key reads take no lock. The atomic step is `dict.update`, which does not release the GIL. Deleted keys map to
+  None until they are removed.
+- Before and after that step, the index contains keys that are not in the visible revision, so listings skip keys
+  without a record.
+- A lock keeps listings out while the index changes, and is never held while the task yields. The task waits for the
+  lock without blocking its event loop, because a signal handler may have interrupted a reader and be waiting for
+  other work in that loop.
 
-When a mirror ends, its contents go, and every read raises the reason. Old records would look like the present. That also holds in a
-forked process, which has no task that changes them.
+When a mirror fails or is closed, it drops its contents and every read raises the cause, because stale records would be
+mistaken for current ones. This also applies in a forked process, where no task updates the contents.
 """
 
 from __future__ import annotations
@@ -40,25 +43,25 @@ class Contents:
         self.prefix = prefix
         self.max_bytes = max_bytes
         self.reports = reports
-        """Whether somebody needs the events that `replace` and `apply` return. Otherwise they return none."""
+        """Whether `replace` and `apply` build events. If false, they return an empty list."""
         self.records: dict[str | bytes, Record | None] = {}
-        """By key. None: the revision that is being put in deletes the key."""
+        """The records by key. None marks a key that the revision being applied deletes."""
         self.keys: SortedList = SortedList()
-        """All keys in their order. During a change, some may have no record."""
+        """The sorted index of all keys. During an update, some keys may have no record."""
         self.count = 0
         """The number of records."""
         self.lock = threading.RLock()
-        """A signal handler may read while the thread that it interrupts reads, too."""
+        """Reentrant, because a signal handler may read while the interrupted thread is also reading."""
         self._change = _Change(self)
         self.revision = 0
         self.size_bytes = 0
-        """About the memory that the records take."""
+        """Approximate memory usage of the records."""
         self.error: DanubeRaftError | None = None
-        """Why the mirror has ended."""
+        """The error that stopped the mirror."""
         _ALL.add(self)
 
     async def replace(self, records: Sequence[Record], revision: int) -> list[Event]:
-        """Take over a new listing. Returns what has changed since the last revision."""
+        """Replace the contents with a new listing, and return the differences as events."""
         listed: set[str] = set()
         changed: list[Record] = []
         gone: list[Record] = []
@@ -77,7 +80,7 @@ class Contents:
         return await self.apply(chain(gone, changed), revision)
 
     async def apply(self, changed: Iterable[Record], revision: int) -> list[Event]:
-        """Put in all changes up to a revision. A record without a value is a delete. Raises RequestTooLarge.
+        """Apply all changes up to a revision. A record without a value is a delete. Raises RequestTooLarge.
 
         Returns the changes with the records that they replace.
         """
@@ -123,27 +126,27 @@ class Contents:
         return events
 
     def end(self, error: DanubeRaftError) -> None:
-        """Forget everything. From now on every read raises this error."""
+        """Drop the contents. Every later read raises this error."""
         self.error = self.error or error
-        # A reader may be in the middle of the old ones. It looks for the error afterwards.
+        # A reader may still be using the old containers. It checks for the error afterwards.
         self.records, self.keys = {}, SortedList()
 
     def leave_to_parent(self) -> None:
-        """End the mirror in a process that was just forked. Another thread of the parent may have held the lock."""
+        """Stop the mirror in a newly forked process. Another thread of the parent process may have held the lock."""
         self.lock = threading.RLock()
         self.error = Rejected(BEFORE_A_FORK)
-        # To free the records, the process would copy all the memory that it shares with its parent.
+        # Keep the records, because freeing them would copy all the pages shared with the parent process.
         self._inherited = (self.records, self.keys)
         self.records, self.keys = {}, SortedList()
 
     def check(self) -> None:
-        """Raise the error that has ended the mirror."""
+        """Raise the error that stopped the mirror, if any."""
         if self.error is not None:
             raise type(self.error)(self.error.message, self.error.details) from self.error.__cause__
 
 
 async def _in_parts(keys: list[str]) -> AsyncIterator[list[str]]:
-    """The keys, a few at a time, with a pause in between."""
+    """Yield the keys in batches, and let other tasks run between batches."""
     for begin in range(0, len(keys), AT_ONCE):
         if begin:
             await turn()
@@ -178,14 +181,14 @@ if hasattr(os, "register_at_fork"):
 
 
 def too_large(prefix: str | bytes, max_bytes: int) -> RequestTooLarge:
-    """The error of records that take too much memory."""
+    """Return the error for records that exceed the memory limit."""
     return RequestTooLarge(
-        f"the records below {prefix!r} take more than {max_bytes} bytes of memory: choose a longer prefix or a higher max_bytes"
+        f"the records under {prefix!r} need more than {max_bytes} bytes of memory: use a longer prefix or a higher max_bytes"
     )
 
 
 class Mirrored(Mapping[str, Record]):
-    """How a mirror is read, by threads and by tasks: a read-only mapping in the order of the keys."""
+    """The read interface of both mirror classes: a read-only mapping in key order."""
 
     def __init__(self, contents: Contents) -> None:
         self._contents = contents
@@ -206,15 +209,15 @@ class Mirrored(Mapping[str, Record]):
         return iter(self.copy())
 
     def items(self) -> ItemsView[str, Record]:
-        """All keys and records, at one revision."""
+        """Return all keys and records in key order, from a single revision."""
         return self.copy().items()
 
     def values(self) -> ValuesView[Record]:
-        """All records, at one revision."""
+        """Return all records in key order, from a single revision."""
         return self.copy().values()
 
     def copy(self, prefix: str | bytes = "") -> dict[str, Record]:
-        """The records whose keys begin with a prefix, at one revision and in the order of the keys."""
+        """Return a dict of the records whose keys start with `prefix`, in key order and from a single revision."""
         prefix = key_of(prefix) if isinstance(prefix, bytes) else prefix
         contents = self._contents
         with contents.lock:
@@ -225,21 +228,21 @@ class Mirrored(Mapping[str, Record]):
             else:
                 ordered, records = list(contents.keys), contents.records.copy()
         contents.check()
-        # Changes wait for the lock, so a large copy is finished afterwards.
+        # Finish a large copy outside the lock, because the lock blocks updates.
         return {key: record for key in ordered if (record := records.get(key)) is not None}
 
     def children(self, path: str | bytes | None = None) -> list[str]:
-        """All keys under a path, as `get_children` of the store lists them. By default, this is the path of the mirror."""
+        """Return the keys under `path`, like the client's `get_children`. `path` defaults to the mirror's prefix."""
         return list(self.copy(children_prefix(self._contents.prefix if path is None else path)))
 
     @property
     def revision(self) -> int:
-        """The mirror shows all changes up to this revision."""
+        """The revision up to which the mirror has applied all changes."""
         return self._contents.revision
 
     @property
     def size_bytes(self) -> int:
-        """About the memory that the records take."""
+        """Approximate memory usage of the records in bytes."""
         return self._contents.size_bytes
 
     def __repr__(self) -> str:

@@ -4,7 +4,8 @@ Requests for one endpoint leave together in one frame. Replies arrive in any ord
 timers of all calls, so a request costs no timer of the event loop. `Call` still makes every decision about retries and deadlines.
 
 The owner opens the links and waits for them: the asynchronous store in its event loop (`aio/channel.py`), the synchronous store with a
-poller (`channel.py`). The owner calls `flush` and `receive` before `expire`, so that a pause of the process is not mistaken for a silent node.
+poller (`sync/channel.py`). The owner calls `flush` and `receive` before `expire`, so that a pause of the process is not
+mistaken for an unresponsive node.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ FRAME_BYTES_MAX = 1 << 20
 FRAME_REQUESTS_MAX = 1_000
 """Limits of one frame. Every node accepts as much (`limits.FRAME_BYTES`, `limits.FRAME_REQUESTS`)."""
 RECEIVES_MAX = 64
-"""Frames that one `receive` processes, so that other work gets a turn."""
+"""Maximum number of frames per `receive`, so that other work is not starved."""
 
 
 class Flight:

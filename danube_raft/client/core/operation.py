@@ -1,8 +1,8 @@
-"""The requests of the store, and how to read their results. No I/O.
+"""Request builders and result decoders. No I/O.
 
-A `Request` has the wire operation, its arguments, and the function that turns the result fields into what the caller
-gets. Simple requests are written in the store itself; this module has the others. A listing may take several pages: each
-`ResultPage` has the request for the next one, at the same revision. The synchronous and the asynchronous store only send the requests.
+A `Request` consists of a wire operation, its arguments, and a function that decodes the result fields for the caller.
+The client builds trivial requests inline, and this module builds the others. A listing may span several pages: each
+`ResultPage` contains the request for the next page, at the same revision. The two clients only send the requests.
 """
 
 from __future__ import annotations
@@ -36,21 +36,22 @@ from danube_raft.wire.passwords import hash_password
 T = TypeVar("T")
 Result = tuple[Any, ...]
 NodeName = int | str
-"""A node as people name it: the address at which the other nodes reach it, or its node id."""
+"""A node, identified by its Raft address or its node ID."""
 MemberAnswer = dict[str, Any]
-"""How far a change of the members is: `node_id`, `raft_addr`, `done`, and until it is done `waiting` (what for, as text),
-`entries` and `bytes` (what the node still lacks, or None)."""
+"""The progress of a membership change: `node_id`, `raft_addr` and `done`. Until the change is done, `waiting` describes
+the current step, and `entries` and `bytes` give the node's remaining lag, or are None."""
 Paths = str | Sequence[str]
-"""One path or several. `/a` is that key and all keys below `/a/`, `/a*` every key that begins with `/a`, `*` every key."""
+"""One or more paths. `/a` matches that key and all keys under `/a/`, `/a*` all keys that start with `/a`, and `*` all
+keys."""
 Progress = Callable[[MemberAnswer], object]
-"""Gets every answer until the change is done."""
+"""A callback that receives every response until the change is done."""
 
 CHANGE_AGAIN_MS = 50
-"""Pause between two requests for the same change of the members."""
+"""Polling interval of a membership change."""
 
 
 class Request(NamedTuple, Generic[T]):
-    """One request and how to read its result."""
+    """A request and the decoder of its result."""
 
     op: str
     args: tuple[Any, ...]
@@ -58,7 +59,7 @@ class Request(NamedTuple, Generic[T]):
 
 
 class ResultPage(NamedTuple, Generic[T]):
-    """One page of a listing, the revision that all its pages show, and the request for the next page."""
+    """One page of a listing, the revision of the listing, and the request for the next page."""
 
     items: list[T]
     revision: int
@@ -112,7 +113,7 @@ def put_with_ttl(codec: Codec, key: str | bytes, value: Any, ttl_ms: int, prev: 
 def compare_and_swap(
     codec: Codec, key: str | bytes, expected: Any, new: Any, ttl_ms: int | None
 ) -> Request[Swapped]:
-    """Store `new` if the key is as expected: a value, a Revision, or None: the key must not exist."""
+    """Store `new` if the key matches `expected`: a value, a Revision, or None for a missing key."""
     on_wire: bytes | int | None
     if expected is None:
         on_wire = None
@@ -129,9 +130,9 @@ def compare_and_swap(
 
 
 def txn(codec: Codec, what: Txn) -> Request[Outcome]:
-    """Do one branch of a transaction."""
+    """Run a transaction."""
     if not isinstance(what, Txn):
-        raise InvalidArgument("a transaction begins with when(…)")
+        raise InvalidArgument("expected a transaction: build it with when(…)")
     return Request("txn", what.arguments(codec), lambda result: what.outcome(result, codec))
 
 
@@ -142,7 +143,7 @@ def lease_keep_alive(leases: tuple[int, ...]) -> Request[tuple[int, ...]]:
         missing = [lease for lease, ttl_ms in zip(leases, result[0], strict=True) if not ttl_ms]
         if missing:
             raise LeaseNotFound(
-                f"ended, or never granted to this user: {', '.join(map(str, missing))}"
+                f"lease expired, revoked or never granted to this user: {', '.join(map(str, missing))}"
                 + ("; all others were renewed" if len(missing) < len(leases) else ""),
                 missing,
             )
@@ -152,7 +153,7 @@ def lease_keep_alive(leases: tuple[int, ...]) -> Request[tuple[int, ...]]:
 
 
 def lease_grant(ttl_ms: int, lease: int) -> Request[int]:
-    """Begin a lease with this id; 0: with the next free one."""
+    """Grant a lease with this ID, or with the next free ID if it is 0."""
     return Request("lease_grant", (ttl_ms, lease) if lease else (ttl_ms,), number)
 
 
@@ -162,33 +163,35 @@ def lease_keys(lease: int) -> Request[list[str | bytes]]:
 
 
 def lease_time_to_live(lease: int) -> Request[LeaseInfo]:
-    """Read how much time is left of a lease, and how many keys it has."""
+    """Read the TTL, remaining time and key count of a lease."""
     return Request("lease_time_to_live", (lease,), lambda result: LeaseInfo(lease, *result[:3]))
 
 
 def leases(first: int) -> Request[list[LeaseInfo]]:
-    """The next leases from this id on."""
+    """List one page of leases, starting at this ID."""
     return Request("lease_list", (first,), lambda result: [LeaseInfo(*row[:4]) for row in result[0]])
 
 
 def next_lease(first: int, page: list[LeaseInfo]) -> int | None:
-    """Where the list of leases continues after the page from `first` on; None: it is complete. IDs from 2^53 on have their own pages.
+    """Return the ID at which the next page of leases starts, or None after the last page.
 
-    The list leaves out the negative IDs of etcd's clients, because a node of release 0.2.0 would reject a request for them."""
+    IDs from 2^53 up are listed on separate pages. The negative IDs of etcd clients are omitted, because a node of
+    release 0.2.0 would reject a request for them.
+    """
     if page:
         return page[-1].lease + 1 if page[-1].lease < NEGATIVE_LEASES - 1 else None
     return MAX_INTEGER if first < MAX_INTEGER else None
 
 
 def lock(codec: Codec, name: str, lease: int, wait_ms: int, value: Any) -> Request[Place]:
-    """Get a place in the queue for a lock, and wait for its turn."""
-    # In JSON, None is null: no reader could decode an empty value. Other codecs may be unable to encode None.
+    """Join the queue of a lock, and wait up to `wait_ms` to acquire it."""
+    # With JSON, None is stored as null, because an empty value could not be decoded. Other codecs may not encode None.
     data = b"" if value is None and codec is not JSON else codec.encode(value)
     return Request("lock", (name, lease, wait_ms, data), lambda result: Place(*result[:2]))
 
 
 def locks(codec: Codec, prefix: str | bytes) -> Request[tuple[list[LockInfo], bool]]:
-    """List the locks below a prefix."""
+    """List the locks under a prefix."""
 
     def read(result: Result) -> tuple[list[LockInfo], bool]:
         return [LockInfo(row[0], Record.of(row[1], codec), *row[2:4]) for row in result[0]], result[1]
@@ -200,22 +203,22 @@ def locks(codec: Codec, prefix: str | bytes) -> Request[tuple[list[LockInfo], bo
 
 
 def get(codec: Codec, key: str | bytes, revision: int | None) -> Request[Record | None]:
-    """Read one record, at the present or at a revision."""
+    """Read one record, at the current or a past revision."""
     return Request("get", (key, revision), lambda result: record_of(result[0], codec))
 
 
 def users_prefix(status: dict[str, Any]) -> str:
-    """Where the records of the users are, in the cluster of a node with this status."""
+    """Return the key prefix of the user records, which depends on the feature level in the node's status."""
     return arguments.USERS if status.get("feature_level", 1) > 1 else arguments.USER_COPIES
 
 
 def present() -> Request[None]:
-    """Read nothing: the caller needs only the store revision, which every reply has."""
+    """Send an empty read, to obtain the store revision that every reply carries."""
     return Request(*READ_NOTHING, lambda _: None)
 
 
 class Range(NamedTuple):
-    """The arguments of the wire operation `range`, in its order. `limit` is the highest number of keys in one page."""
+    """The arguments of the wire operation `range`, in wire order. `limit` is the maximum number of keys per page."""
 
     prefix: str | bytes = ""
     limit: int | None = None
@@ -229,7 +232,7 @@ class Range(NamedTuple):
 
 
 def records(codec: Codec, what: Range, most: int | None = None) -> Request[ResultPage[Record]]:
-    """List records, at most `most` on all pages together."""
+    """List records, up to `most` in total across all pages."""
     return page("range", what, lambda result: [Record.of(fields, codec) for fields in result[0]], most)
 
 
@@ -265,16 +268,20 @@ def page(
 
 
 class SavedMeta(NamedTuple):
-    """A snapshot that a node has: index and term of its last entry, size and SHA-256 of its file."""
+    """The metadata of a snapshot, returned by `snapshot_take`."""
 
     index: int  # type: ignore[assignment]  # a field, not tuple.index
+    """Log index of the last entry in the snapshot."""
     term: int
+    """Term of the last entry in the snapshot."""
     size_bytes: int
+    """Size of the snapshot file in bytes."""
     sha256: bytes
+    """SHA-256 hash of the snapshot file."""
 
 
 def snapshot_take(index: int) -> Request[tuple[int, SavedMeta | None]]:
-    """Request a snapshot that reaches an index; None: the node has none yet."""
+    """Request a snapshot that includes the log up to an index. The metadata is None until the snapshot is ready."""
 
     def read(result: Result) -> tuple[int, SavedMeta | None]:
         requested, found = result[:2]
@@ -284,7 +291,7 @@ def snapshot_take(index: int) -> Request[tuple[int, SavedMeta | None]]:
 
 
 def snapshot_chunk(meta: SavedMeta, offset: int) -> Request[bytes | None]:
-    """Read a chunk of a snapshot; None: a newer snapshot has replaced it."""
+    """Read a chunk of a snapshot. The result is None if a newer snapshot has replaced it."""
     return Request("snapshot_chunk", (meta.index, meta.term, offset), lambda result: result[0])
 
 
@@ -296,7 +303,7 @@ def change_members(
     replace: NodeName | None = None,
     force: bool = False,
 ) -> Request[MemberAnswer]:
-    """Request a change of the members. It has to be repeated until the answer has `done`."""
+    """Request a membership change. The caller repeats the request until the response has `done`."""
     args = (action, _node(node), learner, _node(replace), force)
     return Request("change_members", args, lambda result: dict(result[0]))
 
@@ -304,13 +311,16 @@ def change_members(
 def _node(node: NodeName | None) -> str:
     text = "" if node is None else str(node)
     if node is not None and not text:
-        raise InvalidArgument("a node is named by its address or its node id; the given text is empty")
+        raise InvalidArgument("expected the Raft address or node ID of a member, not an empty string")
     return text
 
 
 def repeated(request: Request[MemberAnswer], answer: MemberAnswer) -> Request[MemberAnswer]:
-    """The request to send after this answer. If the leader has chosen the node, as it may for a transfer, the request now
-    names that node: the next leader would choose another one."""
+    """Return the request to send after this response.
+
+    If the leader chose the node, as it may for a transfer, the request now names that node, because the next leader
+    would choose a different one.
+    """
     action, node, *others = request.args
     if node or not answer["node_id"]:
         return request
@@ -318,15 +328,15 @@ def repeated(request: Request[MemberAnswer], answer: MemberAnswer) -> Request[Me
 
 
 def not_done(answer: MemberAnswer, timeout_ms: int) -> Uncertain:
-    """The error of a change that is not done at its deadline."""
+    """Return the error for a membership change that is incomplete at its deadline."""
     return Uncertain(
-        f"not done within {timeout_ms} ms: {answer['raft_addr']}: {answer['waiting']}. The cluster may still finish the change: "
-        "send the request again to wait for it"
+        f"membership change not done within {timeout_ms} ms: {answer['raft_addr']}: {answer['waiting']}. The cluster may still "
+        "finish the change: send the request again to wait for it"
     )
 
 
 def user_set(name: str, read: Paths, write: Paths, admin: bool) -> Request[int]:
-    """Give a user these rights."""
+    """Set the path permissions of a user."""
     read, write = ((paths,) if isinstance(paths, str) else tuple(paths) for paths in (read, write))
     return Request("user_set", (name, read, write, admin), number)
 
@@ -337,12 +347,12 @@ def plain(op: str, *args: Any) -> Request[None]:
 
 
 def has_roles(status: dict[str, Any]) -> bool:
-    """Whether the cluster of a node with this status can have roles and passwords."""
+    """Whether the feature level in the node's status supports roles and passwords."""
     return bool(status.get("feature_level", 1) >= 3)
 
 
 def with_password(op: str, name: str, password: str | bytes | None) -> Request[None]:
-    """`user_create` or `user_password`. Hashing takes long, so an event loop calls this in a thread."""
+    """Build a `user_create` or `user_password` request. Hashing is slow, so an event loop calls this in a thread."""
     hashed = None
     if password is not None:
         data = _encoded("the password", password)
@@ -366,12 +376,12 @@ def bounds(key: str | bytes, end: str | bytes | None, prefix: bool) -> tuple[byt
     start = _encoded("key", key)
     if prefix:
         if end is not None:
-            raise InvalidArgument("end and prefix exclude each other")
+            raise InvalidArgument("end and prefix are mutually exclusive")
         end = prefix_end(key_of(start)) or b"\0"
     if end is None:
         return start, b""
     if not end:
-        raise InvalidArgument("end must not be empty; a zero byte means no end")
+        raise InvalidArgument("end must not be empty; use a zero byte for no upper bound")
     return start or b"\0", _encoded("end", end)
 
 
@@ -407,15 +417,18 @@ def role_list(role: str) -> Request[dict[str, list[dict[str, Any]]]]:
 
 
 class NodeDigest(NamedTuple):
-    """The SHA-256 that a node has reported of its state. Only hashes of the same `format` can be compared."""
+    """One node's hash of its state, returned by `digest_reports`."""
 
     node_id: int
+    """The node that reported the hash."""
     format: int
+    """Version of the hash format. Only hashes with the same format are comparable."""
     sha256: bytes
+    """SHA-256 hash of the node's state."""
 
 
 def digest_reports(index: int) -> Request[tuple[int, list[NodeDigest]]]:
-    """Read the hashes that a node knows for an index (0: for the newest digest)."""
+    """Read the hashes that a node has collected for an index, or for the latest digest if the index is 0."""
     return Request(
         "digest_reports",
         (index,),

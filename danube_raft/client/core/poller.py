@@ -1,10 +1,10 @@
-"""How a thread waits for sockets, and how a greenlet does.
+"""Socket polling for threads and for gevent greenlets.
 
-A program may let gevent replace what blocks in the standard library (`gevent.monkey.patch_all()`). Its threads are greenlets then, and
-ZeroMQ, which gevent does not know, would stop all of them with each wait. pyzmq has a poller that stops only the one that waits.
+After `gevent.monkey.patch_all()`, an application's threads are greenlets. gevent does not patch ZeroMQ, so an ordinary
+poll would block all of them. pyzmq provides a poller that blocks only the calling greenlet.
 
-A server may load a program first, and let gevent begin afterwards (`gunicorn --preload`). So the client looks up what gevent replaces only
-when it needs it: `queue.SimpleQueue`, not `from queue import SimpleQueue`.
+A server may import the application before it applies the patches (`gunicorn --preload`). The client therefore looks up
+patched names at the time of use: `queue.SimpleQueue`, not `from queue import SimpleQueue`.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ def has_greenlets() -> bool:
 
 
 def new_poller() -> zmq.Poller:
-    """A poller for the threads of this program."""
+    """Create a poller that blocks only the calling thread or greenlet."""
     if not has_greenlets():
         return zmq.Poller()
     from zmq import green  # noqa: PLC0415 -- it needs gevent

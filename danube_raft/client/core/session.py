@@ -1,4 +1,4 @@
-"""What all requests of one store share: who it is, the serials of its writes, and what it has seen. No I/O."""
+"""Session state shared by all requests of a client: its ID, write serials and newest seen revision. No I/O."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ from danube_raft.wire import limits
 
 
 class Seen:
-    """The cluster that a program uses, and the newest revision that it has seen there.
+    """The cluster that a client uses, and the newest revision that it has seen there.
 
-    Thread-safe, and safe in a signal handler. The lock lets a handler pass if it has interrupted the thread that holds it.
-    Python calls handlers only at a call or a loop: not between the lines that read the token and change it.
+    Thread-safe and signal-safe. The lock is reentrant, so a signal handler can interrupt the thread that holds it.
+    Python runs handlers only at a call or a loop, so none runs between reading the token and replacing it.
     """
 
     def __init__(self) -> None:
@@ -33,7 +33,7 @@ class Seen:
                 self.token = newer
 
     def use(self, cluster_id: int) -> None:
-        """Use this cluster from now on. If it is another one, forget the revision."""
+        """Select a cluster. Switching to a different cluster resets the revision."""
         begun = (cluster_id, 0)
         with self._lock:
             token = self.token
@@ -42,12 +42,12 @@ class Seen:
 
 
 class ClientSession:
-    """What all requests of one store share: its client id, its serials, and what it has seen.
+    """The client ID, write serials and newest seen revision that all requests of a client share.
 
-    Thread-safe, and safe in a signal handler, as `Seen` is. The *low water* is the lowest serial in flight. Nodes forget the
-    results of all serials below it, and refuse serials far above it. So a store has `limits.SESSION_SERIALS` permits. A new
-    write takes one place, and `end_write` returns how many are free again: none while an older write is in flight, then the
-    permits of all writes that have ended since.
+    Thread-safe and signal-safe, like `Seen`. The *low-water mark* is the lowest serial in flight. Nodes discard the
+    results of serials below it, and reject serials far above it, so a client has `limits.SESSION_SERIALS` write
+    permits. Each new write takes one permit. `end_write` frees no permit while an older write is in flight, and
+    otherwise frees the permits of all writes that the low-water mark passes.
     """
 
     def __init__(
@@ -62,7 +62,7 @@ class ClientSession:
         self._request_ids = itertools.count(1)
         self._next_serial = 1
         self._ended: set[int] = set()
-        """The serials above the low water that are not in flight any more."""
+        """The completed serials above the low-water mark."""
         self._lock = threading.RLock()
 
     @property
@@ -72,7 +72,7 @@ class ClientSession:
 
     @property
     def cluster_id(self) -> int:
-        """The cluster that the store uses; 0: none has replied yet."""
+        """The cluster that the client uses, or 0 before the first reply."""
         token = self.token
         return 0 if token is None else token[0]
 
@@ -96,11 +96,11 @@ class ClientSession:
 
     @property
     def may_write(self) -> bool:
-        """Whether the session has a place for another write."""
+        """Whether the session has a free serial for another write."""
         return self._next_serial - self.low_water < limits.SESSION_SERIALS
 
     def begin_write(self) -> int:
-        """Allocate a serial, which is in flight until `end_write`. There must be a place for it."""
+        """Allocate a serial, which is in flight until `end_write`. Requires `may_write`."""
         assert self.may_write
         with self._lock:
             serial, self._next_serial = self._next_serial, self._next_serial + 1
@@ -109,8 +109,8 @@ class ClientSession:
     def end_write(self, serial: int) -> int:
         """Record that the serial will not be sent again. Returns how many permits are free again.
 
-        This takes no lock: a signal handler may interrupt it, and wait for a thread that writes. Of all threads here, one removes the
-        lowest serial, and only that one changes the low water.
+        This takes no lock, because a signal handler may interrupt it and wait for a writing thread. Among concurrent
+        callers, only the thread that removes the lowest serial advances the low-water mark.
         """
         freed = 0
         self._ended.add(serial)

@@ -1,12 +1,12 @@
-"""A watch with its connection: subscribe, receive, and continue at another node.
+"""The connection of a watch: subscribing, receiving and failing over.
 
-`watch_protocol.py` decides about frames and remembers the position; this module connects it to a socket. Methods that may have
-to wait are generators of `Steps`. `Watch` drives them with a thread and `AsyncWatch` with a task, so both follow the same
-rules: if a connection is lost, or a node falls silent, the watch continues at the next endpoint, with the first revision
-that has not arrived.
+`watch_protocol.py` interprets frames and tracks the position, and this module connects it to a socket. Methods that may
+wait are generators of `Steps`. `Watch` drives them from a thread and `AsyncWatch` from a task, so both behave
+identically: if the connection is lost or the node stops responding, the watch resumes on the next endpoint, at the
+first revision that it has not received.
 
-Only one driver may run the steps at a time. Any thread or task may set `closed`. It must then wake the driver, whose
-steps return nothing more.
+Only one driver may run the steps at a time. Any thread or task may set `closed`, and must then wake the driver, whose
+steps return no further events.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ CANCEL_LINGER_MS = 200
 
 
 class WatchConnection:
-    """One watch, at one node after the other."""
+    """One watch, connected to one node at a time."""
 
     def __init__(self, connect: Connect, protocol: WatchProtocol, endpoints: Endpoints) -> None:
         self.revision = protocol.next_revision - 1
@@ -40,24 +40,24 @@ class WatchConnection:
         self._endpoints = endpoints
         self._place = endpoints.place
         self._patience_ms = CONNECT_MS
-        """How long the next connection may take. It doubles when that was too short: the node or its name server may be far away."""
+        """The next connect timeout. It doubles after a timeout, to allow for a distant node or DNS server."""
         self._link: Link | None = None
         self._connecting_until = 0.0
-        """While the link is connecting: when to give it up. Otherwise 0."""
+        """The deadline of the connection attempt in progress, or 0."""
         self._raw: deque[tuple[Any, ...]] = deque()
-        """The events of the present revision that are not decoded yet."""
+        """The undecoded events of the current revision."""
         self._events: deque[Event] = deque()
-        """Those that are decoded, and not returned yet."""
+        """The events that are decoded but not yet returned."""
         self._decoded = 0
-        """How many were decoded since the last pause."""
+        """The number of events decoded since the last yield."""
 
     @property
     def connected(self) -> bool:
-        """Whether a node serves the watch now."""
+        """Whether a node is currently serving the watch."""
         return self._protocol.served and not self.closed
 
     def next_event(self) -> Steps[Event | None]:
-        """The next event; None: the watch is closed."""
+        """Return the next event, or None if the watch is closed."""
         if not self._events:
             if not self._raw:
                 yield from self._next_revision(None)
@@ -92,10 +92,10 @@ class WatchConnection:
             self._link.close(CANCEL_LINGER_MS if sent else 0)
             self._link = None
 
-    # ---------------------------------------------------------------- inside
+    # ---------------------------------------------------------------- internals
 
     def _decode(self) -> Steps[None]:
-        """Decode the next events of the present revision. They stay if the caller is cancelled or interrupted."""
+        """Decode the next batch of the current revision. The events survive cancellation or interruption."""
         if self._decoded >= AT_ONCE:
             self._decoded = 0
             yield PAUSE
@@ -114,10 +114,11 @@ class WatchConnection:
                 return
             if protocol.error is not None:
                 if isinstance(protocol.error, ClusterIdMismatch):
-                    # A node of its old cluster may still answer reads: the next request finds out which cluster to use.
+                    # A node of the old cluster may still serve reads, so make the next request select the cluster
+                    # again.
                     self._endpoints.checked = False
                 raise protocol.error
-            # Without time to wait, the caller still gets what is there.
+            # Even with a timeout of 0, the caller receives the events that are already available.
             if has_looked and until is not None and now_ms() >= until:
                 break
             has_looked = True
@@ -129,7 +130,7 @@ class WatchConnection:
             if self._link is None or not protocol.connected:
                 yield from self._connect(deadline)
                 if deadline is not None and protocol.connected:
-                    # The node needs a moment to send what is there.
+                    # Give the node time to send the events that it already has.
                     until = max(deadline, now_ms() + CONNECT_MS)
             else:
                 yield from self._turn(self._link, until)
@@ -137,10 +138,10 @@ class WatchConnection:
                     until = deadline
 
     def _connect(self, deadline: float | None) -> Steps[None]:
-        """Subscribe at the next endpoint. If there is no connection in time, the next call tries the one after it.
+        """Subscribe at the next endpoint. If connecting times out, the next call tries the endpoint after it.
 
-        If the steps are abandoned meanwhile, the next ones go on with the same link. Otherwise a caller with little patience would never
-        get a connection to a node that is far away.
+        If the steps are abandoned while connecting, the next steps reuse the link. Otherwise a caller with a short
+        timeout could never connect to a distant node.
         """
         if self._link is not None and not self._connecting_until:
             self._link.close()
@@ -190,7 +191,7 @@ class WatchConnection:
             except codec.Malformed:
                 protocol.lost(now_ms())
             if not protocol.ready:
-                # It may have been a megabyte of a large revision, and the next one may be here.
+                # The frame may have been one megabyte of a large revision, with more frames already waiting.
                 yield PAUSE
 
     def _send_due(self) -> bool:

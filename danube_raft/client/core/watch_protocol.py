@@ -1,13 +1,13 @@
-"""A watch without its sockets: frames go in, complete revisions come out.
+"""The watch state machine, without sockets: frames go in, and complete revisions come out.
 
-`next_revision` is the whole position of a watch: everything before it has arrived completely. Every subscription begins
-there. Events that a node sends again, after a lost connection or a restart, are recognised by their revision and dropped.
-If a revision comes in several frames, it is kept back until it is complete. If the connection is lost first, the
-incomplete revision is dropped.
+`next_revision` fully describes the position of a watch: every earlier revision has arrived completely, and every
+subscription starts there. Duplicate events after a reconnect or restart are recognised by their revision and dropped. A
+revision that spans several frames is buffered until it is complete, and is dropped if the connection is lost first.
 
-The node may send only as many bytes as it has credit. It gets credit back when the caller takes a revision, so a slow
-reader slows down only its own watch. Every PROBE_MS the client requests a progress mark, which also keeps the watch alive
-at the node. If the node does not reply within SILENCE_MS, the watch leaves it. `now` is monotonic milliseconds.
+Flow control is credit-based. The node may send only as many bytes as it has credit for, and regains credit when the
+caller consumes a revision, so a slow reader slows only its own watch. Every PROBE_MS the client requests a progress
+mark, which also keeps the watch alive on the node. If the node does not reply within SILENCE_MS, the watch fails over.
+`now` is monotonic milliseconds.
 """
 
 from __future__ import annotations
@@ -26,16 +26,16 @@ from danube_raft.wire.limits import WATCH_CREDIT_BYTES
 PROBE_MS = 5_000
 """Interval of the requests for a progress mark."""
 HURRY_MS = 20
-"""The same while the caller waits for a mark."""
+"""Interval of those requests while the caller is waiting for a progress mark."""
 SILENCE_MS = 3_000
-"""If a node does not reply to such a request within this time, it is silent."""
+"""A node that does not reply to a progress request within this time is considered unresponsive."""
 RESUME_MIN_MS = 20
 RESUME_MAX_MS = 1_000
-"""Pause before the watch tries the next endpoint. It doubles until a node replies."""
+"""Bounds of the exponential backoff before the watch tries the next endpoint."""
 
 
 class WatchedRevision(NamedTuple):
-    """All events of one revision as they came from the wire, and the credit in bytes that the node gets back for them."""
+    """The undecoded events of one revision, and the credit in bytes that the node regains when they are consumed."""
 
     revision: int
     raw: list[tuple[Any, ...]]
@@ -52,7 +52,7 @@ class WatchOptions(NamedTuple):
     deletes: bool = True
     latest: bool = False
     credit_bytes: int = WATCH_CREDIT_BYTES
-    """How much the node may send before the caller takes it."""
+    """How many bytes the node may send ahead of the consumer."""
     exact: bool = False
     """Whether the only prefix is a whole key."""
 
@@ -80,7 +80,7 @@ class WatchOptions(NamedTuple):
         )
         wire.check_call(options.op, options.arguments(1 if from_revision is None else from_revision))
         if not puts and not deletes:
-            raise errors.InvalidArgument("a watch without puts and without deletes would get no events")
+            raise errors.InvalidArgument("a watch with puts=False and deletes=False would deliver no events")
         return options
 
     @property
@@ -109,13 +109,13 @@ class WatchProtocol:
         now: float,
         endpoints: int = 1,
     ) -> None:
-        """`endpoints` is how many the watch can use. If all of them have left its cluster, it ends."""
+        """`endpoints` is the number of endpoints. The watch fails if all of them belong to another cluster."""
         self.ready: deque[WatchedRevision] = deque()
         self.error: errors.DanubeRaftError | None = None
         self.next_revision = from_revision
         self.connected = False
         self.served = False
-        """Whether the node has replied since the watch is connected."""
+        """Whether the node has replied since the watch connected."""
         self.retry_at = now
         self.codec = codec
         self._session = session
@@ -123,9 +123,9 @@ class WatchProtocol:
         self._cluster_id = cluster_id
         self._endpoints = endpoints
         self._losses = 0
-        """How often it was lost since a node of its cluster has replied."""
+        """The number of lost connections since a node of the watch's cluster last replied."""
         self._refusals = 0
-        """How often the handshake has failed for good since then."""
+        """The number of authentication failures since that reply."""
         self._watch_id = 0
         self._own_ids: deque[int] = deque(maxlen=8)
         self._gathering: dict[str, tuple[Any, ...]] = {}
@@ -162,17 +162,17 @@ class WatchProtocol:
         return None
 
     def hurry(self) -> None:
-        """Request the next progress mark soon: the caller waits for it."""
+        """Request the next progress mark early, because the caller is waiting for it."""
         self._probe_at = min(self._probe_at, self._probed_at + HURRY_MS)
 
     def cancel(self) -> bytes:
-        """The request that ends the subscription."""
+        """Return the request that cancels the subscription."""
         return wire.pack_request("watch_cancel", self._session.request_id(), self._watch_id)
 
     def lost(self, now: float, refusal: str = "") -> None:
         """Record that the connection or the subscription was lost. Subscribe again at `retry_at`, at another endpoint.
 
-        `refusal`: why the node and the store do not accept each other's key. If no endpoint does, the watch ends.
+        `refusal` is the reason for an authentication failure. The watch fails if authentication fails on all endpoints.
         """
         self.connected = self.served = False
         self._losses += 1
@@ -219,7 +219,7 @@ class WatchProtocol:
             self._events(frame[1], frame[2], frame[3], size_bytes)
             return 0
         if self._gathering_revision <= frame[1]:
-            # The other half had no events for this watch.
+            # The rest of the buffered revision had no events for this watch.
             self._complete()
         self._delivered(frame[1])
         return size_bytes
@@ -230,7 +230,7 @@ class WatchProtocol:
         self._credit += changes.credit
         return changes
 
-    # ---------------------------------------------------------------- inside
+    # ---------------------------------------------------------------- internals
 
     def _probe(self) -> bytes:
         own = self._session.request_id()
@@ -244,19 +244,19 @@ class WatchProtocol:
         return wire.pack_request("watch_credit", own, self._watch_id, credit)
 
     def _strayed(self, cluster_id: int, now: float) -> None:
-        """Leave a node of another cluster. If the other endpoints have not helped either, the watch ends."""
+        """Disconnect from a node of another cluster. The watch fails once all endpoints have been tried."""
         if self.connected:
             self.lost(now)
         if self._losses > self._endpoints or self._session.cluster_id not in (0, self._cluster_id):
             self.error = errors.ClusterIdMismatch(
-                f"the watch of cluster {self._cluster_id} reached cluster {cluster_id}, where its revisions have no meaning: list "
-                "again"
+                f"the watch of cluster {self._cluster_id} reached cluster {cluster_id}, where its revisions are not valid: list "
+                "and watch again"
             )
 
     def _failed(self, request_id: int, error: errors.DanubeRaftError, now: float) -> None:
         may_differ = isinstance(error, OF_ONE_NODE) and self._losses + 1 < self._endpoints
         if request_id != self._watch_id or may_differ or isinstance(error, (*RETRYABLE, errors.Fatal)):
-            # If a node has dropped the watch, it refuses the next probe.
+            # A node that has dropped the watch rejects the next probe.
             if self.connected:
                 self.lost(now)
         elif self.error is None:
@@ -279,7 +279,8 @@ class WatchProtocol:
         if len(self.ready) > before and not more:
             self.ready[-1] = self.ready[-1]._replace(credit=size_bytes)
         else:
-            # The caller cannot take half a revision. Without this credit, the node could not send the other half.
+            # The caller cannot consume a partial revision, so return the credit now, or the node could not send the
+            # rest.
             self._credit += size_bytes
 
     def _complete(self) -> None:

@@ -1,1 +1,1 @@
-"""The client for threads: `MetadataStore` and its watches, mirrors, leases and locks."""
+"""The synchronous client: `MetadataStore` and its watches, mirrors, leases and locks."""

@@ -1,18 +1,18 @@
-"""The thread in which a synchronous store keeps connections, mirrors, leases and locks.
+"""The background thread that maintains a synchronous client's connections, mirrors, leases and locks.
 
-What works in the background is written once, for asyncio. So this thread runs an event loop with an asynchronous store, which has the
-same settings and keys. The two share the endpoints and the newest revision that either has seen: a program that has read something in its
-mirror gets nothing older from its store.
+Background work is implemented once, for asyncio. This thread therefore runs an event loop with an asyncio client that
+has the same settings and access keys. The two clients share their endpoints and their newest seen revision, so a
+request never returns older data than the application has already read from a mirror.
 
-The thread begins when it is first needed, and ends with the store. All other calls of the store go without it.
+The thread starts on first use, and exits when the client is closed. All other requests bypass it.
 
-Callers take no lock. A signal handler may interrupt one of them anywhere, and use the thread itself.
+Callers take no lock, because a signal handler may interrupt a caller anywhere and use the thread itself.
 
-In a forked process the thread does not run, nor at the very end of a program: Python stops the threads before it collects the last objects.
-If one of these still closes a lease, the lease is revoked without the thread.
+The thread does not run in a forked process, or during interpreter shutdown, when Python stops threads before it
+collects the remaining objects. If one of those objects closes a lease, the lease is revoked without the thread.
 """
 
-# ruff: noqa: SLF001 -- the two stores are parts of one
+# ruff: noqa: SLF001 -- the two clients share their internals
 
 from __future__ import annotations
 
@@ -29,41 +29,41 @@ from danube_raft.client.core.call import TIMEOUT_MAX_MS
 from danube_raft.client.core.callback import callbacks
 from danube_raft.client.core.link import now_ms
 from danube_raft.client.core.session import ClientSession
-from danube_raft.client.sync.channel import Pool
+from danube_raft.client.sync.pool import Pool
 from danube_raft.client.sync.requests import Requests
 from danube_raft.errors import DanubeRaftError, Rejected, Timeout
 
 T = TypeVar("T")
 
 BUSY_MS = 500
-"""A caller with a timeout gives up if the thread needs this much longer."""
+"""Extra time that a caller with a timeout allows for a busy background thread."""
 LAST_MS = 500
-"""The end of a program waits no longer than this for the end of its leases."""
+"""Maximum total time to spend revoking leases during interpreter shutdown."""
 
 
 class _Errand(Generic[T]):
-    """Work for the thread. A future of `concurrent.futures` would do, but it has a lock."""
+    """A job for the background thread. `concurrent.futures.Future` is unsuitable, because it takes a lock."""
 
     def __init__(self, work: Coroutine[Any, Any, T], under_way: set[_Errand[Any]]) -> None:
         self.ended: queue.SimpleQueue[asyncio.Task[T] | None] = queue.SimpleQueue()
-        """Gets the task at its end. None: it was refused."""
+        """Receives the completed task, or None if the job was rejected."""
         self._work = work
         self._task: asyncio.Task[T] | None = None
         self._under_way = under_way
         under_way.add(self)
 
     def begin(self) -> None:
-        """Begin, in the thread."""
+        """Start the job. Must be called in the background thread."""
         self._task = asyncio.get_running_loop().create_task(self._work)
         self._task.add_done_callback(self._end)
 
     def cancel(self) -> None:
-        """Cancel the work, in the thread."""
+        """Cancel the job. Must be called in the background thread."""
         if self._task is not None:
             self._task.cancel()
 
     def refuse(self) -> None:
-        """End work that has not begun: the thread does not run."""
+        """Reject a job that has not started, because the thread is not running."""
         self._work.close()
         self._end(None)
 
@@ -73,7 +73,7 @@ class _Errand(Generic[T]):
 
 
 class Background:
-    """An asynchronous store beside a synchronous one, and its thread."""
+    """The asyncio client that accompanies a synchronous client, and its thread."""
 
     def __init__(self, store: Requests) -> None:
         pool = store._pool
@@ -85,24 +85,24 @@ class Background:
         self.store._pool.session = ClientSession(seen=pool.session.seen)
         self.owner = pool.owner
         self._errands: set[_Errand[Any]] = set()
-        """Those that have not ended."""
+        """The unfinished jobs."""
         # The default loop of Windows cannot wait for the sockets of ZeroMQ.
         self._loop = asyncio.SelectorEventLoop()
         self._stop = asyncio.Event()
         self._stopped = False
         self._last_at = 0.0
-        """When the program gives up its last requests."""
+        """The deadline of all revocations during interpreter shutdown."""
         self._thread = threading.Thread(target=self._live, name="danube-raft-background", daemon=True)
         try:
             self._thread.start()
         except RuntimeError as error:
-            # The process has too many threads, or ends.
+            # The process has too many threads, or is shutting down.
             self._loop.close()
-            raise Rejected(f"no thread for mirrors, leases and locks: {error}") from None
+            raise Rejected(f"cannot start the thread for mirrors, leases and locks: {error}") from None
 
     @staticmethod
     def of(store: Requests) -> Background:
-        """The background of this store, which begins now if it has not yet."""
+        """Return the background thread of a client, starting it if necessary."""
         pool = store._pool
         pool.check_usable()
         with pool.beginning:
@@ -123,17 +123,18 @@ class Background:
         if self._stopped:
             raise Rejected("the store is closed")
         if sys.is_finalizing():
-            raise Rejected("the program ends")
+            raise Rejected("the Python interpreter is shutting down")
 
     def run(self, work: Coroutine[Any, Any, T], timeout_ms: int | None = None) -> T:
-        """Run this in the thread, and wait for its result. If something interrupts the caller, it is cancelled.
+        """Run a coroutine in the thread, and return its result. Interrupting the caller cancels it.
 
-        `timeout_ms`: the work itself ends after this time. If a callback still blocks the thread then, this raises Timeout.
+        `timeout_ms` is the coroutine's own timeout. If a callback still blocks the thread after it, this raises
+        Timeout.
         """
         if threading.current_thread() is self._thread:
             work.close()
             raise Rejected(
-                "listeners run in the background thread, which would wait for itself: do this in another thread"
+                "this call would deadlock, because listeners run in the background thread: make it from another thread"
             )
         errand, begun = self._begin(work), now_ms()
         seconds = None if timeout_ms is None else (min(timeout_ms, TIMEOUT_MAX_MS) + BUSY_MS) / 1_000
@@ -142,7 +143,7 @@ class Background:
             task = errand.ended.get(timeout=seconds)
             has_ended = True
         except queue.Empty:
-            error = Timeout("the background thread was busy")
+            error = Timeout("timed out because the background thread was busy")
             callbacks(self._loop).explain(error, begun)
             raise error from None
         finally:
@@ -154,27 +155,27 @@ class Background:
         return task.result()
 
     def finish(self, work: Coroutine[Any, Any, None], waits: bool = True) -> None:
-        """Run what closes something. If the thread does not run, it holds nothing."""
-        # The collector of garbage may end a `with` block in the thread itself.
+        """Run a coroutine that closes an object. If the thread is not running, there is nothing to release."""
+        # The garbage collector may exit a `with` block in the background thread itself.
         waits = waits and threading.current_thread() is not self._thread
         with suppress(Rejected):
             (self.run if waits else self._begin)(work)
 
     def revoke_last(self, lease: int) -> None:
-        """End a lease when the program ends, if a node can do that soon. Otherwise the lease ends by itself."""
+        """Try briefly to revoke a lease during interpreter shutdown. If that fails, the lease expires."""
         self._last_at = self._last_at or now_ms() + LAST_MS
         left_ms = int(self._last_at - now_ms())
         if left_ms < 1:
             return
         pool = Pool(self.store._pool.keyring)
         pool.session = self.store._pool.session
-        # If a node does not answer, pyzmq may need a module for its error that Python does not import any more.
+        # If a node does not respond, pyzmq may import a module to build its error, which fails during shutdown.
         with suppress(DanubeRaftError, ImportError):
             pool.run(self.store._endpoints, "lease_revoke", (lease,), left_ms)
         pool.close()
 
     def close(self) -> None:
-        """End everything, and the thread. In a forked process this does nothing: the thread belongs to the parent."""
+        """Close the asyncio client and stop the thread. In a forked process, this does nothing."""
         if self.owner.forked or sys.is_finalizing():
             return
         self._stopped = True
@@ -200,7 +201,7 @@ class Background:
         with asyncio.Runner(loop_factory=lambda: self._loop) as runner:
             serving = runner.get_loop().create_task(self._serve())
             while not serving.done():
-                # A listener that calls sys.exit must not end the locks of the others.
+                # A listener that calls sys.exit must not stop the renewal of other locks.
                 with suppress(SystemExit):
                     self._loop.run_until_complete(serving)
         for errand in list(self._errands):

@@ -1,6 +1,6 @@
 """Generated from `aio/bulk.py` by `scripts/derive.py`. Do not edit: change the source and run `scripts/fix`.
 
-The methods of the synchronous store that take many items.
+Bulk methods of the synchronous client.
 """
 
 from __future__ import annotations
@@ -32,13 +32,24 @@ class Bulk(Requests):
         on_result: Callable[[Any, Written], object] | None = None,
         on_error: Callable[[Any, DanubeRaftError], object] | None = None,
     ) -> int:
-        """Store the (key, value) pairs of a mapping or of an iterable of any length. Returns the number of successful puts.
+        """Write many keys with pipelined requests.
 
-        The call is not atomic. Each put is applied exactly once and has its own deadline. Puts of one key are applied in input order, and
-        puts of different keys in any order.
+        The call is not atomic. Each put is applied exactly once and has its own timeout. Puts of the same key are
+        applied in input order, and puts of different keys in any order. Callbacks are called in input order.
 
-        Each item is reported in input order, to `on_result(item, written)` or to `on_error(item, error)`. Without `on_error`, a failed item
-        stops the call: it waits for the puts in flight and raises Incomplete. An unavailable cluster stops the call in either case.
+        Args:
+            items: A mapping, or an iterable of `(key, value)` pairs of any length.
+            lease: A lease or lease ID to attach all keys to.
+            on_result: Called as `on_result(item, written)` for each successful put.
+            on_error: Called as `on_error(item, error)` for each failed put, after which the call continues. Without it,
+                the first failure stops the call once the puts in flight have completed.
+
+        Returns:
+            The number of successful puts.
+
+        Raises:
+            Incomplete: A put failed and there is no `on_error`, or the cluster became unavailable. If the cluster is
+                unavailable before the first put, the underlying error is raised instead.
         """
         pairs = items.items() if isinstance(items, Mapping) else items
         prepare = partial(pipeline.prepare_put, self._codec, lease_id(lease))
@@ -51,19 +62,35 @@ class Bulk(Requests):
         on_result: Callable[[Txn, Outcome], object] | None = None,
         on_error: Callable[[Txn, DanubeRaftError], object] | None = None,
     ) -> int:
-        """Run the independent transactions of an iterable of any length. Returns the number of transactions whose conditions held.
+        """Run many independent transactions with pipelined requests.
 
-        Each transaction is atomic and is applied exactly once. They are applied in any order, even if they use the same keys.
-        `on_result(txn, outcome)`, `on_error(txn, error)` and Incomplete work as in `put_many`.
+        Each transaction is atomic and is applied exactly once. Transactions are applied in any order, even if they use
+        the same keys. Callbacks are called in input order.
+
+        Args:
+            txns: An iterable of transactions of any length.
+            on_result: Called as `on_result(txn, outcome)` for each transaction that was applied.
+            on_error: Called as `on_error(txn, error)` for each failed transaction, after which the call continues.
+
+        Returns:
+            The number of transactions whose conditions held.
+
+        Raises:
+            Incomplete: The call stopped early, as in `put_many`.
         """
         return self._write_many(txns, partial(pipeline.prepare_txn, self._codec), on_result, on_error)
 
     def get_many(
         self, keys: Items[str | bytes], *, revision: int | None = None, consistency: Consistency = None
     ) -> Iterator[Record | None]:
-        """Yield the record of each key, or None, in input order. The iterable may have any length.
+        """Read many keys with pipelined requests, and yield the record of each key (or None) in input order.
 
-        The reads are independent: pass `revision` to read all keys at one revision. A failed read raises its error at its position.
+        A failed read raises its error when the iteration reaches that key.
+
+        Args:
+            keys: An iterable of keys of any length.
+            revision: Revision to read all keys at. Without it, the reads may observe different revisions.
+            consistency: Consistency level. Defaults to the client's level.
         """
         prepare = partial(pipeline.prepare_get, self._codec, revision)
         consistency = self._consistency if consistency is None else consistency
@@ -133,7 +160,7 @@ class Bulk(Requests):
                     pool.run_pipeline(line)
                 except DanubeRaftError as error:
                     if line.has_started:
-                        # The error is a signal handler's, and says nothing about the items.
+                        # A signal handler raised this error, so it does not describe the items.
                         raise
                     yield error
                     return

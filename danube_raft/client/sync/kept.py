@@ -1,4 +1,4 @@
-"""What connections, mirrors, leases and locks for threads have in common: they work in the background thread (`background.py`)."""
+"""Base class of the synchronous connections, mirrors, leases and locks. They run in the thread of `background.py`."""
 
 from __future__ import annotations
 
@@ -19,18 +19,18 @@ if TYPE_CHECKING:
 
 
 class Kept:
-    """A connection, mirror, lease or lock. Any thread may use it. In a process that was forked from this one it is LOST.
+    """A connection, mirror, lease or lock. It is thread-safe, and is LOST in a forked child process.
 
-    A lease or lock stays when the program holds no reference to it any more, and so does a mirror or connection that calls functions of the
-    program. Others are of no use then, and end (`lasts`).
+    Leases and locks stay open when the application drops its last reference, as do mirrors and connections with
+    callbacks (`lasts`). Other objects are closed when they are garbage-collected.
     """
 
     def __init__(
         self, store: Requests, make: Callable[[AsyncMetadataStore], AsyncKept], lasts: bool = True
     ) -> None:
         if sys.is_finalizing():
-            raise Rejected("the program ends")
-        from danube_raft.client.sync.background import Background  # noqa: PLC0415 -- most programs need no event loop
+            raise Rejected("the Python interpreter is shutting down")
+        from danube_raft.client.sync.background import Background  # noqa: PLC0415 -- most clients need no event loop
 
         self._background = Background.of(store)
         self._inner = make(self._background.store)
@@ -41,31 +41,39 @@ class Kept:
 
     @property
     def state(self) -> State:
-        """CONNECTED, SUSPENDED or LOST, at this moment."""
+        """The current state: `CONNECTED`, `SUSPENDED` or `LOST`."""
         return self._inner.state if self._background.usable else State.LOST
 
     def add_listener(self, listener: Listener) -> None:
-        """Call `listener` with every new state, soon after it has changed, and with the present one unless that is CONNECTED.
+        """Register a callback that receives each new `State` shortly after the state changes.
 
-        The listener must return soon: everything else waits for it.
+        If the object is open and not `CONNECTED`, the listener is also called with the current state. It must be a
+        regular function that returns quickly, because it blocks all background work, including lease renewals.
         """
         self._background.owner.check_process()
         self._inner.add_listener(listener)
         self._unheld.detach()
 
     def open(self) -> Self:
-        """Begin without a `with` block. Call `close` at the end."""
+        """Open the object without a `with` block, and return it. Call `close` after use.
+
+        Opening grants a lease, acquires a lock, or loads a mirror's records.
+
+        Raises:
+            Timeout: A lock was not acquired within its `wait_ms`.
+            Rejected: The object has been opened before.
+        """
         try:
             self._background.run(self._inner.open())
-            return self  # noqa: TRY300 -- a signal may still come here
+            return self  # noqa: TRY300 -- a signal may still arrive here
         except (Exception, KeyboardInterrupt) as error:
-            # A signal may come when it is open already, and the program will not close what it has not got.
+            # A signal may arrive after the object was opened, and the caller would then never close it.
             if not isinstance(error, DanubeRaftError):
                 self._background.finish(self._inner.aclose(), waits=False)
             raise
 
     def close(self) -> None:
-        """End it."""
+        """Close the object and stop its background work."""
         self._unheld.detach()
         self._background.finish(self._inner.aclose())
 

@@ -1,10 +1,11 @@
-"""The leadership handle for threads. It polls its node in a background thread; see `leader_view.py`.
+"""The synchronous leadership handle, which polls its node in a background thread (see `core/leader_view.py`).
 
-The thread does not hold the handle while it waits, so a handle that the program has dropped is collected. Then its finalizer ends the thread,
-as `close` does. Nothing here waits for a lock: a signal handler may have interrupted the thread that holds it.
+The thread keeps only a weak reference to the handle while it waits, so an unreferenced handle is garbage-collected. Its
+finalizer then stops the thread, as `close` does. This module never waits for a lock, because a signal handler may have
+interrupted the thread that holds it.
 """
 
-# ruff: noqa: SLF001 -- the handle and its thread are parts of one
+# ruff: noqa: SLF001 -- the polling thread is part of the handle
 
 from __future__ import annotations
 
@@ -26,16 +27,23 @@ from danube_raft.client.core.leader_view import HOLD_MS, PAUSE_MS, Attachment, L
 from danube_raft.client.core.link import Link, Owner, now_ms, open_context
 from danube_raft.client.core.poller import new_poller
 from danube_raft.client.core.session import ClientSession
-from danube_raft.client.sync.channel import Channel, Pool
+from danube_raft.client.sync.channel import Channel
+from danube_raft.client.sync.pool import Pool
 from danube_raft.errors import DanubeRaftError
 
 
 class LeadershipHandle(Attachment):
-    """Which node leads, as the node at `endpoint` (host:port) sees it. Opened by `MetadataStore.leadership`, or directly.
+    """Tracks the Raft leader, as seen by one node. Open it with `MetadataStore.leadership`, or construct it directly.
 
-    If that node cannot be reached, or has not replied for 3 s, the leader is unknown. The handle reconnects by itself.
-    Thread-safe. In a child process that was forked after the handle was opened, the leader is unknown, and a wait for it
-    raises Rejected.
+    The leader is unknown while the node is unreachable or has not responded for 3 seconds. The handle reconnects
+    automatically and is thread-safe. Reading its properties sends no request. In a process forked after the handle was
+    opened, the leader is unknown and waiting raises `Rejected`.
+
+    Args:
+        endpoint: Client address of the node, as `host:port`.
+        pool: For internal use.
+        key: The text of an access key, as in `MetadataStore`.
+        key_file: Path of an access key file, as in `MetadataStore`.
     """
 
     def __init__(
@@ -52,7 +60,7 @@ class LeadershipHandle(Attachment):
         if pool is not None:
             pool.owner.check_usable()
         self._waiting: set[queue.SimpleQueue[None]] = set()
-        """One for each thread that waits for news."""
+        """One queue for each thread that is waiting for a change."""
         wake_read, wake_write = os.pipe()
         self._thread = threading.Thread(
             target=_attend, args=(ref(self), keyring, wake_read), name="danube-raft-leadership", daemon=True
@@ -64,9 +72,14 @@ class LeadershipHandle(Attachment):
             pool.opened(self)
 
     def wait(self, timeout_ms: int | None = None, known: Leadership | None = None) -> Leadership | None:
-        """Wait until the state differs from `known` (None: from the present state), and return it.
+        """Wait for the leadership state to change.
 
-        Returns None if that does not happen in time, or if the handle is closed.
+        Args:
+            timeout_ms: How long to wait, in milliseconds. None waits indefinitely.
+            known: The state to compare with. Defaults to the current state.
+
+        Returns:
+            The new state, or None on timeout or if the handle is closed.
         """
         self._owner.check_process()
         known = known or self.state
@@ -83,7 +96,7 @@ class LeadershipHandle(Attachment):
         return self._change_from(known)
 
     def changes(self) -> Iterator[Leadership]:
-        """Yield the present state, and then every change until the handle is closed. A slow reader gets the newest state."""
+        """Yield the current state, then each change until the handle is closed. A slow reader skips to the latest."""
         self._owner.check_process()
         state: Leadership | None = self.state
         while state is not None and not self._ended:
@@ -91,9 +104,9 @@ class LeadershipHandle(Attachment):
             state = self.wait(None, state)
 
     def close(self) -> None:
-        """Close the handle, from any thread. Threads that wait for a change get None."""
+        """Close the handle, from any thread. Pending calls to `wait` return None."""
         if self._owner.forked:
-            # The thread and its pipe belong to the parent.
+            # The thread and its pipe belong to the parent process.
             return
         self._closed = True
         self._tell()
@@ -115,15 +128,15 @@ class LeadershipHandle(Attachment):
 
 
 def _end(owner: Owner, wake: int) -> None:
-    """End the thread of a handle. In a forked process it belongs to the parent."""
+    """Stop the thread of a handle, unless it belongs to the parent process."""
     if not owner.forked:
-        with contextlib.suppress(BrokenPipeError):  # it has ended
+        with contextlib.suppress(BrokenPipeError):  # the thread has exited
             os.write(wake, b"x")
         os.close(wake)
 
 
 def _attend(held: ref[LeadershipHandle], keyring: Keyring, wake: int) -> None:
-    """Poll the node until `wake` is readable. A bug closes the handle, and Python prints it."""
+    """Poll the node until `wake` is readable. An unexpected exception closes the handle, and Python prints it."""
     context = open_context()
     channel = Channel(lambda endpoint: Link(context, endpoint, keyring), wake)
     try:

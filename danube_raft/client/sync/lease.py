@@ -1,4 +1,4 @@
-"""Leases and locks for threads. `aio/lease.py` does the work, in the background thread."""
+"""Synchronous leases and locks, which run `aio/lease.py` in the background thread."""
 
 from __future__ import annotations
 
@@ -18,13 +18,16 @@ if TYPE_CHECKING:
 
 
 class Lease(Kept):
-    """A lease that ends with its block, or when this program ends. Its keys go with it.
+    """A lease that is renewed in the background. Created by `MetadataStore.lease`.
 
-        with store.lease(ttl_ms=30_000) as lease:
-            store.put("/brokers/b1", "10.0.0.7:6650", lease=lease)
-            serve()
+    ```python
+    with store.lease(ttl_ms=30_000) as lease:
+        store.put("/brokers/b1", "10.0.0.7:6650", lease=lease)
+        serve()
+    ```
 
-    If it is lost, `check` and the end of the block raise LeaseNotFound.
+    Leaving the block revokes the lease and deletes its keys. If the process dies, the lease expires after its TTL. If
+    the lease is lost, `check` raises `LeaseNotFound`, as does leaving the block.
     """
 
     _inner: AsyncLease
@@ -34,7 +37,7 @@ class Lease(Kept):
 
     @property
     def id(self) -> int:
-        """The id of the lease. Methods that take a lease accept the lease itself, too."""
+        """The lease ID. Methods that take a lease ID also accept the lease object."""
         return self._inner.id
 
     def __index__(self) -> int:
@@ -42,24 +45,27 @@ class Lease(Kept):
 
     @property
     def ttl_ms(self) -> int:
-        """It ends this long after its last renewal."""
+        """The TTL in milliseconds. The lease expires this long after its last renewal."""
         return self._inner.ttl_ms
 
     @property
     def left_ms(self) -> int:
-        """The time that is left at least, unless somebody ends the lease."""
+        """A lower bound on the time until the lease expires, in milliseconds, unless it is revoked."""
         return self._inner.left_ms
 
     def check(self) -> None:
-        """Raise LeaseNotFound if it is lost."""
+        """Raise `LeaseNotFound` if the lease or lock is lost or not held."""
         try:
             self._background.check_usable()
         except Rejected as error:
-            raise LeaseNotFound(f"lost: {error.message}") from None
+            raise LeaseNotFound(f"lost the lease: {error.message}") from None
         self._inner.check()
 
     def close(self) -> None:
-        """End it."""
+        """Revoke the lease, which deletes its keys and releases a lock. In a forked process, this does nothing.
+
+        If no node responds, the background thread retries until the client is closed.
+        """
         if sys.is_finalizing() and not self._background.owner.forked and self._inner.state is not State.LOST:
             self._background.revoke_last(self.id)
         super().close()
@@ -75,13 +81,16 @@ class Lease(Kept):
 
 
 class Lock(Lease):
-    """A lock, which one client of the cluster holds at a time: first come, first served.
+    """A distributed lock, granted in request order. Created by `MetadataStore.lock` or `Election.campaign`.
 
-        with store.lock("/locks/plan") as lock:
-            store.txn(when(lock.fence).then(Key("/plan").put("rebalance")))
+    ```python
+    with store.lock("/locks/plan") as lock:
+        store.txn(when(lock.fence).then(Key("/plan").put("rebalance")))
+    ```
 
-    If it is lost, `check` and the end of the block raise LeaseNotFound. Nobody else has the lock before another third of the TTL is over,
-    unless somebody has taken it away. The transaction changes nothing if the lock was lost.
+    If the lock is lost, `check` raises `LeaseNotFound`, as does leaving the block. No other client can acquire the lock
+    for another third of the TTL, unless its key was deleted or its lease revoked. A transaction conditioned on `fence`
+    has no effect after the lock is lost.
     """
 
     _inner: AsyncLock
@@ -93,18 +102,19 @@ class Lock(Lease):
 
     @property
     def token(self) -> int:
-        """The fencing token: it grows with every holder. 0: not held yet."""
+        """The fencing token, which increases with each new holder. It is 0 until the lock is acquired."""
         return self._inner.token
 
     @property
     def key(self) -> str:
-        """The key that exists as long as the lock is held. Deleting it takes the lock away."""
+        """The key that exists while the lock is held. Deleting it releases the lock."""
         return self._inner.key
 
     @property
     def fence(self) -> Sequence[Condition]:
-        """Conditions for a transaction that must have no effect if the lock was lost: `when(lock.fence)`.
+        """Transaction conditions that hold only while this lock is held. Use them as `when(lock.fence)`.
 
-        Raises LeaseNotFound if it was never held.
+        Raises:
+            LeaseNotFound: The lock has not been acquired yet.
         """
         return self._inner.fence

@@ -1,4 +1,4 @@
-"""Connections and mirrors for threads. `aio/mirror.py` does the work, in the background thread."""
+"""Synchronous connections and mirrors, which run `aio/mirror.py` in the background thread."""
 
 from __future__ import annotations
 
@@ -15,21 +15,24 @@ if TYPE_CHECKING:
 
 
 class Connection(Kept):
-    """Whether a node serves the store now that follows a leader."""
+    """Monitors whether the client can reach a node that has a leader. Created by `MetadataStore.connection`."""
 
     def __init__(self, store: Requests) -> None:
         super().__init__(store, lambda background: background.connection(), lasts=False)
 
 
 class Mirror(Kept, Mirrored):
-    """A read-only mapping of all records below a prefix, in the memory of this program. A read costs no request.
+    """A live, read-only mapping from the keys under a prefix to their records. Created by `MetadataStore.mirror`.
 
-        with store.mirror("/topics/") as topics:
-            print(topics["/topics/orders"].value)
+    ```python
+    with store.mirror("/topics/") as topics:
+        print(topics["/topics/orders"].value)
+    ```
 
-    It follows the store: whole revisions at once, never back in time. While it cannot do so, its state is SUSPENDED, and it shows the last
-    revision that it has. If it cannot go on at all, because it would need more than `max_bytes` or has lost its rights, its state is LOST,
-    and every read raises the reason. Any thread may read it.
+    Reads are served from memory, without a request. The mirror applies each revision atomically and never goes back in
+    time. While it cannot follow the cluster, it is `SUSPENDED` and serves its last revision. If it fails permanently,
+    for example because it exceeds `max_bytes` or loses read permission, it is `LOST` and every read raises the error.
+    A mirror is thread-safe.
     """
 
     _inner: AsyncMirror
@@ -50,7 +53,11 @@ class Mirror(Kept, Mirrored):
         Mirrored.__init__(self, self._inner.contents)
 
     def wait(self, revision: int, timeout_ms: int = 5_000) -> None:
-        """Wait until the mirror shows a revision, such as that of a write of your own. Raises Timeout."""
+        """Wait until the mirror has reached `revision`, for example to read your own write.
+
+        Raises:
+            Timeout: The revision was not reached within `timeout_ms` milliseconds.
+        """
         self._contents.check()
         if self._contents.revision < revision:
             self._background.run(self._inner.wait(revision, timeout_ms), timeout_ms)

@@ -1,6 +1,6 @@
 """Generated from `aio/store.py` by `scripts/derive.py`. Do not edit: change the source and run `scripts/fix`.
 
-The synchronous store: what a Python program uses.
+The synchronous client, `MetadataStore`.
 """
 
 from __future__ import annotations
@@ -37,20 +37,40 @@ from danube_raft.wire.client import SESSION
 
 T = TypeVar("T")
 MIRROR_BYTES = 256 << 20
-"""Memory that a mirror may take, unless the program sets another limit."""
+"""Default memory limit of a mirror."""
 
 
 class MetadataStore(Bulk, Administration):
-    """A client of the store, which can use any of its nodes.
+    """A client for a danube-raft cluster, with automatic retries and failover between nodes.
 
-    `endpoints` is `host:port,host:port` or a sequence of `host:port`. `timeout_ms` is the deadline of a request with all
-    its attempts. `consistency` is the default level of reads. Values are JSON, unless you pass a `codec` or `raw=True`
-    (bytes). The first request opens the connection. Every method may raise Rejected (the request had no effect;
-    NoConnection if nothing could be sent), Uncertain (the write may have been applied) or Fatal.
+    The client connects on its first request. Use it as a context manager, or call `close` after use. Retried
+    writes are deduplicated, so no write is applied twice.
 
-    `key_file` is the path of a file with a user's key, `key` its text. Without them, the store looks at the variables
-    DANUBE_RAFT_KEY and DANUBE_RAFT_KEY_FILE, and then for ~/.config/danube-raft/key. If there is no key, it connects in the
-    clear; with `key_file=""` it always does.
+    Keys are strings or bytes. Values are encoded as JSON unless `codec` or `raw` is given. Methods with a `consistency`
+    argument use it in place of the client's default. Methods with a `revision` argument read the store as of that
+    revision, and raise `Compacted` if it has been compacted or `FutureRevision` if it does not exist yet.
+
+    Any request can raise `Rejected` (it was not applied), `Uncertain` (a write may have been applied) or `Fatal` (a
+    node or its data is unusable), or one of their subclasses in `danube_raft.errors`.
+
+    Args:
+        endpoints: Client addresses of the nodes, as `"host:port,host:port"` or a sequence of `"host:port"`. The client
+            discovers the other members of the cluster automatically.
+        timeout_ms: Timeout of each request in milliseconds, including all retries.
+        consistency: Default consistency level of reads. `"session"` reads a node's local state, but never returns data
+            older than this client has already read or written. `"linearizable"` reflects every write that was
+            acknowledged before the read started, and requires a quorum. `"stale"` reads a node's local state, however
+            far it lags.
+        codec: An object with the methods `encode(value) -> bytes` and `decode(data)`. The default encodes JSON.
+        raw: Store and return values as bytes. Overrides `codec`.
+        key: The text of an access key. Mutually exclusive with `key_file`.
+        key_file: Path of an access key file. If neither `key` nor `key_file` is given, the client tries the environment
+            variables `DANUBE_RAFT_KEY` and `DANUBE_RAFT_KEY_FILE`, then the file `~/.config/danube-raft/key`. Without
+            an access key, the connection is unencrypted. `key_file=""` forces an unencrypted connection.
+
+    Raises:
+        InvalidArgument: An argument is invalid.
+        ConfigInvalid: The access key is malformed, or its file cannot be used.
     """
 
     # ---------------------------------------------------------------- reads
@@ -83,7 +103,14 @@ class MetadataStore(Bulk, Administration):
         revision: int | None = None,
         consistency: Consistency = None,
     ) -> Record | list[Record] | None:
-        """The record, or None. With WITH_PREFIX: all records whose key begins with `key`. `revision` reads the past."""
+        """Return the record of a key, or None if the key does not exist.
+
+        Args:
+            key: The key to read.
+            option: With `MetaOptions.WITH_PREFIX`, treat `key` as a prefix and return a list, like `get_prefix`.
+            revision: Revision to read at. Defaults to the current revision.
+            consistency: Consistency level. Defaults to the client's level.
+        """
         operation.check_option(option)
         if option is MetaOptions.WITH_PREFIX:
             return self.get_prefix(key, revision=revision, consistency=consistency)
@@ -99,7 +126,16 @@ class MetadataStore(Bulk, Administration):
         reverse: bool = False,
         consistency: Consistency = None,
     ) -> list[Record]:
-        """All records whose key begins with the prefix, in key order, at one revision; at most `limit`."""
+        """Return the records whose keys start with `prefix`, in key order and from a single revision.
+
+        Args:
+            prefix: The key prefix. An empty prefix matches all keys.
+            limit: Maximum number of records to return.
+            revision: Revision to read at. Defaults to the current revision.
+            keys_only: Omit the values.
+            reverse: Return the records in descending key order.
+            consistency: Consistency level. Defaults to the client's level.
+        """
         what = Range(prefix, limit=limit, revision=revision, keys_only=keys_only, reverse=reverse)
         return self._listed(what, consistency)
 
@@ -114,7 +150,17 @@ class MetadataStore(Bulk, Administration):
         reverse: bool = False,
         consistency: Consistency = None,
     ) -> list[Record]:
-        """All records with start ≤ key < end, in key order, at one revision; at most `limit`."""
+        """Return the records with `start <= key < end`, in key order and from a single revision.
+
+        Args:
+            start: First key of the range, inclusive.
+            end: End of the range, exclusive. None means no upper bound.
+            limit: Maximum number of records to return.
+            revision: Revision to read at. Defaults to the current revision.
+            keys_only: Omit the values.
+            reverse: Return the records in descending key order.
+            consistency: Consistency level. Defaults to the client's level.
+        """
         what = Range("", limit, None, revision, keys_only, False, reverse, start, end)
         return self._listed(what, consistency)
 
@@ -128,9 +174,20 @@ class MetadataStore(Bulk, Administration):
         reverse: bool = False,
         consistency: Consistency = None,
     ) -> Iterator[list[Record]]:
-        """Like `get_prefix`, but page by page, for listings that should not be in memory at once.
+        """Yield the records whose keys start with `prefix`, one page at a time. All pages are from the same revision.
 
-        All pages show the same revision. If the history is compacted beyond it meanwhile, raises Compacted.
+        Use this instead of `get_prefix` when the result is too large to hold in memory.
+
+        Args:
+            prefix: The key prefix. An empty prefix matches all keys.
+            page_size: Maximum number of records per page. Defaults to the node's limit.
+            revision: Revision to read at. Defaults to the current revision.
+            keys_only: Omit the values.
+            reverse: Return the records in descending key order.
+            consistency: Consistency level. Defaults to the client's level.
+
+        Raises:
+            Compacted: The revision was compacted before the last page was read.
         """
         what = Range(prefix, limit=page_size, revision=revision, keys_only=keys_only, reverse=reverse)
         for page in self._pages(operation.records(self._codec, what), consistency):
@@ -139,38 +196,47 @@ class MetadataStore(Bulk, Administration):
     def keys(
         self, prefix: str | bytes = "", *, revision: int | None = None, consistency: Consistency = None
     ) -> list[str]:
-        """The keys that begin with the prefix."""
+        """Return the keys that start with `prefix`, in order. `revision` and `consistency` work as in `get`."""
         found = self.get_prefix(prefix, revision=revision, keys_only=True, consistency=consistency)
         return [record.key for record in found]
 
     def count(
         self, prefix: str | bytes = "", *, revision: int | None = None, consistency: Consistency = None
     ) -> int:
-        """The number of keys that begin with the prefix."""
+        """Return the number of keys that start with `prefix`. `revision` and `consistency` work as in `get`."""
         request = operation.count(Range(prefix, revision=revision))
         return sum([number for page in self._pages(request, consistency) for number in page.items])
 
     def get_children(
         self, path: str | bytes, *, revision: int | None = None, consistency: Consistency = None
     ) -> list[str]:
-        """All keys under a path, where `/` separates names: `/a` lists `/a/b`, but not `/ab`."""
+        """Return the full keys of all descendants of `path`, treating `/` as the separator.
+
+        For example, `/a` matches `/a/b` and `/a/b/c`, but not `/ab`. `revision` and `consistency` work as in `get`.
+        """
         args = (path, None, None, revision)
         request = operation.page("get_children", args, lambda result: list(result[0]))
         return [key for page in self._pages(request, consistency) for key in page.items]
 
     def get_childrens(self, path: str | bytes) -> list[str]:
-        """`get_children` under its name in the Rust danube-raft."""
+        """Call `get_children`. This alias matches the method name in the Rust implementation of danube-raft."""
         return self.get_children(path)
 
     def get_bulk(
         self, prefix: str | bytes, *, revision: int | None = None, consistency: Consistency = None
     ) -> list[Versioned]:
-        """Key, value and version of all keys that begin with the prefix. Values are bytes."""
+        """Return the key, undecoded value and version of every key that starts with `prefix`.
+
+        `revision` and `consistency` work as in `get`.
+        """
         request = operation.bulk(prefix, revision)
         return [match for page in self._pages(request, consistency) for match in page.items]
 
     def revision(self, *, consistency: Consistency = None) -> int:
-        """The present revision of the store. With `consistency="linearizable"`, every write that was confirmed before is part of it."""
+        """Return the current revision of the store.
+
+        With `consistency="linearizable"`, the revision includes every write that was acknowledged before the call.
+        """
         call = self._call(operation.present(), consistency)
         return call.revision
 
@@ -185,54 +251,95 @@ class MetadataStore(Bulk, Administration):
         prev: bool = False,
         lease: SupportsIndex = 0,
     ) -> Written:
-        """Store a value. The key is deleted when `lease` ends; without one it stays, even if it had a TTL before.
+        """Set the value of a key.
 
-        `prev` (or WITH_PREV_KEY) returns the old record.
+        Args:
+            key: The key to write.
+            value: The value, which the client's codec encodes.
+            option: `MetaOptions.WITH_PREV_KEY` is equivalent to `prev=True`.
+            prev: Return the previous record in `Written.previous`.
+            lease: A lease or lease ID. The key is deleted when the lease expires or is revoked. Without a lease, the
+                key becomes permanent, even if it had a lease or TTL before.
+
+        Returns:
+            The revision of the write and the new version of the key.
+
+        Raises:
+            LeaseNotFound: The lease does not exist.
         """
         return self._send(operation.put(self._codec, key, value, option, prev, lease))
 
     def put_with_ttl(self, key: str | bytes, value: Any, ttl_ms: int, *, prev: bool = False) -> Written:
-        """Store a value that is deleted after `ttl_ms`, unless it is put again. If the value is the same, only the TTL is renewed."""
+        """Set the value of a key that expires unless it is written again.
+
+        Writing the same value again only renews the TTL: it creates no new version and no watch event.
+
+        Args:
+            key: The key to write.
+            value: The value, which the client's codec encodes.
+            ttl_ms: Time to live in milliseconds.
+            prev: Return the previous record in `Written.previous`.
+
+        Returns:
+            The revision and version of the key, and whether the write only renewed the TTL.
+        """
         return self._send(operation.put_with_ttl(self._codec, key, value, ttl_ms, prev))
 
     def delete(self, key: str | bytes) -> int:
-        """Delete a key. Returns the number of deleted keys: 0 or 1."""
+        """Delete a key, and return the number of deleted keys (0 or 1)."""
         return self._send(Request("delete", (key,), number))
 
     def delete_prefix(self, prefix: str | bytes) -> int:
-        """Delete all keys that begin with the prefix, in one revision if there are no more than 100,000. Returns their number.
+        """Delete all keys that start with `prefix`, and return the number of deleted keys.
 
-        With millions of keys this takes a minute. The deadline counts from the last progress.
+        Up to 100,000 keys are deleted in a single revision. Deleting millions of keys can take a minute, so the timeout
+        restarts whenever the node reports progress.
         """
         return self._send(Request("delete_prefix", (prefix,), number))
 
     def compare_and_swap(
         self, key: str | bytes, expected: Any, new: Any, *, ttl_ms: int | None = None
     ) -> Swapped:
-        """Store `new` if the key has the expected value. None: the key must not exist. `Revision(n)`: it was changed last at n.
+        """Atomically set the value of a key if its current state matches `expected`.
 
-        The result is true if the new value was stored. JSON is compared as Python reads it: 1 equals 1.0 but not true, and the order of
-        names does not count. With another codec, the bytes are compared.
+        JSON values are compared after decoding: `1` equals `1.0` but not `true`, and the order of object members is
+        ignored. With any other codec, the encoded bytes are compared.
+
+        Args:
+            key: The key to write.
+            expected: The expected value, None if the key must not exist, or `Revision(n)` if its `mod_revision` must
+                be `n`.
+            new: The new value.
+            ttl_ms: Time to live of the key in milliseconds. Without it, the key becomes permanent.
+
+        Returns:
+            A result that is true if the new value was stored, and otherwise contains the current record.
         """
         return self._follow(comparison.compare_and_swap(self._codec, key, expected, new, ttl_ms))
 
     def allocate_monotonic_id(self, counter: str, count: int = 1) -> int:
-        """Allocate `count` ids in a row, which were never allocated before. Returns the first."""
+        """Allocate `count` consecutive IDs from the named counter, and return the first. IDs are never reused."""
         return self._send(Request("allocate_id", (counter, count), number))
 
     def txn(self, what: Txn) -> Outcome:
-        """Do all steps of a transaction at one revision, or none: `txn(when(…).then(…).otherwise(…))`.
+        """Run a transaction: evaluate its conditions, and apply one branch atomically in a single revision.
 
         Values are compared as in `compare_and_swap`.
+
+        Args:
+            what: The transaction, built with `when(…).then(…).otherwise(…)`.
+
+        Returns:
+            An outcome that is true if all conditions held, with the result of each step of the branch that ran.
         """
         return self._follow(comparison.transact(self._codec, what))
 
     def compact(self, revision: int) -> int:
-        """Drop the history below a revision. Returns the compaction revision."""
+        """Discard the history before `revision`, and return the resulting compaction revision."""
         return self._send(Request("compact", (revision,), number))
 
     def _follow(self, plan: RequestSequence[T]) -> T:
-        """Make the requests of a plan, all of them before the deadline of one, and in the same cluster."""
+        """Send the requests of a sequence to a single cluster, under one shared deadline."""
         deadline = now_ms() + self._timeout_ms
         proceed: Callable[[], Request[Any]] = partial(next, plan)
         cluster_id = 0
@@ -257,33 +364,44 @@ class MetadataStore(Bulk, Administration):
     # ---------------------------------------------------------------- leases and locks
 
     def lease_grant(self, ttl_ms: int, *, lease: SupportsIndex = 0) -> int:
-        """Begin a lease. Unless it is kept alive, it ends after `ttl_ms`, and the keys that were put under it are deleted.
+        """Grant a lease, and return its ID. The caller must renew it with `lease_keep_alive`.
 
-        `lease` may be an id of your own; LeaseExists if it is taken.
+        When the lease expires, its keys are deleted. For a lease that is renewed automatically, use `lease`.
+
+        Args:
+            ttl_ms: Time to live in milliseconds.
+            lease: The ID to use. With 0, the cluster assigns the next free ID.
+
+        Raises:
+            LeaseExists: The given ID is in use.
         """
         return self._send(operation.lease_grant(ttl_ms, lease_id(lease)))
 
     def lease_keep_alive(self, *leases: SupportsIndex) -> tuple[int, ...]:
-        """Give leases their full time again. Returns the TTL of each, which counts from the moment of this call.
+        """Renew one or more leases for their full TTL.
 
-        Raises LeaseNotFound if any has ended; its `details` lists them. All others were renewed.
+        Returns:
+            The TTL of each lease in milliseconds, counted from the start of this call.
+
+        Raises:
+            LeaseNotFound: Some leases do not exist. `details` lists their IDs. All other leases were renewed.
         """
         return self._send(operation.lease_keep_alive(tuple(map(lease_id, leases))))
 
     def lease_revoke(self, lease: SupportsIndex) -> int:
-        """End a lease and delete its keys, at one revision. Returns their number."""
+        """Revoke a lease and delete its keys in a single revision. Return the number of deleted keys."""
         return self._send(Request("lease_revoke", (lease_id(lease),), number))
 
     def lease_time_to_live(self, lease: SupportsIndex) -> LeaseInfo:
-        """How much time is left of a lease, and how many keys it has."""
+        """Return the TTL, remaining time and key count of a lease."""
         return self._send(operation.lease_time_to_live(lease_id(lease)))
 
     def lease_keys(self, lease: SupportsIndex) -> list[str | bytes]:
-        """The keys of a lease, in order."""
+        """Return the keys attached to a lease, in order."""
         return self._send(operation.lease_keys(lease_id(lease)))
 
     def lease_list(self) -> list[LeaseInfo]:
-        """All leases of this user; those of every user, and of keys with a TTL, if the user is an admin."""
+        """Return the leases of the current user. Admins get the leases of all users, and those of keys with a TTL."""
         found: list[LeaseInfo] = []
         first: int | None = 0
         while first is not None:
@@ -293,17 +411,32 @@ class MetadataStore(Bulk, Administration):
         return found
 
     def try_lock(self, name: str, lease: SupportsIndex, *, wait_ms: int = 0, value: Any = None) -> Place:
-        """Ask for a lock, and wait for it up to `wait_ms`, but no longer than a minute. The result is true if this lease holds it.
+        """Try to acquire a lock with a lease that the caller manages. Most applications should use `lock` instead.
 
-        If not, the lease keeps its place in the queue: ask again, with the same `value`. The lock ends with the lease, or when somebody
-        deletes the key `NAME/LEASE`. For an election, `value` shows the others who leads.
+        If the lock is not acquired, the lease keeps its queue position: call this method again with the same `value`.
+        The lock is released when the lease expires or is revoked, or when the key `NAME/LEASE` is deleted.
+
+        Args:
+            name: Name of the lock, which is the prefix of its keys.
+            lease: The lease or lease ID that will hold the lock.
+            wait_ms: How long to wait for the lock, in milliseconds. Capped at one minute.
+            value: The value of the lock's key. In an election, it identifies the leader to other clients.
+
+        Returns:
+            The queue position, which is true if the lease holds the lock.
         """
         return self._send(operation.lock(self._codec, name, lease_id(lease), wait_ms, value))
 
-    # ---------------------------------------------------------------- what works in the background
+    # ---------------------------------------------------------------- objects maintained in the background
 
     def connection(self) -> Connection:
-        """Whether a node serves the store: `with store.connection() as connection: connection.add_listener(print)`."""
+        """Create a monitor of the client's connection state. Use it as a context manager, or call its `open` method.
+
+        ```python
+        with store.connection() as connection:
+            connection.add_listener(print)
+        ```
+        """
         return Connection(self)
 
     def mirror(
@@ -313,28 +446,53 @@ class MetadataStore(Bulk, Administration):
         on_change: Callable[[list[Event]], object] | None = None,
         max_bytes: int = MIRROR_BYTES,
     ) -> Mirror:
-        """Keep a copy of all records below a prefix in the memory of this program: `with store.mirror("/topics/") as topics:`.
+        """Create a mirror: a live, in-memory copy of the records under a prefix.
 
-        `on_change` gets the changes of each revision after they were made, and first all records that there are. If the records need more
-        memory than `max_bytes`, the mirror ends with RequestTooLarge.
+        Use it as a context manager, or call its `open` method.
+
+        Args:
+            prefix: The key prefix to mirror.
+            on_change: Called first with all existing records, then with the events of each revision after the mirror
+                has applied them. It must be a regular function that returns quickly.
+            max_bytes: Memory limit in bytes. If the records exceed it, the mirror fails with `RequestTooLarge`.
         """
         return Mirror(self, prefix, on_change, max_bytes)
 
     def lease(self, ttl_ms: int = 30_000) -> Lease:
-        """A lease that is kept alive until the end of its block: `with store.lease() as lease:`."""
+        """Create a lease that is renewed in the background until it is closed.
+
+        Use it as a context manager, or call its `open` method.
+
+        Args:
+            ttl_ms: Time to live in milliseconds, at least 100.
+        """
         return Lease(self, ttl_ms)
 
     def lock(self, name: str, *, ttl_ms: int = 30_000, wait_ms: int | None = None, value: Any = None) -> Lock:
-        """A lock that is held until the end of its block: `with store.lock("/locks/plan") as lock:`.
+        """Create a distributed lock. To acquire it, use it as a context manager or call its `open` method.
 
-        The block begins when the lock is free, or raises Timeout after `wait_ms`. If this program dies, the others wait for `ttl_ms`.
+        Args:
+            name: Name of the lock, which is the prefix of its keys.
+            ttl_ms: TTL of the lock's lease in milliseconds. If the holder crashes, other clients wait up to this long.
+            wait_ms: How long to wait for the lock, in milliseconds, before raising `Timeout`. None waits indefinitely.
+            value: The value of the lock's key, which other clients can read.
         """
         return Lock(self, name, ttl_ms, wait_ms, value)
 
     def election(self, name: str) -> Election:
-        """An election: `with store.election("/leader").campaign("b1") as lead:`. The block begins when it is won."""
+        """Return a handle for the named leader election among clients.
+
+        ```python
+        with store.election("/leader").campaign("b1") as lead:
+            ...  # runs after this client has won
+        ```
+        """
         return Election(self, name)
 
     def leadership(self, endpoint: str | None = None) -> LeadershipHandle:
-        """Open a handle that shows which node leads, as the node at `endpoint` (by default the first) sees it."""
+        """Open a handle that tracks the Raft leader, as seen by one node. Close the handle after use.
+
+        Args:
+            endpoint: Client address of the node, as `host:port`. Defaults to the client's first endpoint.
+        """
         return LeadershipHandle(self._endpoints.names[0] if endpoint is None else endpoint, self._pool)

@@ -1,8 +1,8 @@
-"""A watch as an iterator of events for threads; `watch_connection.py` does the work on its socket.
+"""A watch as a blocking iterator of events. `core/watch_connection.py` handles the socket.
 
-The thread that iterates also waits and sends. `close` may come from any thread: it writes to a pipe that the waiting
-thread polls as well, and that thread leaves the sockets before they are closed. If the program drops the watch, they
-are closed, too.
+The iterating thread does the I/O. Any thread may call `close`, which writes to a pipe that the waiting thread also
+polls, and closes the sockets once that thread has stopped using them. The sockets are also closed when the watch is
+garbage-collected.
 """
 
 from __future__ import annotations
@@ -19,22 +19,26 @@ from danube_raft.client.core.link import PAUSE, Link, Steps, Wait, now_ms, whole
 from danube_raft.client.core.poller import new_poller
 from danube_raft.client.core.watch_connection import WatchConnection
 from danube_raft.client.record import Event
-from danube_raft.client.sync.channel import Pool
+from danube_raft.client.sync.pool import Pool
 from danube_raft.errors import Rejected
 
 T = TypeVar("T")
 
 
 class Watch:
-    """Events in order of revision, without gap or duplicate: iterate over it, or call `changes`.
+    """An iterator of events in revision order, without gaps or duplicates.
 
-    It begins when it is opened, and ends when `close` is called. Raises Compacted (`details`: the compaction revision)
-    if the history no longer has the next revision, and ClusterIdMismatch if the endpoints belong to another cluster now.
-    One thread iterates at a time; others wait. If a signal handler interrupts that thread, it cannot read the same watch, and
-    gets Rejected. It can close it.
+    Create a watch with `MetadataStore.watch` or `list_and_watch`, and iterate over it or call `changes`. Its start
+    revision is fixed when it is created, but it connects to a node only on the first read, and then receives the
+    earlier events from the history. Until then, it does not appear in any node's statistics. It reconnects
+    automatically, and runs until it is closed or garbage-collected.
 
-    It connects to a node when it is first read, and gets the events since it was opened from the history. Until then no node counts it.
-    A watch that the program has dropped ends by itself.
+    Only one thread reads at a time, and other readers wait. A signal handler that interrupts a read may close the
+    watch, but gets `Rejected` if it tries to read it.
+
+    Raises:
+        Compacted: The next revision has been compacted. `details` is the compaction revision.
+        ClusterIdMismatch: The endpoints now belong to a different cluster.
     """
 
     def __init__(
@@ -51,7 +55,7 @@ class Watch:
         pool.hold()
         self._waiter = _Waiter(wake)
         self._release = finalize(self, _release, pool, self._connection, (wake, self._wake))
-        # At the end of the program, other threads may still wait in their watches.
+        # At interpreter exit, other threads may still be waiting in their watches.
         self._release.atexit = False
         pool.opened(self)
 
@@ -67,20 +71,25 @@ class Watch:
         return event
 
     def changes(self, timeout_ms: int | None = None, up_to: int | None = None) -> list[Event]:
-        """All events of the next revision. Empty if none comes in time, or if the watch is closed.
+        """Wait for the next revision with matching events, and return all of its events.
 
-        With `up_to`, it is also empty as soon as it is certain that no event up to that revision is missing.
+        Args:
+            timeout_ms: How long to wait, in milliseconds. None waits indefinitely.
+            up_to: Stop waiting once all events up to this revision are known to have been delivered.
+
+        Returns:
+            The events, or an empty list if the wait stopped or the watch is closed.
         """
         return self._run(self._connection.changes(timeout_ms, up_to))
 
     @property
     def revision(self) -> int:
-        """All events up to this revision have been returned: a new watch can continue from the next one."""
+        """The revision up to which all events have been delivered. A new watch can resume at the next revision."""
         return self._connection.revision
 
     @property
     def connected(self) -> bool:
-        """Whether a node serves the watch now."""
+        """Whether a node is currently serving the watch."""
         return self._connection.connected
 
     @property
@@ -89,9 +98,9 @@ class Watch:
         return self._connection.closed
 
     def close(self) -> None:
-        """End the watch, from any thread. An iteration that waits in another thread ends.
+        """Close the watch, from any thread. An iteration that is waiting in another thread stops.
 
-        In a forked process this does nothing: the pipe, the sockets and the lock belong to the parent.
+        In a forked process this does nothing, because the watch's resources belong to the parent process.
         """
         if self._pool.owner.forked or not self._closing.acquire(blocking=False):
             return
@@ -100,7 +109,7 @@ class Watch:
         self._pool.ended(self)
         with self._lock:
             if self._inside:
-                # A signal handler has interrupted the waiting thread, which must leave the sockets first.
+                # A signal handler has interrupted the waiting thread, which is still using the sockets.
                 self._release_later = True
             else:
                 self._release()
@@ -111,10 +120,10 @@ class Watch:
     def __exit__(self, *_: object) -> None:
         self.close()
 
-    # ---------------------------------------------------------------- inside
+    # ---------------------------------------------------------------- internals
 
     def _run(self, steps: Steps[T]) -> T:
-        # In a forked process, the lock may be held by a thread that is not there.
+        # After a fork, the lock may be held by a thread that does not exist in the child.
         self._pool.owner.check_process()
         with self._lock:
             if self._inside:
@@ -129,7 +138,7 @@ class Watch:
 
 
 def _release(pool: Pool, connection: WatchConnection, pipe: tuple[int, int]) -> None:
-    """Close what a watch has open. In a forked process, that belongs to the parent."""
+    """Close the sockets and the pipe of a watch, unless they belong to the parent process."""
     if pool.owner.forked:
         return
     connection.release()
@@ -148,7 +157,7 @@ class _Waiter:
         self._flags = 0
 
     def run(self, steps: Steps[T]) -> T:
-        """Drive the steps to their end; returns their result or raises their error."""
+        """Run the steps to completion, and return their result or raise their error."""
         try:
             step = next(steps)
             while True:
@@ -165,7 +174,7 @@ class _Waiter:
 
     def _wait(self, wait: Wait) -> None:
         if wait is PAUSE:
-            # Threads take turns by themselves.
+            # Threads are scheduled preemptively, so there is no need to yield.
             return
         if wait.link is not self._link or wait.flags != self._flags:
             self._poller = self._new_poller(wait.link, wait.flags)

@@ -1,8 +1,8 @@
-"""Starts a node's supervisor as a child of this program: for one node (`node.py`) or for several (`local_cluster.py`).
+"""Starts a node's supervisor as a child process, for an embedded node or a local cluster.
 
-The program writes the settings to the supervisor's standard input and keeps it open. When it closes, because the program
-stops the node or has died, the node ends. The supervisor tells on standard output whether the start succeeded. If it takes long, because
-there is much data to load, lines that say how far it is come first.
+The application writes the settings to the supervisor's standard input and keeps the pipe open. The node exits when the
+pipe closes, because the application has stopped the node or has died. The supervisor reports the result of the startup
+on standard output, preceded by progress lines if there is a large data set to load.
 """
 
 from __future__ import annotations
@@ -19,11 +19,11 @@ from danube_raft import errors
 from danube_raft.config import Config
 
 STOP_EXTRA_MS = 1_000
-"""The processes get `stop_timeout_ms` to end; this is for the supervisor itself."""
+"""Time for the supervisor itself to exit, in addition to the `stop_timeout_ms` of its processes."""
 
 
 class Launched:
-    """One running supervisor. It logs to `stderr`, or to this program's standard error if that is None."""
+    """One running supervisor. It logs to `stderr`, or to this process's standard error if that is None."""
 
     def __init__(self, config: Config, stderr: IO[bytes] | None = None) -> None:
         self._config = config
@@ -33,41 +33,41 @@ class Launched:
             stdout=subprocess.PIPE,
             stderr=stderr,
             process_group=0,
-            # So `stdout` is readable as long as a line waits.
+            # Unbuffered, so that `stdout` polls as readable whenever a line is pending.
             bufsize=0,
         )
         assert self._process.stdin is not None, "the settings go through standard input"
-        assert self._process.stdout is not None, "the node answers on standard output"
+        assert self._process.stdout is not None, "the node reports on standard output"
         self._stdin: IO[bytes] = self._process.stdin
         self.stdout: IO[bytes] = self._process.stdout
-        # A broken pipe means that the supervisor has ended already: `news` finds out.
+        # A broken pipe means that the supervisor has already exited, which `news` reports.
         with contextlib.suppress(BrokenPipeError):
             self._stdin.write(config.to_json().encode() + b"\n")
             self._stdin.flush()
 
     def news(self) -> str:
-        """Wait for the next line: what the start takes long for, as text for people; empty: the node is ready.
+        """Wait for the next status line. Returns a progress message, or an empty string when the node is ready.
 
-        Raises the error that keeps it from starting.
+        Raises the error that prevented the node from starting.
         """
         line = self.stdout.readline().decode()
         if line.startswith("ready"):
             return ""
         if not line:
-            raise errors.Fatal("the node ended before it was ready: its log says why")
+            raise errors.Fatal("the node exited before it was ready: see its log for the cause")
         if line.startswith("["):
             raise errors.from_wire(*json.loads(line))
         return line.strip()
 
     def stop(self) -> None:
-        """Tell the node to stop, without waiting."""
+        """Request the node to stop, without waiting."""
         with contextlib.suppress(BrokenPipeError):
             self._stdin.close()
-        # A child that this program forked may hold the pipe open, so send a signal as well.
+        # A forked child of this process may hold the pipe open, so send a signal as well.
         self._process.terminate()
 
     def kill(self) -> None:
-        """Kill the node with all its processes, and wait until it has ended."""
+        """Kill all processes of the node, and wait until the supervisor has exited."""
         # The supervisor leads a process group of its own.
         with contextlib.suppress(ProcessLookupError):
             os.killpg(self._process.pid, signal.SIGKILL)

@@ -1,16 +1,16 @@
-"""A cluster of several nodes on this machine, for a first try, for tests and for benchmarks.
+"""A multi-node cluster on the local machine, for evaluation, tests and benchmarks.
 
     DIR/cluster.json    the number of nodes and the base port
     DIR/node1.yaml      settings of the first node, for `danube-raft node start --config`
     DIR/node1/          its data directory
     DIR/node1.log       its log
 
-With n nodes and the base port P, clients use the ports from P on, peers those from P+n on, /health, /ready and
-/metrics those from P+2n on, and etcd's clients those from P+3n on. The members keep the addresses of clients and peers for good, so a directory keeps its number
-of nodes and its base port.
+With n nodes and base port P, the client ports start at P, the Raft ports at P+n, the HTTP ports (/health, /ready and
+/metrics) at P+2n, and the etcd ports at P+3n. Members keep their client and Raft addresses permanently, so the node
+count and base port of a directory cannot change.
 
-Each node is an ordinary node with a supervisor and three processes. It stops when this program ends, because a pipe to its
-supervisor closes then. A node that ends by itself is not restarted; the others continue without it.
+Each node is an ordinary node with a supervisor and three processes. It stops when this process exits, because the pipe
+to its supervisor closes. A node that exits on its own is not restarted, and the others continue without it.
 """
 
 from __future__ import annotations
@@ -47,9 +47,9 @@ def has_data(directory: Path) -> bool:
 def settle_plan(
     directory: Path, nodes: int | None, base_port: int | None, default: ClusterPlan
 ) -> ClusterPlan:
-    """The plan of a new directory, which is written there, or the plan with which the directory was made.
+    """Return the plan of an existing directory, or write and return the plan of a new directory.
 
-    Raises ConfigInvalid if `nodes` or `base_port` differ from that.
+    Raises ConfigInvalid if `nodes` or `base_port` conflict with a directory that already has data.
     """
     path = directory / "cluster.json"
     try:
@@ -67,8 +67,8 @@ def settle_plan(
         )
     if plan != kept and has_data(directory):
         raise errors.ConfigInvalid(
-            f"{directory} has a cluster that was made with --nodes {kept.nodes} --base-port {kept.base_port}: leave these "
-            "options out, or choose another directory"
+            f"{directory} contains a cluster that was created with --nodes {kept.nodes} --base-port {kept.base_port}: omit these "
+            "options, or choose another directory"
         )
     try:
         directory.mkdir(parents=True, exist_ok=True)
@@ -113,17 +113,20 @@ class LocalNode:
 
     @property
     def stdout(self) -> IO[bytes]:
-        """Readable when there is news of the start, and when the node has ended."""
+        """The supervisor's output, which is readable when there is a startup status line or the node has exited."""
         return self._running.stdout
 
     def start(self) -> None:
-        """Start the node, without waiting; `news` tells how it goes."""
+        """Start the node without waiting. `news` reports the progress."""
         self.config_path.write_text(yaml.safe_dump(self.settings, sort_keys=False))
         with self.log_path.open("ab") as log:
             self._launched = Launched(self.config, log)
 
     def news(self) -> str:
-        """What the start takes long for; empty: the node is ready. Waits unless `stdout` is readable. Raises the error of the start."""
+        """Return the next progress message, or an empty string when the node is ready. Raises the startup error.
+
+        Blocks unless `stdout` is readable.
+        """
         try:
             return self._running.news()
         except errors.DanubeRaftError as error:
@@ -132,13 +135,16 @@ class LocalNode:
             ) from None
 
     def stop(self) -> None:
+        """Request the node to stop, without waiting."""
         if self._launched is not None:
             self._launched.stop()
 
     def kill(self) -> None:
+        """Kill the node with SIGKILL."""
         self._running.kill()
 
     def wait(self) -> None:
+        """Wait until the node has stopped, and kill it if that takes too long."""
         if self._launched is not None:
             self._launched.wait()
 
@@ -156,9 +162,9 @@ def running(
     etcd: bool = False,
     **settings: Any,
 ) -> Iterator[list[LocalNode]]:
-    """Start all nodes, without waiting until they are ready, and stop them at the end. Raises ConfigInvalid.
+    """Start all nodes without waiting for readiness, and stop them when the block exits. Raises ConfigInvalid.
 
-    `etcd`: they serve etcd's clients, too. `settings` are more settings for all of them, as in `danube_raft.config.Config`.
+    With `etcd`, the nodes also serve etcd clients. `settings` apply to all nodes (see `danube_raft.config.Config`).
     """
     directory = directory.absolute()
     nodes = [

@@ -1,7 +1,7 @@
-"""`danube_raft.Node`: a node that a program starts, uses and stops.
+"""`danube_raft.Node`: a node embedded in an application.
 
-The node runs in processes of its own, or with `threads=True` inside the program. It ends when the program calls `stop`,
-leaves the `with` block, or dies.
+The node runs in child processes, or in threads of the application with `threads=True`. It stops when the application
+calls `stop`, leaves the `with` block, or dies.
 """
 
 from __future__ import annotations
@@ -21,24 +21,34 @@ if TYPE_CHECKING:
 
 
 class Node:
-    """A node that belongs to this program.
+    """A node embedded in the application. It stops when the application exits.
 
-    `config` is a configuration file. `settings` are the settings of `danube_raft.config.Config` by name, and override
-    those of the file. Raises ConfigInvalid at once when one of them is bad. The node serves /health, /ready and /metrics
-    only if `health_listen` is set, and never with `threads=True`.
+    ```python
+    with Node(data_dir="/var/lib/broker/metadata") as node, MetadataStore(node.endpoint) as store:
+        store.put("/clusters/main", {"name": "main"})
+    ```
 
-        with Node(data_dir="/var/lib/broker/metadata") as node, MetadataStore(node.endpoint) as store:
-            store.put("/clusters/main", {"name": "main"})
+    The node serves `/health`, `/ready` and `/metrics` only if `health_listen` is set, and never with `threads=True`.
+
+    Args:
+        config: Path of a configuration file.
+        threads: Run the node in threads of this process instead of in child processes. This is slower, and does not
+            support `etcd_listen` or `backup_dir`.
+        **settings: Node settings by name, which override the configuration file.
+
+    Raises:
+        ConfigInvalid: A setting is unknown or invalid.
     """
 
     def __init__(self, config: str | Path | None = None, *, threads: bool = False, **settings: Any) -> None:
         self.config: Config = load(config, settings, {"health_listen": ""})
+        """The effective settings of the node."""
         self._threads: ThreadedNode | None = None
         if threads:
             for name in ("etcd_listen", "backup_dir"):
                 if getattr(self.config, name):
-                    raise errors.ConfigInvalid(f"{name} needs a process of its own: leave out threads=True")
-            # Only Linux has all that it needs, and clients import this module on every system.
+                    raise errors.ConfigInvalid(f"{name} requires a separate process: remove threads=True")
+            # Imported lazily, because it requires Linux and clients import this module on every platform.
             from danube_raft.node.embed.threads import ThreadedNode  # noqa: PLC0415
 
             self._threads = ThreadedNode(self.config)
@@ -46,13 +56,19 @@ class Node:
 
     @property
     def endpoint(self) -> str:
-        """The address for clients, as host:port."""
+        """The node's client address, as `host:port`."""
         return self.config.client_address
 
     def start(self, timeout_s: float = 30.0) -> Self:
-        """Start the node and wait until it serves clients. Raises the error that keeps it from starting, or Timeout.
+        """Start the node, wait until it serves clients, and return it. Entering a `with` block calls this method.
 
-        While a node loads much data, it reports every 5 seconds how far it is, and has `timeout_s` from then on. So give it at least 10.
+        Args:
+            timeout_s: How long to wait without progress, in seconds. A node that loads a large data set reports
+                progress every 5 seconds, so use at least 10.
+
+        Raises:
+            Timeout: The node did not become ready in time.
+            Fatal: The node failed to start, for example with `PortInUse` or `DataDirInUse`.
         """
         if self._threads is not None:
             self._threads.start(timeout_s)
@@ -73,17 +89,20 @@ class Node:
             while selector.select(timeout_s):
                 if not launched.news():
                     return
-        raise errors.Timeout(f"the node did not serve within {timeout_s} s")
+        raise errors.Timeout(f"the node did not become ready within {timeout_s} s")
 
     def leadership(self, *, key: str | None = None, key_file: str | Path | None = None) -> LeadershipHandle:
-        """A live view of whether this node leads, and which node does. Close it after use. Once the node has stopped, the
-        handle knows no leader. If the node has keys, the handle takes one as a store does."""
+        """Open a handle that tracks the Raft leader, as seen by this node. Close the handle after use.
+
+        After the node stops, the handle reports an unknown leader. If the node has a cluster key, `key` and `key_file`
+        select the access key, as in `MetadataStore`.
+        """
         if not self.config.cluster_key_file:
             key, key_file = None, ""
         return LeadershipHandle(self.endpoint, key=key, key_file=key_file)
 
     def stop(self) -> None:
-        """Stop the node and wait until all its processes have ended. Idempotent."""
+        """Stop the node, and wait until all its processes or threads have exited. Idempotent."""
         if self._threads is not None:
             self._threads.stop()
             return

@@ -1,10 +1,11 @@
-"""A node whose three handlers run as threads of the program that embeds it, for tests and small stores.
+"""A node whose three handlers run as threads of the embedding application, for tests and small stores.
 
-When one thread fails, the node stops the others and keeps the error. There is no supervisor that would start them again,
-not even if only the state was lost (StateLost), or after the node got a new id because its disk had lost promises
-(PromisesLost): the program starts a new node.
+If one thread fails, the node stops the others and records the error. No supervisor restarts them, even if only the
+state was lost (StateLost), or the node got a new ID because its disk lost votes or acknowledged entries (PromisesLost).
+The application must start a new node.
 
-This is the slow way to run a node, since it shares the interpreter lock and the garbage collector with the program.
+This is slower than running in processes, because the node shares the GIL and the garbage collector with the
+application.
 """
 
 from __future__ import annotations
@@ -34,8 +35,8 @@ from danube_raft.wire.local import Ready, StatusReport, Stop
 
 JOIN_S = 10
 _BUILDING = threading.Lock()
-"""Held while a thread imports and makes its handler. pytest rewrites the modules of a package that has a plug-in while it imports them, and
-some releases of Python 3.11 fail if two threads do so at once."""
+"""Held while a thread imports and builds its handler. pytest rewrites the modules of a package with a plugin on import,
+and some Python 3.11 releases fail if two threads do that concurrently."""
 
 
 class ThreadedNode:
@@ -49,7 +50,7 @@ class ThreadedNode:
         self._served = threading.Event()
         self._main: threading.Thread | None = None
         self._busy_at = 0.0
-        """When the node last made progress with its data."""
+        """When the node last made progress loading its data."""
 
     def start(self, timeout_s: float) -> None:
         """Start the node and wait until it serves clients. Raises the node's error, or Timeout after `timeout_s` without progress."""
@@ -59,7 +60,7 @@ class ThreadedNode:
         while not self._served.wait(left_s := self._busy_at + timeout_s - time.monotonic()):
             if left_s <= 0:
                 self.stop()
-                raise Timeout(f"the node did not serve within {timeout_s} s")
+                raise Timeout(f"the node did not become ready within {timeout_s} s")
         if self._errors:
             self.stop()
             error = self._errors[0]
@@ -69,7 +70,7 @@ class ThreadedNode:
         self._busy_at = time.monotonic()
 
     def stop(self) -> None:
-        """Stop the node and wait until all its threads have ended. Idempotent."""
+        """Stop the node and wait until all its threads have exited. Idempotent."""
         if self._main is not None:
             self._wake.close()
             self._main.join(JOIN_S)
@@ -107,7 +108,7 @@ class ThreadedNode:
             self._threads.append(thread)
         self._watch(edges)
         for name, thread in zip(reversed(PROCESSES), reversed(self._threads), strict=True):
-            # A thread that has ended takes no message. The others still need theirs.
+            # A thread that has exited cannot receive the message, but the others must still be stopped.
             with contextlib.suppress(Fatal):
                 edges[name].send([Stop()])
             thread.join(JOIN_S)
@@ -116,7 +117,7 @@ class ThreadedNode:
         end_context(context)
 
     def _watch(self, edges: dict[str, LocalEdge]) -> None:
-        """Wait until the program stops the node or a thread ends."""
+        """Wait until the application stops the node or a thread exits."""
         poller = zmq.Poller()
         poller.register(self._woken.fileno(), zmq.POLLIN)
         for edge in edges.values():
@@ -152,7 +153,7 @@ class ThreadedNode:
         finally:
             bug = sys.exception()
             if bug is not None:
-                # The node reports the error to the program; Python prints the traceback, as for any thread.
+                # The node reports the error to the application. Python prints the traceback, as for any thread.
                 self._errors.append(bug)
             for endpoint in endpoints.values():
                 endpoint.close()

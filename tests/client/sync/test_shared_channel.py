@@ -10,13 +10,13 @@ from fake_node import HOLD, LIMIT_S, LOST, OK, refuse
 from danube_raft import MetadataStore, errors
 from danube_raft.client.core import call
 from danube_raft.client.core.multiplexer import Multiplexer
-from danube_raft.client.sync import channel
+from danube_raft.client.sync import pool
 from danube_raft.wire import client as wire
 
 
 @pytest.fixture(autouse=True)
 def always_shared(monkeypatch):
-    monkeypatch.setattr(channel, "SHARE_FROM", 1)
+    monkeypatch.setattr(pool, "SHARE_FROM", 1)
 
 
 @pytest.fixture

@@ -268,7 +268,7 @@ def test_a_write_that_finds_no_place_in_time_is_refused(node, make, monkeypatch,
     with make(node.endpoint, timeout_ms=20_000) as store:
         stuck = _held(node, store, threads)
         set_timeout(store, 50)
-        with pytest.raises(errors.Overloaded, match="since the oldest one without an answer"):
+        with pytest.raises(errors.Overloaded, match="since the oldest one still in flight"):
             store.put("/a", 1)
         set_timeout(store, 20_000)
         node.release()
@@ -330,7 +330,7 @@ def test_status_asks_the_endpoint_that_is_named(node, make):
 
 
 def test_more_threads_than_channels_wait_their_turn(node, monkeypatch, threads):
-    monkeypatch.setattr("danube_raft.client.sync.channel.CHANNELS_MAX", 1)
+    monkeypatch.setattr("danube_raft.client.sync.pool.CHANNELS_MAX", 1)
     node.script += [LOST] * 30
     with MetadataStore(node.endpoint, timeout_ms=400) as store:
         first = threads.submit(store.get, "/a")

@@ -44,11 +44,11 @@ def said():
 
 def test_a_node_that_says_how_far_it_is_gets_more_time(said):
     Node._await_ready(said(BUSY, BUSY, READY), 0)
-    with pytest.raises(errors.Timeout, match="did not serve"):
+    with pytest.raises(errors.Timeout, match="did not become ready"):
         Node._await_ready(said(BUSY, BUSY), 0)
     with pytest.raises(errors.PortInUse, match="taken"):
         Node._await_ready(said(BUSY, f'[{errors.PortInUse.code}, "taken"]'), 0)
-    with pytest.raises(errors.Fatal, match="ended before it was ready"):
+    with pytest.raises(errors.Fatal, match="exited before it was ready"):
         Node._await_ready(said(BUSY, ended=True), 0)
 
 
@@ -87,5 +87,5 @@ def test_a_node_in_threads_gets_more_time_with_each_progress(monkeypatch):
 
 
 def test_a_node_in_threads_cannot_serve_etcds_clients(tmp_path):
-    with pytest.raises(errors.ConfigInvalid, match="leave out threads=True"):
+    with pytest.raises(errors.ConfigInvalid, match="remove threads=True"):
         Node(data_dir=str(tmp_path), threads=True, etcd_listen="127.0.0.1:2379")
