@@ -1,21 +1,25 @@
-"""The kv-server: serves the clients of a node from its copy of the state. `handler.py` passes each request and message to a service.
+"""The kv-server: serves a node's clients from its replica of the state.
 
-| a client | service |
+`handler.py` routes each request and message to a service:
+
+| request | service |
 |---|---|
-| sends any request | `access.py`: may this user do it? `admission.py`: can this node serve it now? |
-| writes | `writes.py`; `deletes.py` first, if it may delete many keys |
-| reads | `reads.py` |
-| waits for a lock | `locks.py` |
-| watches | `watches.py`; `key_waiters.py` holds its polls, and the requests for locks |
-| saves a snapshot | `snapshots.py`, `snapshot_files.py` |
-| asks for the nodes, their load and the leader | `admin.py` |
+| any | `access.py` (authentication and authorization), `admission.py` (admission control) |
+| write | `writes.py`, preceded by `deletes.py` if the request may delete many keys |
+| read | `reads.py`; `user_queries.py` for users and roles |
+| lock | `locks.py` |
+| watch | `watches.py`; `key_waiters.py` holds long polls and lock requests |
+| snapshot download | `snapshot_scheduler.py`, `snapshot_files.py` |
+| status, load, membership, leader | `admin.py` |
 
-By itself, the kv-server expires leases and compacts the history (`housekeeping.py`), and compares its state with that of the other
-nodes (`digests.py`).
+In the background, the kv-server expires leases and compacts the history (`housekeeping.py`), and compares its state
+with the other replicas (`digests.py`). The state machine itself belongs in `kv/`.
 
-Rules for all services (`service.py`):
+Invariants of all services (`service.py`):
 
-- **The type of an error tells what happened to a write.** Rejected: it was not applied, and never will be. Uncertain: it may be.
-- **Whatever waits is limited**, for each user as well. Above the limit a request gets Overloaded, and the process does not grow.
-- **No turn takes long.** What does not fit into its budget waits for the next one.
+- **The error type defines the outcome of a write.** Rejected: it was not applied and never will be. Uncertain: it may
+  have been applied, or may still be.
+- **Every queue is bounded**, in total and per user. A request beyond the limit fails with Overloaded, so memory use
+  stays bounded.
+- **Event-loop iterations (`turn`) are short.** Work that exceeds the budget is deferred to the next iteration.
 """

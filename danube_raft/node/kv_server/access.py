@@ -1,17 +1,20 @@
-"""Who sends a request, and what that sender may do.
+"""Authentication and authorization of client requests.
 
-On a node with a cluster key, every request is checked. Without one, only the requests of the etcd port's clients are.
+A node with a cluster key checks every request. A node without one checks only requests from clients of the etcd port.
 
-A connection proves its key once, but rights change while it lives. So each request is checked twice against the present state:
+A connection authenticates once, but permissions can change while it is open. Each request is therefore checked twice
+against the current state:
 
-- when it arrives. This saves work, and its text tells the user what is missing.
-- when it is answered (`Replica.answer`), since a read may have waited. Watches and waiting polls are checked whenever users change.
+- On arrival. This check avoids wasted work, and its error names the missing permission.
+- Before the response is sent (`Replica.answer`), because a read may have been queued. Open watches and pending long
+  polls are checked again whenever users change.
 
-Writes are decided by the state machine (`kv/users.py`), at their place in the log: this node may lag behind a revocation.
+The authoritative check of a write is done by the state machine (`kv/users.py`) at the write's position in the log,
+because this node may not have applied a revocation yet.
 
-Besides users there are admins, whose keys every node has, and the members of the cluster, who may do only what any user may.
-A node that has just started does not know the newest rights. Until it has caught up, a request that it would refuse gets NoLeader,
-and the client tries another node.
+There are two kinds of sender besides users: admins, whose public keys every node has, and cluster members, which may
+do only what any user may do. A node that has just started may have stale permissions. Until it has caught up, it
+returns NoLeader in place of an authentication or permission error, so that the client tries another node.
 """
 
 from __future__ import annotations
@@ -36,26 +39,26 @@ from danube_raft.wire.entry import unpack_configuration
 from danube_raft.wire.permissions import Need
 
 PATHS_NAMED = 5
-"""Paths of a user that the text of a refusal names."""
+"""Maximum number of a user's paths or roles that a permission error lists."""
 
 EVERYTHING = User(admin=True, read=("*",), write=("*",))
 ADMIN = Holder("", "", Rights(admin=True))
-"""The holder of a key that every node knows as an admin's, or anybody where the cluster runs without keys."""
+"""The owner of an admin's access key, or any client if the cluster has no cluster key."""
 NOTHING = User()
 MEMBER = Holder("", "", Rights())
 NO_SENDER = "~none"
-"""The key of a client of the etcd port that needs credentials and has presented none. No user has it."""
+"""Placeholder key for an etcd client that must present credentials but has not. It belongs to no user."""
 _UNKNOWN = {
-    None: "this key is unknown here: it was removed, or belongs to another cluster; or no user has the name in the certificate",
-    NO_CREDENTIALS: "the client has presented neither a token nor a certificate",
-    INVALID_TOKEN: "the token is not valid: its user was removed or has another password",
+    None: "unknown access key: it was removed or belongs to another cluster, or the name in the certificate matches no user",
+    NO_CREDENTIALS: "the client presented neither a token nor a certificate",
+    INVALID_TOKEN: "invalid token: the user was removed or the password has changed",
 }
 
 log = logging.getLogger("danube_raft.kv_server")
 
 
 class Access(Service):
-    """Knows who sends a request, and refuses what that user may not do."""
+    """Identifies the sender of a request and enforces its permissions."""
 
     def __init__(self, replica: Replica, keys: NodeKeys | None, caught_up: Callable[[], bool]) -> None:
         self.operations = {"whoami": self._whoami}
@@ -65,17 +68,20 @@ class Access(Service):
         self._client_ports = () if keys is None else keys.client_ports
         self._caught_up = caught_up
         self._refusals: list[str] = []
-        """Those of this turn, to be logged."""
+        """Rejections to log in this event-loop iteration."""
         self._more_refusals = 0
-        """How many others there were."""
-        self._lines = LineLimit(log, "refused %d more requests for lack of rights")
+        """Number of further rejections, which are only counted."""
+        self._lines = LineLimit(log, "denied access for %d more requests")
         self.tokens = Tokens(replica.identity.cluster_id, keys)
         replica.check = self.check
 
-    # ---------------------------------------------------------------- who
+    # ---------------------------------------------------------------- authentication
 
     def sender(self, envelope: Envelope, key: str) -> str:
-        """The key whose permissions count for a message. The etcd process uses this node's key, and names its client's credentials."""
+        """Return the public key whose permissions apply to a message.
+
+        The etcd process connects with this node's key and forwards its client's credentials in the envelope.
+        """
         user = behalf_of(envelope)[0] if not self.has_keys or key == self._replica.identity.key else b""
         if not user:
             return key
@@ -93,7 +99,7 @@ class Access(Service):
         return NO_SENDER
 
     def name(self, key: str) -> str:
-        """The user with this key, for people; empty if the sender needs no credentials."""
+        """Return the display name of the owner of `key`, or "" if it is unknown or needs no credentials."""
         holder = self.find(key) if self.has_keys or key not in ("", ANONYMOUS) else None
         if holder is None:
             return ""
@@ -102,12 +108,15 @@ class Access(Service):
         return "admin" if holder.rights.admin else "node"
 
     def may_name_host(self, key: str) -> bool:
-        """Whether to believe the host that an envelope names. `key` is what `sender` has returned: no user may pass its load off as another's."""
+        """Whether to trust the client host in an envelope. `key` is the result of `sender`.
+
+        Users are not trusted, because they could attribute their load to another host.
+        """
         holder = self.find(key)
         return holder is not None and not holder.name
 
     def find(self, key: str) -> Holder | None:
-        """Who has this public key; None: nobody that this node knows."""
+        """Return the owner of a public key, or None if the key is unknown to this node."""
         if key in self._admins or not (key or self.has_keys):
             return ADMIN
         return self._replica.machine.users.by_key.get(key) or (MEMBER if self._is_member(key) else None)
@@ -115,7 +124,7 @@ class Access(Service):
     def _is_member(self, key: str) -> bool:
         packed = self._replica.machine.configuration
         members = unpack_configuration(packed).members if packed else ()
-        # Members from before the cluster had keys have none.
+        # Members that joined before the cluster had a cluster key have an empty key.
         return key != "" and key in (self._replica.identity.key, *[member.key for member in members])
 
     def trusts(self, key: str) -> bool:
@@ -123,12 +132,14 @@ class Access(Service):
         return self.has_keys and (key in self._admins or self._is_member(key))
 
     def knows(self, key: str) -> bool:
-        """Whether to accept connections with this key. Until the node has caught up, it cannot tell: then it accepts all, and
-        refuses their requests."""
+        """Whether to accept a connection with this public key.
+
+        A node that has not caught up cannot decide, so it accepts every connection and rejects its requests instead.
+        """
         return not self.has_keys or not self._caught_up() or self.find(key) is not None
 
     def holder(self, key: str) -> Holder:
-        """Who has this public key. Raises Unauthenticated."""
+        """Return the owner of a public key. Raises Unauthenticated."""
         found = self.find(key)
         if found is None:
             details = NO_CREDENTIALS if key == NO_SENDER else why_unknown(key)
@@ -136,7 +147,7 @@ class Access(Service):
         return found
 
     def is_admin(self, request: ClientRequest) -> bool:
-        """Whether the sender may do everything."""
+        """Whether the sender has admin permissions."""
         holder = self.find(request.key)
         return holder is not None and holder.rights.admin
 
@@ -159,17 +170,17 @@ class Access(Service):
             return self._replica.machine.users.by_name.get(holder.user, NOTHING)
         return EVERYTHING if holder.rights.admin else NOTHING
 
-    # ---------------------------------------------------------------- may it
+    # ---------------------------------------------------------------- authorization
 
     def check(self, request: ClientRequest) -> None:
-        """Raise Unauthenticated or PermissionDenied if the sender may not do this now."""
+        """Raise Unauthenticated or PermissionDenied unless the current state permits the request."""
         holder, fields = self.holder(request.key), request.fields
         op = fields[OP]
         lacking = holder.lacks(op, fields[ARGS:])
         if lacking is None:
             return
-        # A write that was applied before the rights changed gets its result, which the state machine knows. Any other request
-        # may name a serial as well, and would be served.
+        # The retry of a write that was applied before the permissions changed gets its cached result from the state
+        # machine. Only deduplicated writes qualify: any other request can carry a serial too, and would be served.
         session, serial = (request.key, fields[CLIENT_ID]), fields[SERIAL]
         if (
             needs_serial(op)
@@ -188,15 +199,15 @@ class Access(Service):
             return command_of(request.fields)
         return command_of_key(request.fields, request.key)
 
-    # ---------------------------------------------------------------- refusals
+    # ---------------------------------------------------------------- rejections
 
     def _refused(self, reason: str, error: DanubeRaftError, holder: Holder = ADMIN) -> DanubeRaftError:
         if not self._caught_up():
             return NoLeader(NOT_CAUGHT_UP)
         self._replica.counters[reason] += 1
         if len(self._refusals) < LINES_MAX:
-            # Keys may contain any character, and a line of the log is one line.
-            who = f" (key of holder {holder.name})" if holder.name else ""
+            # Escape the message, because a key may contain line breaks that would forge log lines.
+            who = f" (access key owner {holder.name})" if holder.name else ""
             self._refusals.append(ascii(error.message)[1:-1] + who)
         else:
             self._more_refusals += 1
@@ -204,10 +215,10 @@ class Access(Service):
         return error
 
     def turn(self, now: int) -> None:
-        """See Service: log the refusals."""
+        """Log the rejections of this iteration."""
         for refusal in self._refusals:
             if self._lines.allows(now):
-                log.warning("refused a request: %s", refusal)
+                log.warning("access denied: %s", refusal)
         self._lines.leave_out(self._more_refusals, now)
         self._refusals.clear()
         self._more_refusals = 0
@@ -215,28 +226,24 @@ class Access(Service):
 
 
 def _denial(holder: Holder, user: User, op: str, lacking: Need) -> str:
-    """What the user may not do, and what it may do instead."""
+    """Build the message of a permission error: what was denied, and what the user is permitted to do."""
     who = f"user {holder.user}" if holder.user else "a node"
     right, needed, below, span = lacking
     key = needed if isinstance(needed, str) else repr(bytes(needed))
     if right == permissions.ANY_WRITE:
-        return f"{who} may not use {op}: it may write no key"
+        return f"{who} may not use {op}: it has no write permission"
     if right not in (permissions.READ, permissions.WRITE):
-        return f"{who} may not use {op}: only admins may"
+        return f"{who} may not use {op}: admin permission is required"
     if holder.rights.roles:
-        what = (
-            f"the keys from {span[0]!r} below {span[1]!r}" if span else f"the prefix {key}" if below else key
-        )
+        what = f"the key range [{span[0]!r}, {span[1]!r})" if span else f"the prefix {key}" if below else key
         return f"{who} may not {right} {what}; its roles are {_listed(tuple(holder.rights.roles))}"
     if below and holder.rights.lacks((Need(right, key), Need(right, key + "/", below=True))) is None:
-        return (
-            f"{who} may {right} {key} and what is below; the prefix {key} also covers {key}2: ask for {key}/"
-        )
-    what = (f"all keys that begin with {key}" if key else "all keys") if below else key
+        return f"{who} may {right} {key} and the keys below it, but the prefix {key} also matches {key}2: use {key}/"
+    what = (f"the prefix {key}" if key else "all keys") if below else key
     granted = [
         f"{name} {_listed(paths)}" for name, paths in (("read", user.read), ("write", user.write)) if paths
     ]
-    return f"{who} may not {right} {what}; it may {' and '.join(granted) or 'access no key'}"
+    return f"{who} may not {right} {what}; it may {' and '.join(granted) or 'not access any key'}"
 
 
 def _listed(paths: tuple[str, ...]) -> str:

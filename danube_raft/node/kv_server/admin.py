@@ -1,4 +1,7 @@
-"""Requests about the node itself, its load and the members, and long polls for the leader."""
+"""Administrative requests: node status, load statistics, membership, and long polls for leader changes.
+
+None of these requests reads the key space. `Announcement` also publishes this node's etcd URL to the cluster.
+"""
 
 from __future__ import annotations
 
@@ -27,10 +30,10 @@ from danube_raft.wire.local import LeaderRequest, LeaderResult, StatusReply, Sta
 DIAGNOSTICS = "diagnostics"
 LOOKING_MS = 30_000
 USAGE_WORK = 5_000
-"""What an answer to `usage` costs at most beside the watches, in keys that a read looks at."""
+"""Maximum cost of a `usage` response, excluding watches, in the unit of the read budget (keys visited)."""
 AGAIN_MS = 300
 ANNOUNCE_MS = 1_000
-"""Until the state has the right address, the node looks this often."""
+"""Interval between checks until the replicated state has this node's current address."""
 
 FOR_USERS = (
     "node_id",
@@ -48,13 +51,14 @@ FOR_USERS = (
     "auth_enabled",
     "auth_revision",
 )
-"""The fields of `status` for users who are no admins: they show which node leads, and how far this one lags."""
+"""The `status` fields that non-admin users receive: enough to find the leader and to see how far this node lags."""
 
 
 class StatusService(Service):
-    """Answers `status` and `diagnostics`. Consensus knows half of the answer, so each request waits for its reply.
+    """Serves `status` and `diagnostics`. Part of each response comes from consensus, so requests wait for its reply.
 
-    The requests of one turn share one StatusRequest. Consensus replies in every role and state, so these requests need no deadline.
+    Requests of the same event-loop iteration share a StatusRequest. They need no deadline, because consensus replies
+    in every role and state.
     """
 
     def __init__(
@@ -70,18 +74,18 @@ class StatusService(Service):
         self._host = host
         self._samples = Samples()
         self._counted = (0, 0)
-        """Requests and errors at the last sample."""
+        """Request and error totals at the last sample."""
         self.messages = {StatusReply: self._answer}
         self._replica = replica
         self._pid = pid
         self._own_report = own_report
         self._access = access
         self._waiting: Waiting[int] = Waiting(
-            Quota(replica.config, "{} status requests wait already; try again shortly")
+            Quota(replica.config, "{} status requests are already pending; retry shortly")
         )
         self._next = 1
         self._asked: set[int] = set()
-        """The numbers of this turn's requests: `_next` for `status`, one more for `diagnostics`."""
+        """StatusRequest IDs to send in this iteration: `_next` for `status`, `_next + 1` for `diagnostics`."""
 
     def _ask(self, request: ClientRequest, now: int) -> None:  # noqa: ARG002
         number = self._next + (request.fields[OP] == DIAGNOSTICS)
@@ -95,7 +99,7 @@ class StatusService(Service):
         self._next += 2
 
     def sample(self, writes: Histogram, now: int) -> None:
-        """Note what has happened since the last sample, if another one is due."""
+        """Record the activity since the last sample, if a new sample is due."""
         if self._samples.is_due(now):
             before, self._counted = (
                 self._counted,
@@ -130,14 +134,14 @@ class StatusService(Service):
             "pids": {**theirs["pids"], KV: self._pid},
             "counters": {**theirs.get("counters", {}), **own["counters"]},
         }
-        # Until the log-writer has read its log, consensus knows next to nothing.
+        # Consensus omits most fields until the log-writer has read the log.
         for_users = {name: result[name] for name in FOR_USERS if name in result}
         for request in requests:
             self._replica.answer(request, (result if self._access.is_admin(request) else for_users,))
 
 
 class UsageService(Service):
-    """Answers `usage`. The node counts from the first request on, until nobody has asked for `LOOKING_MS`."""
+    """Serves `usage`. Counting starts with the first request and stops `LOOKING_MS` after the last."""
 
     def __init__(
         self, replica: Replica, queue: ReadQueue, access: Access, watches: WatchService, host: Host
@@ -158,7 +162,7 @@ class UsageService(Service):
         self._replica.answer(request, (usage.report(watches, now),))
 
     def count_turn(self, now: int) -> None:
-        """Call this at the end of each turn while the node counts."""
+        """Call this at the end of each event-loop iteration while counting is active."""
         replies = self._replica.replies
         if now >= self._until:
             replies.usage = None
@@ -169,9 +173,9 @@ class UsageService(Service):
 class MemberService(Service):
     """Serves `members`, `member_history` and `change_members`.
 
-    Only the leader knows the progress of each member, and only it can change them. So consensus forwards a LeaderRequest to it. Equal
-    requests of one turn share one. It is repeated until the result arrives, since it may be lost with a leader. A repetition changes
-    nothing.
+    Only the leader tracks each member's progress and can change the membership, so consensus forwards a LeaderRequest
+    to it. Identical requests of the same event-loop iteration share a LeaderRequest. It is retried until the result
+    arrives, because it can be lost in a leader change. Retries are idempotent.
     """
 
     def __init__(self, replica: Replica) -> None:
@@ -179,11 +183,11 @@ class MemberService(Service):
         self.messages = {LeaderResult: self._answer}
         self._replica = replica
         self._waiting: Waiting[LeaderRequest] = Waiting(
-            Quota(replica.config, "{} requests about the members wait already; try again shortly")
+            Quota(replica.config, "{} membership requests are already pending; retry shortly")
         )
         self._numbers = itertools.count(1)
         self._new: dict[tuple[Any, ...], LeaderRequest] = {}
-        """Those of this turn, by what they ask for."""
+        """Requests that arrived in this iteration, by operation and arguments."""
         self._again_at = 0
 
     def _ask(self, request: ClientRequest, now: int) -> None:  # noqa: ARG002
@@ -204,7 +208,7 @@ class MemberService(Service):
                 )
 
     def _told(self, result: tuple[Any, ...]) -> tuple[Any, ...]:
-        """The members, each with the address for etcd's clients."""
+        """Add each member's etcd client URL to a `members` result."""
         rows, *others = result
         urls = self._replica.machine.etcd_urls
         return [{**row, "etcd_url": urls.get(row["node_id"], "")} for row in rows], *others
@@ -212,7 +216,9 @@ class MemberService(Service):
     def turn(self, now: int) -> None:
         for _, request in self._waiting.late(now):
             error = Uncertain if request.fields[OP] == "change_members" else Timeout
-            self._replica.refuse(request, error("the leader did not answer in time; try again"))
+            self._replica.refuse(
+                request, error("timed out waiting for the leader to respond; retry the request")
+            )
         if not len(self._waiting):
             return
         if now >= self._again_at:
@@ -225,17 +231,17 @@ class MemberService(Service):
 
 
 class LeadershipService(Service):
-    """Long polls for the leader.
+    """Serves long polls for leader changes.
 
-    A poll names the term and the leader (0: none) that the client knows. It is answered as soon as this node knows another term
-    or leader, or after `wait_ms` with the same values.
+    A poll carries the term and leader ID (0 for none) that the client last saw. It returns as soon as this node sees a
+    different term or leader, or after `wait_ms` with unchanged values.
     """
 
     def __init__(self, replica: Replica) -> None:
         self.operations = {"leadership_poll": self._poll}
         self._replica = replica
         self._waiting: Waiting[tuple[int, int]] = Waiting(
-            Quota(replica.config, "{} polls for the leader wait already; try again shortly")
+            Quota(replica.config, "{} leadership polls are already pending; retry shortly")
         )
 
     @property
@@ -267,10 +273,10 @@ class LeadershipService(Service):
 
 
 class Announcement(Service):
-    """Tells the cluster where etcd's clients find this node, so that any node can list the addresses of all.
+    """Publishes this node's etcd client URL, so that any node can list the URLs of all members.
 
-    It also announces whether this node is exposed, which prevents enabling authentication. Both are part of the state. This node proposes
-    its own values whenever the state differs from its configuration.
+    It also announces whether this node is exposed, which prevents enabling authentication. Both values are part of the
+    replicated state. The node proposes them whenever the state differs from its configuration.
     """
 
     def __init__(self, replica: Replica, writes: WriteService) -> None:
@@ -285,7 +291,7 @@ class Announcement(Service):
         self.wake(now + ANNOUNCE_MS)
 
     def turn(self, now: int) -> None:
-        """See Service: compare the state with the configuration."""
+        """Propose an announcement if the state differs from the configuration."""
         machine, role = self._replica.machine, self._replica.role
         node_id, is_exposed = self._replica.identity.node_id, self._replica.config.is_exposed
         has_url = machine.etcd_urls.get(node_id, "") == self._url

@@ -1,18 +1,20 @@
-"""Whether a request is served or refused.
+"""Admission control: decides whether this node can serve a request now. Permissions are checked in `access.py`.
 
-- The state of a node that has just started is old: the cluster may have committed more meanwhile. So the node first requests a
-  read index, as for a linearizable read. Until everything up to that index is applied here, it refuses requests at once, so that
-  clients try another node. Only stale reads need no leader: they wait until everything is applied that the node itself knew to
-  be committed. The client port opens when the node has caught up, or an election timeout after the start, so that a node without
-  a leader can report that.
-- Writes are refused if they are too large, or if the disk is nearly full. Commands that free space or keep leases alive are
-  refused only by a node that was started on a full disk. This is not checked when a write is applied: each replica would decide
-  by its own disk.
-- A request that names another cluster is refused: a client may have endpoints of two.
-- A node that is no member yet serves nothing that depends on the state. It refuses at once, so that clients go elsewhere.
-- A node that stops refuses all new requests, so that clients go to another node. It ends when the writes that it had accepted are
-  answered and another node leads. Without that, there would be no leader until the others miss this one.
-- An exposed node (`Config.is_exposed`) rejects `auth_enable`, and never responds from a state with authentication enabled (`AuthGuard`).
+- After a start the state is stale, because the cluster may have committed more entries in the meantime. The node first
+  requests a read index, as for a linearizable read. Until it has applied that index, it rejects requests immediately,
+  so that clients try another node. Only stale reads need no leader: they are admitted once the node has applied
+  everything that it had itself recorded as committed. The client port opens when the node has caught up, or one
+  election timeout after the start, so that a node without a leader can report its condition.
+- A write is rejected if it is too large or the disk is nearly full. Commands that free space or keep leases alive are
+  rejected only by a node that was started on a full disk. Disk space is not checked at apply time, because replicas
+  have different disks and would diverge.
+- A request with a different cluster ID is rejected, because a client may have endpoints of two clusters.
+- A node that is not yet a member immediately rejects every request that depends on the state.
+- A node that is shutting down rejects all new requests, so that clients fail over. It exits when it has responded to
+  the writes that it accepted and another node is leader. Otherwise the cluster would have no leader until the next
+  election timeout.
+- An exposed node (`Config.is_exposed`) rejects `auth_enable`, and never responds from a state with authentication
+  enabled (`AuthGuard`).
 """
 
 from __future__ import annotations
@@ -46,19 +48,19 @@ from danube_raft.wire.local import HandingOver, HandOver, ReadIndex, ReadReady, 
 from danube_raft.wire.operations import OPERATIONS
 
 ASK_MS = 20
-"""Pause after a request that no leader confirmed."""
+"""Retry delay after a ReadIndex request that no leader confirmed."""
 LEAVE_MS = 500
-"""A node that stops waits no longer than this for its last writes and for a new leader."""
+"""Maximum time that a stopping node waits for its pending writes and for a new leader."""
 PLENTY = Space(low=False)
 UNKNOWN = -1
 FIRST_ROUND = 1 << 40
-"""Its requests are numbered from here on. Those of `reads.py` begin with 1."""
+"""First ReadIndex ID of this module. The IDs of `reads.py` start at 1."""
 
 log = logging.getLogger("danube_raft.kv_server")
 
 
 class Admission(Service):
-    """Admits or refuses requests."""
+    """Admits or rejects requests, and tracks whether the node has caught up."""
 
     def __init__(self, replica: Replica) -> None:
         self.messages = {
@@ -85,15 +87,15 @@ class Admission(Service):
         self.wake(self._open_at)
 
     def check(self, request: ClientRequest) -> None:
-        """Raise an error if the request is refused."""
+        """Raise an error if the request cannot be admitted."""
         if self._leave_by != NEVER:
-            raise NoLeader("this node is about to stop; try another node")
+            raise NoLeader("this node is shutting down; try another node")
         seen, mine = request.fields[MIN_REVISION], self._replica.identity.cluster_id
         if seen is not None and seen[0] != mine:
             raise ClusterIdMismatch(
-                f"this node belongs to cluster {mine}, and the request is for cluster {seen[0]}: use endpoints of one cluster only"
+                f"this node belongs to cluster {mine}, but the request is for cluster {seen[0]}: use endpoints of one cluster only"
             )
-        # A list of locks has records in it, so it needs the state and the rights that a read needs.
+        # A lock listing contains records, so it needs the same up-to-date state and permissions as a read.
         kind = READ if request.fields[OP] == "lock_list" else OPERATIONS[request.fields[OP]].kind
         if not self._replica.role.is_member and kind in (READ, WATCH, WRITE):
             raise NoLeader("this node is not a member of the cluster yet; try another node")
@@ -117,24 +119,24 @@ class Admission(Service):
             raise NoLeader(NOT_CAUGHT_UP)
 
     def check_space(self, request: ClientRequest) -> None:
-        """Raise NoSpace if the disk has no room for this write.
+        """Raise NoSpace if there is not enough disk space for this write.
 
-        The answer depends on what is stored, so it is only for those who may do the write.
+        Call this after the permission check, because the outcome depends on the stored data and could reveal it.
         """
         if self._space == PLENTY or OPERATIONS[request.fields[OP]].kind != WRITE:
             return
         if self._space.read_only_index >= 0:
             raise NoSpace(
-                "the disk of this node is full, so it takes no writes: make room on it, or try another node"
+                "this node rejects writes because its disk is full: free disk space, or try another node"
             )
         machine = self._replica.machine
         if self._space.low and grows(machine.history, machine.leases, command_of(request.fields)):
-            raise NoSpace("the disk is nearly full: delete keys, or make room on it")
+            raise NoSpace("the disk is nearly full: delete keys or free disk space")
 
     # ---------------------------------------------------------------- catching up
 
     def role_changed(self, now: int) -> None:
-        """See Service. Only a leader confirms a read."""
+        """Request a read index once there is a leader to confirm it."""
         if self._committed == UNKNOWN:
             self._committed = self._replica.role.commit_index
         if self._goal == UNKNOWN:
@@ -177,7 +179,7 @@ class Admission(Service):
         self.wake(min(self._ask_at, self._open_at))
 
     def leave(self, waiting_writes: int, now: int) -> bool:
-        """The node stops. Returns whether the process may end. Call this after every turn until then."""
+        """Drive a graceful shutdown and return whether the process may exit. Call this after every iteration."""
         if self._leave_by == NEVER:
             self._leave_by = now + LEAVE_MS
             self._replica.send(HandOver())
@@ -209,7 +211,7 @@ class AuthGuard:
         self._is_exposed = replica.config.is_exposed
 
     def may_respond(self) -> bool:
-        """Whether the responses of this turn may be sent. Raises ConfigInvalid if the node must exit."""
+        """Whether the responses of this iteration may be sent. Raises ConfigInvalid if the node must exit."""
         is_enabled = self._replica.machine.users.accounts.is_enabled
         if is_enabled != self._is_marked and self._admission.caught_up:
             self._is_marked = is_enabled

@@ -1,18 +1,20 @@
-"""Large deletes: one at a time, and a very large one in pieces, so that other writes wait for a fraction of a second only.
+"""Serializes large deletes and splits very large ones into chunks, so that other writes stall only briefly.
 
-To delete a key takes some microseconds on every replica, and no other write is applied meanwhile. So a request that deletes more than a few
-keys waits here until the earlier ones are applied. All others go on to `writes.py` at once.
+Deleting a key takes a few microseconds on every replica, and no other write is applied during that time. A request
+that deletes more than a few keys is therefore queued here until the earlier ones are applied. All other requests go
+straight to `writes.py`.
 
-A `delete_prefix` of more than `delete_max_keys` keys takes several revisions. This node deletes most of the keys in pieces, and lets other
-large deletes pass in between. Then it proposes the request itself, which deletes the rest.
+A `delete_prefix` of more than `delete_max_keys` keys spans several revisions. This node deletes most of the keys in
+chunks (`Pieces`), interleaved with other large deletes. It then proposes the request itself, which deletes the rest.
 
-A client that waits for long repeats its request at other nodes, and each of them goes on with the same delete. The answer is the total all
-the same, for the pieces are the writes of a session that these nodes share:
+A client that waits for a long time retries on other nodes, and each of them continues the same delete. The response
+still has the correct total, because the chunks are writes of a session that these nodes share:
 
-- Its id follows from the client and the serial of the request, and the serial of a piece is its number. So a piece happens once, whichever
-  node proposes it, and every node knows the results of all pieces.
-- No piece deletes what was put after the request was answered (`kv/deletion.py`).
-- Once a piece was proposed, the request ends with the total or with Uncertain: a refusal would say that nothing is deleted.
+- The session ID is derived from the request's client ID and serial, and a chunk's serial is its sequence number. Each
+  chunk is therefore applied at most once, whichever node proposes it, and every node has the results of all chunks.
+- No chunk deletes a key that was written after the request completed (`kv/deletion.py`).
+- Once a chunk has been proposed, the request returns either the total or Uncertain, because a rejection would imply
+  that nothing was deleted.
 """
 
 from __future__ import annotations
@@ -38,50 +40,59 @@ from danube_raft.wire.limits import SESSION_SERIALS
 
 DELETE_PREFIX = "delete_prefix"
 FEW = 10
-"""A request that deletes no more keys than this waits for no other."""
+"""A request that deletes at most this many keys bypasses the queue."""
 PIECES = 10
-"""A piece has at most this fraction (1/n) of `delete_max_keys` keys. Smaller requests are proposed together up to as many."""
+"""A chunk has at most `delete_max_keys / PIECES` keys. Smaller requests are batched up to the same size."""
 HISTORY_FULL = 2
-"""While the history has this many times its limit of events, no piece is proposed: compaction comes first."""
+"""Chunks are held back, so that compaction can catch up, while the history exceeds this multiple of its event limit."""
 LOOK_MS = 20
-"""How often to check whether it is compacted."""
+"""Interval between checks for that compaction."""
 
 
 class Pieces:
-    """The pieces of one `delete_prefix`, as far as they are applied here."""
+    """Tracks the chunks of one `delete_prefix` that this node has applied."""
 
     def __init__(self, command: Command, number: bytes) -> None:
-        """`command` is that of the request. `number` stands for its serial if it has none: no other node ever gets such a request."""
+        """`command` is the request's command.
+
+        `number` identifies a request that has no serial. Such a request is never retried on another node.
+        """
         self.command = command
         sender, serial = command[SESSION], command[SERIAL]
         key, client_id = sender if type(sender) is tuple else ("", sender)
         name = b"%d %d" % (client_id, serial) if serial else number
         session = 1 + int.from_bytes(blake2b(name, digest_size=6).digest())
         self.owner: Owner = (key, session) if key else session
-        """The owner of their session. It names the key of the sender, so that its rights count for each piece."""
+        """Owner of the chunks' session. It includes the sender's access key, so its permissions apply to each chunk."""
         self.next = 1
-        """Serial of the first piece that is not applied yet."""
+        """Serial of the first chunk that is not applied yet."""
         self.proposed = 0
-        """Serial of the last piece that this node has proposed."""
+        """Serial of the last chunk that this node proposed."""
         self.removed = 0
-        """How many keys they have deleted."""
+        """Number of keys that the applied chunks deleted."""
         self.refused = False
-        """Whether the last one was refused."""
+        """Whether the last applied chunk was rejected."""
 
     def update(self, machine: Machine) -> None:
-        """Count the pieces that were applied since the last call, whichever node proposed them."""
+        """Count the chunks that were applied since the last call, whichever node proposed them."""
         while (kept := machine.sessions.kept(self.owner, self.next)) is not None:
             self.next += 1
             self.removed += _removed_by(kept)
             self.refused = kept[0] != STATUS_OK
 
     def total(self, result: tuple[Any, ...]) -> tuple[Any, ...]:
-        """The result of the request, with the pieces. If its client has used the serial twice, it may be that of another write."""
+        """Add the chunks' count to the request's result.
+
+        A result of another shape is returned unchanged: it belongs to another write if the client reused the serial.
+        """
         return (result[0] + self.removed,) if [type(field) for field in result] == [int] else result
 
 
 def _removed_by(piece: Result) -> int:
-    """How many keys a piece has deleted; 0 if it was refused, or if this is no piece: a client could use the same session."""
+    """Return the number of keys that a chunk deleted.
+
+    Returns 0 if the chunk was rejected, or if the result is not a chunk's because a client uses the same session ID.
+    """
     match piece:
         case (0, _, (True, tuple(steps))):
             return sum([step[0] for step in steps if type(step) is tuple and step and type(step[0]) is int])
@@ -89,20 +100,20 @@ def _removed_by(piece: Result) -> int:
 
 
 class LargeDelete:
-    """A request that waits. `size`: how many keys it deletes, as far as this node knows."""
+    """A queued request. `size` is the number of keys that it deletes, according to this node's state."""
 
     def __init__(self, request: ClientRequest, size: int, pieces: Pieces | None) -> None:
         self.request = request
         self.size = size
         self.pieces = pieces
-        """None: it is proposed as a whole."""
+        """None if the request is proposed as a single command."""
         self.is_closing = False
-        """Whether the request itself was proposed, after its pieces."""
+        """Whether the request itself has been proposed, after its chunks."""
         self.is_over = False
 
 
 class DeleteService(Service):
-    """Takes every request that may delete many keys, and proposes it when it is its turn."""
+    """Queues requests that may delete many keys, and proposes them in order."""
 
     def __init__(self, replica: Replica, writes: WriteService) -> None:
         self._replica = replica
@@ -116,10 +127,10 @@ class DeleteService(Service):
         self._max_keys = replica.config.delete_max_keys
         self._piece_keys = max(1, self._max_keys // PIECES)
         self._waiting: Waiting[LargeDelete] = Waiting(
-            Quota(replica.config, "{} large deletes wait already; try again shortly")
+            Quota(replica.config, "{} large deletes are already pending; retry shortly")
         )
         self._queue: deque[LargeDelete] = deque()
-        """The same requests, the next one first, and some that are over."""
+        """The requests of `_waiting` in processing order. May also contain completed requests."""
         self._arrivals = 0
         self._pace = Pace()
 
@@ -129,7 +140,7 @@ class DeleteService(Service):
         size, pieces = self._size_of(request), None
         if request.fields[OP] == DELETE_PREFIX:
             pieces = self._pieces_of(request)
-            # This node may lag, and not know yet that others delete the same in pieces.
+            # This node may lag, and not have seen yet that other nodes are running the same delete in chunks.
             request = request._replace(then=partial(self._answer_whole, pieces))
             if size <= self._max_keys and not pieces.removed:
                 pieces = None
@@ -153,7 +164,7 @@ class DeleteService(Service):
         )
 
     def _pieces_of(self, request: ClientRequest) -> Pieces:
-        """Those that are applied here already."""
+        """Return the chunk tracker for a request, updated with the chunks that are already applied."""
         identity = self._replica.identity
         self._arrivals += 1
         number = b"%d %d %d" % (identity.node_id, identity.boot_epoch, self._arrivals)
@@ -162,21 +173,21 @@ class DeleteService(Service):
         return pieces
 
     def leave(self) -> None:
-        """The node stops: answer all that wait, so that their clients go on elsewhere."""
+        """Fail all queued requests on shutdown, so that their clients continue on another node."""
         for delete, _ in self._waiting.take(lambda _: True):
             self._refuse(
-                delete, "this node is about to stop", NoLeader("this node is about to stop; try another node")
+                delete, "this node is shutting down", NoLeader("this node is shutting down; try another node")
             )
 
-    # ---------------------------------------------------------------- the turn
+    # ---------------------------------------------------------------- scheduling
 
     def turn(self, now: int) -> None:
-        """See Service: propose what comes next, if everything before it is applied."""
+        """Expire overdue requests, and propose the next delete once the previous one is applied."""
         for delete, _ in self._waiting.late(now):
             self._refuse(
                 delete,
-                "the deadline has passed",
-                Timeout("other large deletes came first; this one was not begun"),
+                "the deadline passed",
+                Timeout("the delete timed out in the queue behind other large deletes; it was not started"),
             )
         self._pace.update(now)
         while self._queue and now >= self._pace.free_at:
@@ -192,7 +203,7 @@ class DeleteService(Service):
             self.wake(self._pace.free_at)
 
     def _propose_whole(self, delete: LargeDelete, now: int) -> None:
-        """Propose a request, and as many of the next ones as may share its entry."""
+        """Propose a request together with the following requests that fit into the same entry."""
         together, size = [delete], delete.size
         while (
             self._queue and self._queue[0].pieces is None and size + self._queue[0].size <= self._piece_keys
@@ -206,11 +217,11 @@ class DeleteService(Service):
                     self._pass_on[each.request.fields[OP]](each.request, now)
                 except DanubeRaftError as error:
                     self._replica.refuse(each.request, error)
-        # An expiry of nothing has no effect. It is applied right after the requests, whatever becomes of them.
+        # An empty expiry is a no-op. Its callback signals that the requests are applied, whatever their outcome.
         self._propose((EXPIRE, NO_SESSION, 0, 0, ()), now)
 
     def _go_on(self, delete: LargeDelete, pieces: Pieces, now: int) -> None:
-        """Take the next step of a very large delete."""
+        """Perform the next step of a chunked delete."""
         machine, prefix = self._replica.machine, delete.request.fields[ARGS]
         sender, serial = pieces.command[SESSION], pieces.command[SERIAL]
         pieces.update(machine)
@@ -220,11 +231,11 @@ class DeleteService(Service):
         if result is not None or (not serial and not left):
             self._answer(delete, pieces, result or (STATUS_OK, machine.revision, (0,)))
         elif delete.is_closing or 1 < pieces.next <= pieces.proposed:
-            # A snapshot has replaced the state, or the client has forgotten the request.
+            # A snapshot replaced the state, or the client's session has discarded the result.
             self._end(delete)
-            self._refuse(delete, "this node has lost track of the rest")
+            self._refuse(delete, "this node lost track of its progress")
         elif pieces.next <= pieces.proposed:
-            # There is no room for the session of the pieces.
+            # The chunks' session could not be created because the session limit is reached.
             delete.pieces = None
             self._queue.appendleft(delete)
         elif (
@@ -234,7 +245,7 @@ class DeleteService(Service):
         ):
             self._propose_piece(delete, pieces, now)
         else:
-            # The request itself: its result is final, also if the rights of the sender have changed.
+            # Propose the request itself. Its result is final, even if the sender's permissions have changed.
             delete.is_closing = True
             self._queue.appendleft(delete)
             self._propose(pieces.command, now)
@@ -261,12 +272,12 @@ class DeleteService(Service):
         self._pace.applied()
         self.wake()
 
-    # ---------------------------------------------------------------- answers
+    # ---------------------------------------------------------------- responses
 
     def _answer_whole(
         self, pieces: Pieces, request: ClientRequest, revision: int, result: tuple[Any, ...]
     ) -> None:
-        """Answer a request that was proposed as a whole."""
+        """Respond to a request that was proposed as a single command."""
         pieces.update(self._replica.machine)
         fields = pieces.total(result)
         self._replica.replies.add(
@@ -274,13 +285,13 @@ class DeleteService(Service):
         )
 
     def _answer(self, delete: LargeDelete, pieces: Pieces, result: Result) -> None:
-        """Answer with the total. `result` is that of the request itself."""
+        """Respond with the total count. `result` is the result of the request's own command."""
         self._end(delete)
         status, revision, fields = result
         if status == STATUS_OK:
             fields = pieces.total(fields)
         elif pieces.removed:
-            self._refuse(delete, "the rights of the sender have changed")
+            self._refuse(delete, "the user's permissions changed")
             return
         else:
             fields = explain(status, *fields), *fields
@@ -290,16 +301,16 @@ class DeleteService(Service):
         )
 
     def _refuse(self, delete: LargeDelete, why: str, error: DanubeRaftError | None = None) -> None:
-        """Answer with an error: this one, if nothing is deleted."""
+        """Fail the request with `error` if it is given and no chunk was proposed, and with Uncertain otherwise."""
         delete.is_over = True
         pieces = delete.pieces
         if error is None or (pieces is not None and pieces.proposed):
             removed = 0 if pieces is None else pieces.removed
-            text = f"{removed} keys or more are deleted, and {why}: send the request again to delete what is left"
+            text = f"the delete was interrupted after at least {removed} keys because {why}: retry it to delete the remaining keys"
             error = Uncertain(text, removed)
         self._replica.refuse(delete.request, error)
 
     def _end(self, delete: LargeDelete) -> None:
-        """The request does not wait here any more."""
+        """Remove the request from the pending set."""
         delete.is_over = True
         self._waiting.take(lambda each: each is delete)

@@ -1,19 +1,21 @@
-"""Digests: every node hashes its state at the same log entry, so that a replica that has diverged is found.
+"""Digests: every node hashes its state at the same log index, to detect a replica that has diverged.
 
-- The node freezes its state right after it has applied the entry that requests a digest. It makes one hash at a time, and skips
-  digests that are requested meanwhile or before it has caught up. If a hash fails, the node logs that and reports nothing.
+- A node freezes its state immediately after applying the entry that requests a digest. It computes one hash at a time,
+  and skips digests that are requested during that time or before it has caught up. If hashing fails, the node logs the
+  failure and sends no report.
 - A client that requests a digest while this node is hashing receives the index of the digest in progress.
-- The leader requests a digest `digest_ms` after the last one that was applied here. One is in flight at a time.
-- A node compares only digests that were requested while this process served: its own report of an earlier start may describe
-  a state that was replaced since.
-- The node logs a difference once a majority agrees, or cannot agree any more. Reports that arrive later are logged at the next
-  digest: a node that is down may stay down for long.
-- Every report also names the feature level that the node's version supports. If all members report a higher one for the same digest, the
-  leader raises the cluster's level. After an update, this leaves some minutes to go back to the older version. A new cluster has nothing to go
-  back to, so its first digests come soon.
+- The leader requests a digest `digest_ms` after it applied the previous one. At most one is in flight.
+- A node compares only digests that were requested while this process was serving, because its own report from before
+  a restart may describe a state that has since been replaced.
+- A mismatch is logged once a majority agrees, or can no longer agree. If reports are missing, it is logged at the next
+  digest, because a node that is down may stay down for a long time.
+- Each report includes the feature level that the node's release supports. When all members report a higher level for
+  the same digest, the leader raises the cluster's level. This leaves a few minutes to roll back after an upgrade. A
+  new cluster has nothing to roll back to, so its first digests are requested early.
 
-`kv/digests.py` decides which replicas have diverged. If this node is one of them, it sets its snapshots aside and ends at once,
-before anything more of the wrong state leaves it. It starts again without a state (`consensus/snapshot_coordinator.py`).
+`kv/digests.py` decides which replicas have diverged. If this node is one of them, it moves its snapshots aside and
+exits immediately, so that it serves nothing more from the diverged state. It then restarts with an empty state
+(`consensus/snapshot_coordinator.py`).
 """
 
 from __future__ import annotations
@@ -46,10 +48,10 @@ REPORT = "digest_report"
 DIGEST_CHILD = b"dr-digest"
 
 HOLD = "/danube-raft/hold-feature-level"
-"""While this key exists, the leader does not raise the feature level. So an operator can still return to the older release."""
+"""While this key exists, the leader does not raise the feature level, so an operator can still roll back."""
 
 NEW_MS = 60_000
-"""In its first minute, a cluster is new. Until it has the feature level that this version supports, it makes a digest every RAISE_MS."""
+"""A cluster younger than this requests a digest every `RAISE_MS` until it reaches this release's feature level."""
 RAISE_MS = 200
 
 NOTHING = Verdict(settled=False, hopeful=True, differ=False, diverged=())
@@ -58,7 +60,7 @@ log = logging.getLogger("danube_raft.kv_server")
 
 
 def hash_state(machine: Machine, encode: Encode) -> Work:
-    """SHA-256 of the encoded state as it is now (`kv/snapshot.py`), which is the same on every replica."""
+    """Compute the SHA-256 of the current state. Its encoding (`kv/snapshot.py`) is identical on every replica."""
     found, chunks = hashlib.sha256(), encode(machine)
     yield
     for chunk in chunks:
@@ -68,7 +70,7 @@ def hash_state(machine: Machine, encode: Encode) -> Work:
 
 
 class DigestService(Service):
-    """Requests, makes and compares digests on one node. `begin` begins the hashing in the background."""
+    """Requests, computes and compares digests on one node. `begin` starts the background hashing job."""
 
     def __init__(
         self,
@@ -85,32 +87,32 @@ class DigestService(Service):
         self._snapshots = snapshots
         self._worker = Worker(begin, replica.config.snapshot_max_ms)
         self._hashed_index = 0
-        """Of the last state that was hashed, or is being hashed."""
+        """Log index of the state that is being hashed, or was hashed last."""
         self._compared: deque[int] = deque(maxlen=KEPT)
-        """The digests that were requested while this process served."""
+        """Indexes of the digests that were requested while this process was serving."""
         self._last_at = 0
-        """When the last digest was requested here, or applied."""
+        """Time at which this node last proposed or applied a digest request."""
         self._judged: tuple[int, Verdict] = (0, NOTHING)
         self._difference = ""
         self._made = self._failed = 0
         self._has_asked = False
         self._in_the_way = 0
-        """Keys because of which the feature level was not raised."""
+        """Number of keys that last prevented raising the feature level."""
 
     def start(self, now: int) -> None:
-        """See Service: the interval between digests begins."""
+        """Start the digest interval."""
         self._last_at = now
         self._replica.machine.digests.changed = self.listen
 
     def state_replaced(self, now: int) -> None:
-        """See Service: digests of the old state do not apply to the new one."""
+        """Discard the digests of the old state, which do not apply to the new state."""
         self._replica.machine.digests.changed = self.listen
         self._compared.clear()
         self._worker.abandon(now)
         self.wake()
 
     def role_changed(self, now: int) -> None:  # noqa: ARG002
-        """See Service: only a leader requests digests."""
+        """Reschedule, because only the leader requests digests."""
         self.wake()
 
     def applied(self, entry: Entry, now: int) -> None:
@@ -126,14 +128,18 @@ class DigestService(Service):
             self._judge(self._judged[0], waits=False)
         self._compared.append(index)
         if self._worker.busy:
-            log.info("no digest of index %d: that of index %d is still being made", index, self._hashed_index)
+            log.info(
+                "skipped the digest at index %d: the digest at index %d is still in progress",
+                index,
+                self._hashed_index,
+            )
             return
         self._hashed_index = index
         self._worker.start(DIGEST_CHILD, partial(hash_state, machine), partial(self._hashed, index), now)
         self._worker.give(b"begin")
 
     def turn(self, now: int) -> None:
-        """See Service: check on the hash in progress, compare new reports, and request the next digest if it is due."""
+        """Poll the hashing job, compare new reports, and request the next digest if it is due."""
         self._worker.turn(now)
         for index in self._replica.machine.digests.take_news():
             self._judge(index)
@@ -148,12 +154,12 @@ class DigestService(Service):
             return
         if isinstance(outcome, Failed):
             self._failed += 1
-            log.warning("no digest of index %d: %s", index, outcome.reason)
+            log.warning("failed to compute the digest at index %d: %s", index, outcome.reason)
             return
         self._made += 1
         if not self._replica.machine.digests.knows(index):
             log.warning(
-                "the digest of index %d is compared with no other: more than %d were requested while it was made",
+                "the digest at index %d cannot be compared: more than %d newer digests were requested while it was computed",
                 index,
                 KEPT - 1,
             )
@@ -170,8 +176,8 @@ class DigestService(Service):
             f"{self._name(each)}: {reports[each].sha256.hex()[:16]}" for each in sorted(reports)
         )
         if node_id in verdict.diverged:
-            # Also if the others have made a later digest, which this node may have skipped.
-            self._give_up_state(f"at index {index} it is not what a majority of the voters has ({hashes})")
+            # This applies even if the other nodes have completed a later digest, which this node may have skipped.
+            self._give_up_state(f"its digest at index {index} differs from the majority of voters ({hashes})")
         before = self._judged
         if index < before[0]:
             return
@@ -184,18 +190,21 @@ class DigestService(Service):
             self._difference = ""
 
     def _give_up_state(self, why: str) -> NoReturn:
-        """Raises StateLost, or Corrupt if the next start would begin with a snapshot of the wrong state again."""
+        """Move the snapshots aside and raise StateLost.
+
+        Raises Corrupt if they cannot be moved, because a restart would load the diverged state again.
+        """
         try:
             self._snapshots.set_aside()
         except DiskFailed as error:
             raise Corrupt(
-                f"the state of this node is wrong: {why}; and its snapshots are still there: {error.message}. Move "
-                f"{self._snapshots.directory} away, then start the node again"
+                f"the state of this node has diverged: {why}; its snapshots could not be moved aside: {error.message}. Move "
+                f"{self._snapshots.directory} away, then restart the node"
             ) from None
-        raise StateLost(f"the state of this node is wrong: {why}; it starts again without its snapshots")
+        raise StateLost(f"the state of this node has diverged: {why}; restarting without its snapshots")
 
     def _name(self, node_id: int) -> str:
-        """A member as people know it: its address first."""
+        """Return a member's display name, with its address first."""
         member = unpack_configuration(self._replica.machine.configuration).member(node_id)
         return f"node {node_id}" if member is None else f"{member.raft_addr} (node {node_id})"
 
@@ -204,13 +213,13 @@ class DigestService(Service):
         what = (
             f"{who} differs from the majority"
             if who
-            else "no majority of the voters agrees, so it is unknown which state is right"
+            else "no majority of voters agrees, so the correct state is unknown"
         )
-        self._difference = f"at index {index} the states of the nodes differ: {what} ({hashes})"
+        self._difference = f"replica states differ at index {index}: {what} ({hashes})"
         log.warning("%s", self._difference, extra={"fields": {"digest_index": index}})
 
     def _raise_feature_level(self, index: int) -> None:
-        """If the command is lost, the next digest repeats it."""
+        """Propose a higher feature level if all members support it. The next digest retries a lost proposal."""
         machine = self._replica.machine
         if self._replica.role.role != "leader" or not machine.configuration:
             return
@@ -220,13 +229,13 @@ class DigestService(Service):
         if level <= machine.feature_level:
             return
         if HOLD in machine.history.records:
-            log.debug("the feature level stays %d because the key %s exists", machine.feature_level, HOLD)
+            log.debug("the feature level stays at %d because the key %s exists", machine.feature_level, HOLD)
             return
         others = own_count(machine.history)
         if machine.feature_level == 1 and others:
             if others != self._in_the_way:
                 log.warning(
-                    "the feature level stays %d: level %d needs %s for records of the store, and there are %d other keys: move them",
+                    "the feature level stays at %d: level %d reserves %s for internal records, but %d user keys exist there; move them",
                     machine.feature_level, level, " and ".join(OWN), others,
                 )  # fmt: skip
             self._in_the_way = others
@@ -236,8 +245,11 @@ class DigestService(Service):
 
     @property
     def _ask_at(self) -> int:
-        """When this node requests the next digest. Only a leader does, and not while it makes one: with a large state, the requests would
-        come so fast that no node could report in time."""
+        """Time at which this node requests the next digest.
+
+        Only the leader requests digests, and never while it is hashing. With a large state, requests would otherwise
+        arrive faster than any node can report.
+        """
         machine, pause = self._replica.machine, self._replica.config.digest_ms
         if self._replica.role.role != "leader" or not pause or self._worker.busy:
             return NEVER
@@ -256,7 +268,7 @@ class DigestService(Service):
             self._replica.answer(request, (self._hashed_index,))
         else:
             raise Overloaded(
-                f"the obsolete digest of index {self._hashed_index} has not finished yet; try again shortly"
+                f"the obsolete digest at index {self._hashed_index} has not finished yet; retry shortly"
             )
 
     def _answer_reports(self, request: ClientRequest, now: int) -> None:  # noqa: ARG002

@@ -1,13 +1,15 @@
-"""The kv-server process: the state machine, and the clients of this node.
+"""The handler of the kv-server process, which owns the state machine and serves this node's clients.
 
-This is the hub. It splits the bodies of clients and passes requests and messages to services (`service.py`): each is one thing
-that the kv-server does. To add one, put it into the list in `KvServer`.
+It splits client message bodies into requests, and routes requests and consensus messages to services (`service.py`).
+Feature logic belongs in a service. To add a service, put it in the list in `KvServer`.
 
-Rules:
-- The answer to a write follows after its entry was applied here, or is an error that tells whether it may still be applied.
-- An exception while applying ends the process: an entry is never skipped.
-- The state begins with a snapshot of this node, or empty; consensus chooses. A snapshot of the leader may replace it. The entries
-  after it follow. Consensus may send entries that the snapshot holds already; they are skipped.
+Invariants:
+- A write gets its response after its entry is applied on this node, or fails with an error whose type says whether it
+  may still be applied.
+- An exception during apply terminates the process. An entry is never skipped.
+- The initial state is a local snapshot or empty, as chosen by consensus, and a snapshot from the leader may replace it
+  later. Apply continues with the entries after the snapshot. Consensus may also send entries that the snapshot already
+  covers, which are ignored.
 """
 
 from __future__ import annotations
@@ -67,11 +69,11 @@ from danube_raft.wire.operations import OPERATIONS
 
 CREDIT_MS = 200
 CREDIT_SHARE = 16
-"""The kv-server reports applied entries after this time, or when they reach this fraction (1/n) of `unapplied_max_bytes`."""
+"""Applied entries are reported after `CREDIT_MS`, or when they reach `unapplied_max_bytes / CREDIT_SHARE` bytes."""
 
 PROGRESS_NS = 1_000_000_000
-"""While it applies many entries, the kv-server reports its progress after this time. After a restart, one message may have 64 MiB of
-them. Without the report, the watchdog would end the process each time."""
+"""Interval between progress reports while many entries are applied. After a restart, a single message can contain
+64 MiB of entries. Without the reports, the watchdog would kill the process on every start."""
 
 
 def _size_of(message: FromClient) -> int:
@@ -79,7 +81,7 @@ def _size_of(message: FromClient) -> int:
 
 
 class KvServer(Handler):
-    """Handler of the kv-server process. `begin` begins work in the background, `stopwatch` times the applying.
+    """Handler of the kv-server process. `begin` starts background jobs, and `stopwatch` measures apply time.
 
     `marker` is None if the node has no data directory.
     """
@@ -104,14 +106,14 @@ class KvServer(Handler):
         self._stopwatch = stopwatch
         self._applying = Histogram()
         self._took_ns: list[int] = []
-        """How long it took to apply each message since the last report."""
+        """Apply duration of each message since the last report."""
         self._reported_at = 0
-        """When this process last reported progress while it applied entries, by the stopwatch."""
+        """Stopwatch time of the last progress report during apply."""
         self._postponed: list[FromClient] = []
-        """What clients have sent while this process was busy for long."""
+        """Client messages that were received during a long-running operation."""
         self._applied_entries = 0
         self._begun_index = 0
-        """Last index of the snapshot that the state began with."""
+        """Last index of the snapshot that the state was loaded from."""
         self._credit = Credit(config)
 
         queue = self._queue = ReadQueue(replica)
@@ -132,20 +134,20 @@ class KvServer(Handler):
             DigestService(replica, self.admission, self.writes, files.store, begin),
             Housekeeping(replica, self.writes),
             self.deletes,
-            # After the services that propose commands in their turn.
+            # Must follow the services that propose commands in their `turn`.
             self.writes,
             LockService(replica, self.writes, queue),
             self.reads,
             self.snapshots,
             self.watches,
-            # After the services that give it requests in their turn.
+            # Must follow the services that queue reads in their `turn`.
             queue,
             LeadershipService(replica),
             self._status,
             self._usage,
             MemberService(replica),
             Announcement(replica, self.writes),
-            # After those that refuse answers in their turn.
+            # Must follow the services that can deny access in their `turn`.
             self.access,
         )
         self._connect_services()
@@ -153,7 +155,7 @@ class KvServer(Handler):
     def _connect_services(self) -> None:
         """Build the tables that route operations, messages and timers to the services."""
         self._operations = {op: self.writes.write for op, each in OPERATIONS.items() if each.kind == WRITE}
-        """A service may take a write first, and pass it on."""
+        """Writes go to `WriteService` by default. Another service can intercept a write and forward it."""
         self._messages: dict[type, list[Callable[[Any, int], None]]] = {}
         for service in self._services:
             self._operations.update(service.operations)
@@ -165,7 +167,7 @@ class KvServer(Handler):
 
     @property
     def ready(self) -> bool:
-        """Whether clients are served."""
+        """Whether the node has caught up and serves clients."""
         return self.admission.caught_up
 
     def start(self, now: int) -> None:
@@ -175,11 +177,11 @@ class KvServer(Handler):
             service.start(now)
 
     def receive(self, edge: str, message: Any, now: int) -> None:
-        """Process a message of a client or of consensus."""
+        """Process a message from a client, consensus or the supervisor."""
         if edge == CLIENTS:
             if isinstance(message, FromClient):
                 if self._postponed:
-                    # The requests of a client are served in order.
+                    # Preserve the order of each client's requests.
                     self._postponed.append(message)
                 else:
                     self._from_client(message, now)
@@ -195,7 +197,7 @@ class KvServer(Handler):
             self._status.of_supervisor = message.status
 
     def turn(self, now: int) -> None:
-        """Call each service that has something to do, then send the answers."""
+        """Run each service that is due, then send the responses."""
         if self._postponed:
             postponed, self._postponed = self._postponed, []
             for message in postponed:
@@ -228,17 +230,17 @@ class KvServer(Handler):
         return not self.ready or self.admission.leave(self.writes.batches.waiting_commands, now)
 
     def close(self) -> None:
-        """End the work in the background."""
+        """Stop all background jobs."""
         for service in self._services:
             service.close()
 
     # ---------------------------------------------------------------- clients
 
     def postpone(self, receive: Callable[[], Sequence[FromClient] | None]) -> None:
-        """Take in what clients have sent, for the next turn. Called about once a second while this process does something long.
+        """Buffer client messages for the next iteration. Called about once a second during a long-running operation.
 
-        The port takes few messages that nobody reads, and then no heartbeats either. If the client hangs up because of that, libzmq aborts
-        this process with the next message that it reads (`Assertion failed: !_io_error`).
+        The port queues only a few unread messages, and then stops processing heartbeats too. If a client disconnects
+        as a result, libzmq aborts this process on the next read (`Assertion failed: !_io_error`).
         """
         size = sum(map(_size_of, self._postponed))
         while size <= self.replica.config.waiting_max_bytes and (messages := receive()) is not None:
@@ -246,11 +248,11 @@ class KvServer(Handler):
             size += sum(map(_size_of, messages))
 
     def knows(self, key: str) -> bool:
-        """Whether a client with this public key may connect. Without keys, everybody may."""
+        """Whether a client with this public key may connect. Without a cluster key, any client may."""
         return self.access.knows(key)
 
     def trusts(self, key: str) -> bool:
-        """Whether this is the public key of an admin or of a member. They may always connect."""
+        """Whether this public key belongs to an admin or a member. Both may always connect."""
         return self.access.trusts(key)
 
     def _from_client(self, message: FromClient, now: int) -> None:
@@ -269,7 +271,7 @@ class KvServer(Handler):
                     self.access.holder(key)
                 fields = check(raw)
                 if fields[OP] not in self._operations:
-                    raise ProtocolVersion(f"{fields[OP]} is not an operation for clients")
+                    raise ProtocolVersion(f"{fields[OP]} is not a client operation")
             except DanubeRaftError as error:
                 self._refuse(envelope, raw[REQUEST_ID], error)
             else:
@@ -281,13 +283,13 @@ class KvServer(Handler):
                     ClientRequest(fields, envelope, size, now + allowed_ms, key, descriptor, now), now
                 )
         if trouble:
-            # The answer helps a person who writes a client.
+            # The response is a debugging aid for authors of client libraries.
             replica.counters["client_bodies_malformed"] += 1
-            malformed = InvalidArgument(f"the request is {trouble}; see the protocol")
+            malformed = InvalidArgument(f"the request is {trouble}; see docs/protocol.md")
             replica.replies.error(envelope, 0, replica.machine.revision, malformed)
 
     def _serve(self, request: ClientRequest, now: int) -> None:
-        """Serve a request, let it wait, or refuse it."""
+        """Serve, queue or reject a request."""
         try:
             self.admission.check(request)
             if request.key:
@@ -312,7 +314,7 @@ class KvServer(Handler):
     def _committed(self, message: local.Committed, now: int) -> None:
         began = self._reported_at = self._stopwatch()
         replica, size = self.replica, 0
-        # In the middle of a large delete, a collection would take long.
+        # A garbage collection in the middle of a large delete would be slow.
         with collector_paused():
             for entry in message.entries:
                 if entry.index <= self._begun_index:
@@ -326,7 +328,9 @@ class KvServer(Handler):
                         for service in self._services:
                             service.state_shrunk(before_bytes, now)
                 except Exception as error:
-                    error.add_note(f"while applying entry {entry.index} of term {entry.term}; the node stops")
+                    error.add_note(
+                        f"while applying entry {entry.index} of term {entry.term}; stopping the node"
+                    )
                     raise
                 size += entry_bytes(entry)
                 self._report_progress()
@@ -340,13 +344,13 @@ class KvServer(Handler):
         self.writes.all_applied(message.at_ms or now, now + took_ns // 1_000_000)
 
     def _report_progress(self) -> None:
-        """Called after each entry, and now and then while a large one is applied."""
+        """Report progress if due. Called after each entry, and periodically while a large entry is applied."""
         if self._stopwatch() - self._reported_at >= PROGRESS_NS:
             self.snapshots.files.report()
             self._reported_at = self._stopwatch()
 
     def _replace_state(self, machine: Machine, now: int) -> None:
-        """Replace the state by that of a snapshot."""
+        """Replace the state machine with one that was loaded from a snapshot."""
         self.replica.machine = machine
         machine.history.progress = self._report_progress
         self._begun_index = machine.applied_index
@@ -401,24 +405,24 @@ class KvServer(Handler):
 class Credit:
     """Decides when to report applied entries to consensus, which returns their credit.
 
-    The report leaves with another message to consensus, or when enough has been applied, or after a while. By itself it would
-    wake a process, which costs as much as the rest of a small write.
+    The report is piggybacked on another message to consensus, or sent when enough bytes are applied or a timer expires.
+    A separate report would wake the consensus process, which costs as much as the rest of a small write.
     """
 
     def __init__(self, config: Config) -> None:
         self._max_bytes = config.unapplied_max_bytes // CREDIT_SHARE
         self._bytes = 0
         self.until = NEVER
-        """When the report is due at the latest."""
+        """Deadline for the next report."""
 
     def owe(self, size: int, now: int) -> None:
-        """Entries of so many bytes were applied."""
+        """Record that `size` bytes of entries were applied."""
         self._bytes += size
         if self.until == NEVER:
             self.until = now + CREDIT_MS
 
     def due(self, sends: bool, now: int) -> bool:
-        """Whether to report now. `sends`: another message leaves anyway, mostly to consensus."""
+        """Whether to report now. `sends` is true if another message is being sent anyway, usually to consensus."""
         if self.until == NEVER or not (sends or self._bytes >= self._max_bytes or now >= self.until):
             return False
         self._bytes, self.until = 0, NEVER

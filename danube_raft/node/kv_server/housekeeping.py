@@ -1,14 +1,15 @@
-"""Commands that the leader's kv-server proposes by itself: the expiry of leases and the compaction of the history.
+"""Lease expiry and history compaction, which the leader's kv-server proposes automatically.
 
-Both are ordinary commands in the log, so that every replica does the same. When an expiry is applied, deadline and generation of
-each lease are checked again, in the cluster time of the entry. One command of each kind is in flight. It counts as lost when the
-role changes, and after `REQUEST_MS`, when its batch is no longer proposed. Compactions have pauses between them (`Pace`).
+Both are ordinary log commands, so every replica applies them identically. When an expiry is applied, each lease's
+deadline and generation are checked again, against the cluster time of the entry. At most one command of each kind is in
+flight. It is considered lost on a role change, or after `REQUEST_MS`, when its batch is no longer proposed. Compactions
+are rate-limited (`Pace`).
 
-After a restart cluster time continues from the stamp of the last entry. So while leases exist, an idle leader proposes an empty
-expiry now and then. Otherwise the leases of an idle store would get their time back.
+After a restart, cluster time resumes from the timestamp of the last entry. While leases exist, an idle leader therefore
+proposes an empty expiry periodically. Otherwise a restart would give the idle time back to every lease.
 
-Cluster time is estimated here from the last role and the last applied stamp. After a pause of the leader the estimate may be too
-high. Then the expiry has no effect, and the stamp of its entry corrects the estimate.
+This module estimates cluster time from the last role report or applied timestamp. The estimate can be too high after
+the leader was paused. The expiry then has no effect, and the timestamp of its entry corrects the estimate.
 
 Every node, whatever its role, also releases unused memory here (`memory.py`).
 """
@@ -25,11 +26,11 @@ from danube_raft.wire.limits import REQUEST_MS
 EXPIRE = "expire"
 COMPACT = "compact"
 DUE_MS = 100
-"""An applied entry may make an expiry or a compaction due. The leader checks that within this time."""
+"""Maximum delay before the leader checks whether an applied entry has made an expiry or compaction due."""
 
 
 class Housekeeping(Service):
-    """Finds what is due and proposes it."""
+    """Proposes lease expiries and compactions when they are due."""
 
     def __init__(self, replica: Replica, writes: WriteService) -> None:
         self._replica = replica
@@ -38,7 +39,7 @@ class Housekeeping(Service):
         self._time_at_ms = 0
         self._check_at = 0
         self._expiry_lost_at = 0
-        """When the expiry that is in flight counts as lost; 0: none is."""
+        """Time at which the in-flight expiry is considered lost, or 0 if none is in flight."""
         self._compactions = Pace()
         self._memory = MemoryRelease()
         self._is_release_due = False
@@ -64,7 +65,7 @@ class Housekeeping(Service):
         self.wake()
 
     def applied(self, entry: Entry, now: int) -> None:
-        """See Service. The stamp of the entry corrects the estimate of cluster time. What the entry makes due can wait a moment."""
+        """Correct the cluster time estimate with the entry's timestamp, and schedule a check for due work."""
         self._time_base_ms, self._time_at_ms = entry.stamp_ms, now
         self.wake(now + DUE_MS)
 
@@ -94,7 +95,7 @@ class Housekeeping(Service):
         self.wake(pace.free_at)
 
     def _compacted(self) -> None:
-        """There may be more to compact than one command does."""
+        """Check again, because a single command may not have compacted everything that is due."""
         self._compactions.applied()
         self.wake()
 

@@ -1,8 +1,8 @@
-"""Requests that wait for a change of certain keys: long polls, and requests for locks.
+"""Requests that wait for specific keys to change: long polls and lock requests.
 
-Each new event is looked up once in a table of the prefixes. So a write costs nothing for the requests that it does not concern.
+Each new event is looked up once in a prefix table, so the cost of a write does not depend on unrelated waiters.
 
-Invariant: for every waiting request, no event between its arrival and the revision `seen` has a key with one of its prefixes.
+Invariant: no event between a waiter's arrival and revision `seen` has a key that matches one of its prefixes.
 """
 
 from __future__ import annotations
@@ -20,22 +20,22 @@ K = TypeVar("K")
 Prefixes: TypeAlias = tuple[AnyKey, ...]
 
 MAX_EVENTS = 10_000
-"""After more new events than this, all requests are returned, so that the lookups never delay other clients."""
+"""With more new events than this, all waiters are returned without lookups, to avoid delaying other clients."""
 
 
 class KeyWaiters(Waiting[K]):
-    """Waiting requests, each with the prefixes of the keys that it waits for. Add requests with `wait`."""
+    """Pending requests, each with the key prefixes that it waits on. Add requests with `wait`."""
 
     def __init__(self, quota: Quota) -> None:
         super().__init__(quota)
         self.seen = 0
-        """The revision up to which the events were looked up."""
+        """The revision up to which events have been looked up."""
         self._table: PrefixTable[int] = PrefixTable()
         self._prefixes: dict[int, Prefixes] = {}
-        """By the number of the request."""
+        """Prefixes by request number."""
 
     def wait(self, key: K, request: ClientRequest, prefixes: Prefixes, revision: int) -> None:
-        """Add a request that has seen the present `revision`. The prefixes must be distinct. Raises Overloaded."""
+        """Add a request that has seen the current `revision`. The prefixes must be distinct. Raises Overloaded."""
         if not self:
             self.seen = revision
         self.add(key, request)

@@ -1,10 +1,10 @@
-"""Requests for locks: each is answered when its client holds the lock, or when it has waited long enough.
+"""Lock requests. Each request completes when its client acquires the lock or its wait time expires.
 
-First the request is applied like any write, which puts its key into the queue (`kv/locks.py`). From then on it only looks at the
-state, and never writes again: its client may have given up and deleted the key.
+A request is first applied like any other write, which adds its key to the lock's queue (`kv/locks.py`). After that it
+only observes the state and never writes again, because the client may have given up and deleted the key.
 
-Thousands of requests may wait, for queues of up to a thousand places. So each queue is read once for each revision, and a
-waiting request is looked at only if its own key or the key before it in the queue has changed.
+Thousands of requests may be waiting, in queues of up to a thousand waiters. Each queue is therefore read at most once
+per revision, and a waiting request is re-evaluated only when its own key or its predecessor's key changes.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from danube_raft.wire.limits import REQUEST_MS
 
 
 class LockService(Service):
-    """Proposes requests for locks, and answers them."""
+    """Serves `lock` and `lock_list`."""
 
     def __init__(self, replica: Replica, writes: WriteService, reads: ReadQueue) -> None:
         self.operations = {
@@ -38,15 +38,15 @@ class LockService(Service):
         self._replica = replica
         self._writes = writes
         self._waiting: KeyWaiters[int] = KeyWaiters(
-            Quota(replica.config, "{} requests for locks wait already; try again shortly")
+            Quota(replica.config, "{} lock requests are already pending; retry shortly")
         )
-        """Each with its fencing token."""
+        """Waiting requests, each with its fencing token."""
         self._queues: dict[str, Sequence[Record]] = {}
-        """By name: the places at the revision `_read_at`."""
+        """Cache of the queues at revision `_read_at`, by lock name."""
         self._read_at = 0
 
     def _list(self, request: ClientRequest, now: int) -> None:  # noqa: ARG002
-        """Answer with the locks as this node knows them, as many as fit into a page."""
+        """Respond with up to one page of held locks, from this node's state."""
         machine = self._replica.machine
         found, work = all_held(machine.history, machine.leases, request.fields[ARGS], machine.cluster_ms)
         size = count = 0
@@ -67,19 +67,19 @@ class LockService(Service):
         self._look(result[0], request._replace(deadline=wait_until))
 
     def _look(self, token: int, request: ClientRequest, may_wait: bool = True) -> None:
-        """Answer a request whose turn it is, or which may not wait any longer."""
+        """Respond if the request holds the lock, has left the queue or may not wait any longer. Otherwise wait."""
         name, lease = request.fields[ARGS : ARGS + 2]
         try:
             places, key = self._queue(name), place_of(name, lease)
             ahead = bisect_left(places, (token, key), key=age)
             if places[ahead : ahead + 1] == [] or age(places[ahead]) != (token, key):
-                raise LeaseNotFound("the place in the queue for the lock has ended: ask again", lease)
+                raise LeaseNotFound("the waiter is no longer in the lock's queue: retry the request", lease)
             if ahead and may_wait:
                 self._wait(token, request, (key, places[ahead - 1][KEY]))
             else:
                 self._replica.answer(request, (token, ahead))
         except Overloaded as error:
-            # The key is in the queue: no client may take this for a request without an effect.
+            # The key is already in the queue, so the error must not imply that the request had no effect.
             self._replica.refuse(request, Uncertain(error.message))
         except Rejected as error:
             self._replica.refuse(request, error)
@@ -99,11 +99,15 @@ class LockService(Service):
         self.wake(request.deadline)
 
     def role_changed(self, now: int) -> None:  # noqa: ARG002
-        """See Service. Without a leader, this node may be cut off: the cluster would give the lock to a client that never learns it."""
+        """Fail all waiters when the leader is lost.
+
+        This node may be partitioned, and the cluster could grant the lock to a client that is never notified.
+        """
         if not self._replica.role.leader_id:
             for _, request in self._waiting.take(lambda _: True):
                 self._replica.refuse(
-                    request, Uncertain("this node has lost the leader: ask for the lock at another one")
+                    request,
+                    Uncertain("this node lost contact with the leader: request the lock from another node"),
                 )
 
     def state_replaced(self, now: int) -> None:  # noqa: ARG002
@@ -111,7 +115,7 @@ class LockService(Service):
         self.wake()
 
     def turn(self, now: int) -> None:
-        """See Service: look at the requests whose turn may have come, and answer those that have waited long enough."""
+        """Re-evaluate the waiters whose queue has changed, and respond to those whose wait time has expired."""
         for token, request in self._waiting.changed(self._replica.machine.history):
             self._look(token, request)
         for token, request in self._waiting.late(now):

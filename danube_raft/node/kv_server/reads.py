@@ -1,17 +1,19 @@
-"""Reads: answered as soon as the state is recent enough for their consistency level.
+"""Serves each read as soon as the state is recent enough for its consistency level.
 
-- session: this node has applied the revision that the client has seen. The request names it, with the cluster id.
-- linearizable: the read joins a ReadIndex round that has *not been sent yet*, and waits until the index in the reply is applied.
-  If there is no reply within `READ_RETRY_MS`, its reads join a new round with a new number. So a late reply to the old round is
-  never taken for one to the new round.
-- stale: at once.
+- session: this node must have applied the last revision that the client has seen. The request carries that revision
+  and the cluster ID.
+- linearizable: the read joins a ReadIndex round that has *not been sent yet*, and waits until the index in the reply is
+  applied. If no reply arrives within `READ_RETRY_MS`, the round's reads join a new round with a new ID, so a late reply
+  to the old round is never mistaken for a reply to the new round.
+- stale: served immediately.
 
-The number of waiting reads is limited, and each is answered at its deadline at the latest.
+The number of pending reads is bounded, and each read gets a response by its deadline.
 
-All requests that read share a budget, so that no turn of the process takes long: a number of keys and events to look at, and a number of
-bytes to answer. While some of it is left and no request waits, `ReadQueue` serves a request when it arrives. Otherwise the request waits
-for the next turn, and the owners of the waiting requests take turns. So a client that reads little waits for one request of each other
-client, not for all that one of them has sent. Requests get half of the budget and watches the other half, so that neither starves the other.
+To keep event-loop iterations short, all reading requests share a per-iteration budget of keys and events visited and of
+response bytes. `ReadQueue` serves a request on arrival if budget remains and its queue is empty. Otherwise the request
+is deferred, and the queue is served round-robin by owner. A client that reads little therefore waits for one request of
+each other client, not for another client's entire backlog. Requests and watches each get half of the budget, so that
+neither starves the other.
 """
 
 from __future__ import annotations
@@ -33,41 +35,41 @@ from danube_raft.wire.operations import OPERATIONS
 READ_RETRY_MS = 200
 
 Need = tuple[int, int]
-"""What a read waits for: (revision, number of a round). 0: it does not wait for that."""
+"""The (revision, round ID) that a read waits for. A component that is 0 does not apply."""
 
 Read = Callable[[ClientRequest, int], None]
-"""Serves a request at this time, and reports to `spend` what it took. An error that it raises is the answer."""
+"""Serves a request at the given time and reports its cost to `spend`. An error that it raises becomes the response."""
 
 Query = Callable[[ClientRequest], tuple[tuple[Any, ...], int]]
 """Serves a read of the state outside the key space. Returns the result, and the number of items that it has visited."""
 
 REQUEST_WORK = 20
-"""What a request costs in addition, in keys."""
+"""Fixed cost of a request, in keys visited."""
 
 
 class ReadQueue(Service):
-    """Serves requests as far as the budget of the turn allows."""
+    """Serves requests within the budget of each event-loop iteration."""
 
     def __init__(self, replica: Replica) -> None:
         config = replica.config
         self._replica = replica
         self._budget = (config.turn_work_max // 2, config.turn_reply_max_bytes // 2)
         self._work, self._size = self._budget
-        """What is left of the budget. The last request of a turn may take more."""
+        """The remaining budget. The last request of an iteration may exceed it."""
         self._turn = 0
         self._waiting: dict[str | bytes, deque[tuple[ClientRequest, Read]]] = {}
-        """By owner; the first one is next."""
+        """Queued requests by owner, in round-robin order."""
         self._closed: set[bytes] = set()
-        """Identities of closed connections, some of whose requests may still wait."""
+        """Identities of closed connections that may still have queued requests."""
         self.waiting_commands = self.waiting_bytes = 0
-        self.quota = Quota(config, "{} reads wait already; try again shortly", self)
-        """Of all reads, whatever they wait for."""
+        self.quota = Quota(config, "{} reads are already pending; retry shortly", self)
+        """Shared by all pending reads, whatever they wait for."""
 
     def waiters(self) -> list[ClientRequest]:
         return [request for requests in self._waiting.values() for request, _ in requests]
 
     def spend(self, work: int, size: int) -> None:
-        """Subtract what a request took: the keys or events that it looked at, and the bytes of its answer."""
+        """Charge a request to the budget: `work` keys or events visited, and `size` response bytes."""
         self._work -= work + REQUEST_WORK
         self._size -= size
 
@@ -78,7 +80,7 @@ class ReadQueue(Service):
         return self._work <= 0 or self._size <= 0
 
     def serve(self, request: ClientRequest, read: Read, now: int) -> None:
-        """Serve a request that has arrived, or let it wait. Raises Overloaded, and the errors of `read`."""
+        """Serve or queue a new request. Raises Overloaded, and any error of `read`."""
         if self._waiting or self._is_spent():
             self.quota.check(request)
             self.add(request, read)
@@ -86,7 +88,7 @@ class ReadQueue(Service):
             read(request, now)
 
     def resume(self, request: ClientRequest, read: Read, now: int) -> None:
-        """As `serve`, for a request that has waited for something else. It is within the quota already, and an error is its response."""
+        """Like `serve`, for a request that has already passed the quota check. An error becomes its response."""
         if self._waiting or self._is_spent():
             self.add(request, read)
             return
@@ -96,7 +98,7 @@ class ReadQueue(Service):
             self._replica.refuse(request, error)
 
     def add(self, request: ClientRequest, read: Read) -> None:
-        """Serve a request that has waited for something else already: in this turn, if the budget allows."""
+        """Queue a request without a quota check. It is served in this iteration if the budget allows."""
         self._closed.discard(request.envelope[0])
         self._waiting.setdefault(request.owner, deque()).append((request, read))
         self.waiting_commands += 1
@@ -118,7 +120,7 @@ class ReadQueue(Service):
             self._closed.clear()
 
     def connection_closed(self, identity: bytes) -> None:
-        """The connection is closed: drop its requests."""
+        """Drop the queued requests of a closed connection."""
         if self._waiting:
             self._closed.add(identity)
 
@@ -127,7 +129,7 @@ class ReadQueue(Service):
         requests = self._waiting.pop(owner)
         request, read = requests.popleft()
         if requests:
-            # The other owners come first.
+            # Move this owner to the back of the queue.
             self._waiting[owner] = requests
         self.waiting_commands -= 1
         self.waiting_bytes -= request.size
@@ -136,7 +138,7 @@ class ReadQueue(Service):
 
 
 class ReadService(Service):
-    """Decides when a read may be answered, and answers it."""
+    """Holds each read until its consistency level is satisfied, then serves it."""
 
     def __init__(self, replica: Replica, queue: ReadQueue, queries: Mapping[str, Query]) -> None:
         config = replica.config
@@ -148,16 +150,16 @@ class ReadService(Service):
         self._bounds = pages.Bounds(config.page_max_records, config.page_max_bytes)
         self._waiting: Waiting[Need] = Waiting(queue.quota)
         self._next_round = 1
-        """The round that reads join until it is sent."""
+        """ID of the unsent round, which new reads join."""
         self._joined = 0
-        """How many reads have joined the next round."""
+        """Number of reads that have joined the unsent round."""
         self._sent: dict[int, int] = {}
-        """By round without a reply: when to give it up."""
+        """Retry time of each round that has no reply yet."""
         self._answers: dict[int, tuple[int, int]] = {}
-        """By round with a reply: the index that must be applied, and when the reply arrived."""
+        """For each confirmed round, the index that must be applied and the arrival time of the reply."""
 
     def read(self, request: ClientRequest, now: int) -> None:
-        """Answer now, or let the read wait. Raises an error if the read is refused."""
+        """Serve or queue a read. Raises an error if the read is rejected."""
         level = request.fields[CONSISTENCY]
         if level == LINEARIZABLE:
             self._waiting.add((0, self._next_round), request)
@@ -174,19 +176,19 @@ class ReadService(Service):
     # ---------------------------------------------------------------- rounds
 
     def _confirmed(self, answer: ReadReady, now: int) -> None:
-        """A round has a reply. Index -1: no leader confirmed it, so its reads join another one after `READ_RETRY_MS`."""
+        """Handle a ReadIndex reply. Index -1 means that no leader confirmed it: retry after `READ_RETRY_MS`."""
         if answer.index >= 0 and self._sent.pop(answer.id, None) is not None:
             self._answers[answer.id] = (answer.index, now)
             self.wake()
 
     def role_changed(self, now: int) -> None:  # noqa: ARG002
-        """See Service. Rounds that were sent to an earlier leader are lost."""
+        """Retry the outstanding rounds, because rounds that were sent to a previous leader are lost."""
         if self._replica.role.leader_id and self._sent:
             self._join_again(set(self._sent))
             self.wake()
 
     def _join_again(self, rounds: set[int]) -> None:
-        """Let the reads of these rounds join the next one."""
+        """Move the reads of these rounds to the next round."""
         for number in rounds:
             del self._sent[number]
 
@@ -208,7 +210,7 @@ class ReadService(Service):
         self.wake()
 
     def turn(self, now: int) -> None:
-        """See Service: refuse late reads, answer ready ones, and send the next round if reads have joined it."""
+        """Fail overdue reads, serve ready reads, and send the next round if any reads have joined it."""
         for need, request in self._waiting.late(now):
             self._refuse(need, request, now)
         given_up = {number for number, retry_at in self._sent.items() if now >= retry_at}
@@ -240,21 +242,25 @@ class ReadService(Service):
         error: DanubeRaftError
         if revision:
             stage = REVISION
-            error = Timeout(f"revision {revision} did not reach this node in time; ask another node")
+            error = Timeout(f"timed out waiting for revision {revision} to reach this node; try another node")
         elif number in self._answers:
             stage = APPLY
-            error = Timeout("this node did not apply in time what is committed; ask another node")
+            error = Timeout(
+                "timed out waiting for this node to apply the committed entries; try another node"
+            )
         else:
             stage = READ_INDEX
-            error = NoLeader("no leader confirmed the read in time; check that a majority of the nodes runs")
+            error = NoLeader(
+                "timed out waiting for a leader to confirm the read; check that a majority of the nodes is running"
+            )
             self._joined -= number == self._next_round
         self._replica.slow.waited(request.fields, request.deadline, now, stage)
         self._replica.refuse(request, error)
 
     def _answer(self, request: ClientRequest, now: int) -> None:
-        """Answer from the state as it is now. Raises Timeout, and the errors of the read."""
+        """Serve a read from the current state. Raises Timeout, and any error of the read."""
         if now >= request.deadline:
-            raise Timeout("other reads kept this node busy until the deadline; try again shortly")
+            raise Timeout("the read timed out in the queue behind other reads; retry shortly")
         if request.fields[OP] in self._queries:
             fields, work = self._queries[request.fields[OP]](request)
             self._queue.spend(work, 0)

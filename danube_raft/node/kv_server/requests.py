@@ -1,4 +1,7 @@
-"""Requests on the wire: splits the bodies of clients into requests, joins answers into bodies, and logs what took long."""
+"""Request and response framing: splits client message bodies into requests, and batches responses into bodies.
+
+`SlowRequests` logs slow requests. The message layouts and the validation of requests belong in `wire/client.py`.
+"""
 
 from __future__ import annotations
 
@@ -19,30 +22,30 @@ from danube_raft.wire.client import OP, R_RESULT, STATUS_OK, TIMEOUT_MS, VERSION
 from danube_raft.wire.limits import REQUEST_MS
 
 REQUEST_ITEMS = 1_024
-"""Items in one array of a request. The largest array is that of `lease_keep_alive`, with 1,000 leases."""
+"""Maximum length of an array in a request. The longest valid array is the 1,000 leases of `lease_keep_alive`."""
 
 
 class ClientRequest(NamedTuple):
-    """A checked request of a client."""
+    """A validated client request."""
 
     fields: Request
     envelope: Envelope
     size: int
-    """The bytes of the request."""
+    """Encoded size in bytes."""
     deadline: int
     """In monotonic ms."""
     key: str = ""
     """The public key of the sender, as in `FromClient`."""
     descriptor: int = -1
-    """That of its connection."""
+    """File descriptor of the connection."""
     arrived_at: int = 0
     """In monotonic ms."""
     then: Callable[[ClientRequest, int, tuple[Any, ...]], None] | None = None
-    """Of a write: gets the revision and the result once the write is applied. None: the client gets them."""
+    """Callback that receives the revision and result of a successful write. If None, they are sent to the client."""
 
     @property
     def owner(self) -> str | bytes:
-        """Whose share of the quota the request takes: that of the key, or without keys that of the connection."""
+        """The identity that quotas are charged to: the sender's public key, or the connection if there is none."""
         return self.key or self.envelope[0]
 
     @property
@@ -52,11 +55,11 @@ class ClientRequest(NamedTuple):
 
 
 class Bodies:
-    """Splits the bodies of clients into requests.
+    """Splits client message bodies into requests.
 
-    All bodies share one decoder, since making one costs more than decoding a request. This class only decodes, so any error that it
-    catches is in the sender's bytes. A body is valid up to the first item that is no request. The rest is dropped: answering each
-    of a million stray bytes would stop the node for all other clients.
+    All bodies share one decoder, because creating a decoder costs more than decoding a request. This class only
+    decodes, so any error that it catches is caused by the sender's bytes. A body is valid up to the first item that is
+    not a request. The rest is dropped, because responding to each of a million stray bytes would block other clients.
     """
 
     def __init__(self, config: Config) -> None:
@@ -74,11 +77,11 @@ class Bodies:
         )
 
     def split(self, body: bytes) -> tuple[list[tuple[Any, int]], str]:
-        """The (request, its size in bytes) in a body, unchecked; and what is wrong with the rest, empty if nothing is."""
+        """Return the unvalidated (request, size in bytes) pairs in a body, and why the rest is invalid, if it is."""
         requests: list[tuple[Any, int]] = []
         trouble = self._split(body, requests)
         if trouble:
-            # The decoder has stopped somewhere in the invalid part.
+            # The decoder stopped somewhere inside the invalid part.
             self._unpacker = self._new_unpacker()
         return requests, trouble
 
@@ -92,11 +95,11 @@ class Bodies:
             unpacker.feed(body)
             while end < len(body):
                 if len(requests) == self._max_requests:
-                    return f"one of more than {self._max_requests} in a body"
+                    return f"over the limit of {self._max_requests} requests per body"
                 request = unpacker.unpack()
                 begin, end = end, unpacker.tell() - first
                 if not is_request(request):
-                    return "not an array of version, op, request id and so on"
+                    return "not an array that starts with version, op and request ID"
                 requests.append((request, end - begin))
         except (ValueError, msgpack.UnpackException, msgpack.BufferFull) as error:
             return f"not valid MessagePack ({type(error).__name__})"
@@ -104,7 +107,7 @@ class Bodies:
 
 
 BODY_BYTES = 1 << 20
-"""A body is closed when it has this size; it is larger only by its last answer."""
+"""A body is closed when it reaches this size, so it exceeds the size by at most its last response."""
 
 _FRAME_REPLY = bytes([0x90 | (R_RESULT + 4)])
 """MessagePack header of a reply with the four result fields of a watch frame."""
@@ -119,11 +122,11 @@ def _is_lost_race(envelope: Envelope, status: int) -> bool:
 
 
 class Replies:
-    """Collects the answers of one turn, so that each connection gets them in as few messages as possible.
+    """Collects the responses of one event-loop iteration, to send each connection as few messages as possible.
 
-    Answers to one connection are packed back to back into one body, in order. A body is closed at `BODY_BYTES`, so that readers
-    accept it. Frames of watches arrive packed, once for all receivers. Each answer names the node, its term and the store
-    revision (layout in `wire/client.py`).
+    Responses for a connection are concatenated in order into one body. A body is closed at `BODY_BYTES`, so that
+    clients accept it. Watch frames arrive already encoded, once for all receivers. Each response carries the node ID,
+    its term and the store revision (see `wire/client.py` for the layout).
     """
 
     def __init__(self, cluster_id: int, node_id: int) -> None:
@@ -131,11 +134,11 @@ class Replies:
         self._node_id = node_id
         self.term = 0
         self.count = self.frames = self.sent_bytes = 0
-        """All answers since the process started, errors and frames of watches too; those frames; the bytes of all."""
+        """Totals since the process started: responses (including errors and watch frames), watch frames, and bytes."""
         self.errors: Counter[str] = Counter()
-        """By name of the error."""
+        """Error responses by error name."""
         self.usage: Usage | None = None
-        """Counts the answers while somebody looks."""
+        """Set while usage statistics are being collected."""
         self._waiting: dict[Envelope, list[bytes]] = {}
         self._pack = codec.packer()
 
@@ -170,7 +173,7 @@ class Replies:
             waiting.append(answer)
 
     def add_frame(self, envelope: Envelope, request_id: int, revision: int, frame: bytes) -> None:
-        """Add a frame of a watch: its four result fields, packed back to back."""
+        """Add a watch frame. `frame` is the concatenation of its four encoded result fields."""
         head = (VERSION, request_id, STATUS_OK, self._cluster_id, self._node_id, self.term, revision)
         self.frames += 1
         reply = _FRAME_REPLY + self._pack(head)[1:] + frame
@@ -190,7 +193,7 @@ class Replies:
         self.add(envelope, request_id, error.code, revision, (error.message, error.details), request)
 
     def take(self, outbox: list[tuple[str, Any]]) -> None:
-        """Move all answers to `outbox`, as messages to clients."""
+        """Move all responses to `outbox` as messages to clients."""
         for envelope, answers in self._waiting.items():
             self.count += len(answers)
             parts: list[bytes] = []
@@ -218,27 +221,27 @@ log = logging.getLogger("danube_raft.slow_requests")
 
 
 class SlowRequests:
-    """Logs slow requests, with the stage that took most of the time: a few lines per second at most.
+    """Logs slow requests with the stage that took longest, at a few lines per second at most.
 
-    The decision is made when a request completes. Its deadline tells when it arrived, and a write shares the times of its batch. So a
-    request in progress costs nothing. Long polls are left out: they wait on purpose.
+    A request is examined only when it completes, so it costs nothing while in flight. Its arrival time can be derived
+    from its deadline, and a write uses the timestamps of its batch. Long polls are excluded (they wait by design).
     """
 
     def __init__(self, config: Config) -> None:
         self._config = config
         self.limit_ms = config.slow_request_ms or NEVER
-        self.lines = LineLimit(log, "slow request: %d more are not listed")
+        self.lines = LineLimit(log, "slow request: %d more were not logged")
         self.total = 0
 
     def is_slow(self, took_ms: int) -> bool:
         return took_ms >= self.limit_ms
 
     def waited(self, request: Request, deadline: int, now: int, stage: str) -> None:
-        """A request with this deadline completed after it had waited in one stage."""
+        """Record the completion of a request that waited in a single stage."""
         self.passed(request, deadline, now, ((stage, now),))
 
     def passed(self, request: Request, deadline: int, now: int, stages: tuple[tuple[str, int], ...]) -> None:
-        """A request completed after these stages, in order: (stage, when it ended)."""
+        """Record the completion of a request. `stages` lists its (stage, end time) pairs in order."""
         config = self._config
         timeout = request[TIMEOUT_MS]
         allowed = config.request_timeout_ms if timeout is None else min(timeout, REQUEST_MS)
@@ -247,7 +250,7 @@ class SlowRequests:
             self.completed(str(request[OP]), since, now, stages)
 
     def completed(self, op: str, since: int, now: int, stages: tuple[tuple[str, int], ...]) -> None:
-        """A slow request that arrived at `since` completed."""
+        """Count and log a slow request that arrived at `since`."""
         self.total += 1
         if not self.lines.allows(now):
             return

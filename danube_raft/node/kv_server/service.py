@@ -1,11 +1,12 @@
-"""The parts of the kv-server: services, the replica that they share, and waiting requests.
+"""Building blocks of the kv-server: the `Service` base class, the shared `Replica`, and bounded request queues.
 
-A service is one thing that the kv-server does. It declares which operations of clients and which messages of consensus it
-processes, and overrides the hooks that it needs. The hub (`handler.py`) knows services only as a list.
+A service implements one feature of the kv-server. It declares the client operations and consensus messages that it
+handles, and overrides the hooks that it needs. `handler.py` calls these hooks through a list of services.
 
-**An idle service costs nothing.** Its `turn` is called only if the service has called `wake`: when a request, a
-message or an applied entry needs work, and at the end of each turn for its next timer. `applied` is called only for a service that
-listens (`listen`). So a turn of the process touches one table of timers, and the services that have work.
+**An idle service costs nothing.** Its `turn` runs only after it has called `wake`, which it does when a request, a
+message or an applied entry creates work, and at the end of each `turn` for its next timer. `applied` is called only
+for services that have called `listen`. An event-loop iteration therefore touches one timer table and the services that
+have work.
 """
 
 from __future__ import annotations
@@ -29,9 +30,9 @@ from danube_raft.wire.limits import REQUEST_MS
 
 
 class Pace:
-    """When this node may propose the next of its large changes: after a pause twice as long as the last one took to be applied here.
+    """Rate-limits expensive commands: after each one, pause for twice the time that it took to be applied locally.
 
-    Other nodes may be slower, and their clients wait until these have applied it, too.
+    The pause lets slower nodes finish too, because their clients are blocked until they have applied the command.
     """
 
     SHARE = 2
@@ -39,76 +40,76 @@ class Pace:
 
     def __init__(self) -> None:
         self.free_at = 0
-        """When to propose the next one."""
+        """Earliest time at which the next command may be proposed."""
         self._began_at = 0
         self._is_applied = False
 
     def begin(self, now: int) -> None:
-        """A change is proposed. If it is never applied, it is lost after this time."""
+        """Record a proposal. It is considered lost if it is not applied within `REQUEST_MS`."""
         self._began_at, self.free_at = now, now + REQUEST_MS
 
     def applied(self) -> None:
-        """The change is applied."""
+        """Record that the command was applied."""
         self._is_applied = True
 
     def update(self, now: int) -> None:
-        """Call this in each turn, before `free_at` is read."""
+        """Call this in each iteration before reading `free_at`."""
         if self._is_applied:
             self._is_applied = False
             self.free_at = now + min(self.SHARE * (now - self._began_at), self.PAUSE_MAX_MS)
 
 
 class Service:
-    """One thing that the kv-server does. Override the hooks that it needs."""
+    """One feature of the kv-server. Subclasses override the hooks that they need."""
 
     operations: Mapping[str, Callable[[ClientRequest, int], None]] = {}
-    """By name: the method that serves a request. An error that it raises is the answer."""
+    """Request handlers by operation name. An error that a handler raises becomes the response."""
     messages: Mapping[type, Callable[[Any, int], None]] = {}
-    """By type: the method that processes a message of consensus."""
+    """Handlers for consensus messages, by message type."""
     _replica: Replica
 
     def wake(self, at: int = 0) -> None:
-        """Call `turn` at this time at the latest; by default in this turn of the process."""
+        """Schedule `turn` for time `at` or earlier. The default is the current event-loop iteration."""
         timers = self._replica.timers
-        if at < timers[self]:  # noqa: PLR1730 -- without a call
+        if at < timers[self]:  # noqa: PLR1730 -- avoids the cost of calling min()
             timers[self] = at
 
     def listen(self, on: bool = True) -> None:
-        """Whether to call `applied` for each entry from now on."""
+        """Enable or disable calls to `applied` for subsequent entries."""
         if on:
             self._replica.listeners[self] = None
         else:
             self._replica.listeners.pop(self, None)
 
     def start(self, now: int) -> None:
-        """The process starts. Raises DiskFailed."""
+        """Called when the process starts. May raise DiskFailed."""
 
     def role_changed(self, now: int) -> None:
-        """Consensus has reported a role; `Replica.role` has it."""
+        """Called when consensus has reported a role, which is in `Replica.role`."""
 
     def applied(self, entry: Entry, now: int) -> None:  # noqa: ARG002
-        """An entry was applied, and this service listens."""
+        """Called after each applied entry while this service is listening."""
         self.wake()
 
     def state_shrunk(self, before_bytes: int, now: int) -> None:
-        """An entry has compacted the history, whose size was `before_bytes`."""
+        """Called after an entry has shrunk the history from a size of `before_bytes`."""
 
     def state_replaced(self, now: int) -> None:
-        """A snapshot has replaced the state in the replica."""
+        """Called after a snapshot has replaced the replica's state."""
 
     def turn(self, now: int) -> None:
-        """All waiting messages were received: do what is due, then `wake` at the next timer."""
+        """Do the work that is due, then call `wake` for the next timer. Runs after pending messages are received."""
 
     def report(self) -> dict[str, Any]:
-        """Figures for `status` and for metrics."""
+        """Return this service's fields for `status` and the metrics."""
         return {}
 
     def close(self) -> None:
-        """End all work in the background."""
+        """Stop all background jobs."""
 
 
 class Replica:
-    """What services share: the state machine, the role, and what they send."""
+    """State shared by all services: the state machine, the Raft role and outgoing messages."""
 
     def __init__(self, config: Config, identity: Identity, counters: Counter[str]) -> None:
         self.config = config
@@ -125,21 +126,21 @@ class Replica:
         """Bytes of the log that were applied since the process started."""
         self.turns = 0
         self.requests = self.received_bytes = 0
-        """Of all clients, since the process started."""
+        """Totals over all clients since the process started."""
         self.timers: dict[Service, int] = {}
-        """When to call `turn` of each service next, in monotonic ms. In the order of the calls."""
+        """Time of each service's next `turn`, in monotonic ms. Services run in the order of this dict."""
         self.listeners: dict[Service, None] = {}
-        """The services that listen, as an ordered set."""
+        """The listening services, as an ordered set."""
         self.check: Callable[[ClientRequest], None] = lambda _: None
         """Raises an error if the sender has lost the permission for a request (`access.py`)."""
 
     def send(self, *messages: local.Message) -> None:
-        """Send messages to consensus at the end of this turn."""
+        """Send messages to consensus at the end of this event-loop iteration."""
         for message in messages:
             self.outbox.append((CONSENSUS, message))
 
     def answer(self, request: ClientRequest, result: tuple[Any, ...]) -> None:
-        """Answer a request from the state as it is now, unless its sender has lost the right to it."""
+        """Respond to a request at the current revision, or reject it if its sender has lost the permission."""
         if request.key:
             try:
                 self.check(request)
@@ -157,28 +158,30 @@ class Replica:
 
 
 OWNERS_SHARE = 4
-"""One owner may have this fraction (1/n) of all that waits."""
+"""A single owner may use at most 1/OWNERS_SHARE of a quota."""
 
 
 class RequestQueue(Protocol):
-    """Requests that wait for the same thing."""
+    """A queue of pending requests that counts towards a `Quota`."""
 
     waiting_commands: int
     waiting_bytes: int
 
     def waiters(self) -> Iterable[ClientRequest]:
-        """All of them."""
+        """Return all pending requests."""
 
 
 SMALL_BYTES = 4_096
-"""An owner without a waiting request may always have one of this size. So these exceed the limits by one for each connection at most."""
+"""An owner with no pending request may always queue one up to this size. Such requests exceed the limits by at most one
+per connection."""
 
 
 class Quota:
-    """Limits the requests in some queues: in all, and for each owner, so that nobody keeps all others out.
+    """Limits the requests in a set of queues, in total and per owner, so that no client can starve the others.
 
-    While less than an owner's share waits in all, nobody can have more. So the owners are counted only above that, and a caller need not
-    call `check` below it. `full` is the text of the error, with a placeholder for the number of waiting requests.
+    While the total is below one owner's share, no owner can exceed its share. Per-owner counts are therefore kept only
+    above that level, and callers may skip `check` below it. `full` is the error message, with a placeholder for the
+    number of pending requests.
     """
 
     def __init__(self, config: Config, full: str, *queues: RequestQueue) -> None:
@@ -187,13 +190,13 @@ class Quota:
         self._max_commands = config.waiting_max_commands
         self._max_bytes = config.waiting_max_bytes
         self.commands = self._max_commands // OWNERS_SHARE
-        """The share of one owner, and the same in bytes."""
+        """One owner's share in requests. `bytes` is its share in bytes."""
         self.bytes = self._max_bytes // OWNERS_SHARE
         self._owned: dict[str | bytes, tuple[int, int]] | None = None
-        """By owner: the number and the bytes of its requests. None: they are not counted."""
+        """Request count and bytes per owner, or None while they are not tracked."""
 
     def check(self, request: ClientRequest, joins: bool = True) -> None:
-        """Raise Overloaded unless one more request may wait. `joins`: it is added to a queue right after this."""
+        """Raise Overloaded unless the request may be queued. `joins` means that the caller queues it immediately."""
         count, size = 0, request.size
         for queue in self.queues:
             count += queue.waiting_commands
@@ -205,11 +208,11 @@ class Quota:
             for each in itertools.chain.from_iterable(queue.waiters() for queue in self.queues):
                 self._count(self._owned, each)
         own_count, own_size = self._owned.get(request.owner, (0, 0))
-        # A few owners can use up all shares. So the first request of an owner may wait all the same, if it is small.
+        # A few owners can exhaust the quota together, so an owner's first request is still admitted if it is small.
         is_full = count >= self._max_commands or size > self._max_bytes
         if is_full and (own_count or request.size > SMALL_BYTES):
             raise Overloaded(self._full.format(count))
-        # The first one may wait, however large it is.
+        # The per-owner limit does not apply to an owner's first request, however large it is.
         if own_count and not self._fits_share(own_count, own_size + request.size):
             raise Overloaded(self._full.format(f"{own_count} of your"))
         if joins:
@@ -224,27 +227,27 @@ class Quota:
         owned[request.owner] = (count + 1, size + request.size)
 
     def changed(self) -> None:
-        """Some requests have left a queue: count the owners again when that matters."""
+        """Invalidate the per-owner counts after requests have left a queue."""
         self._owned = None
 
 
 K = TypeVar("K")
 
 GARBAGE_MIN = 64
-"""Deadlines of answered requests are removed when there are more of them than this, and than waiting requests."""
+"""The deadline heap is rebuilt when it has more entries than twice the pending requests plus this number."""
 
 
 class Waiting(Generic[K]):
-    """Waiting requests, each with a key that tells what it waits for. `quota` limits their number and bytes."""
+    """Pending requests, each with a key that identifies what it waits for. `quota` limits their count and bytes."""
 
     def __init__(self, quota: Quota) -> None:
         self._quota = quota
         quota.queues.append(self)
         self.waiting_commands = self.waiting_bytes = 0
         self._requests: dict[int, tuple[K, ClientRequest]] = {}
-        """By number, in the order of their arrival."""
+        """Requests by number, in arrival order."""
         self._deadlines: list[tuple[int, int]] = []
-        """A heap of (deadline, number). The deadline of a request stays when the request was taken."""
+        """A heap of (deadline, number). Entries of removed requests are discarded lazily."""
         self._last = 0
 
     def __len__(self) -> int:
@@ -288,7 +291,7 @@ class Waiting(Generic[K]):
         return found
 
     def keys(self) -> list[K]:
-        """What the requests wait for, each once."""
+        """Return the distinct keys of the pending requests."""
         return list(dict.fromkeys(key for key, _ in self._requests.values()))
 
     def replace(self, change: Callable[[K], K]) -> None:
@@ -297,7 +300,7 @@ class Waiting(Generic[K]):
 
     @property
     def deadline(self) -> int:
-        """The earliest deadline; NEVER: no request waits."""
+        """The earliest deadline, or NEVER if no request is pending."""
         while self._deadlines and self._deadlines[0][1] not in self._requests:
             heapq.heappop(self._deadlines)
         return self._deadlines[0][0] if self._deadlines else NEVER

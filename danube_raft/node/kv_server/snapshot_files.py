@@ -1,15 +1,18 @@
-"""The snapshots in a node's directory: which one the state begins with, and which ones the node keeps.
+"""The snapshot files of a node: which one is loaded at startup, and which ones are retained.
 
-- Only consensus knows which snapshots match the log. It gets (index, term) of all of them, the newest first, and chooses. The
-  newer ones that it did not choose are *refused*: a crash interrupted their installation, or the log has lost its end.
-- A refused snapshot is never loaded. It stays until it is older than the two that the node keeps: it may be all that is left of
-  what the log has lost.
-- If a snapshot proves damaged while it is loaded, the node logs a warning, and consensus chooses again.
-- The node keeps two snapshots: the newest one that the log continues, and the one before it, in case the newest cannot be
-  read. It deletes only what is older than both. What is newer may be a snapshot of the leader that is being installed.
-- After the installation of a snapshot the log begins with it, so the node keeps only that one.
-- A snapshot that proves damaged while the node runs is deleted. Only the other one is kept then, until the next is made.
-- A snapshot that only a later version can read is skipped, and does not count as damaged.
+- Only consensus can determine which snapshots match the log. It receives the (index, term) of each snapshot, newest
+  first, and chooses one. Any newer snapshot is *rejected*: either a crash interrupted its installation, or the log has
+  lost its tail.
+- A rejected snapshot is never loaded. It stays on disk until it is older than both retained snapshots, because it may
+  be the only remaining copy of the entries that the log has lost.
+- If a snapshot turns out to be corrupt while it is loaded, the node logs a warning and consensus chooses again.
+- The node retains two snapshots: the newest one that matches the log, and its predecessor as a fallback. It deletes
+  only files that are older than both, because a newer file may be a snapshot from the leader that is being installed.
+- After a snapshot is installed, the log starts at that snapshot, so the node retains no other.
+- A snapshot that is found to be corrupt at run time is deleted. Only one is then retained until the next is taken.
+- A snapshot in the format of a later release is skipped, and does not count as corrupt.
+
+`snapshot_scheduler.py` decides when to take a snapshot. The file format belongs in `storage/`.
 """
 
 from __future__ import annotations
@@ -33,8 +36,8 @@ log = logging.getLogger("danube_raft.kv_server")
 class SnapshotFiles:
     """The snapshots of one node.
 
-    While a snapshot is being loaded, `progress` is called repeatedly with what this node is doing, as text for people. `settled` is called
-    when a loaded state is in use. `read_only`: the disk is full, so no snapshot is written.
+    `progress` is called repeatedly with a human-readable status while a snapshot is loaded. `settled` is called once a
+    loaded state is in use. `read_only` means that the disk is full, so no snapshots are written.
     """
 
     def __init__(
@@ -54,15 +57,15 @@ class SnapshotFiles:
         self.settle = settled
         self._candidates: list[SnapshotMeta] = []
         self._kept: tuple[SnapshotMeta, ...] = ()
-        """The newest snapshot first."""
+        """The retained snapshots, newest first."""
         self._newer = ""
-        """Name of the newest snapshot that only a later version can read."""
+        """Name of the newest snapshot that only a later release can read."""
         self._unreadable = ""
-        """Name of the newest snapshot that the disk could not read."""
+        """Name of the newest snapshot that could not be read because of an I/O error."""
 
     @property
     def newest(self) -> SnapshotMeta | None:
-        """The snapshot that a restart would begin with."""
+        """The snapshot that a restart would load."""
         return self._kept[0] if self._kept else None
 
     @property
@@ -73,7 +76,7 @@ class SnapshotFiles:
     def open(self) -> None:
         """Find the snapshots in the directory. Raises DiskFailed."""
         for name in self.store.open():
-            log.info("snapshot %s was never finished: removed", name)
+            log.info("removed incomplete snapshot %s", name)
         found = self.store.newest()
         for name, error in found.skipped:
             self._passed_over(name, error)
@@ -85,9 +88,9 @@ class SnapshotFiles:
         return SnapshotsFound(points, self._newer, self._unreadable)
 
     def load(self, index: int, term: int) -> Machine | None:
-        """Load the snapshot that consensus has chosen; index 0: return an empty state.
+        """Load the snapshot that consensus has chosen. Index 0 returns an empty state.
 
-        None: the snapshot is damaged, and consensus must choose again.
+        Returns None if the snapshot is unusable, in which case consensus must choose again.
         """
         if index == 0:
             self._refused(self._candidates)
@@ -105,41 +108,42 @@ class SnapshotFiles:
         return machine
 
     def install(self, index: int, term: int) -> Machine:
-        """Load a snapshot of the leader after which this node's log begins.
+        """Load a snapshot from the leader, at which this node's log now starts.
 
-        Raises StateLost if it is damaged: the next start requests another one. Raises NewerFormat or DiskFailed.
+        Raises StateLost if it is corrupt, so that the node restarts and requests another. May also raise NewerFormat or
+        DiskFailed.
         """
         try:
             meta = self._installed(index, term)
             machine = self._read(meta)
         except Corrupt as error:
             raise StateLost(
-                f"the leader's snapshot is damaged, and this node starts again to request another one: {error.message}"
+                f"the snapshot from the leader is corrupt; restarting to request another: {error.message}"
             ) from None
         self._keep((meta,))
         return machine
 
     def _installed(self, index: int, term: int) -> SnapshotMeta:
-        # If the disk fails here, the node starts again. So an I/O error must not count as a missing snapshot.
+        # A disk failure here restarts the node, so an I/O error must not be treated as a missing snapshot.
         meta = self.store.find(index, term)
         if meta is None:
-            raise Corrupt(f"the snapshot of index {index} in term {term} is not there")
+            raise Corrupt(f"the snapshot at index {index}, term {term} is missing")
         return meta
 
     def kept(self, index: int, term: int) -> SnapshotMeta | None:
-        """That snapshot, if it is one of the two that the node keeps."""
+        """Return the snapshot at (index, term) if it is one of the retained snapshots."""
         return next((meta for meta in self._kept if (meta.index, meta.term) == (index, term)), None)
 
     def unusable(self, meta: SnapshotMeta) -> None:
-        """`meta` was damaged and is deleted, or the disk cannot read it."""
+        """Stop retaining a snapshot that was deleted as corrupt or cannot be read."""
         self._kept = tuple(each for each in self._kept if each != meta)
 
     def made(self, meta: SnapshotMeta) -> None:
-        """A new snapshot was made: keep it and the one before it."""
+        """Retain a new snapshot and its predecessor."""
         if self._kept:
             self._keep((meta, self._kept[0]))
         else:
-            # Older files may hold the last good snapshot, so nothing is deleted before there are two new ones.
+            # An older file may be the last intact snapshot, so nothing is deleted until there are two new snapshots.
             self._kept = (meta,)
 
     def _keep(self, kept: tuple[SnapshotMeta, ...]) -> None:
@@ -147,11 +151,11 @@ class SnapshotFiles:
         try:
             self.store.delete_before(kept[-1])
         except DiskFailed as error:
-            # They only take space. The next snapshot tries again.
-            log.warning("old snapshots were not deleted: %s", error.message)
+            # Old snapshots only waste disk space. The deletion is retried after the next snapshot.
+            log.warning("failed to delete old snapshots: %s", error.message)
 
     def tidy(self) -> None:
-        """Delete old snapshots in the child that has just made a new one. Logs nothing. Raises DiskFailed."""
+        """Delete old snapshots from the child process that has just written one. Logs nothing. Raises DiskFailed."""
         if self._kept:
             self.store.delete_before(self._kept[0])
 
@@ -159,7 +163,9 @@ class SnapshotFiles:
         machine = restore(self._reported(meta), self._built)
         self._built(100)
         if (machine.applied_index, machine.applied_term) != (meta.index, meta.term):
-            raise Corrupt(f"snapshot {meta.name} holds the state at another entry than its name says")
+            raise Corrupt(
+                f"the index or term of the state in snapshot {meta.name} does not match its file name"
+            )
         return machine
 
     def _built(self, percent: int) -> None:
@@ -175,7 +181,7 @@ class SnapshotFiles:
     @staticmethod
     def _refused(refused: list[SnapshotMeta]) -> None:
         for meta in refused:
-            log.warning("snapshot %s does not belong to this log: it is not used", meta.name)
+            log.warning("ignoring snapshot %s because it does not match the log", meta.name)
 
     def _passed_over(self, name: str, error: Fatal) -> None:
         if isinstance(error, NewerFormat):

@@ -1,26 +1,27 @@
-"""When this node makes a snapshot, which snapshot its state begins with, and what clients get of its snapshots.
+"""Schedules, loads and verifies this node's snapshots, and serves them to clients.
 
-A snapshot is due when the log that was applied since the last one has as many bytes as `snapshot_log_bytes` or as the last
-snapshot, whichever is more, and the pause after the last one is over (`backoff_ms`); or on request. All nodes apply the same
-log, so all snapshots would be due at once: each node waits for its turn, in the order of the members. The pause is counted from
-when the last snapshot was due, not from when the node's turn came, so that the nodes stay apart.
+A snapshot is taken on request, or when two conditions hold: the log applied since the last snapshot has reached
+`snapshot_log_bytes` or the size of that snapshot, whichever is larger, and the backoff has elapsed (`backoff_ms`). All
+nodes apply the same log, so their snapshots would be due simultaneously. They are therefore staggered in member order.
+The backoff is measured from when the last snapshot became due, not from when it started, so the nodes stay staggered.
 
-A snapshot is also due after the pause if the state has shrunk to a quarter, and by at least `snapshot_log_bytes`. A prefix delete takes
-few bytes in the log, but without a new snapshot every restart would load all deleted keys and delete them again.
+A snapshot is also due after the backoff if the state has shrunk to a quarter, and by at least `snapshot_log_bytes`. A
+prefix delete takes few bytes in the log, but without a new snapshot every restart would load all deleted keys and
+delete them again.
 
-A node makes one snapshot at a time. It gives up after `snapshot_max_ms`, and when a snapshot of the leader replaces the state. A
-failure, even a full disk, costs nothing but the snapshot: the node logs it and tries again after `snapshot_backoff_max_ms`, not
-sooner. A node that was started on a full disk makes none.
+A node takes one snapshot at a time. It aborts after `snapshot_max_ms`, or when a snapshot from the leader replaces the
+state. A failure, even a full disk, affects only that snapshot: the node logs it and retries no earlier than
+`snapshot_backoff_max_ms` later. A node that was started on a full disk takes no snapshots.
 
-Consensus chooses the snapshot that the state begins with, and reports when one of the leader was installed.
+Consensus chooses the snapshot to load at startup, and reports when a snapshot from the leader has been installed.
 
-A file may rot after it was written, and then no node that needs it can catch up. If a snapshot cannot be sent, or a peer rejects it,
-consensus requests a check: this node reads the file once, in the background. It deletes a snapshot only if this has proven damage, never
-because of what a peer reports: a receiver with a bad disk rejects every snapshot.
+A file can become corrupt after it was written, and then no node that needs it can catch up. If a snapshot cannot be
+sent, or a peer rejects it, consensus requests a check, and this node reads the file once in the background. Only that
+check can cause a deletion. A peer's report cannot, because a receiver with a faulty disk rejects every snapshot.
 
-    damaged      delete the file and make another snapshot at once, if need be of the same entry
-    undamaged    log that the receiver's disk or the network is to blame
-    unreadable   keep the file, since the disk may recover, but do not send it; make another snapshot at once
+    corrupt      delete the file and take a new snapshot immediately, at the same index if necessary
+    intact       log that the receiver's disk or the network is at fault
+    unreadable   keep the file in case the disk recovers, but stop sending it; take a new snapshot immediately
 """
 
 from __future__ import annotations
@@ -60,23 +61,23 @@ log = logging.getLogger("danube_raft.kv_server")
 
 
 def backoff_ms(took_ms: int, max_ms: int) -> int:
-    """How far apart two snapshots are due at least, if the last one took `took_ms`: SHARE times as long, within limits.
+    """Return the minimum interval between snapshots: `SHARE` times the duration of the last one, within limits.
 
-    The log goes back to the older of two snapshots, so a pause costs space: at 10 MB/s of log, half a minute is 300 MB, twice.
-    A snapshot costs processor time, though at a low priority.
+    The log is retained back to the older of two snapshots, so a long interval costs disk space: at 10 MB/s of log, 30
+    seconds cost 2 x 300 MB. A short interval costs CPU time, although at a low priority.
     """
     return min(max(SHARE * took_ms, BACKOFF_MIN_MS), max_ms)
 
 
 def guessed_ms(state_bytes: int) -> int:
-    """How long a snapshot of such a state may take, for the first one of a boot. All members guess the same."""
+    """Estimate the duration of a snapshot before one has been measured. All members compute the same estimate."""
     return GUESS_MIN_MS + state_bytes // GUESS_BYTES_PER_MS
 
 
 def write_snapshot(files: SnapshotFiles, machine: Machine, encode: Encode) -> Work:
-    """Write a snapshot of the state as it is now. The result is for `made_of`.
+    """Write a snapshot of the current state. Decode the result with `made_of`.
 
-    It waits for the chain hash of the log up to and including the applied entry.
+    The job first waits for the chain hash of the log up to and including the last applied entry.
     """
     index, term = machine.applied_index, machine.applied_term
     chunks = encode(machine)
@@ -90,19 +91,19 @@ def write_snapshot(files: SnapshotFiles, machine: Machine, encode: Encode) -> Wo
         writer.abort()
         raise
     made = writer.commit()
-    # To delete a large file takes some 0.1 s: a child spares its parent that. The parent deletes what is left.
+    # Deleting a large file takes on the order of 0.1 s, so the child does it. The kv-server deletes whatever remains.
     with suppress(DiskFailed):
         files.tidy()
     return codec.pack(tuple(made))
 
 
 def made_of(result: bytes) -> SnapshotMeta:
-    """The snapshot that was written."""
+    """Decode the result of `write_snapshot`."""
     return SnapshotMeta(*codec.unpack(result))
 
 
 def check_snapshot(files: SnapshotFiles, meta: SnapshotMeta, _: Encode) -> Work:
-    """Read a snapshot, and delete it if it is damaged. The result is the damage as a text, empty if there is none."""
+    """Verify a snapshot and delete it if it is corrupt. The result describes the corruption, or is empty."""
     yield
     try:
         for _frame in files.store.read(meta):
@@ -114,9 +115,9 @@ def check_snapshot(files: SnapshotFiles, meta: SnapshotMeta, _: Encode) -> Work:
 
 
 class SnapshotService(Service):
-    """Makes, checks and loads the snapshots of one node.
+    """Takes, verifies and loads the snapshots of one node.
 
-    `replace_state` replaces the state of the whole kv-server. `caught_up` tells whether the node serves clients.
+    `replace_state` replaces the state of the whole kv-server. `caught_up` returns whether the node serves clients.
     """
 
     def __init__(
@@ -146,29 +147,29 @@ class SnapshotService(Service):
         self._caught_up = caught_up
         self._worker = Worker(begin, replica.config.snapshot_max_ms)
         self._making = SnapshotDone(0, 0, b"", 0, b"", 0, b"")
-        """The snapshot that is being made, without what is known only at its end."""
+        """The snapshot in progress, without the fields that are available only on completion."""
         self.wake_at_bytes = NEVER
-        """The hub wakes this service when `Replica.applied_bytes` reaches this."""
+        """The handler wakes this service when `Replica.applied_bytes` reaches this value."""
         self._since_bytes = 0
-        """Value of `Replica.applied_bytes` where the log begins that counts for the next snapshot."""
+        """Value of `Replica.applied_bytes` from which log growth counts towards the next snapshot."""
         self._shrinkage = Shrinkage(replica.config.snapshot_log_bytes)
         self._last_due_at = 0
         self._backoff_ms = replica.config.snapshot_backoff_max_ms
         self._paused_until = 0
-        """After a failure."""
+        """End of the backoff after a failure."""
         self._due_at = NEVER
         self._durations = Histogram()
         self._taken = self._failed = 0
 
     def start(self, now: int) -> None:  # noqa: ARG002
-        """See Service: report to consensus the snapshots from which it may choose."""
+        """Send consensus the snapshots from which it may choose."""
         self._replica.send(self.files.found())
 
     # ---------------------------------------------------------------- the state
 
     @collector_paused()
     def _load(self, chosen: local.LoadSnapshot, now: int) -> None:
-        """Begin with the chosen snapshot, or with nothing. If the snapshot is damaged, report those that are left."""
+        """Load the chosen snapshot or an empty state. If the snapshot is unusable, report the remaining candidates."""
         machine = self.files.load(chosen.index, chosen.term)
         if machine is None:
             self._replica.send(self.files.found())
@@ -178,14 +179,14 @@ class SnapshotService(Service):
 
     @collector_paused()
     def _install(self, point: local.SnapshotInstalled, now: int) -> None:
-        """Continue with the leader's snapshot, unless more is applied here already."""
+        """Switch to the leader's snapshot, unless this node has already applied its index."""
         machine = self.files.install(point.index, point.term)
         if machine.applied_index > self._replica.machine.applied_index:
             self._replace_state(machine, now)
         self._loaded(machine, now)
 
     def _loaded(self, machine: Machine, now: int) -> None:
-        """The newest snapshot, if there is one, was loaded into `machine`. Report it, and the state in use, to consensus."""
+        """Reset the schedule after loading `machine`, and report the snapshot and the applied index to consensus."""
         self._worker.abandon(now)
         self._since_bytes, self._due_at = self._replica.applied_bytes, NEVER
         self._last_due_at = now
@@ -199,7 +200,7 @@ class SnapshotService(Service):
         self.wake()
 
     def state_shrunk(self, before_bytes: int, now: int) -> None:  # noqa: ARG002
-        """See Service: wake up when the state has shrunk enough for a snapshot."""
+        """Schedule a snapshot if the state has shrunk enough."""
         self._shrinkage.observe(before_bytes, self._replica.machine.history.state_bytes)
         if self._shrinkage.has_shrunk:
             self.wake(self._backoff_ends)
@@ -208,17 +209,19 @@ class SnapshotService(Service):
 
     @property
     def busy(self) -> bool:
-        """Whether a snapshot is being made or checked."""
+        """Whether a snapshot is being written or verified."""
         return self._worker.busy
 
     def request(self, now: int) -> None:
-        """Make a snapshot as soon as no other one is being made and the pause after a failure is over."""
+        """Take a snapshot as soon as no job is running and the failure backoff has elapsed."""
         self._due_at = max(now, self._paused_until)
         self.wake(self._due_at)
 
     def _wanted(self, want: local.WantSnapshot, now: int) -> None:
-        """A follower without a state needs a snapshot that reaches `want.index`. If one is being made that began too early, the
-        next request finds out."""
+        """Take a snapshot that covers `want.index` for a follower without a state, unless one exists.
+
+        If the snapshot in progress turns out to be too old, the next request triggers another.
+        """
         if self.busy:
             return
         newest = self.files.newest
@@ -227,7 +230,7 @@ class SnapshotService(Service):
             self.request(now)
 
     def _check(self, check: local.CheckSnapshot, now: int) -> None:
-        """If a snapshot is being made, there is nothing to do: consensus sends that one next."""
+        """Verify a snapshot. This is skipped while a new snapshot is written, because consensus sends that one next."""
         meta = self.files.kept(check.index, check.term)
         if meta is None:
             self._replica.send(SnapshotUnusable(check.index, check.term))
@@ -238,15 +241,15 @@ class SnapshotService(Service):
             self.wake()
 
     def _chain_read(self, point: Chain, now: int) -> None:  # noqa: ARG002
-        """Pass the chain hash on to the snapshot that waits for it."""
+        """Pass the chain hash to the snapshot job that is waiting for it."""
         if point.index == self._making.index:
-            assert point.term == self._making.term, "what is applied is committed, and keeps its term"
+            assert point.term == self._making.term, "an applied entry is committed, so its term cannot change"
             self._worker.give(point.chain)
 
-    # ---------------------------------------------------------------- when
+    # ---------------------------------------------------------------- scheduling
 
     def turn(self, now: int) -> None:
-        """See Service: check on the work in the background, or begin a snapshot that is due."""
+        """Poll the background job, or start a snapshot if one is due."""
         self.wake_at_bytes = NEVER
         self._worker.turn(now)
         if not self.busy:
@@ -295,7 +298,7 @@ class SnapshotService(Service):
         return self._replica.applied_bytes >= self._full_at or self._shrinkage.has_shrunk
 
     def _wait_ms(self, machine: Machine) -> int:
-        """How long the members before this node need for their snapshots."""
+        """Return this node's stagger delay: the time that the preceding members need for their snapshots."""
         if not machine.configuration:
             return 0
         members = sorted(member.node_id for member in unpack_configuration(machine.configuration).members)
@@ -313,11 +316,11 @@ class SnapshotService(Service):
                 self.files.store.discard(making.index, making.term)
             except DiskFailed as error:
                 # The next start removes it.
-                log.warning("an unfinished snapshot was not deleted: %s", error.message)
+                log.warning("failed to delete an incomplete snapshot: %s", error.message)
             if outcome is not ABANDONED:
                 self._failed += 1
                 self._due_at = self._paused_until = now + self._replica.config.snapshot_backoff_max_ms
-                log.warning("no snapshot of index %d: %s", making.index, outcome.reason)
+                log.warning("failed to take a snapshot at index %d: %s", making.index, outcome.reason)
         else:
             took_ms = now - self._worker.began_at
             self._taken += 1
@@ -330,16 +333,16 @@ class SnapshotService(Service):
     def _checked(self, meta: SnapshotMeta, outcome: Outcome, now: int) -> None:
         if outcome == b"":
             log.warning(
-                "the snapshot of index %d is undamaged, although it could not be sent or was rejected: check the disks of "
+                "the snapshot at index %d is intact, although it could not be sent or was rejected: check the disks of "
                 "both nodes and the network",
                 meta.index,
             )
         elif outcome is not ABANDONED:
             if isinstance(outcome, Failed):
-                log.warning("the snapshot of index %d cannot be checked: %s", meta.index, outcome.reason)
+                log.warning("failed to verify the snapshot at index %d: %s", meta.index, outcome.reason)
             else:
                 damage = outcome.decode(errors="replace")
-                log.warning("%s: check the disk; deleted this snapshot, making another one", damage)
+                log.warning("%s; deleted the corrupt snapshot, taking a new one; check the disk", damage)
                 self._replica.counters["snapshots_damaged"] += 1
             self.files.unusable(meta)
             self._replica.send(SnapshotUnusable(meta.index, meta.term))
@@ -362,16 +365,16 @@ class SnapshotService(Service):
     # ---------------------------------------------------------------- operators
 
     def _take(self, request: ClientRequest, now: int) -> None:
-        """`snapshot_take` names an index that the snapshot must reach (0: what is applied here now).
+        """Serve `snapshot_take`, whose argument is the index that the snapshot must cover (0: the applied index).
 
-        The node answers at once, with the newest snapshot if that reaches the index. If not, it makes one, and a client that
-        repeats the request with the same index gets it when it is done. So no request waits here.
+        The request never waits. The response has the newest snapshot if that covers the index. Otherwise the node takes
+        a snapshot, and the client polls with the same index until it is complete.
 
-        What is applied here is at least what this node has answered to a linearizable read before. A client that makes such a
-        read first gets a snapshot of everything that was acknowledged to any client by then.
+        The applied index is at least the index of any linearizable read that this node has served. A client that first
+        performs such a read therefore gets a snapshot with every write that was acknowledged before the read.
         """
         if not self._caught_up():
-            raise NoLeader("this node has started and does not know yet what is committed; try again shortly")
+            raise NoLeader("this node has just started and has not caught up yet; retry shortly")
         applied_index = self._replica.machine.applied_index
         index = request.fields[ARGS] or applied_index
         newest = self.files.newest
@@ -380,16 +383,16 @@ class SnapshotService(Service):
             self._replica.answer(request, (index, found))
             return
         if self.files.read_only:
-            raise NoSpace("the disk is full, and this node makes no snapshots: ask another one")
-        # A snapshot that is being made may have begun too early. The next request finds out.
+            raise NoSpace("this node cannot take a snapshot because its disk is full; try another node")
+        # If the snapshot in progress turns out to be too old, the client's next poll triggers another.
         if applied_index >= index and not self.busy:
             self.request(now)
         self._replica.answer(request, (index, None))
 
     def _chunk(self, request: ClientRequest, now: int) -> None:  # noqa: ARG002
-        """`snapshot_chunk` returns bytes of a snapshot's file, which carries its own proof.
+        """Serve `snapshot_chunk`, which returns raw bytes of a snapshot file. The file contains its own checksum.
 
-        A snapshot that was replaced meanwhile, or never existed, has no chunks.
+        The chunk is None if the snapshot has been replaced or never existed.
         """
         index, term, offset, max_bytes = request.fields[ARGS:]
         size = min(max_bytes, self._replica.config.page_max_bytes)

@@ -1,4 +1,4 @@
-"""Tokens: what a client of the etcd port sends after it has logged in with a password.
+"""Authentication tokens, which clients of the etcd port send after logging in with a password.
 
     token = ID "." signature
 
@@ -6,7 +6,7 @@ The ID identifies the user's login (`kv/users.py`), which changes with each pass
 cluster ID, and is keyed with the cluster key if there is one. So:
 
 - Every node verifies a token from its own state, and no node stores tokens.
-- A token does not expire. It becomes invalid when its user's password changes or the user is removed, and by no other change of users.
+- A token does not expire. It becomes invalid only when its user's password changes or the user is removed.
 - A backup is not sufficient to forge a token for a cluster with a cluster key, and a recovered cluster accepts no old token.
 """
 
@@ -21,7 +21,7 @@ from danube_raft.wire.credentials import NodeKeys, derive
 
 LABEL = "danube-raft tokens"
 VERIFIED_MAX = 10_000
-"""Verified tokens that are cached, so that most requests need no hash."""
+"""Size of the cache of verified tokens, which saves a hash on most requests."""
 
 
 class Tokens:
@@ -30,11 +30,11 @@ class Tokens:
     def __init__(self, cluster_id: int, keys: NodeKeys | None) -> None:
         self._cluster_id = cluster_id
         self._signing = [b""] if keys is None else [derive(key.secret, LABEL) for key in keys.cluster]
-        """The first one signs. During a rotation of the cluster key, both are accepted."""
+        """The first key signs. During a rotation of the cluster key, both keys are accepted."""
         self._verified: dict[bytes, str] = {}
 
     def issue(self, name: str, account: Account) -> bytes:
-        """The token of a user who has a password."""
+        """Return the token of a user who has a password."""
         return self._token(name, account, self._signing[0])
 
     def _token(self, name: str, account: Account, signing: bytes) -> bytes:
@@ -43,7 +43,7 @@ class Tokens:
         return f"{login}.{hashlib.blake2b(signed, key=signing, digest_size=16).hexdigest()}".encode()
 
     def login_of(self, token: bytes, users: Users) -> str:
-        """The key of the login that a token authenticates. If the token is not valid, no user has that key."""
+        """Return the login key that a token authenticates. For an invalid token, the result belongs to no user."""
         login = self._verified.get(token)
         if login is not None:
             return login

@@ -1,10 +1,11 @@
-"""Who puts load on this node: requests and bytes by client and by prefix, and the slowest requests.
+"""Load statistics of this node: requests and bytes by client and by key prefix, and the slowest requests.
 
-- The kv-server counts only while somebody looks (`kv_server/admin.py`). Otherwise a request costs nothing here.
-- The figures are those of the present window and the one before it, so of the last five to ten seconds.
-- Every table has a limit. What does not fit is counted under a shorter prefix, or in one row for all others: the sums stay right.
-- Counts are exact up to `EXACT_PER_PERIOD` requests per second. Above that rate, they are estimated from a random sample (`sample_weights`).
-  Requests and responses are sampled independently, so nothing is stored for a request in flight.
+- Statistics are collected only while a client polls them (`admin.py`). Otherwise they add no cost to a request.
+- A report covers the current and the previous window, that is, the last five to ten seconds.
+- Every table is bounded. Overflow is counted under a shorter prefix or in a catch-all row, so totals stay correct.
+- Counts are exact up to `EXACT_PER_PERIOD` requests per second. Above that rate, they are estimated from a random
+  sample (`sample_weights`). Requests and responses are sampled independently, so nothing is stored for a request in
+  flight.
 - Errors and large messages are always counted, because a sample would miss them when they are rare.
 - The slowest requests are chosen from the responses that were counted.
 """
@@ -25,9 +26,9 @@ from danube_raft.wire.operations import OPERATIONS, POLLS
 
 WINDOW_MS = 5_000
 ROWS_MAX = 500
-"""Of each table. As many again are for prefixes of one name."""
+"""Row limit of each table. The same number of extra rows is available for hosts and for top-level prefixes."""
 ROWS_TOLD = 100
-"""The answer has the rows with the most requests, those with the most bytes and those with the most watches: this many of each."""
+"""A report contains this many top rows by each of requests, bytes and watches."""
 CONNECTIONS_MAX = 20_000
 PERIOD_MS = 1_000
 """Sampling restarts after this time, so that the counts become exact again when the load drops."""
@@ -39,7 +40,7 @@ LARGE_BYTES = 16 << 10
 """A request or response of at least this size is always counted."""
 SLOWEST = 10
 KEY_CHARS = 200
-"""Keys and prefixes are cut off here."""
+"""Keys and prefixes are truncated to this length."""
 OTHERS: Final = "(others)"
 NO_KEY: Final = "(no key)"
 ALL_KEYS: Final = "(all keys)"
@@ -54,7 +55,7 @@ _KEYED: Final = frozenset(
     if each.arguments and each.arguments[0].name in ("key", "prefix", "path")
 ) | {"lock"}
 _WAITING: Final = POLLS | {"lock"} | {op for op, each in OPERATIONS.items() if each.kind == WATCH}
-"""They take long on purpose."""
+"""Operations that block by design, and are not ranked among the slowest requests."""
 _LOOKING: Final = frozenset(("usage", "diagnostics"))
 
 Row = list[int]
@@ -63,11 +64,11 @@ Origin = tuple[Envelope, str, int, Request]
 
 
 class Sender(NamedTuple):
-    """The program at the other end of a connection."""
+    """The client at the other end of a connection."""
 
     host: str
     port: int
-    """0: not known."""
+    """0 if unknown."""
     user: str
     is_etcd: bool
 
@@ -94,7 +95,7 @@ def sample_weights(random: Random) -> Iterator[int]:
 
 
 def key_of(request: Request) -> str:
-    """The key or prefix that a request is about, as text; of a transaction the first one. Empty: there is none."""
+    """Return a request's key or prefix as text (the first key of a transaction), or "" if it has none."""
     op = request[OP]
     key: str | bytes = ""
     if op in _KEYED:
@@ -116,7 +117,10 @@ def key_of(request: Request) -> str:
 
 
 def _folder(key: str, *, is_nested: bool) -> str:
-    """The key up to the slash after its first name, or if `is_nested`, its second name. A key without such a slash is returned whole."""
+    """Return the first path segment of a key, or the first two if `is_nested`, including the trailing slash.
+
+    A key without such a slash is returned whole.
+    """
     end = key.find("/", 1) + 1
     if not end:
         return key
@@ -124,14 +128,14 @@ def _folder(key: str, *, is_nested: bool) -> str:
 
 
 class _Window:
-    """What was counted from `began_at` on."""
+    """The counts since `began_at`."""
 
     def __init__(self, began_at: int) -> None:
         self.began_at = began_at
         self.clients: dict[Sender, Row] = {}
         self.prefixes: dict[str, Row] = {}
         self.slowest: list[tuple[int, str, str, Sender]] = []
-        """A heap of ms, operation, key and sender."""
+        """A heap of (duration in ms, operation, key, sender)."""
 
     def of_client(self, sender: Sender) -> Row:
         row = self.clients.get(sender)
@@ -156,15 +160,16 @@ class _Window:
 
 
 class Usage:
-    """Counts from `now` on.
+    """Collects load statistics, starting at `now`.
 
-    `address_of` returns host and port at the other end of a file descriptor, `user_of` the user of a public key, `is_trusted` whether its
-    holder may name another host as the client's, and `watch_of` the request that has opened a watch.
+    `address_of` returns the remote host and port of a file descriptor, and `user_of` the user of a public key.
+    `is_trusted` returns whether a key's owner may send requests on behalf of another host. `watch_of` returns the
+    request that opened a watch.
 
     The caller draws a weight for each message from `request_weights` or `response_weights`. It reports only the messages that have a
     weight, are large or are errors, because a method call for every message would cost too much.
 
-    The tables have the hash of an envelope: a client can make the envelope itself as large as a frame.
+    Envelopes are stored only as hashes, because a client can make an envelope as large as a frame.
     """
 
     def __init__(
@@ -182,7 +187,7 @@ class Usage:
         self._window, self._before = _Window(now), _Window(now)
         self._senders: dict[int, Sender] = {}
         self._answered: list[tuple[int, str, str, Sender]] = []
-        """For each counted response of this turn: the arrival time, operation, key and sender of its request."""
+        """The arrival time, operation, key and sender of each request whose response was counted in this iteration."""
         self._random = Random(now)  # noqa: S311 -- sampling needs no secrecy
         """Seeded from the handler's clock, so that simulated runs are reproducible."""
         self._start_period(now)
@@ -249,7 +254,7 @@ class Usage:
             row[ERRORS] += 1
 
     def turn(self, now: int) -> None:
-        """The answers of this turn leave now."""
+        """Rotate periods and windows, and rank the responses that are sent in this event-loop iteration."""
         if now >= self._period_ends_at:
             self._start_period(now)
         if now - self._window.began_at >= WINDOW_MS:
@@ -267,7 +272,7 @@ class Usage:
         self._answered.clear()
 
     def report(self, watches: Iterable[Origin], now: int) -> dict[str, Any]:
-        """The result of `usage`. `watches` has the request of each open watch."""
+        """Return the result of `usage`. `watches` contains the request of each open watch."""
         total = _Window(self._before.began_at)
         for window in (self._before, self._window):
             for sender, row in window.clients.items():
@@ -301,7 +306,7 @@ def _add(row: Row, more: Row) -> None:
 
 
 def _largest(rows: dict[Any, Row], others: Any) -> dict[Any, Row]:
-    """The rows that matter, and the sum of all others."""
+    """Return the top rows, and the sum of the remaining rows under the name `others`."""
     kept = set()
     for places in ((REQUESTS,), (RECEIVED, SENT), (WATCHES,)):
         weights = {name: sum([row[place] for place in places]) for name, row in rows.items()}

@@ -40,7 +40,7 @@ class UserQueries:
         users, wanted = self._replica.machine.users, request.fields[ARGS]
         holder = self._access.holder(request.key)
         if not holder.rights.admin and wanted != holder.user:
-            raise PermissionDenied("only admins may read other users")
+            raise PermissionDenied("reading other users requires admin permission")
         found = {}
         for name in (wanted,) if wanted else users.names():
             if name in users.by_name or name in users.accounts.by_name:
@@ -56,7 +56,7 @@ class UserQueries:
         roles, wanted = self._replica.machine.users.accounts.roles, request.fields[ARGS]
         rights = self._access.holder(request.key).rights
         if not rights.admin and wanted not in (rights.roles or ()):
-            raise PermissionDenied("only admins may read the roles of other users")
+            raise PermissionDenied("reading the roles of other users requires admin permission")
         found = {name: roles[name] for name in ((wanted,) if wanted else sorted(roles)) if name in roles}
         return (found,), len(found) + sum(map(len, found.values()))
 

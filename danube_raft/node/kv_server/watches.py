@@ -1,21 +1,23 @@
-"""Watches of clients: frames of events for DEALER clients, long polls for REQ clients.
+"""Delivers watch events: as streamed frames to DEALER clients, and through long polls to REQ clients.
 
-A watch belongs to the connection and the request id that opened it. Its first frame is a progress mark, which confirms the watch
-and names its first revision. Frames of events follow as far as the client's credit allows, and a progress mark now and then.
-The client gives credit as it consumes events, which also keeps the watch alive. If a watch gets no credit for too long, the node
-ends it with an error. If a connection closes, its watches end too.
+A watch is identified by the connection and request ID that opened it. Its first frame is a progress mark, which
+confirms the watch and identifies its first revision. Event frames follow as the client's credit allows, with periodic
+progress marks. The client grants credit as it consumes events, which also serves as a keep-alive. The node closes a
+watch with an error if it receives no credit for too long. Closing a connection closes its watches.
 
-The bytes that one turn sends and the past events that it looks at are limited. The rest follows in the next turns.
+Each event-loop iteration sends a bounded number of bytes and scans a bounded number of past events. The remainder is
+deferred to later iterations.
 
-A node without a leader may lag behind for as long as that lasts. So it sends no progress marks until it has one. A client that receives
-nothing continues at another node. The etcd port is an exception, because etcd serves watches without a leader. Its watches get their
-marks regardless, and one more mark when they have caught up with the revision at which they were opened. These marks also
-carry the compaction revision.
+A node without a leader can lag indefinitely, so it withholds progress marks until it has a leader. A client that
+receives nothing fails over to another node. The etcd port is an exception, because etcd serves watches without a
+leader. Its watches always get their marks, and one extra mark when they catch up with the revision at which they were
+opened. These marks also carry the compaction revision.
 
-If the queue of a connection is full, a frame is lost and the watch has a gap. The node then ends all watches of that connection, and
-repeats the error until it can be sent. The client watches again from its cursor, and the history has the events.
+If a connection's send queue is full, a frame is dropped, which leaves a gap in a watch. The node then closes all
+watches of that connection, and retries the error until it is sent. The client resumes from its cursor and receives the
+missed events from the history.
 
-`kv/watches.py` decides which events a watch gets; this module sends them.
+`kv/watches.py` selects the events for each watch. This module only sends them.
 """
 
 from __future__ import annotations
@@ -41,13 +43,13 @@ from danube_raft.wire.permissions import shared_prefix
 
 REPORT_EVERY_MS = 100
 NOWHERE = -1
-"""No state has this revision."""
+"""A sentinel that is never a valid revision."""
 
 WatchKey = tuple[Envelope, int]
 
 
 def _own(key: Hashable) -> WatchKey:
-    """A key as `Watches` returns it, which treats keys as opaque."""
+    """Restore the type of a watch key, which `Watches` treats as opaque."""
     return cast("WatchKey", key)
 
 
@@ -57,9 +59,9 @@ class _OpenWatch:
     active_at: int
     marked: int
     is_relayed: bool
-    """Whether the etcd port has opened it for one of its clients."""
+    """Whether the etcd port opened the watch on behalf of one of its clients."""
     owed: bool = False
-    """Whether a progress mark waits for a leader."""
+    """Whether a progress mark is being withheld until there is a leader."""
 
 
 class WatchService(Service):
@@ -84,34 +86,34 @@ class WatchService(Service):
         self._open: dict[WatchKey, _OpenWatch] = {}
         self._by_connection: dict[bytes, set[WatchKey]] = {}
         self._ended: dict[WatchKey, None] = {}
-        """Watches that were ended because their connection was full, and whose clients may not know that yet."""
+        """Watches that were closed because their send queue was full, and whose clients may not be notified yet."""
         self._replaying: dict[WatchKey, int] = {}
         """Relayed watches that have not caught up with the revision at which they were opened, with that revision."""
         self._position_requests: list[ClientRequest] = []
-        """The requests of this turn. They are answered after its frames, when most watches have caught up."""
+        """Requests of this iteration. They are served after its frames, when most watches have caught up."""
         self._reporting: list[WatchKey] = []
         self._report_at = NEVER
         self._polls: KeyWaiters[int] = KeyWaiters(
-            Quota(replica.config, "{} polls wait already; try again shortly")
+            Quota(replica.config, "{} watch polls are already pending; retry shortly")
         )
-        """Each waits for an event after the revision that is its key."""
+        """Pending polls, each with the revision after which it waits for an event."""
         self._opened = 0
         self._fed_revision = 0
         self._users_changes = 0
-        """How many changes of users there were when the rights of all watches were last checked."""
+        """Value of `Users.changes` when the permissions of all watches were last checked."""
         self._unsent = False
-        """Whether some watch may get events although the revision is the same."""
+        """Whether a watch may have events to send even though the revision has not changed."""
         self._check_at = NEVER
 
     def state_replaced(self, now: int) -> None:  # noqa: ARG002
-        """See Service: every watch continues from its cursor, or ends with an error."""
+        """Resume every watch from its cursor in the new state. A watch that cannot resume fails."""
         self._watches.attach(self._replica.machine.history)
         self._fed_revision = self._users_changes = NOWHERE
         self._unsent = bool(self._open)
         self.wake()
 
     def role_changed(self, now: int) -> None:  # noqa: ARG002
-        """See Service: with a leader, the progress marks that are owed can be sent."""
+        """Send the withheld progress marks if there is a leader."""
         for key, watch in self._open.items():
             if watch.owed:
                 self._mark(key, watch)
@@ -122,16 +124,16 @@ class WatchService(Service):
 
     @property
     def count(self) -> int:
-        """Open watches and waiting polls."""
+        """Number of open watches and pending polls."""
         return len(self._open) + len(self._polls)
 
     def request_of(self, envelope: Envelope, request_id: int) -> Origin | None:
-        """The request that has opened this watch, if it is one."""
+        """Return the request that opened a watch, or None if there is no such watch."""
         watch = self._open.get((envelope, request_id))
         return None if watch is None else watch.request.origin
 
     def requests(self) -> list[ClientRequest]:
-        """The requests of all open watches and waiting polls."""
+        """Return the requests of all open watches and pending polls."""
         return [watch.request for watch in self._open.values()] + self._polls.waiters()
 
     # ---------------------------------------------------------------- requests
@@ -146,7 +148,7 @@ class WatchService(Service):
         key = (request.envelope, request.fields[REQUEST_ID])
         mine = self._by_connection.get(connection, set())
         if len(mine) >= self._config.watches_per_connection_max:
-            raise Overloaded(f"this connection has {len(mine)} watches already, which is the limit")
+            raise Overloaded(f"this connection has reached the limit of {len(mine)} watches")
         credit = min(credit, self._config.watch_credit_max_bytes)
         chosen = EventOptions(*options)._replace(exact=request.fields[OP] == "watch_key", span=span)
         first = self._watches.add(key, prefixes, from_revision, credit, chosen)
@@ -207,7 +209,7 @@ class WatchService(Service):
                 self.wake()
 
     def connection_closed(self, identity: bytes) -> None:
-        """The connection is closed: end its watches."""
+        """Close the watches of a closed connection."""
         for key in list(self._by_connection.get(identity, ())):
             self._drop(key)
         for key in [key for key in self._ended if key[0][0] == identity]:
@@ -216,7 +218,7 @@ class WatchService(Service):
             self._report_at = NEVER
 
     def connection_full(self, identity: bytes, now: int) -> None:
-        """A message did not fit into the queue of the connection: send no later frame of its watches."""
+        """Close a connection's watches after its send queue dropped a message, so that no frame follows the gap."""
         lost = list(self._by_connection.get(identity, ()))
         lost += [key for key in self._reporting if key[0][0] == identity]
         for key in lost:
@@ -227,11 +229,11 @@ class WatchService(Service):
             self.wake(self._report_at)
 
     def _report_ended(self, now: int) -> None:
-        """Report the watches that were ended. What was reported in the last turn and not returned as unsent was sent."""
+        """Send the error for closed watches. Those of the last iteration were sent unless reported as dropped."""
         self._reporting = []
         if now >= self._report_at:
             error = Overloaded(
-                "the connection did not take its frames: the watch ended, watch again from its cursor"
+                "the watch was closed because the connection's send queue is full; resume it from its cursor"
             )
             for key in self._ended:
                 self._replies.error(*key, self._revision, error)
@@ -245,7 +247,7 @@ class WatchService(Service):
         self._queue.serve(request, partial(self._try_poll, after_revision), now)
 
     def _try_poll(self, after_revision: int, request: ClientRequest, now: int) -> None:
-        """Answer a poll that has events or has reached its deadline. Otherwise it waits for a change of its keys."""
+        """Respond to a poll that has events or has reached its deadline. Otherwise wait for its keys to change."""
         prefixes, _, _, *options = request.fields[ARGS:]
         selection = Selection(prefixes, EventOptions(*options))
         events, after_revision, more, work = poll(
@@ -261,7 +263,7 @@ class WatchService(Service):
         self.wake(request.deadline)
 
     def _feed_polls(self, now: int) -> None:
-        """Retry the polls whose keys have changed, and answer those that have reached their deadline."""
+        """Retry the polls whose keys have changed, and complete those that have reached their deadline."""
         seen = self._polls.seen
         self._retry_polls(self._polls.changed(self._replica.machine.history), seen)
         self._retry_polls(self._polls.late(now), self._polls.seen)
@@ -274,17 +276,17 @@ class WatchService(Service):
     # ---------------------------------------------------------------- sending
 
     def turn(self, now: int) -> None:
-        """See Service: send new events as far as credit allows, answer polls, and send progress marks."""
+        """Send new events as credit allows, complete polls, and send progress marks."""
         self._feed(now)
         self._answer_positions()
         if not self._open:
-            # Timers of watches that have ended must not wake the process.
+            # Timers of closed watches must not wake the process.
             self._check_at, self._unsent = NEVER, False
         self.listen(self.count > 0)
         self._replica.timers[self] = NEVER
         self.wake(0 if self._unsent else min(self._check_at, self._polls.deadline, self._report_at))
         if self._reporting:
-            # In the next turn it is known whether the report was sent.
+            # The next iteration shows whether the errors were sent.
             self.wake(now + 1)
 
     def _feed(self, now: int) -> None:
@@ -304,7 +306,7 @@ class WatchService(Service):
             self._check_watches(now)
 
     def _check_rights(self) -> None:
-        """Users have changed: end the watches and polls that the rights of their users no longer cover."""
+        """After a change to users, close the watches and polls that are no longer permitted."""
         self._users_changes = self._replica.machine.users.changes
         for key, watch in list(self._open.items()):
             try:
@@ -336,12 +338,12 @@ class WatchService(Service):
         self._unsent = collected.more
 
     def _check_watches(self, now: int) -> None:
-        """Send progress marks to watches that had no events for them, and end silent watches."""
+        """Send progress marks to watches that have advanced, and close watches whose keep-alive has timed out."""
         silent = now - self._config.watch_keep_alive_ms
         for key, watch in list(self._open.items()):
             if watch.active_at < silent:
                 error = Timeout(
-                    f"no credit or keep-alive for {self._config.watch_keep_alive_ms} ms: the watch is closed"
+                    f"the watch was closed because no credit or keep-alive arrived for {self._config.watch_keep_alive_ms} ms"
                 )
                 self._replies.error(*key, self._revision, error)
                 self._drop(key)

@@ -1,19 +1,20 @@
-"""Writes on their way from a client's request to an entry of the log, and their answers.
+"""The write path: batches client writes into log entries, applies committed entries, and sends the responses.
 
-The requests of one turn become one batch. A batch has a number, its `seq`. It is proposed until its entry is applied here, always
-with the same bytes. The state machine applies a batch only if its (boot epoch, seq) is the highest of this node so far, so a
-duplicate has no effect.
+The writes of one event-loop iteration form a batch with a sequence number, `seq`. The batch is proposed repeatedly
+until its entry is applied on this node, and its bytes never change while it may be in a log. The state machine applies
+a batch only if its (boot epoch, seq) is the highest so far from this node, so a duplicate has no effect.
 
 Invariants:
-- A batch can no longer be applied once one with a higher seq was applied. So it gets a new seq (it is *fenced*). This happens only
-  if the entries were applied here: an installed snapshot does not tell which batches were skipped.
-- A request is answered once: when it is applied, or at its deadline. If its batch may be in some node's log (`in_doubt`), the answer
-  at the deadline is `Uncertain`. If not, the answer is `NoLeader` or `Timeout`, and the request is removed from the batch, so that
-  it is never applied.
-- A batch is not proposed when its requests are older than `REQUEST_MS`. Otherwise a node that was cut off for long could propose
-  writes that its clients have repeated elsewhere, after the sessions that would detect the duplicates have ended.
-  `housekeeping.py` repeats its own commands in such a batch.
-- The commands and bytes that wait are limited. Above the limit, requests are refused with `Overloaded`.
+- A batch can no longer be applied once a batch with a higher seq has been applied. It is then *fenced*, and gets a new
+  seq. This is done only for entries that were applied locally, because an installed snapshot does not record which
+  batches were skipped.
+- A request gets exactly one response, when it is applied or at its deadline. If its batch may be in any node's log
+  (`in_doubt`), the response at the deadline is `Uncertain`. Otherwise it is `NoLeader` or `Timeout`, and the request is
+  removed from the batch, so that it is never applied.
+- A batch is not proposed once its requests are older than `REQUEST_MS`. Otherwise a node that was partitioned for a
+  long time could propose writes that its clients have retried elsewhere, after the sessions that would detect the
+  duplicates have expired. `housekeeping.py` retries its own commands from such a batch.
+- Pending commands and bytes are bounded. Requests beyond the limit are rejected with `Overloaded`.
 """
 
 from __future__ import annotations
@@ -46,22 +47,22 @@ from danube_raft.wire.limits import MAX_INTEGER, NEGATIVE_LEASES, REQUEST_MS
 from danube_raft.wire.local import Propose, ProposeRejected
 
 Done = Callable[[], None]
-"""Called when a command of this node's own was applied."""
+"""Callback for a command that this node proposed on its own behalf, called when the command is applied."""
 
 Expired = tuple[ClientRequest, DanubeRaftError]
 
 RECORD_BYTES = 16
-"""Added to the size of a write for each record that it is expected to visit, on every replica. So few expensive writes share an entry, and
-fewer of them may wait."""
+"""Added to a write's size for each record that it is expected to visit on every replica. As a result, fewer expensive
+writes share an entry, and fewer can be pending."""
 RECORDS_MIN = 256
-"""The smallest such estimate, because a range may grow before the write is applied."""
+"""Lower bound of that record estimate, because a range may grow before the write is applied."""
 
 LARGE_BYTES = 4 << 10
-"""The answer to a write that is larger than this may have to wait for the next turn."""
+"""A write response above this size goes through the read queue, and may be deferred to a later iteration."""
 
 
 class Batch:
-    """Commands that share one log entry, the sizes of their requests, and their waiters (None: the request was answered)."""
+    """Commands that share a log entry, with their request sizes and waiters. A waiter is None after its response."""
 
     __slots__ = (
         "commands", "deadline", "first_proposed_at", "in_doubt", "proposed_at", "seq", "since", "size", "sizes", "waiters",
@@ -75,21 +76,21 @@ class Batch:
         self.size = 0
         self.deadline = NEVER
         self.since = 0
-        """When its requests arrived: the end of their turn."""
+        """Arrival time of the requests, taken at the end of their event-loop iteration."""
         self.first_proposed_at = NEVER
         """Time of the first proposal that was not rejected."""
         self.proposed_at = -1
         self.in_doubt = 0
-        """Proposals of this batch that were not rejected. Above 0, the batch may be in some node's log."""
+        """Number of proposals that this node has not rejected. If positive, the batch may be in some node's log."""
 
 
 def found_in(machine: Machine, command: Command) -> Result:
-    """The result of a write that an installed state may hold: the session's, or Uncertain."""
+    """Return the cached session result of a write that an installed snapshot may contain, or Uncertain."""
     return machine.kept(command) or (Uncertain.code, machine.revision, (None,))
 
 
 def _is_over(batch: Batch, now: int) -> bool:
-    """Whether all its requests are older than the longest possible deadline."""
+    """Whether all requests of a batch are older than the longest possible timeout."""
     return now - batch.since >= REQUEST_MS
 
 
@@ -102,7 +103,7 @@ class BatchQueue:
         self._open = Batch()
         self._closed: list[Batch] = []
         self.pending: dict[int, Batch] = {}
-        """By seq: the closed batches that wait for their entry."""
+        """Closed batches that are not applied yet, by seq."""
         self._next_seq = 1
         self._leader_known = False
         self._overloaded_until = 0
@@ -110,38 +111,38 @@ class BatchQueue:
         """When to call `tick` next."""
         self.waiting_commands = 0
         self.waiting_bytes = 0
-        self._quota = Quota(config, "{} commands wait for an answer already; try again shortly", self)
+        self._quota = Quota(config, "{} commands are already pending; retry shortly", self)
         self._durations = Histogram()
         self._took_ms: dict[int, int] = {}
-        """By the time from their arrival to their answers: the number of commands that `_durations` does not have yet."""
+        """Command counts by latency in ms, not yet added to `_durations`."""
         self.failed_commands = 0
-        """Commands of clients whose deadline passed before they were applied."""
+        """Number of client commands whose deadline passed before they were applied."""
 
     @property
     def last_seq(self) -> int:
-        """The seq of the newest closed batch; 0: none yet."""
+        """The seq of the newest closed batch, or 0 if there is none."""
         return self._next_seq - 1
 
     @property
     def durations(self) -> Histogram:
-        """How long the commands took, from their arrival to their answers."""
+        """Latency of commands, from arrival to response."""
         while self._took_ms:
             took_ms, count = self._took_ms.popitem()
             self._durations.observe(took_ms * 1_000_000, count)
         return self._durations
 
     def waiters(self) -> Iterator[ClientRequest]:
-        """The requests whose commands wait."""
+        """Yield the client requests of all pending commands."""
         for batch in (*self.pending.values(), *self._closed, self._open):
             yield from (waiter for waiter in batch.waiters if isinstance(waiter, ClientRequest))
 
     def add(self, command: Command, size: int, waiter: ClientRequest | Done) -> None:
-        """Put a command, whose request had `size` bytes, into the batch of this turn. Raises Overloaded."""
+        """Add a command to the open batch. `size` is the size of its request in bytes. Raises Overloaded."""
         config, batch = self._config, self._open
         deadline = NEVER
         if isinstance(waiter, ClientRequest):
             deadline = waiter.deadline
-            # Most puts need no more than these two comparisons.
+            # Fast path: most puts need only these two comparisons.
             quota = self._quota
             if self.waiting_commands >= quota.commands or self.waiting_bytes + size > quota.bytes:
                 quota.check(waiter)
@@ -161,7 +162,7 @@ class BatchQueue:
         self._open = Batch()
 
     def flush(self, now: int) -> list[Propose]:
-        """Close the batch of this turn. Returns the proposals, in order of seq."""
+        """Close the open batch and return the new proposals in seq order."""
         if self._open.commands:
             self._close()
         proposals: list[Propose] = []
@@ -189,7 +190,7 @@ class BatchQueue:
         return Propose(batch.seq, pack_batch(batch.commands))
 
     def leader_changed(self, known: bool, now: int) -> Iterator[Propose]:
-        """Propose everything again: a new leader may lack what was proposed to the old one."""
+        """Propose all pending batches again, because a new leader may lack the proposals sent to its predecessor."""
         self._leader_known = known
         yield from self._again(now)
 
@@ -200,9 +201,9 @@ class BatchQueue:
                     yield self._propose(batch, now)
 
     def rejected(self, seq: int, reason: str, by_other_node: bool, now: int) -> None:
-        """A proposal was rejected: repeat it after a pause.
+        """Schedule the retry of a rejected proposal.
 
-        If this node rejected it, this proposal is in no log. If another node did, another copy may still be under way.
+        A proposal that this node rejected is in no log. If another node did, a duplicate may still be in flight.
         """
         batch = self.pending.get(seq)
         if batch is None:
@@ -218,16 +219,17 @@ class BatchQueue:
         self.check_at = min(self.check_at, now + self._config.retry_min_ms)
 
     def applied(self, seq: int) -> Batch | None:
-        """The entry of batch `seq` is being applied. Returns the batch, if it still waits."""
+        """Remove and return batch `seq`, whose entry is being applied. Returns None if it is no longer pending."""
         batch = self.pending.pop(seq, None)
         if batch is not None:
             self._forget(len(batch.commands), batch.size)
         return batch
 
     def installed(self, seq: int, now: int) -> tuple[list[Batch], list[Propose]]:
-        """A snapshot has replaced the state, and `seq` is the last batch of this boot in it.
+        """Handle an installed snapshot in which `seq` is the last batch of this boot epoch.
 
-        Returns the batches up to `seq`, whose results are unknown here, and proposals of the others, which may be lost.
+        Returns the batches up to `seq`, whose results this node did not see, and new proposals for the later batches,
+        which may have been lost.
         """
         over = [self.pending.pop(each) for each in sorted(self.pending) if each <= seq]
         for batch in over:
@@ -235,7 +237,7 @@ class BatchQueue:
         return over, list(self._again(now))
 
     def answered(self, batches: list[Batch], committed_at: int, now: int) -> None:
-        """Time these batches, which are applied and answered now, and log their slow requests."""
+        """Record the latency of completed batches, and log their slow requests."""
         for batch in batches:
             took_ms = now - batch.since
             self._took_ms[took_ms] = self._took_ms.get(took_ms, 0) + len(batch.commands)
@@ -247,7 +249,7 @@ class BatchQueue:
                     self._slow.completed(str(command[NAME]), batch.since, now, stages)
 
     def fence(self, seq: int, now: int) -> Iterator[Propose]:
-        """`seq` was applied, so lower ones never will be: give the waiting batches new seqs, and propose them again."""
+        """Renumber and propose again the pending batches below `seq`, which can never be applied now that `seq` is."""
         lower = [s for s in self.pending if s < seq]
         for old in lower:
             batch = self.pending.pop(old)
@@ -264,10 +266,10 @@ class BatchQueue:
         self._quota.changed()
         assert self.waiting_commands >= 0 <= self.waiting_bytes, "each command is counted once"
 
-    # ---------------------------------------------------------------- time
+    # ---------------------------------------------------------------- timers
 
     def tick(self, now: int) -> tuple[list[Propose], list[Expired]]:
-        """The proposals to repeat, and the requests whose deadline has passed."""
+        """Return the proposals to retry, and the requests whose deadline has passed."""
         if now < self.check_at:
             return [], []
         self.check_at = NEVER
@@ -316,8 +318,8 @@ class BatchQueue:
         if batch.in_doubt:
             return Uncertain("the deadline passed before the write was applied; it may still be applied")
         if not self._leader_known:
-            return NoLeader("there was no leader until the deadline, so the write was not applied")
-        return Timeout("the write could not be proposed before the deadline, so it was not applied")
+            return NoLeader("timed out waiting for a leader; the write was not applied")
+        return Timeout("timed out before the write could be proposed; it was not applied")
 
     def _take_out(self, batch: Batch, places: set[int]) -> None:
         gone = sum(batch.sizes[place] for place in places)
@@ -341,7 +343,7 @@ def _page_of_leases(request: ClientRequest, rows: tuple[Any, ...]) -> tuple[Any,
 
 
 class WriteService(Service):
-    """Proposes the writes of clients and this node's own commands, applies them, and answers."""
+    """Proposes client writes and this node's own commands, applies committed entries, and sends the responses."""
 
     def __init__(self, replica: Replica, access: Access, queue: ReadQueue) -> None:
         self.messages = {ProposeRejected: self._rejected}
@@ -354,18 +356,18 @@ class WriteService(Service):
         self._answered: list[Batch] = []
 
     def write(self, request: ClientRequest, now: int) -> None:  # noqa: ARG002
-        """Propose the write of a client at the end of this turn. Raises Overloaded."""
+        """Propose a client's write at the end of this event-loop iteration. Raises Overloaded."""
         self.batches.add(self.command(request), request.size, request)
         self.wake()
 
     def command(self, request: ClientRequest) -> Command:
-        """The command of a request."""
+        """Build the log command for a request."""
         return self._access.command(request) if request.key else command_of(request.fields)
 
     def reading_write(self, request: ClientRequest, now: int) -> None:
-        """Propose a write that may return much more than it takes to request it, and that may read as much as a listing.
+        """Propose a write that may read as much as a range read, and may return far more data than it sends.
 
-        Raises Overloaded, also if too many answers wait already: this one may have to wait with them.
+        Raises Overloaded, including when the read queue is full, because the response may have to be queued there.
         """
         self._queue.quota.check(request, joins=False)
         op, fields = request.fields[OP], request.fields
@@ -375,7 +377,10 @@ class WriteService(Service):
         self.write(request._replace(then=self._answer_in_turn), now)
 
     def _answer_in_turn(self, request: ClientRequest, revision: int, result: tuple[Any, ...]) -> None:
-        """Answer, but let a large answer wait like that of a read: a thousand of them, packed in one turn, could take all memory."""
+        """Respond, passing a large response through the read queue.
+
+        Encoding a thousand large responses in one iteration could exhaust memory.
+        """
         if request.fields[OP] == "lease_list":
             result = (_page_of_leases(request, result[0]),)
         size = nested_bytes(result)
@@ -392,16 +397,16 @@ class WriteService(Service):
             answer(request, 0)
 
     def propose(self, op: str, *arguments: Any, done: Done = lambda: None) -> None:
-        """Propose a command of this node at the end of this turn. `done` is called when it was applied."""
+        """Propose a command on this node's own behalf at the end of this iteration. Calls `done` once it is applied."""
         self.propose_command((op, NO_SESSION, 0, 0, *arguments), done)
 
     def propose_command(self, command: Command, done: Done) -> None:
-        """As `propose`, for a command of any session."""
+        """Like `propose`, for a complete command of any session."""
         self.batches.add(command, len(codec.pack(command)), done)
         self.wake()
 
     def turn(self, now: int) -> None:
-        """See Service: propose the batch of this turn, repeat lost proposals, and refuse late requests."""
+        """Propose this iteration's batch, retry lost proposals, and fail overdue requests."""
         proposals, replica = self.batches, self._replica
         replica.send(*proposals.flush(now))
         if now >= proposals.check_at:
@@ -422,10 +427,10 @@ class WriteService(Service):
     # ---------------------------------------------------------------- applying
 
     def apply(self, entry: Entry, now: int) -> None:
-        """Apply a committed entry. If it is a batch of this boot, answer its clients.
+        """Apply a committed entry. If it is a batch from this node's current boot epoch, respond to its clients.
 
-        This node's own batch is applied from the commands that were made of the requests. The other replicas decode the same
-        commands.
+        This node applies its own batch from the commands that it still has in memory. The other replicas decode the
+        same commands from the entry.
         """
         machine = self._replica.machine
         node_id, boot_epoch, seq = entry.origin
@@ -439,14 +444,14 @@ class WriteService(Service):
         if batch is None:
             self._check_boot()
         else:
-            assert results is not None, "a batch that still waits has not been applied before"
+            assert results is not None, "a pending batch has not been applied before"
             self._answer(batch, results)
             self._answered.append(batch)
         if self.batches.pending:
             self._replica.send(*self.batches.fence(seq, now))
 
     def all_applied(self, committed_at: int, now: int) -> None:
-        """All entries of a message were applied, and their clients answered."""
+        """Record latencies after all entries of a message have been applied."""
         if self._answered:
             self.batches.answered(self._answered, committed_at, now)
             self._answered.clear()
@@ -465,7 +470,7 @@ class WriteService(Service):
                 waiter()
 
     def state_replaced(self, now: int) -> None:
-        """See Service. Answer the batches that the new state covers with what their sessions know."""
+        """Respond to the batches that the new state covers, using the results cached in their sessions."""
         self._check_boot()
         machine = self._replica.machine
         boot_epoch, seq = machine.origins.get(self._boot[0], (0, 0))
@@ -476,17 +481,17 @@ class WriteService(Service):
             self._replica.send(*again)
 
     def _check_boot(self) -> None:
-        """Raise PromisesLost if a batch of a later start of this node is applied already.
+        """Raise PromisesLost if the state has a batch from this node that is newer than any this process created.
 
-        `boot_epoch.json` counts the starts, and the replicas tell batches apart by that number. If the file is an old copy, they
-        take the batches of this start for duplicates. The applied batches are in the log or in a snapshot, so the node detects
-        this before it makes its first batch.
+        `boot_epoch.json` counts the node's starts, and replicas use that number to distinguish batches. If the file is
+        a stale copy, they would discard this process's batches as duplicates. The applied batches are in the log or in
+        a snapshot, so the node detects the problem before it creates its first batch.
         """
         applied = self._replica.machine.origins.get(self._boot[0], (0, 0))
         if applied > (self._boot[1], self.batches.last_seq):
             raise PromisesLost(
-                f"boot_epoch.json is an old copy: it makes this start number {self._boot[1]}, and a batch of start "
-                f"{applied[0]} is applied already"
+                f"boot_epoch.json is a stale copy: it gives this start boot epoch {self._boot[1]}, but a batch from boot epoch "
+                f"{applied[0]} is already applied"
             )
 
     def report(self) -> dict[str, Any]:

@@ -293,18 +293,16 @@ def test_a_refusal_names_what_is_missing_and_what_there_is(node):
     assert refusal(node, 1) == "user viewer may not write /topics/orders; it may read /topics"
     node.ask("range", 2, "/topics", key=key)
     assert refusal(node, 2) == (
-        "user viewer may read /topics and what is below; the prefix /topics also covers /topics2: ask for /topics/"
+        "user viewer may read /topics and the keys below it, but the prefix /topics also matches /topics2: use /topics/"
     )
     node.ask("range", 3, "", key=key)
     assert refusal(node, 3) == "user viewer may not read all keys; it may read /topics"
     node.ask("compact", 4, 1, key=key)
-    assert refusal(node, 4) == "user viewer may not use compact: only admins may"
+    assert refusal(node, 4) == "user viewer may not use compact: admin permission is required"
     node.ask("lease_list", 6, key=key)
-    assert refusal(node, 6) == "user viewer may not use lease_list: it may write no key"
+    assert refusal(node, 6) == "user viewer may not use lease_list: it has no write permission"
     node.ask("watch", 5, ("/topics/", "/x"), key=node.add("other"))
-    assert (
-        refusal(node, 5) == "user other may not read all keys that begin with /topics/; it may access no key"
-    )
+    assert refusal(node, 5) == "user other may not read the prefix /topics/; it may not access any key"
 
 
 def test_refusals_are_counted_and_logged_but_not_without_end(node, caplog):
@@ -322,9 +320,9 @@ def test_refusals_are_counted_and_logged_but_not_without_end(node, caplog):
     assert len(lines) == LINES_MAX + 2
     assert (
         lines[0]
-        == "refused a request: user viewer may not write /a\\nforged; it may access no key (key of holder host)"
+        == "access denied: user viewer may not write /a\\nforged; it may not access any key (access key owner host)"
     )
-    assert lines[LINES_MAX] == f"refused {100 - LINES_MAX} more requests for lack of rights"
+    assert lines[LINES_MAX] == f"denied access for {100 - LINES_MAX} more requests"
     assert "canary" not in caplog.text
 
 

@@ -196,7 +196,9 @@ def test_at_its_deadline_a_request_says_how_far_it_is(node):
     (answer,) = node.take(request)
     left = len(node.machine.history.records)
     assert answer[2] == Uncertain.code
-    assert answer[7].startswith(f"{answer[8]} keys or more are deleted, and the deadline has passed")
+    assert answer[7].startswith(
+        f"the delete was interrupted after at least {answer[8]} keys because the deadline passed"
+    )
     assert 0 < answer[8] <= MANY - left < MANY
     node.advance(Pace.PAUSE_MAX_MS)
     assert node.ask("delete_prefix", "/many/")[::2] == (0, left)

@@ -130,7 +130,7 @@ def test_a_request_does_not_join_the_digest_of_a_replaced_state(tmp_path):
     node.ask("digest", 8)
     ((code, _, message, *_),) = node.replies(8)
     assert code == Overloaded.code
-    assert "digest of index 2 has not finished" in message
+    assert "digest at index 2 has not finished" in message
 
 
 def test_a_digest_runs_while_a_snapshot_is_written(tmp_path):
@@ -148,7 +148,7 @@ def test_a_hash_of_an_index_that_is_forgotten_is_told_to_people_alone(tmp_path, 
     node.commit(*[digest(2 + more) for more in range(KEPT + 1)])
     node.advance(20)
     assert proposed(node) == []
-    assert "the digest of index 2 is compared with no other" in caplog.text
+    assert "the digest at index 2 cannot be compared" in caplog.text
 
 
 def test_a_hash_that_fails_is_told_and_not_reported(tmp_path, caplog):
@@ -161,7 +161,7 @@ def test_a_hash_that_fails_is_told_and_not_reported(tmp_path, caplog):
     node.commit(digest(2))
     node.advance(20)
     assert proposed(node) == []
-    assert "no digest of index 2: no process can be started" in caplog.text
+    assert "failed to compute the digest at index 2: no process can be started" in caplog.text
     assert status(node)["digests_failed"] == 1
 
 
@@ -327,8 +327,8 @@ def test_without_a_majority_everybody_warns_and_goes_on(tmp_path, caplog):
     node.commit(digest(2))
     node.advance(20)
     node.commit(report(3, 1, RIGHT, 2), report(4, 2, WRONG, 2))
-    assert "no majority of the voters agrees" in status(node)["digest_difference"]
-    assert "no majority of the voters agrees" in caplog.text
+    assert "no majority of voters agrees" in status(node)["digest_difference"]
+    assert "no majority of voters agrees" in caplog.text
     node.ask("get", 9, "/a")
     assert node.replies(9)[0][0] == STATUS_OK
 
@@ -384,7 +384,7 @@ def test_a_diverged_node_ends_before_anything_more_leaves_it(tmp_path):
     node.ask("watch", 5, "/")
     node.sent.clear()
     node.send("get", 9, "/k2", consistency="stale")
-    with pytest.raises(StateLost, match="at index 12 it is not what a majority of the voters has"):
+    with pytest.raises(StateLost, match="its digest at index 12 differs from the majority of voters"):
         node.commit(last)
     assert node.sent == []
 
@@ -407,7 +407,7 @@ def test_a_disk_that_keeps_the_snapshots_in_place_keeps_the_node_down(tmp_path):
     """The next start would serve the wrong state again."""
     node, last = shown(tmp_path)
     (tmp_path / "set-aside.tmp").write_bytes(b"in the way")
-    with pytest.raises(Corrupt, match=r"its snapshots are still there: .*Move .*/snapshots away"):
+    with pytest.raises(Corrupt, match=r"its snapshots could not be moved aside: .*Move .*/snapshots away"):
         node.commit(last)
 
 

@@ -76,7 +76,7 @@ def test_a_disk_that_fails_while_it_is_read_is_told_and_it_is_there_at_the_next_
             saved.install(meta.index, meta.term)
     assert not folder.failing
     assert whole(saved.install(meta.index, meta.term)) == whole(machine)
-    with pytest.raises(StateLost, match="is not there"):
+    with pytest.raises(StateLost, match="is missing"):
         saved.install(meta.index + 1, meta.term)
     folder.flip(meta.name, 0)
     with pytest.raises(StateLost, match="header"):

@@ -335,7 +335,7 @@ def test_a_node_starts_again_without_a_snapshot_of_the_leaders_that_is_not_there
     """The log begins after it, so the next start requests another one."""
     node = SteppedKv(tmp_path)
     node.hear(local.LoadSnapshot(0, 0))
-    with pytest.raises(StateLost, match="index 5 in term 2"):
+    with pytest.raises(StateLost, match="index 5, term 2"):
         node.hear(local.SnapshotInstalled(5, 2))
 
 

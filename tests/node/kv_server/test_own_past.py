@@ -11,7 +11,7 @@ from danube_raft.errors import PromisesLost
 from danube_raft.wire import local
 
 ME, OTHER = 1, 9
-WHY = r"boot_epoch\.json is an old copy: it makes this start number 2, and a batch of start {} is applied already"
+WHY = r"boot_epoch\.json is a stale copy: it gives this start boot epoch 2, but a batch from boot epoch {} is already applied"
 
 
 @pytest.mark.parametrize("start", [3, 2])

@@ -128,7 +128,7 @@ def test_many_are_a_few_lines_and_a_number(lines):
     assert len(lines) == LINES_MAX
     assert node.kv.report(node.now)["slow_requests"] == LINES_MAX + 40
     node.advance(WINDOW_MS)
-    assert lines[LINES_MAX:] == ["slow request: 40 more are not listed"]
+    assert lines[LINES_MAX:] == ["slow request: 40 more were not logged"]
     node.advance(10 * WINDOW_MS)
     assert len(lines) == LINES_MAX + 1
 
