@@ -1,25 +1,28 @@
-"""The state machine: what the committed entries make of an empty store. `machine.py` applies them; start reading there.
+"""The replicated state machine. Start with `machine.py`, which applies committed entries.
 
-| question | file |
+| topic | files |
 |---|---|
-| What is a key, now and in the past? | `record.py`, `history.py` |
-| When does a key with a TTL end? | `leases.py` |
-| Who holds a lock? | `locks.py` |
-| Why does a repeated write happen once? | `sessions.py`, `results.py` |
-| Who may do what? | `users.py`, `reserved.py` |
-| What does a full store still take? | `quota.py` |
-| What does a read or a watch return? | `reads.py`, `counts.py`; `watches.py`, `events.py` |
-| How are the events of a key, and the watches of a key, found? | `event_index.py`, `prefixes.py` |
-| What is in a snapshot? | `snapshot.py` |
+| keys and their version history | `record.py`, `history.py` |
+| transactions | `transaction.py` |
+| leases and TTLs | `leases.py` |
+| locks | `locks.py` |
+| deduplication of retried writes | `sessions.py`, `results.py` |
+| users, permissions and reserved keys | `users.py`, `accounts.py`, `permissions.py`, `reserved.py` |
+| writes that a full store still accepts | `quota.py` |
+| reads and watches | `reads.py`, `counts.py`; `watches.py`, `events.py` |
+| lookup of events and watches by key | `event_index.py`, `prefixes.py` |
+| snapshot encoding | `snapshot.py`, `restorer.py` |
 
-Rules for the whole folder:
+Invariants of the whole package:
 
-- **Every replica has the same state, byte for byte.** Snapshots and digests compare the bytes. So nothing here reads a clock, a random
-  source, a setting or the order of a set, and no text of an error is part of the state.
-- **Two versions apply the same entries** while a cluster is updated. What changes the result of an entry needs a new feature level
-  (`limits.py`).
-- **All replicas apply an entry at the same time**, and none of them serves clients meanwhile. So an entry must not take long: large
-  deletes and compactions come in parts.
-- **Identity counts.** The present record of a key and the event that wrote it are one object, and `is` tells them from equal ones. A
-  compiler that copies tuples, such as mypyc, would change the bytes of a snapshot.
+- **Every replica has the same state, byte for byte.** Snapshots and digests depend on this. No code here performs I/O
+  or depends on a clock, a random source, a setting or the iteration order of a set. Error messages are never part of
+  the state, but the `details` of a rejection are (`results.py`).
+- **Two releases apply the same entries** during a rolling upgrade. Any change to the outcome of an entry requires a new
+  feature level (`limits.py`).
+- **All replicas apply an entry at about the same time**, and serve no clients while they do. Every entry must therefore
+  be quick to apply. Large deletes and compactions are split into chunks.
+- **Object identity matters.** The current record of a key and the event that wrote it are the same object, and the code
+  uses `is` to distinguish it from equal tuples. A compiler that copies tuples, such as mypyc, would change the bytes of
+  a snapshot.
 """

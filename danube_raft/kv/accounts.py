@@ -1,14 +1,16 @@
-"""Accounts and roles: the part of the users that is outside the key space, from feature level 3 on.
+"""Accounts and roles: the user data that is stored outside the key space, from feature level 3 on.
 
-A user exists if it has a record (`users.py`), an account, or both. The account holds the password hash, the secret from which tokens are
-derived, and the names of the user's roles. A role holds permissions as etcd defines them.
+A user exists if it has a record (`users.py`), an account, or both. The account holds the password hash, the secret from
+which tokens are derived, and the names of the user's roles. A role holds permissions as etcd defines them.
 
 Invariants:
-- Nothing here is a key, takes a revision or appears in a result. Only snapshots and the log contain hashes and secrets.
+- Accounts and roles are not keys, consume no revision and never appear in a command result. Hashes and secrets are
+  persisted only in snapshots and the log.
 - Every role of an account exists, except `root`, which needs no definition and makes its users admins.
 - While authentication is enabled, the user `root` exists and has the role `root`.
 
-A command raises InvalidArgument before it changes anything. It returns the names of the users whose permissions may have changed.
+A rejected command raises InvalidArgument before it changes anything. A successful command returns the names of the
+users whose permissions may have changed.
 """
 
 from __future__ import annotations
@@ -21,7 +23,7 @@ from danube_raft.kv import limits
 
 ROOT = "root"
 NO_END = b"\0"
-"""The range end of a permission that covers all keys from its first one on."""
+"""The `range_end` of a permission that has no upper bound."""
 
 NO_USER = "no user"
 USER_EXISTS = "user exists"
@@ -35,16 +37,16 @@ NO_ROOT_ROLE = "no root role"
 ROOT_NEEDED = "root needed"
 EXPOSED = "exposed"
 TOO_MANY = "too many accounts, roles or permissions"
-"""Details of rejections. They are part of the state, so their wording stays; `results.py` has the messages."""
+"""Rejection details. They are part of the replicated state and must never change. `results.py` has the messages."""
 
 
 class Account(NamedTuple):
     """The password and the roles of a user."""
 
     password_hash: bytes | None = None
-    """A bcrypt hash; None: the user has no password."""
+    """A bcrypt hash, or None if the user has no password."""
     secret: bytes = b""
-    """Random, and replaced with each password."""
+    """Random bytes, replaced on every password change."""
     roles: tuple[str, ...] = ()
     """Sorted."""
 
@@ -54,7 +56,7 @@ class Permission(NamedTuple):
 
     key: bytes
     range_end: bytes
-    """Empty: only `key`."""
+    """Empty if the permission covers only `key`."""
     access: str
     """One of `arguments.ACCESSES`."""
 
@@ -73,17 +75,17 @@ class Accounts:
     def __init__(self, recorded: Container[str] = ()) -> None:
         self.by_name: dict[str, Account] = {}
         self.roles: dict[str, tuple[Permission, ...]] = {}
-        """By name: the permissions, sorted."""
+        """Sorted permissions by role name."""
         self.is_enabled = False
         self.revision = 1
         """Counts the changes, as etcd's auth revision does."""
         self.exposed: set[int] = set()
-        """The members that other hosts can reach without an access key. They would be a way around authentication."""
+        """Members that other hosts can reach without an access key, which would bypass authentication."""
         self.recorded = recorded
         """The names of the users that have a record."""
 
     def _account(self, name: str) -> Account:
-        """The account of an existing user, who may not have one yet."""
+        """Return the account of an existing user, or an empty account if the user has only a record."""
         _require(name in self.by_name or name in self.recorded, NO_USER)
         return self.by_name.get(name, Account())
 
@@ -180,7 +182,7 @@ class Accounts:
         "auth_enable": _enable,
         "auth_disable": _disable,
     }
-    """By operation: the method that applies it."""
+    """The method that applies each operation."""
 
 
 def _without(account: Account, role: str) -> Account:

@@ -1,11 +1,13 @@
-"""Alarms: switches that an operator sets through the etcd API to stop writes in the whole cluster.
+"""Alarms: flags that an operator sets through the etcd API to stop writes in the whole cluster.
 
-An alarm names a member and a kind. The member is only a label: any active alarm affects every node, until it is disarmed.
+An alarm consists of a member ID and a kind. The member is only a label: any active alarm affects every node until it is
+disarmed.
 
-    nospace   rejects the writes that a full store rejects
-    corrupt   rejects all writes of keys and leases by clients. Leases are still renewed and still expire
+    nospace   rejects the same writes as a full store
+    corrupt   rejects all client writes to keys and leases, except that leases are still renewed and still expire
 
-The nodes never activate an alarm. A full store recovers when keys are deleted, and a diverged replica reloads the leader's state.
+Nodes never activate an alarm automatically. A full store recovers when keys are deleted, and a diverged replica reloads
+the leader's state.
 """
 
 from __future__ import annotations

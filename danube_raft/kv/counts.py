@@ -1,14 +1,17 @@
-"""The number of keys in a span at a past revision.
+"""Counts the keys in a span at a past revision.
 
-Every event with version 1 has created a key, and every tombstone (version 0) has deleted a key. So within any span:
+An event with version 1 creates a key, and a tombstone (version 0) deletes a key. Within any span, therefore:
 
     keys at revision R = keys now - creations after R + deletions after R
 
-That costs one step per event after R, however many keys the span has. A span with few keys is cheaper to walk, so that is tried first.
+This costs one step per event after R, regardless of the number of keys in the span. A span with few keys is cheaper to
+scan directly, so that is tried first.
 
-A history imported from etcd can lack the version that an event replaced. The formula does not hold before such an event (`History.gap_revision`).
+A history imported from etcd can lack the version that an event replaced. The formula does not hold for revisions before
+such an event (`History.gap_revision`).
 
-Transactions that write do not count this way, because the records that they visit decide whether every replica rejects them.
+Write transactions do not use this method, because the number of records that they visit determines whether they are
+rejected, and must be the same on every replica.
 """
 
 from __future__ import annotations

@@ -1,9 +1,10 @@
-"""How a very large `delete_prefix` is taken apart.
+"""Splits a very large `delete_prefix` into chunks.
 
-A prefix with millions of keys is deleted in *pieces*, each in a transaction of its own, so that other writes get in between
-(`node/kv_server/deletes.py`). Each piece covers the next keys in order by longer prefixes, each as short as the size of the piece allows:
+A prefix with millions of keys is deleted in chunks, one transaction each, so that other writes can be interleaved
+(`node/kv_server/deletes.py`). A chunk covers the next keys in key order with a list of longer prefixes, each as short
+as the chunk size allows:
 
-    /many/ with a million keys of eight digits, in pieces of 10,000:   /many/0000, then /many/0001, …
+    /many/ with a million keys of eight digits, in chunks of 10,000:   /many/0000, then /many/0001, …
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ Condition = tuple[str, AnyKey, int]
 
 
 def deleted_count(history: History, reserved: Reserved, steps: Sequence[Step]) -> int:
-    """How many keys the steps of a transaction delete at most, without those that they name one by one."""
+    """Return an upper bound on the keys that a transaction's steps delete by range or prefix."""
     count = 0
     for name, *arguments in steps:
         if name == "delete_prefix":
@@ -36,15 +37,16 @@ def deleted_count(history: History, reserved: Reserved, steps: Sequence[Step]) -
 def next_piece(
     history: History, reserved: Reserved, prefix: AnyKey, max_keys: int
 ) -> tuple[Condition, tuple[Step, ...]]:
-    """The condition and the steps of a transaction that deletes the first keys below `prefix`. There must be some.
+    """Return the condition and steps of a transaction that deletes the first keys under a non-empty `prefix`.
 
-    The condition is that the last one of them is still the key that it is now. If it was deleted meanwhile, the whole prefix may have been,
-    and what is below it now is new. (The first one may be deleted all the time, by the consumer of a queue.)
+    The condition is that the chunk's last key still has its current `create_revision`. If that key was deleted in the
+    meantime, the whole prefix may have been deleted, and any keys under it are new. The first key is unsuitable for
+    this test, because a queue consumer may be deleting it continually.
     """
     above = prefix_end(prefix)
 
     def first_from(start: AnyKey) -> AnyKey | None:
-        """The first key from `start` on that this deletes."""
+        """Return the first unreserved key under the prefix that is at or after `start`."""
         return next((key for key in history.keys(start, above) if not reserved.covers(history, key)), None)
 
     key = last = first_from(prefix)
@@ -63,13 +65,15 @@ def next_piece(
             left -= reserved.other_count(history, part, end)
             last = next(key for key in history.keys(part, end, True) if not reserved.covers(history, key))
             key = None if end is None else first_from(end)
-    assert last is not None, "there are some keys"
+    assert last is not None, "the prefix is not empty"
     return ("create_revision", last, history.records[last][CREATE_REVISION]), tuple(steps)
 
 
 def _shortest(history: History, reserved: Reserved, key: AnyKey, shortest: int, max_keys: int) -> str | None:
-    """The shortest beginning of `key`, with `shortest` characters or more, that covers at most `max_keys` keys. None: even the whole
-    key covers more, or it is no string."""
+    """Return the shortest prefix of `key` that has at least `shortest` characters and matches at most `max_keys` keys.
+
+    Returns None if there is no such prefix, or if the key is not a string.
+    """
 
     def fits(prefix: str) -> bool:
         return reserved.other_count(history, *below(prefix)) <= max_keys

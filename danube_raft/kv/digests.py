@@ -1,16 +1,15 @@
-"""Digests: hashes that the nodes report of their states at one index, and the verdict on them.
+"""Digests: the state hashes that nodes report for a log index, and the rule for comparing them.
 
-If the log contains a `digest` command, every node hashes its state as it is after that entry. Each node then
-reports its hash with a `digest_report` command. Neither command changes the state. The reports are in the memory of
-this process only, and a replica that started later has fewer of them. So nothing that is applied may depend on
-them.
+When the log contains a `digest` command, every node hashes its state as of that entry, and reports the hash with a
+`digest_report` command. Neither command changes the replicated state. Reports are held only in process memory, so a
+replica that started later has fewer of them. Applying an entry must therefore never depend on them.
 
     a node has diverged  ⇔  more than half of the voters reported one hash, and its own, of the same format, differs
 
-- The majority is one of all *voters*, not of the nodes that reported. If only two nodes report and their hashes
-  differ, either may be right. A minority of wrong states must not make the other nodes count as diverged.
+- The majority is counted over all *voters*, not over the nodes that reported. If only two nodes report and their hashes
+  differ, either may be correct. A minority of corrupt states must not cause other nodes to be considered diverged.
 - Hashes of different formats cannot be compared.
-- A learner's hash is compared with that of the majority, but does not count towards it.
+- A learner's hash is compared with the majority's hash, but does not count towards the majority.
 - A node's first report for an index is final.
 """
 
@@ -21,7 +20,7 @@ from collections.abc import Callable, Collection, Mapping
 from typing import NamedTuple
 
 KEPT = 16
-"""The reports of this many digests are kept, the newest ones."""
+"""Number of recent digests whose reports are retained."""
 
 
 class Report(NamedTuple):
@@ -32,7 +31,7 @@ class Report(NamedTuple):
 
 
 class Verdict(NamedTuple):
-    """What the reports at one index show."""
+    """The result of comparing the reports for one index."""
 
     settled: bool
     """A majority of the voters has reported the same hash."""
@@ -49,10 +48,10 @@ class Digests:
 
     def __init__(self) -> None:
         self.requested_index = 0
-        """Index of the last digest that was requested; 0: none yet."""
+        """Index of the last requested digest, or 0 if there is none."""
         self._reports: dict[int, dict[int, Report]] = {}
         self._feature_levels: dict[int, int] = {}
-        """By node: the highest feature level that its version supports, from its last report."""
+        """The highest feature level that each node supports, according to its last report."""
         self._news: dict[int, None] = {}
         """Indexes with reports that `take_news` has not returned yet."""
         self.changed: Callable[[], None] = lambda: None
@@ -67,7 +66,7 @@ class Digests:
             del self._reports[min(self._reports)]
 
     def report(self, index: int, node_id: int, report: Report, feature_level: int) -> None:
-        """Record the first report of a node for `index`. If that digest is unknown or forgotten, ignore the report."""
+        """Record a node's first report for `index`. Reports for unknown or evicted digests are ignored."""
         reports = self._reports.get(index)
         if reports is not None and node_id not in reports:
             reports[node_id] = report
@@ -84,7 +83,7 @@ class Digests:
         return self._reports.get(index, {})
 
     def supported_level(self, index: int, members: Collection[int]) -> int:
-        """The highest feature level that every member supports; 1 until all members have reported for `index`."""
+        """Return the highest feature level that every member supports, or 1 until all have reported for `index`."""
         reports = self.of(index)
         return min(self._feature_levels[node_id] if node_id in reports else 1 for node_id in members)
 
@@ -95,7 +94,7 @@ class Digests:
 
 
 def judge(reports: Mapping[int, Report], voters: Collection[int]) -> Verdict:
-    """Compare the reports for one index: is there a majority, and which nodes have diverged?"""
+    """Compare the reports for one index to find the majority hash and the diverged nodes."""
     counts = Counter(report for node_id, report in reports.items() if node_id in voters)
     right = {report.format: report.sha256 for report, count in counts.items() if count > len(voters) // 2}
     hashes = set(reports.values())

@@ -1,11 +1,13 @@
 """An index of the history's events by key, so that a reader of past events visits only the events of its own keys.
 
-After a failover, thousands of watches resume from about the same revision. Without the index, each of them would scan all events since.
+After a failover, thousands of watches resume from about the same revision. Without the index, each of them would scan
+all later events.
 
-The list of events is cut into runs of `RUN_EVENTS`. A run is sorted by key when a reader first needs it, and is kept until its events
-are compacted. So writes never pay for the index, and a lookup costs two binary searches per run and span.
+The event list is divided into runs of `RUN_EVENTS`. A run is sorted by key when a reader first needs it, and is cached
+until its events are compacted. Writes therefore never pay for the index, and a lookup costs two binary searches per run
+and span.
 
-Events are numbered from the creation of the index, because compaction shifts their places in the list:
+Events are numbered from the creation of the index, because compaction shifts their position (`place`) in the list:
 
     number = place + dropped;   run = number // RUN_EVENTS
 
@@ -29,12 +31,12 @@ RUN_EVENTS = 2_048
 
 
 class _Run(NamedTuple):
-    """The events with the numbers from `first` on and below `end`."""
+    """The events with numbers in [first, end)."""
 
     first: int
     end: int
     keys: list[str]
-    """Spelled and sorted."""
+    """Sorted keys, normalized with `spelled`."""
     offsets: Sequence[int]
     """For each key, the number of its event minus `first`."""
 
@@ -48,15 +50,15 @@ class EventIndex:
         self._runs: dict[int, _Run] = {}
 
     def drop(self, count: int) -> None:
-        """Forget the oldest `count` events, which are about to be compacted."""
+        """Drop the oldest `count` events, which are about to be compacted."""
         for number in range(self._dropped // RUN_EVENTS, (self._dropped + count) // RUN_EVENTS):
             self._runs.pop(number, None)
         self._dropped += count
 
     def find(self, spans: Sequence[Span], start: int, stop: int) -> tuple[list[int], int, int]:
-        """Find the events of disjoint spans, from the place `start` up to `stop` or to the end of that run.
+        """Find the events in disjoint spans, from position `start` to `stop` or the end of the run if that is earlier.
 
-        Returns their places in order, the place at which the search ended, and the work done, in events.
+        Returns their sorted positions, the position at which the search ended, and the work done, in events.
         """
         dropped = self._dropped
         number = (start + dropped) // RUN_EVENTS

@@ -1,13 +1,13 @@
-"""Events for a reader: selects them, converts them to wire events, and cuts them into messages.
+"""Selects events for a reader, converts them to wire format, and splits them into messages.
 
-Watches and the long poll share this module. A `Selection` is a set of prefixes with options. A wire event is an
-event as `wire/client.py` defines it. `scan` and `poll` read the history's list of events from a given place on, in
-revision order, and use `event_index.py` to skip the events of other keys. They stop where the reader can continue without a gap:
+Watches and long polls share this module. A `Selection` is a set of prefixes with options. A wire event is an event as
+defined in `wire/client.py`. `scan` and `poll` read the history's event list in revision order from a given position,
+and use `event_index.py` to skip the events of other keys. They stop where the reader can resume without a gap:
 
-- A frame of a watch may end inside a revision. A flag in the frame then shows that more of that revision follows.
-- A poll returns whole revisions only, however large one is.
+- A watch frame may end inside a revision. A flag in the frame then indicates that the revision continues.
+- A poll returns only whole revisions, regardless of their size.
 
-The position and the credit of each watch belong to `kv/watches.py`.
+The cursor and credit of each watch belong in `kv/watches.py`.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from danube_raft.wire.byte_key import AnyKey, begins, below, next_key
 from danube_raft.wire.client import DELETE_EVENT, FRAME_EVENTS, PUT_EVENT
 
 MAX_SCANNED_EVENTS = 50_000
-"""Past events that one call visits. The next call continues after them."""
+"""Maximum number of past events that one call visits. The next call resumes after them."""
 UNINDEXED_EVENTS = 128
 """A reader that lags by at most this many events visits all of them, which is cheaper than sorting the newest run of the index."""
 
@@ -38,13 +38,13 @@ class EventOptions(NamedTuple):
     """Which kinds of events a reader gets, and what each event contains."""
 
     prev: bool = False
-    """With the previous record of the key."""
+    """Include the previous record of the key."""
     keys_only: bool = False
-    """Without values."""
+    """Omit values."""
     puts: bool = True
     deletes: bool = True
     latest: bool = False
-    """Of several changes of a key only the last one. How many are left out depends on how far the reader is behind."""
+    """Deliver only the latest change of each key. How many changes are skipped depends on how far the reader lags."""
     exact: bool = False
     """The selection has one prefix, and only the key that equals it matches."""
     span: Span | None = None
@@ -60,9 +60,9 @@ class Scanned(NamedTuple):
 
     events: list[WireEvent]
     place: int
-    """Where to continue in the history's list."""
+    """Position in the history's event list at which to resume."""
     is_split: bool
-    """Whether the revision of the last event continues at that place."""
+    """Whether the revision of the last event continues at that position."""
     work: int
     """The number of events that were visited."""
 
@@ -96,7 +96,7 @@ class Selection:
         return self.covers(event[KEY]) and self.includes(history, event)
 
     def covers(self, key: AnyKey) -> bool:
-        """Whether the key begins with one of the prefixes."""
+        """Whether the key starts with one of the prefixes."""
         if self.is_text and isinstance(key, str):
             return key.startswith(self.prefixes)  # type: ignore[arg-type]  # all of them are strings
         return begins(key, self.prefixes)
@@ -131,7 +131,7 @@ def revision_of(event: WireEvent) -> int:
 
 
 def fill(events: list[WireEvent], max_bytes: int) -> tuple[int, bool]:
-    """(how many of `events` fit one frame, at least one; whether the last one's revision continues after them)."""
+    """Return how many of `events` fit in one frame (at least one), and whether the frame ends inside a revision."""
     taken = 0
     for event in events:
         max_bytes -= event_bytes(event)
@@ -142,13 +142,13 @@ def fill(events: list[WireEvent], max_bytes: int) -> tuple[int, bool]:
 
 
 def pack_frame(events: list[WireEvent], more: bool) -> bytes:
-    """The result fields of a watch reply with `events`, packed back to back without an array header."""
-    # The server adds an array header of its own, so the one-byte header of this array is cut off.
+    """Encode the result fields of a watch response, concatenated without an array header."""
+    # The server adds its own array header, so this array's one-byte header is stripped.
     return codec.pack((FRAME_EVENTS, events, revision_of(events[-1]), more))[1:]
 
 
 def scan(index: EventIndex, selection: Selection, place: int, budget: int, max_bytes: int) -> Scanned:
-    """The selected events from `place` in the history's list on, as many as fit one frame.
+    """Return the selected events from position `place` in the history's event list, up to the size of one frame.
 
     Visits about `budget` events, and then the rest of the revision that it has reached.
     """
@@ -181,8 +181,9 @@ def scan(index: EventIndex, selection: Selection, place: int, budget: int, max_b
 def poll(
     index: EventIndex, selection: Selection, after_revision: int, max_bytes: int
 ) -> tuple[list[WireEvent], int, bool, int]:
-    """Events after a revision, in whole revisions: (events, `after_revision` of the next poll, more is available now, events visited).
+    """Return the events after a revision, in whole revisions.
 
+    The result is (events, `after_revision` for the next poll, whether more events are available, events visited).
     A revision is never split, however large it is. If the store has nothing after `after_revision` yet, there are no
     events, and the next poll uses the same revision. Raises Compacted.
     """
@@ -201,7 +202,7 @@ def poll(
 
 
 def _make_whole(history: History, selection: Selection, found: list[WireEvent], place: int) -> int:
-    """Make `found`, which was cut at `place` inside a revision, end with a whole revision; returns the place after it.
+    """Make `found`, which was cut at `place`, end on a revision boundary. Returns the position of that boundary.
 
     The incomplete revision is dropped. If it is the only one, it is completed instead.
     """
@@ -217,7 +218,7 @@ def _make_whole(history: History, selection: Selection, found: list[WireEvent], 
 
 
 def compacted(history: History) -> Compacted:
-    """The error for a reader that still needs events which are compacted."""
+    """Return the error for a reader that needs compacted events."""
     return Compacted(
         f"events up to revision {history.compaction_revision} are compacted", history.compaction_revision
     )

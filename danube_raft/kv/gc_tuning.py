@@ -1,12 +1,13 @@
-"""What the garbage collector of Python means for a state of millions of records.
+"""Tuning of Python's cyclic garbage collector for a state with millions of records.
 
-A collection looks at every object that it tracks: with three million keys, that stops a node for 0.6 s. It would find next to
-nothing, because the code leaves hardly any reference cycles behind. So the node spares itself most of that work:
+A full collection visits every tracked object, which pauses a node with three million keys for 0.6 s. It would find
+almost nothing, because the code creates very few reference cycles. The node therefore avoids most of that work:
 
-- Records are plain tuples of plain values. The collector stops tracking these (`record.py`).
-- No collection begins while a state is built, or while entries are applied (`collector_paused`).
-- What was loaded, and what has survived two collections, is excluded from the next ones (`node/process.py`).
-- Nothing that serves a request may refer to itself: it would wait for a collection, and be kept for ever if it was excluded.
+- Records are plain tuples of plain values, which the collector stops tracking (`record.py`).
+- Collection is disabled while a state is built and while entries are applied (`collector_paused`).
+- Loaded objects, and objects that have survived two collections, are excluded from later ones (`node/process.py`).
+- Request handling must not create reference cycles. A cycle is freed only by a collection, and leaks permanently if it
+  has been excluded.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ V = TypeVar("V")
 
 @contextmanager
 def collector_paused() -> Iterator[None]:
-    """Let no collection begin in this block, which leaves next to no garbage. Also a decorator."""
+    """Disable garbage collection in a block that creates almost no cyclic garbage. Also usable as a decorator."""
     was_on = gc.isenabled()
     gc.disable()
     try:
@@ -34,8 +35,8 @@ def collector_paused() -> Iterator[None]:
 
 
 class ByKey(dict[AnyKey, V]):
-    """A dict that the collector tracks all the time.
+    """A dict that the garbage collector always tracks.
 
-    It stops tracking a plain one that holds nothing but plain values. The next put makes that a young object again, so that three
-    more collections go through all that it holds.
+    The collector untracks a plain dict that holds only untracked values. The next put would make it a young object
+    again, and three more collections would traverse all of its items.
     """

@@ -1,17 +1,17 @@
-"""The history: every key at every kept revision, from the compaction revision to the present.
+"""The multi-version key space: every key at every revision from the compaction revision to the current revision.
 
-    records   key → record, the present
+    records   key → current record
     events    all changes above the compaction revision, in revision order
-    chains    key → superseded versions, oldest first, tombstones included. If the key is deleted, the last one is its
-              tombstone. Of the versions at or below the compaction revision, a chain keeps at most one: the one that
+    chains    key → superseded versions, oldest first, including tombstones. The chain of a deleted key ends with its
+              tombstone. A chain retains at most one version at or below the compaction revision: the version that
               a read at that revision returns
 
     0 ≤ compaction_revision ≤ revision; every event e: compaction_revision < e.mod_revision ≤ revision
 
-The present record of a key and the event that wrote it are one object. Live and deleted keys have separate sorted
-indexes, so that a range over the present never visits deleted keys. Compaction never splits a revision.
+The current record of a key and the event that wrote it are the same object. Live and deleted keys have separate sorted
+indexes, so a range read at the current revision never visits deleted keys. Compaction never splits a revision.
 
-`kv/machine.py` decides whether a change may happen. That does not belong here.
+Deciding whether a change is allowed belongs in `kv/machine.py`.
 """
 
 from __future__ import annotations
@@ -33,17 +33,17 @@ _mod_revision = itemgetter(MOD_REVISION)
 _value = itemgetter(VALUE)
 
 PROGRESS_KEYS = 1_000
-"""A change that deletes or compacts millions of keys takes seconds. It goes through them in parts of this size, which fit into the
-processor's cache, and reports its progress after each."""
+"""Deleting or compacting millions of keys takes seconds. The keys are processed in chunks of this size, which fit in
+the CPU cache, and progress is reported after each chunk."""
 AT_ONCE = 10_000
-"""No compaction drops more events than this, unless they share a revision: all other writes wait for it."""
+"""Maximum events that one automatic compaction drops, unless they share a revision. Other writes wait while it runs."""
 HUGE = 4
-"""The history does not keep a revision that is this many times larger than its limits. Otherwise a transaction that deletes everything
-in a full store would leave it full."""
+"""A single revision is compacted if it exceeds the history limits by this factor. Otherwise a transaction that deletes
+everything in a full store would leave it full."""
 
 
 def _total_cost(versions: Collection[Record]) -> int:
-    """The sum of `record.cost`, without a call for each."""
+    """Return the sum of `record.cost`, without a function call per record."""
     values = filter(None, map(_value, versions))
     return OVERHEAD_BYTES * len(versions) + sum(map(len, map(_key, versions))) + sum(map(len, values))
 
@@ -53,7 +53,7 @@ def _place(chain: list[Record], version: Record) -> int:
 
 
 class History:
-    """The versions of all keys. Only `put` and `delete` change keys; the attributes are for reading."""
+    """The versions of all keys. Only `put` and `delete` change keys. Callers must treat the data as read-only."""
 
     __slots__ = (
         "_dead", "_live", "_oldest", "before_compaction", "chains", "compaction_revision", "event_bytes", "events",
@@ -69,13 +69,13 @@ class History:
         self.event_bytes = 0
         """Size of all events, as `record.cost` counts it."""
         self.state_bytes = 0
-        """Size of all kept versions, as `record.cost` counts it. Each version counts once."""
+        """Size of all retained versions, as `record.cost` counts it. Each version counts once."""
         self.gap_revision = 0
-        """The revision of the newest event whose previous version is missing; 0: there is none. Only an import from etcd leaves such gaps."""
+        """Revision of the newest event whose previous version is missing, or 0. Only an etcd import leaves gaps."""
         self.before_compaction: Callable[[int], None] | None = None
-        """Called with the revision before its events and older ones are dropped, so that the watches can take them first."""
+        """Called with the target revision before a compaction, so that watches can take their events first."""
         self.progress: Callable[[], None] = lambda: None
-        """Called now and then during a long change, so that the supervisor does not take this process for stuck."""
+        """Called periodically during a long change, so that the supervisor does not consider the process stuck."""
         self._oldest = (0, 0, 0)
         """The revision of the oldest event, the number of its events, and their size."""
         self._live = KeyIndex()
@@ -91,7 +91,7 @@ class History:
         chains: dict[AnyKey, list[Record]],
         events: list[Record],
     ) -> History:
-        """The history of a snapshot.
+        """Build a history from the contents of a snapshot.
 
         `records` are in key order. If a version is in more than one of the collections, it must be the same object.
         """
@@ -114,7 +114,7 @@ class History:
     # ---------------------------------------------------------------- changes
 
     def put(self, old: Record | None, record: Record) -> None:
-        """Make `record` the present version of its key. It replaces `old` (None: the key does not exist)."""
+        """Make `record` the current version of its key. `old` is the version that it replaces, or None."""
         key, value, _, revision, _, _, _ = record
         assert value is not None
         chain = self.chains.get(key)
@@ -134,7 +134,7 @@ class History:
         self.revision = revision
 
     def delete(self, keys: Sequence[AnyKey], revision: int) -> list[Record]:
-        """Delete these keys, which must exist and be in order, at `revision`; returns their last records. Without keys, nothing changes."""
+        """Delete sorted, existing keys at `revision` and return their last records. An empty list is a no-op."""
         if not keys:
             return []
         removed: list[Record] = []
@@ -148,7 +148,7 @@ class History:
         return removed
 
     def _remove(self, keys: Sequence[AnyKey], revision: int) -> list[Record]:
-        """Make tombstones the present of these keys. There may be many, so most of this are loops of the interpreter's own."""
+        """Replace these keys with tombstones. There may be many, so the work is mostly done in built-in loops."""
         removed = list(map(self.records.pop, keys))
         gone = [tombstone(key, revision) for key in keys]
         versions = [[old, new] for old, new in zip(removed, gone, strict=True)]
@@ -166,10 +166,10 @@ class History:
     # ---------------------------------------------------------------- compaction
 
     def next_compaction(self, max_events: int, max_bytes: int) -> int | None:
-        """The revision to compact to next, until the rest fits `max_events` and `max_bytes`; None: no need yet.
+        """Return the next revision to compact to, towards `max_events` and `max_bytes`, or None if none is due.
 
-        Compaction is due when a limit is exceeded by a quarter, so that each compaction is worth its cost.
-        If the cut would fall inside a revision, that whole revision is kept, unless it is HUGE by itself.
+        Compaction is due when a limit is exceeded by a quarter, which amortizes its cost. If the cut would fall inside
+        a revision, that whole revision is retained, unless it alone exceeds a limit by the factor `HUGE`.
         """
         events = self.events
         excess_events, excess_bytes = len(events) - max_events, self.event_bytes - max_bytes
@@ -184,7 +184,7 @@ class History:
         return events[cut][MOD_REVISION] - 1
 
     def _oldest_revision(self) -> tuple[int, int, int]:
-        """See `_oldest`. A huge revision stays the oldest one for long, so its size is computed once."""
+        """Return `_oldest`, which is cached because a large revision can remain the oldest for a long time."""
         revision = self.events[0][MOD_REVISION]
         if self._oldest[0] != revision:
             together = self.position(revision + 1)
@@ -215,14 +215,14 @@ class History:
             table.update(items)
 
     def _trim(self, dropped: list[Record], gone: list[AnyKey]) -> None:
-        """Drop the versions that these events have superseded. Adds the deleted keys of which nothing is left to `gone`.
+        """Drop the versions that these events superseded. Appends deleted keys with no remaining versions to `gone`.
 
-        This has to be quick: all replicas compact at the same entry, so no node serves requests meanwhile.
+        This must be fast, because all replicas compact at the same entry and no node serves requests in the meantime.
         """
         chains = self.chains
         self.event_bytes -= _total_cost(dropped)
         freed: list[Record] = []
-        # Each key is trimmed once, however many of its events there are.
+        # Each key is trimmed once, regardless of how many events it has.
         for key, version in dict(zip(map(_key, dropped), dropped, strict=True)).items():
             chain = chains.get(key)
             if chain is None:
@@ -242,9 +242,9 @@ class History:
         self.state_bytes -= _total_cost(freed)
 
     def _superseded(self, chain: list[Record], newest: Record) -> int:
-        """How many versions of `chain` are dropped. `newest` is the one of this key that a read at the compaction revision finds."""
+        """Return how many versions of `chain` to drop. `newest` is the key's version at the compaction revision."""
         if newest[VALUE] is None:
-            # The tombstone is dropped as well: a read that finds no version returns the same.
+            # The tombstone is dropped too, because a read that finds no version has the same result.
             return 1 + _place(chain, newest)
         if newest is chain[0]:
             return 0
@@ -268,7 +268,7 @@ class History:
             )
 
     def at(self, key: AnyKey, revision: int) -> Record | None:
-        """The record of `key` at `revision`, which must be readable; None: the key did not exist."""
+        """Return the record of `key` at a readable `revision`, or None if the key did not exist."""
         record = self.records.get(key)
         if record is not None and record[MOD_REVISION] <= revision:
             return record
@@ -276,22 +276,22 @@ class History:
         return None if found is None or found[VALUE] is None else found
 
     def previous(self, event: Record) -> Record | None:
-        """The version that `event` replaced; None: the key did not exist.
+        """Return the version that `event` replaced, or None if the key did not exist.
 
-        The history has it for every kept event, because compaction keeps the version that a read at the compaction
-        revision returns.
+        It is available for every retained event, because compaction retains the version that a read at the compaction
+        revision returns. The exception is a gap in an imported history (`gap_revision`).
         """
         found = self._before(event[KEY], event[MOD_REVISION])
         return None if found is None or found[VALUE] is None else found
 
     def is_newest(self, event: Record) -> bool:
-        """Whether a kept event is the last change of its key."""
+        """Whether a retained event is the latest change of its key."""
         if event[VALUE] is None:
             return event[KEY] not in self.records and self.chains[event[KEY]][-1] is event
         return self.records.get(event[KEY]) is event
 
     def may_have_deleted(self, key: AnyKey, revision: int) -> bool:
-        """Whether `key`, which does not exist, was deleted after `revision`. Also true if the history does not reach back to that revision."""
+        """Whether the absent `key` was deleted after `revision`. Also true if that revision is compacted."""
         chain = self.chains.get(key)
         return revision < self.compaction_revision or (
             chain is not None and chain[-1][MOD_REVISION] > revision
@@ -305,24 +305,24 @@ class History:
         return chain[place - 1] if place else None
 
     def position(self, revision: int) -> int:
-        """The place in `events` of the first event at or above `revision`."""
+        """Return the index in `events` of the first event at or above `revision`."""
         return bisect_left(self.events, revision, key=_mod_revision)
 
     def keys(self, start: AnyKey, end: AnyKey | None, reverse: bool = False) -> Iterator[AnyKey]:
-        """The keys that exist now, from `start` on and below `end` (None: no bound), sorted."""
+        """Iterate over the live keys in [start, end) in sorted order. An `end` of None is unbounded."""
         if end is not None and end <= start:
             return iter(())
         found: Iterator[AnyKey] = self._live.irange(start, end, (True, False), reverse)
         return found
 
     def past_keys(self, start: AnyKey, end: AnyKey | None, reverse: bool = False) -> Iterator[AnyKey]:
-        """The keys that exist now or existed at a kept revision. Arguments and order are those of `keys`."""
+        """Like `keys`, but also includes deleted keys that existed at a retained revision."""
         if end is not None and end <= start:
             return iter(())
         gone = self._dead.irange(start, end, (True, False), reverse)
         return merge(self.keys(start, end, reverse), gone, reverse=reverse)
 
     def count(self, start: AnyKey, end: AnyKey | None) -> int:
-        """The number of keys that exist now, from `start` on and below `end`, without a walk over them."""
+        """Count the live keys in [start, end) without iterating over them."""
         last = len(self._live) if end is None else self._live.bisect_left(end)
         return max(0, int(last - self._live.bisect_left(start)))

@@ -89,5 +89,5 @@ def _delete(block: list[AnyKey], keys: Sequence[AnyKey]) -> None:
         return
     for key in keys:
         place = bisect_left(block, key, place)
-        assert block[place] == key, "only keys of the index are removed"
+        assert block[place] == key, "only keys that are in the index are removed"
         del block[place]

@@ -1,9 +1,10 @@
-"""Who may use a lease. Admins may use every lease.
+"""Authorization of lease operations. Admins may use every lease.
 
-With an access key, a user may use the leases that it has granted. Other leases appear not to exist.
+A user who authenticates with an access key may use only the leases that it granted. Other leases appear not to exist.
 
-On the etcd port, the keys of the lease decide, as in etcd: joining, renewing and revoking need the permission to write all of them, and
-listing needs the permission to read them. A user with paths to write also keeps the use of its own leases, as in earlier releases.
+On the etcd port, access depends on the keys attached to the lease, as in etcd: attaching a key, renewing and revoking
+require write permission on all of them, and listing requires read permission. A user with write paths can also still
+use its own leases, as in earlier releases.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from danube_raft.wire.permissions import READ, WRITE, Need
 
 
 class LeaseAccess:
-    """The leases as the sender of one command may use them."""
+    """A view of the leases, restricted to what the sender of one command may use."""
 
     __slots__ = ("_holder", "_leases", "_progress")
 
@@ -29,15 +30,19 @@ class LeaseAccess:
         self._leases = leases
         holder = users.by_key[session[0]] if isinstance(session, tuple) else None
         self._holder: Holder | None = None if holder is None or holder.rights.admin else holder
-        """None: an admin."""
+        """None for an admin."""
 
     @property
     def owner(self) -> str:
-        """The owner of a lease that the sender grants; empty: an admin."""
+        """The owner to record for a lease that the sender grants. Empty for an admin."""
         return "" if self._holder is None else self._holder.user
 
     def find(self, lease_id: int, right: str | None = WRITE) -> LeaseState | None:
-        """The lease, if it exists for the sender. Raises PermissionDenied unless etcd's rule grants `right` (None: any) on its keys."""
+        """Return the lease if it is visible to the sender.
+
+        Under etcd's rules, raises PermissionDenied unless the sender has the permission `right` on all of the lease's
+        keys. A `right` of None skips that check.
+        """
         lease, holder = self._leases.get(lease_id), self._holder
         if lease is None or holder is None:
             return lease
@@ -49,14 +54,14 @@ class LeaseAccess:
         return lease
 
     def get(self, lease_id: int, right: str | None = WRITE) -> LeaseState:
-        """As `find`, but raises LeaseNotFound."""
+        """Like `find`, but raises LeaseNotFound instead of returning None."""
         lease = self.find(lease_id, right)
         if lease is None:
             raise LeaseNotFound(details=lease_id)
         return lease
 
     def check_joinable(self, lease_id: int) -> None:
-        """Raise an error unless the sender may put keys under this lease. Call this before each such put."""
+        """Raise an error unless the sender may attach keys to this lease. Call this before each such put."""
         lease = self.get(lease_id)
         if lease.private:
             raise LeaseNotFound(details=lease_id)
@@ -64,7 +69,7 @@ class LeaseAccess:
             lease.writable_with = None
 
     def page(self, first: int) -> Iterator[LeaseState]:
-        """The next leases that the sender may list, from the ID `first` on. Raises PermissionDenied."""
+        """Yield one page of the leases that the sender may list, starting at ID `first`. Raises PermissionDenied."""
         holder = self._holder
         if holder is None or not holder.follows_etcd or holder.rights.has_write_paths:
             yield from islice(self._leases.since(first, self.owner), limits.LEASES_PAGE)
@@ -74,7 +79,7 @@ class LeaseAccess:
             yield lease
 
     def _check_keys(self, holder: Holder, lease: LeaseState, right: str) -> None:
-        """The result for WRITE is cached. Otherwise putting n keys under one lease would take n² steps."""
+        """Check a permission on all keys of a lease. WRITE is cached, or attaching n keys would take O(n²) time."""
         if right == WRITE and lease.writable_with is holder.rights:
             return
         # A lease may have a million keys, and one entry may check many leases.

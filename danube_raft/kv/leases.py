@@ -1,21 +1,21 @@
 """Leases: keys with a TTL expire unless their client renews them.
 
-A lease has a deadline in cluster time, and a generation that grows with every renewal. No lease expires by itself.
-The leader's kv-server calls `due` and proposes an `expire` command for the leases that it gets. When a node applies
-the command, it checks generation and deadline again. So if a renewal is committed before the expiry, the renewal
-wins. Until the command is applied, the keys of an expired lease can be read.
+A lease has a deadline in cluster time, and a generation that every renewal increments. Expiry always goes through the
+log: the leader's kv-server calls `due` and proposes an `expire` command for the returned leases. Applying the command
+checks the generation and the deadline again, so a renewal that is committed before the expiry wins. The keys of an
+overdue lease stay readable until the command is applied.
 
-A client grants a lease, and puts any number of keys under it. They are deleted together when it ends. A lease belongs to
-the user who granted it.
+A client grants a lease and attaches any number of keys to it. They are deleted together when the lease expires or is
+revoked. A lease belongs to the user who granted it.
 
-A *private* lease belongs to one key. A write with a TTL creates it. It ends when the key is deleted, or written
-without a TTL. No other key can join it.
+A *private* lease is created by a write with a TTL and belongs to that one key. It is removed when the key is deleted or
+written without a TTL. No other key can be attached to it.
 
-The leases and the next id are replicated. The heap is an index of deadlines that each node derives from them:
+The leases and the next ID are replicated. Each node derives a heap of deadlines from them:
 
-- An entry of the heap is stale unless its time equals the `indexed_ms` of its lease.
-- `indexed_ms ≤ deadline_ms` always holds. So a renewal that extends a lease does not touch the heap. The entry
-  moves to the new deadline when it reaches the top.
+- A heap entry is stale unless its time equals the `indexed_ms` of its lease.
+- `indexed_ms ≤ deadline_ms` always holds, so a renewal that extends a lease does not touch the heap. The entry is moved
+  to the new deadline when it reaches the top.
 """
 
 from __future__ import annotations
@@ -60,11 +60,11 @@ class LeaseState:
         self.generation = generation
         self.private = private
         self.owner = owner
-        """The user who granted it; empty: an admin."""
+        """The user who granted the lease. Empty for an admin."""
         self.keys: dict[AnyKey, None] = {}
         self.indexed_ms = deadline_ms
         self.writable_with: object = None
-        """A cache of `lease_access.py`, and no part of the state: permissions that cover all keys."""
+        """Permissions known to cover all keys. A cache for `lease_access.py`, not part of the replicated state."""
 
 
 class Leases:
@@ -76,12 +76,12 @@ class Leases:
         self.next_id = 1
         self._by_id: Any = SortedDict()
         self._by_owner: dict[str, Any] = {}
-        """Those of users, by id. So a user never looks through a million leases of others."""
+        """Each user's leases by ID, so that listing them never scans the leases of other users."""
         self._heap: list[tuple[int, int]] = []
 
     @classmethod
     def restore(cls, next_id: int, leases: list[LeaseState]) -> Leases:
-        """The leases of a snapshot. Their ids are distinct."""
+        """Build the lease table from the leases of a snapshot, whose IDs must be distinct."""
         restored = cls()
         restored.next_id = next_id
         restored._by_id = SortedDict((lease.id, lease) for lease in leases)
@@ -95,21 +95,21 @@ class Leases:
         return len(self._by_id)
 
     def get(self, lease_id: int) -> LeaseState | None:
-        """The lease with this id; None: there is none."""
+        """Return the lease with this ID, or None."""
         lease: LeaseState | None = self._by_id.get(lease_id)
         return lease
 
     def all(self) -> list[LeaseState]:
-        """All leases, sorted by id."""
+        """Return all leases, sorted by ID."""
         return list(self._by_id.values())
 
     def since(self, first: int, owner: str) -> Iterator[LeaseState]:
-        """The leases of this owner from the id `first` on, sorted by id; empty: all leases."""
+        """Iterate over an owner's leases in ID order, starting at `first`. An empty `owner` selects all leases."""
         leases = self._by_owner.get(owner, SortedDict()) if owner else self._by_id
         return (leases[lease_id] for lease_id in leases.irange(first))
 
     def grant(self, ttl_ms: int, now_ms: int, owner: str, lease_id: int = 0) -> int:
-        """Begin a lease without keys; returns its id: the one that is given, which must be free, or the next free one."""
+        """Create a lease without keys and return its ID: `lease_id`, which must be unused, or the next free ID if 0."""
         return self._begin(ttl_ms, now_ms, private=False, owner=owner, lease_id=lease_id).id
 
     def _begin(
@@ -131,9 +131,9 @@ class Leases:
             self._by_owner.setdefault(lease.owner, SortedDict())[lease.id] = lease
 
     def hold(self, key: AnyKey, lease_id: int, ttl_ms: int, now_ms: int) -> int:
-        """Give `key` a private lease that ends `ttl_ms` from now; returns its id.
+        """Give `key` a private lease that expires `ttl_ms` from now, and return the lease's ID.
 
-        `lease_id` is the current lease of the key (0: none). If it is private, it is renewed and keeps its id.
+        `lease_id` is the key's current lease, or 0. If that lease is private, it is renewed and keeps its ID.
         Otherwise the key is detached from it and gets a new lease.
         """
         lease = self._by_id.get(lease_id)
@@ -147,7 +147,7 @@ class Leases:
         return lease.id
 
     def renew(self, lease: LeaseState, ttl_ms: int, now_ms: int) -> None:
-        """Move the deadline to `ttl_ms` from now. An expiry that was proposed before this is stale."""
+        """Set the deadline to `ttl_ms` from now. This invalidates any expiry that was already proposed."""
         lease.ttl_ms = ttl_ms
         lease.deadline_ms = now_ms + ttl_ms
         lease.generation += 1
@@ -155,7 +155,7 @@ class Leases:
             self._index(lease)
 
     def move(self, key: AnyKey, before: int, after: int) -> None:
-        """Take `key` out of one lease and put it under another. 0: none."""
+        """Detach `key` from lease `before` and attach it to lease `after`. An ID of 0 means no lease."""
         if before != after:
             if before:
                 self.detach(before, key)
@@ -163,26 +163,26 @@ class Leases:
                 self._by_id[after].keys[key] = None
 
     def detach(self, lease_id: int, key: AnyKey) -> None:
-        """Remove `key` from the lease. If the lease is private, it ends."""
+        """Detach `key` from a lease. A private lease is removed."""
         lease = self._by_id[lease_id]
         del lease.keys[key]
         if lease.private:
             del self._by_id[lease_id]
 
     def drop(self, lease: LeaseState) -> None:
-        """End a lease whose keys are deleted."""
+        """Remove a lease whose keys have been deleted."""
         del self._by_id[lease.id]
         if lease.owner:
             del self._by_owner[lease.owner][lease.id]
             if not self._by_owner[lease.owner]:
                 del self._by_owner[lease.owner]
 
-    # ---------------------------------------------------------------- the index
+    # ---------------------------------------------------------------- deadline index
 
     def due(self, now_ms: int, limit: int, max_keys: int = MAX_INTEGER) -> list[tuple[int, int]]:
-        """(id, generation) of at most `limit` leases that are due, the earliest deadline first.
+        """Return the (ID, generation) of up to `limit` overdue leases, earliest deadline first.
 
-        Together they have no more than `max_keys` keys, unless the first one alone has more.
+        Together they have at most `max_keys` keys, unless the first lease alone has more.
         """
         # If its deadline has moved, a lease may have two equal entries. Only one of them is put back.
         found: dict[int, LeaseState] = {}
@@ -201,7 +201,7 @@ class Leases:
         return [(lease.id, lease.generation) for lease in found.values()]
 
     def next_deadline(self) -> int | None:
-        """Cluster time at which the next lease is due; None: there is no lease."""
+        """Return the earliest deadline in cluster time, or None if there are no leases."""
         heap = self._heap
         while heap:
             indexed_ms, lease_id = heap[0]
@@ -220,7 +220,7 @@ class Leases:
     def _index(self, lease: LeaseState) -> None:
         lease.indexed_ms = lease.deadline_ms
         heappush(self._heap, (lease.indexed_ms, lease.id))
-        # Leases that ended early leave stale entries behind. A rebuilt heap has exactly one entry for each lease.
+        # Leases that were removed early leave stale entries behind. A rebuilt heap has exactly one entry per lease.
         if len(self._heap) > 2 * len(self._by_id) + 1024:
             self._heap = [(each.indexed_ms, each.id) for each in self._by_id.values()]
             heapify(self._heap)

@@ -1,14 +1,13 @@
 """Limits that affect how an entry is applied.
 
-They are constants, not settings: every replica must apply an entry in the same way, whatever its configuration file
-contains. If two nodes dropped a session at different moments, their states would diverge. A change of one of these
-limits changes the format and needs a new feature level.
+They are constants, not settings, because every replica must apply an entry identically, whatever its configuration. For
+example, two nodes that dropped a session at different points would diverge. Changing any of these limits is a format
+change and requires a new feature level.
 
-Limits that only affect the replies or the proposals of one node (page sizes, how much history to keep) are
-settings.
+Limits that affect only one node's responses or proposals, such as page sizes and history retention, are settings.
 
-`kv/record.py` computes all sizes from lengths alone. It never asks the interpreter, so that all versions of Python
-get the same sizes.
+`kv/record.py` computes all sizes from lengths alone, never from the interpreter's object sizes, so that they are the
+same on all Python versions.
 """
 
 from __future__ import annotations
@@ -16,57 +15,57 @@ from __future__ import annotations
 from danube_raft.errors import NewerFormat
 
 FEATURE_LEVEL = 3
-"""The highest feature level that this version can apply.
+"""The highest feature level that this release can apply.
 
-The cluster's own level is `Machine.feature_level`. Apply depends on that one alone, because nodes of two versions apply
-the same entries during a rolling upgrade. Release 0.1.0 has level 1 and release 0.2.0 has level 2; `wire/level_1.py` and
-`wire/level_2.py` list what they lack. Every new command, argument or limit needs a new level."""
+The cluster's current level is `Machine.feature_level`. Apply must depend only on the cluster's level, because nodes of
+two releases apply the same entries during a rolling upgrade. Release 0.1.0 has level 1 and release 0.2.0 has level 2;
+`wire/level_1.py` and `wire/level_2.py` list what they lack. Every new command, argument or limit needs a new level."""
 
 MAX_STATE_BYTES = 2 << 30
-"""Limit of the state: records, history, leases and kept results together.
+"""Maximum total size of the state: records, history, leases and cached session results.
 
-When the state has reached it, commands that grow the state are refused with NoSpace. Delete, compact, expire and the
-renewal of a lease are always accepted: they free space or keep leases alive."""
+At this size, commands that grow the state are rejected with NoSpace. Deletes, compactions, expiries and lease renewals
+are always accepted, because they free space or keep leases alive."""
 
 MAX_SESSIONS = 50_000
-"""Limit of the number of sessions.
+"""Maximum number of sessions.
 
-When it is reached, a new client replaces the session whose last write is the oldest, if that write is at least
-`WRITE_SETTLED_MS` old (see `wire/limits.py`). Otherwise the new client gets Overloaded."""
+At the limit, a new client evicts the least recently used session if its last write is at least `WRITE_SETTLED_MS` old
+(see `wire/limits.py`). Otherwise the new client gets Overloaded."""
 
 MAX_KEY_SESSIONS = MAX_SESSIONS // 4
-"""Limit of the number of sessions of the clients that share one key of a user. So no user can refuse others a session."""
+"""Maximum number of sessions per access key, so that one key cannot exhaust the sessions for all other clients."""
 
 SESSION_IDLE_MS = 600_000
 """A session without a write for this long (in cluster time) is dropped."""
 
 MAX_KEPT_RESULT_BYTES = 64 << 10
-"""If the records and other tuples in a result are larger than this, the session keeps the result without them."""
+"""If the records and other tuples in a result exceed this size, the session caches the result without them."""
 
 KEPT_RESULT_BYTES = 280
-"""Size of a kept result without the tuples among its fields: its integers, and its place in the session."""
+"""Size of a cached result excluding its nested tuples: its integers and its slot in the session."""
 
 LEASE_BYTES = 320
 """How much a lease adds to the size of the state."""
 
 MAX_LOCK_KEYS = 1_000
-"""Keys below the name of a lock. Each request for the lock looks at all of them."""
+"""Maximum number of keys under a lock's name. Every lock request scans all of them."""
 
 LEASES_PAGE = 250
-"""Leases in one answer to `lease_list`."""
+"""Maximum number of leases in one `lease_list` response."""
 
 MAX_ALARMS = 100
 
 MAX_USERS = 1_000
 MAX_KEYS = 1_000
-"""Keys of one user. They share a record, which is written anew for each change."""
+"""Maximum number of access keys per user. They are stored in one record, which every change rewrites."""
 
 MAX_ACCOUNTS = 10_000
-"""Users with a password or with roles."""
+"""Maximum number of users with a password or roles."""
 MAX_ROLES = 10_000
 MAX_USER_ROLES = 1_000
 MAX_PERMISSIONS = 4_000
-"""Permissions of one role. An array in a snapshot has at most 4,096 items."""
+"""Maximum number of permissions per role. An array in a snapshot has at most 4,096 items."""
 
 
 def check_feature_level(level: int) -> None:

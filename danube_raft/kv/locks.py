@@ -1,11 +1,12 @@
-"""Locks: queues of keys.
+"""Locks, implemented as queues of keys.
 
-The key `NAME/LEASE` is the place of a lease in the queue for the lock NAME. The oldest key holds the lock, and its
-`create_revision` is the fencing token. A place ends with its key: when somebody deletes it, or when the lease ends. So a lock needs
-no state of its own, and `get`, `watch` and transactions work on it.
+The key `NAME/LEASE` is a lease's entry (`place` in the code) in the queue of the lock NAME. The oldest entry holds the
+lock, and its `create_revision` is the fencing token. An entry leaves the queue when its key is deleted, by a client or
+together with its lease. A lock therefore needs no state of its own, and works with `get`, `watch` and transactions.
 
-Whether a key is a place depends on its name alone. If it depended on the lease in its record, a put without a lease would pass the
-lock on, and a put with the lease would bring the old place back: two clients would hold the lock.
+Whether a key is a queue entry depends only on its name. If it depended on the lease in its record, a put without a
+lease would pass the lock to the next waiter, and a later put with the lease would restore the old entry. Two clients
+would then hold the lock.
 """
 
 from __future__ import annotations
@@ -24,26 +25,28 @@ from danube_raft.kv.results import TOO_MANY_KEYS, explain
 from danube_raft.wire.byte_key import AnyKey, begins, below
 
 LIST_WORK = 100_000
-"""Leases and keys that one listing of the locks looks at to find them, and again to read their queues: some 50 ms each time."""
+"""Maximum leases and keys that a listing visits to find locks, and again to read their queues (about 50 ms each)."""
 
 age = itemgetter(CREATE_REVISION, KEY)
-"""What the places of a lock are sorted by."""
+"""Sort key of a lock's queue entries."""
 
 
 def place_of(name: str, lease: int) -> str:
-    """The key of a lease in the queue for this lock."""
+    """Return the key of a lease's entry in a lock's queue."""
     return f"{name}/{lease}"
 
 
 def check_room(history: History, name: str) -> None:
-    """Raise InvalidArgument unless there may be one more key below the name."""
+    """Raise InvalidArgument if the number of keys under the lock's name has reached the limit."""
     if history.count(*below(name + "/")) >= limits.MAX_LOCK_KEYS:
         raise InvalidArgument(explain(InvalidArgument.code, TOO_MANY_KEYS), TOO_MANY_KEYS)
 
 
 def queue(history: History, name: str) -> Sequence[Record]:
-    """The places of a lock, the holder's first. Keys that are no places do not count. Raises InvalidArgument if there are
-    more than `MAX_LOCK_KEYS` keys below the name."""
+    """Return a lock's queue entries, holder first, ignoring other keys under its name.
+
+    Raises InvalidArgument if there are more than `MAX_LOCK_KEYS` keys under the name.
+    """
     keys = _keys(history, name)
     if len(keys) > limits.MAX_LOCK_KEYS:
         raise InvalidArgument(explain(InvalidArgument.code, TOO_MANY_KEYS), TOO_MANY_KEYS)
@@ -53,24 +56,24 @@ def queue(history: History, name: str) -> Sequence[Record]:
 
 
 class Held(NamedTuple):
-    """A lock that somebody holds."""
+    """A lock that is currently held."""
 
     name: str
     holder: Record
     left_ms: int
-    """Of the holder's lease; 0 if its key has none."""
+    """Remaining TTL of the holder's lease, or 0 if its key has no lease."""
     waiting: int
 
 
 def all_held(history: History, leases: Leases, prefix: AnyKey, now_ms: int) -> tuple[list[Held], int]:
-    """The locks whose keys all begin with a prefix, sorted by name, and how many keys were looked at.
+    """Return the held locks whose keys all start with `prefix`, sorted by name, and the number of keys visited.
 
-    With more than `LIST_WORK`, locks may be missing. Those that are listed are right.
+    If that number exceeds `LIST_WORK`, the list may be incomplete, but each listed lock is accurate.
     """
     names, work = _names(history, leases, prefix)
     found, spent = [], 0
     for name in sorted(names):
-        # Not only the places that were found: the holder's key may have lost its lease.
+        # Read the whole queue, not only the entries found through leases, because the holder's key may have no lease.
         keys = list(islice(history.keys(*below(name + "/")), LIST_WORK + 1 - spent))
         spent += len(keys)
         if spent > LIST_WORK:
@@ -86,10 +89,10 @@ def all_held(history: History, leases: Leases, prefix: AnyKey, now_ms: int) -> t
 
 
 def _names(history: History, leases: Leases, prefix: AnyKey) -> tuple[set[str], int]:
-    """The names of the locks below a prefix, and the work of finding them.
+    """Return the names of the locks under a prefix, and the work done to find them.
 
-    No index has the locks, but a place is a key of its lease and ends with that lease's id: in decimal digits, or in hexadecimal ones as
-    etcd's clients write it.
+    Locks are not indexed. A queue entry is recognized as a key that ends with the ID of its own lease, in decimal or,
+    as etcd clients write it, in hexadecimal.
     """
     names, work = set(), 0
     for key, lease in islice(_leased(history, leases, prefix), LIST_WORK + 1):
@@ -102,7 +105,7 @@ def _names(history: History, leases: Leases, prefix: AnyKey) -> tuple[set[str], 
 
 
 def _leased(history: History, leases: Leases, prefix: AnyKey) -> Iterator[tuple[AnyKey, int]]:
-    """Keys with the lease that a client has granted, or 0: those below the prefix or those of all leases, whichever are fewer."""
+    """Yield (key, ID of its non-private lease or 0), scanning the prefix or all leases, whichever is smaller."""
     if history.count(*below(prefix)) <= len(leases):
         for key in history.keys(*below(prefix)):
             own = leases.get(history.records[key][LEASE])
@@ -116,11 +119,11 @@ def _leased(history: History, leases: Leases, prefix: AnyKey) -> Iterator[tuple[
 
 
 def _is_place(record: Record, name: str) -> bool:
-    """Whether a record below the name is a place, of this store's clients or of etcd's."""
+    """Whether a record under the lock's name is a queue entry of a native client or an etcd client."""
     end = record[KEY][len(name) + 1 :]
     return isinstance(end, str) and ((end.isascii() and end.isdigit()) or end == f"{record[LEASE]:x}")
 
 
 def _keys(history: History, name: str) -> list[AnyKey]:
-    """The keys below the name, up to one more than the limit."""
+    """Return the keys under the lock's name, up to one more than the limit."""
     return list(islice(history.keys(*below(name + "/")), limits.MAX_LOCK_KEYS + 1))

@@ -1,20 +1,21 @@
-"""Applies committed entries, with the same state and results on every replica, byte for byte.
+"""Applies committed entries deterministically: every replica gets the same state and results, byte for byte.
 
-- Entries arrive in index order without a gap. Every entry advances the index and may advance cluster time, which
-  ends idle sessions. Only batches contain commands.
-- If the (boot epoch, seq) of a batch is not above the highest applied one of its node, the batch is a duplicate or
-  stale. It changes nothing.
-- The commands of a batch are applied one by one, in order. A command that changes keys takes the next revision (an
-  `expire` takes one for each lease). A command that is refused or changes no key takes none.
-- If a command names the key of a user, the rights of that user count as they are at this place of the log. The kept
-  result of a repeated write comes first: that write was applied, whatever happened to the rights since.
-- To refuse a command, its method raises `Rejected` before it changes anything. The message of the error is not part
-  of the result.
-- Any other exception is a bug. It is not caught: the node stops and reports the index. A replica that skips an
-  entry which the others have applied is worse than one that is down.
+- Entries arrive in index order without gaps. Every entry advances the applied index and may advance cluster time, which
+  expires idle sessions. Only batch entries contain commands.
+- A batch whose (boot epoch, seq) is not above the highest applied from its node is a duplicate or stale. Its commands
+  are not applied.
+- The commands of a batch are applied in order. A command that changes keys consumes one revision (`expire` consumes one
+  per lease). A command that is rejected or changes no key consumes none.
+- If a command carries a user's credential, that user's permissions are evaluated at this position in the log.
+  Deduplication comes first: a retry gets its cached result, because the write was applied even if the permissions have
+  changed since.
+- A handler rejects a command by raising `Rejected` before it changes anything. The error's message is not part of the
+  result.
+- Any other exception is a bug and is not caught: the node stops and logs the index. A replica that skips an entry that
+  the others have applied is worse than a replica that is down.
 
-Cluster time is the highest stamp of all applied entries. The wall clock of an entry is used for `created_at_ms`
-only.
+Cluster time is the highest timestamp (`stamp_ms`) of all applied entries. The wall-clock time of an entry is only
+recorded, as in `created_at_ms`, and never affects a decision.
 """
 
 from __future__ import annotations
@@ -81,14 +82,14 @@ class Machine:
         self.history = History()
         self.reserved = reserved_at(1)
         self.users = Users()
-        """Derived from their records, and the owner of the accounts."""
+        """An index derived from the user records. It also owns the accounts."""
         self.leases = Leases()
         self.sessions = Sessions()
         self.alarms = Alarms()
         self.origins: dict[int, tuple[int, int]] = {}
-        """By node id: the highest applied (boot epoch, batch seq)."""
+        """The highest applied (boot epoch, batch seq) by node ID."""
         self.etcd_urls: dict[int, str] = {}
-        """By node id: where etcd's clients find it."""
+        """The etcd client URL by node ID."""
         self.applied_index = 0
         self.applied_term = 0
         self.cluster_ms = 0
@@ -99,10 +100,10 @@ class Machine:
         self.digests = Digests()
         """Not part of the state: the digests and reports that were applied since this state was loaded."""
         self.wall_ms = 0
-        """The leader's wall clock in the last applied entry; 0: unknown."""
+        """The leader's wall-clock time in the last applied entry, or 0 if unknown."""
         self._origin_node = 0
         self._full = False
-        """Whether the state had reached its limit before the present entry. Looked up once per entry: puts need it most."""
+        """Whether the state was at its size limit before the current entry. Computed once per entry, not per put."""
 
     @property
     def revision(self) -> int:
@@ -116,10 +117,10 @@ class Machine:
         return self.history.state_bytes + self.sessions.kept_bytes + leases
 
     def apply(self, entry: Entry, commands: Sequence[Command] | None = None) -> list[Result] | None:
-        """Apply one committed entry; returns one result per command, in order.
+        """Apply one committed entry and return one result per command, in order.
 
-        If this node made the batch, `commands` are those of the payload. Returns None if the batch must not be applied:
-        it was applied before, or a later batch of its node was.
+        If this node created the batch, it may pass the payload's `commands` to avoid decoding them. Returns None if the
+        batch is skipped because it, or a later batch from its node, was already applied.
         """
         assert entry.index == self.applied_index + 1, (entry.index, self.applied_index)
         self.applied_index = entry.index
@@ -138,7 +139,7 @@ class Machine:
             return [self._command(each) for each in commands or unpack_batch(entry.payload)]
         if entry.kind == KIND_CONFIGURATION:
             self.configuration = entry.payload
-            # The leader refuses batches of nodes that are no members, so none of these can follow.
+            # The leader rejects batches from non-members, so no batch from a removed node can follow.
             members = {member.node_id for member in unpack_configuration(entry.payload).members}
             self.origins = {node: last for node, last in self.origins.items() if node in members}
             self.etcd_urls = {node: url for node, url in self.etcd_urls.items() if node in members}
@@ -171,15 +172,15 @@ class Machine:
         return result
 
     def kept(self, command: Command) -> Result | None:
-        """The kept result of a write that was applied already, if there is one."""
+        """Return the cached result of a write that was already applied, if there is one."""
         session = command[SESSION]
         kept = self.sessions.kept(session, command[SERIAL])
         return kept if kept is None or type(session) is int else self._readable(kept, command)
 
     def _readable(self, kept: Result, command: Command) -> Result:
-        """A kept result as the holder of a user's key gets it: without a record that it may not read any more.
+        """Return a cached result, stripped of its records if the sender may no longer read any one of them.
 
-        The record tells its key. The repeated command may name another one.
+        The keys are taken from the records, because the retried command could name different keys.
         """
         reader = command[SESSION][0]
         # A result that was unpacked, for example from a snapshot, has plain bytes in place of each ByteKey.
@@ -253,7 +254,7 @@ class Machine:
             self.history.records,
         )
         if mark is not None and mark not in records:
-            # A new counter, which takes two keys.
+            # A new counter writes two keys: the counter and its mark.
             _, (result,) = self._transact(command, (), ((command[NAME], counter, count),), ())
             return tuple(result)
         self._check_space()
@@ -280,7 +281,7 @@ class Machine:
         results = draft.take(steps)
         for lease in draft.leases:
             self._leases_of(command).check_joinable(lease)
-        # Nothing is refused from here on.
+        # No rejection is possible from here on.
         revision = self.history.revision + 1
         for change, record in draft.changes.items():
             if record is None:
@@ -292,12 +293,12 @@ class Machine:
         return held, results
 
     def _lock(self, command: Command) -> tuple[Any, ...]:
-        """Put the key of this lease into the queue, unless it is there already. The node that answers looks at the queue."""
+        """Add this lease's key to the lock's queue unless it is already there. The responding node does the waiting."""
         name, lease, _, value, seen = command[ARGUMENTS:]
         self._leases_of(command).check_joinable(lease)
         key = place_of(name, lease)
         if size_of(key) > MAX_KEY_BYTES:
-            # The limit of the name leaves room only for the ids that the store chooses.
+            # The limit on the name's length leaves space only for lease IDs that the store generates.
             raise RequestTooLarge
         self._check_free(key)
         old = self.history.records.get(key)
@@ -305,7 +306,7 @@ class Machine:
             self._check_space()
             if old is None:
                 if seen and self.history.may_have_deleted(key, seen):
-                    # Its client has left the queue since it sent this copy, and does not know that it would hold the lock.
+                    # The client may have left the queue since it sent this, and would hold the lock unknowingly.
                     raise Timeout
                 check_room(self.history, name)
             self.leases.move(key, 0 if old is None else old[LEASE], lease)
@@ -358,8 +359,8 @@ class Machine:
         expired = 0
         for lease_id, generation in command[ARGUMENTS]:
             lease = self.leases.get(lease_id)
-            # The expiry is stale if the lease was renewed or has ended since the leader proposed it. It is early if the
-            # leader's estimate of cluster time was ahead.
+            # The expiry is stale if the lease was renewed or removed since the leader proposed it. It is premature if
+            # the leader's estimate of cluster time was ahead.
             if lease is None or lease.generation != generation or lease.deadline_ms > self.cluster_ms:
                 continue
             self._end_lease(lease)
@@ -389,7 +390,7 @@ class Machine:
         return (removed,)
 
     def _lease_time_to_live(self, command: Command) -> tuple[Any, ...]:
-        """A read, but through the log: only an entry tells what time it is in the cluster."""
+        """Return a lease's TTL. This read goes through the log, because only entries carry the current cluster time."""
         lease_id, *with_keys = command[ARGUMENTS:]
         lease = self._leases_of(command).get(lease_id, READ if any(with_keys) else None)
         fields = self._lease_fields(lease)
@@ -411,24 +412,24 @@ class Machine:
         return LeaseAccess(self.leases, self.users, command[SESSION], self.history.progress)
 
     def _end_lease(self, lease: LeaseState) -> None:
-        """Delete all keys of a lease, in one revision, and the lease."""
+        """Delete a lease, and all of its keys in one revision."""
         self.history.delete(sorted(lease.keys), self.history.revision + 1)
         self.leases.drop(lease)
 
-    # ---------------------------------------------------------------- the nodes themselves
+    # ---------------------------------------------------------------- internal commands of the nodes
 
     def _digest(self, _command: Command) -> tuple[Any, ...]:
         self.digests.request(self.applied_index)
         return (self.applied_index,)
 
     def _digest_report(self, command: Command) -> tuple[Any, ...]:
-        """Record a report for the node that made the batch: a node reports its own state only."""
+        """Record a digest report. It is attributed to the batch's origin, because a node reports only its own state."""
         index, version, sha256, feature_level = command[ARGUMENTS:]
         self.digests.report(index, self._origin_node, Report(version, sha256), feature_level)
         return ()
 
     def _announce(self, command: Command) -> tuple[Any, ...]:
-        """Record where etcd's clients find the node that has made the batch, and whether it is exposed."""
+        """Record the etcd client URL of the batch's origin node, and whether that node is exposed."""
         url, *is_exposed = command[ARGUMENTS:]
         self.etcd_urls.pop(self._origin_node, None)
         if url:
@@ -441,7 +442,7 @@ class Machine:
     def _raise_feature_level(self, command: Command) -> tuple[Any, ...]:
         """Raise the cluster's feature level.
 
-        Later entries may use what only versions with this level support. So a version that does not support it stops.
+        Later entries may use features of the new level, so a node whose release does not support it stops here.
         """
         level = command[ARGUMENTS]
         limits.check_feature_level(level)
@@ -453,7 +454,7 @@ class Machine:
         return ()
 
     def use_level(self, level: int) -> None:
-        """Apply the rules of a feature level from now on. The records that it needs must exist."""
+        """Switch to the rules of a feature level. The records that it requires must already exist."""
         self.reserved, self.feature_level = reserved_at(level), level
         if level >= 3:
             self.users.use_accounts(self.users.accounts)
@@ -478,7 +479,7 @@ class Machine:
         return record[MOD_REVISION], record[VERSION]
 
     def _write_user(self, name: str, user: User) -> int:
-        """Write the record of a user, also into a full store: rights can always be taken away. Returns its revision."""
+        """Write a user's record and return the revision. A full store allows this, so permissions can be revoked."""
         history, revision = self.history, self.history.revision + 1
         for key in self.reserved.keys_of_user(self.history, name):
             old = history.records.get(key)
@@ -520,5 +521,5 @@ class Machine:
         "announce": _announce,
         "raise_feature_level": _raise_feature_level,
     }
-    """By name: what applies the command. With bound methods each state would refer to itself, and only the garbage collector could free
-    it: by a look at all records."""
+    """The handler of each command. Bound methods would put every state in a reference cycle, which only a garbage
+    collection over all records could free."""

@@ -1,14 +1,14 @@
-"""What a user may do: the union of its paths and of the permissions of its roles.
+"""A user's effective permissions: the union of its paths and the permissions of its roles.
 
     /a      the key /a, and every key with the prefix /a/
     /a/     every key with the prefix /a/
     /a*     every key with the prefix /a
     *       every key
 
-A path that may be written may also be read. A role's permission is for reading, for writing, or for both.
+A writable path is also readable. A role's permission grants read access, write access or both.
 
-From feature level 3 on, a request may span adjacent or overlapping paths and permissions. Below that level, one path must cover the whole
-prefix of a need, because replicas of older releases decide in that way.
+From feature level 3 on, a request may span adjacent or overlapping paths and permissions. Below that level, a single
+path must cover the whole requested prefix, because replicas of older releases apply that rule.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ _start = itemgetter(0)
 
 
 class Paths:
-    """The keys that some paths cover."""
+    """The set of keys that a list of paths covers."""
 
     __slots__ = ("_keys", "_prefixes")
 
@@ -48,19 +48,19 @@ class Paths:
         self._keys = frozenset(keys)
 
     def cover(self, need: Need) -> bool:
-        """Whether one path covers the key of this need, or its whole prefix."""
+        """Whether a single path covers the key, or the whole prefix, that `need` requires."""
         key = need.key
         is_below = key.startswith(self._prefixes) if isinstance(key, str) else begins(key, self._prefixes)
         return is_below or (not need.below and key in self._keys)
 
     def spans(self) -> Iterator[Span]:
-        """The same keys as spans."""
+        """Yield the covered keys as spans."""
         yield from map(below, self._prefixes)
         yield from ((key, next_key(key)) for key in self._keys)
 
 
 def span_of(permission: Permission) -> Span:
-    """The keys of a role's permission."""
+    """Return the key span of a role's permission."""
     start = key_of(permission.key)
     if not permission.range_end:
         return start, next_key(start)
@@ -68,7 +68,7 @@ def span_of(permission: Permission) -> Span:
 
 
 def _covers(spans: Sequence[Span], need: Need) -> bool:
-    """Whether sorted spans that neither touch nor overlap cover a need."""
+    """Whether `spans` cover a required permission. They must be sorted, disjoint and non-adjacent."""
     start: AnyKey = need.key
     if need.below:
         start, end = span_of_prefix(start, *(need.span or ()))
@@ -114,7 +114,7 @@ class Rights:
         return overlap([*paths.spans(), *granted], ("", None))
 
     def lacks(self, wanted: Iterable[Need], may_lease: bool = False) -> Need | None:
-        """The first need that these permissions do not cover. With `may_lease`, leases need no permission to write."""
+        """Return the first required permission that is missing. With `may_lease`, leases need no write permission."""
         for need in wanted:
             if not self._cover(need) and not (may_lease and need.right == permissions.ANY_WRITE):
                 return need

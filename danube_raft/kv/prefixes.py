@@ -16,7 +16,10 @@ T = TypeVar("T", bound=Hashable)
 
 
 def spelled(key: AnyKey) -> str:
-    """A string with one character for each byte of the key, so that both kinds of keys compare and slice alike. ASCII is unchanged."""
+    """Return a string with one character per byte of the key, so that text and binary keys compare and slice alike.
+
+    ASCII keys are returned unchanged.
+    """
     return key if isinstance(key, str) and key.isascii() else bytes_of(key).decode("latin-1")
 
 
@@ -25,7 +28,7 @@ class PrefixTable(Generic[T]):
 
     def __init__(self) -> None:
         self._items: dict[str, dict[T, None]] = {}
-        """By spelled prefix: an ordered set."""
+        """An ordered set of items for each prefix, normalized with `spelled`."""
         self._length_counts: Counter[int] = Counter()
         self._lengths: list[int] = []
         """The distinct lengths of the prefixes, sorted."""

@@ -1,7 +1,8 @@
-"""Which writes need more room.
+"""Classifies writes by whether they need more space.
 
-A full store refuses them when they are applied, and a node whose disk is nearly full before it proposes them. Both still take the writes
-that free space or keep leases alive: otherwise nobody could make room, and programs would lose their locks meanwhile.
+A full store rejects such writes at apply time, and a node whose disk is nearly full rejects them before proposing. Both
+still accept writes that free space or keep leases alive. Otherwise no client could free space, and clients would lose
+their locks while the store is full.
 """
 
 from __future__ import annotations
@@ -18,12 +19,12 @@ _SMALL = (
     "delete", "delete_prefix", "compact", "alarm", "digest", "user_set", "user_remove", "user_key_remove",
     "lease_keep_alive", "lease_revoke", "lease_time_to_live", "lease_list", *Accounts.COMMANDS,
 )  # fmt: skip
-"""A new operation counts as one that needs room until it is listed here."""
+"""Operations that are accepted when space is short. A new operation needs space unless it is listed here."""
 _GROWING_STEPS = ("put", "allocate_id")
 
 
 def grows(history: History, leases: Leases, command: Command) -> bool:
-    """Whether the command needs room, judged by the state of this replica."""
+    """Whether the command needs more space, according to this replica's state."""
     op = command[NAME]
     if op == "put_with_ttl":
         key, value = command[ARGUMENTS : ARGUMENTS + 2]
@@ -36,14 +37,14 @@ def grows(history: History, leases: Leases, command: Command) -> bool:
 
 
 def steps_grow(steps: tuple[Step, ...]) -> bool:
-    """Whether any of these steps of a transaction needs room."""
+    """Whether any of these transaction steps needs more space."""
     return any(
         step[0] in _GROWING_STEPS or (step[0] == TXN and any(map(steps_grow, step[2:]))) for step in steps
     )
 
 
 def renewed_by(history: History, leases: Leases, key: str, value: bytes) -> LeaseState | None:
-    """The private lease that a put_with_ttl only renews, because the key has this value already; else None."""
+    """Return the private lease that a `put_with_ttl` merely renews because the value is unchanged, or None."""
     old = history.records.get(key)
     lease = None if old is None or old[VALUE] != value else leases.get(old[LEASE])
     return lease if lease is not None and lease.private else None

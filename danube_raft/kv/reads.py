@@ -1,18 +1,18 @@
-"""Reads: one key, a range in pages, children, bulk, or a read-only transaction; at the present or at a kept revision.
+"""Reads of the key space, at the current or a past revision: get, range, children, bulk and read-only transactions.
 
-A page is limited in records and in bytes, but holds at least one record. If more follows, the page has a continue
-token: the pinned revision, the next key and the direction. All pages of one read show the store at the revision of
-the first page. If that revision is compacted meanwhile, the next page is refused with Compacted. Pages never mix
-revisions.
+A page is limited in records and bytes, but holds at least one record. If more follow, the page has a continue token
+with the pinned revision, the next key and the direction. All pages of a read show the store at the revision of the
+first page, and never mix revisions. If that revision is compacted in the meantime, the next page fails with Compacted.
 
-A token contains where to continue, not the request. The caller repeats its other arguments, and a token that cannot
-come from such a read is refused.
+A token holds only the position, not the request. The caller passes its other arguments again, and a token that is
+inconsistent with them is rejected.
 
-A page of the past may have to look at many keys that did not exist then, so the number of keys that it looks at is limited, too. If
-it has found nothing among them, the `rest` of its answer tells where to continue, and the caller does that before it answers.
+A page at a past revision may have to skip many keys that did not exist then, so the number of keys visited is limited
+too. If none of them matches, `rest` in the `Answer` gives the position to resume from, and the caller continues from
+there before it responds.
 
-A range over the present visits only its matches. `count_only` counts the present without visiting any key, and the past as
-`counts.py` describes.
+A range read at the current revision visits only matching keys. `count_only` visits no keys at the current revision, and
+uses `counts.py` for past revisions. Consistency levels belong in `node/kv_server/reads.py`.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ from danube_raft.wire.permissions import children_prefix
 
 
 class Wanted(NamedTuple):
-    """The keys to read: from `start` on and below `end` (None: no bound), at a revision (None: the present)."""
+    """The keys to read: [start, end) at `revision`. An `end` of None is unbounded; a `revision` of None is current."""
 
     start: AnyKey
     end: AnyKey | None
@@ -50,32 +50,32 @@ class Bounds(NamedTuple):
     max_records: int
     max_bytes: int
     max_keys: int = 10_000
-    """Keys to look at."""
+    """Maximum number of keys to visit."""
     max_count_keys: int = 20_000
-    """The work that a count of the past may take in one step, in keys. This covers a full history with the default settings."""
+    """Work limit for one step of a count at a past revision, in keys. It covers a full history at default settings."""
 
 
 class ReadPage(NamedTuple):
-    """One page of a read. `token`: None if nothing follows. `revision`: the one that the page shows."""
+    """One page of a read at `revision`. `token` is None on the last page."""
 
     records: list[Record]
     token: bytes | None
     revision: int
     count: int  # type: ignore[assignment]  # a field, not tuple.count
     keys: int = 1
-    """Number of keys that were looked at."""
+    """Number of keys visited."""
     size: int = 0
     """Bytes of the records."""
 
 
 Answer = tuple[tuple[Any, ...], int, int, bytes | None]
-"""(result fields, number of keys that were looked at, bytes of the records, rest).
+"""(result fields, number of keys visited, bytes of the records, rest).
 
-`rest` is a continue token if nothing was found among those keys: this is no answer yet."""
+`rest` is a continue token if none of the visited keys matched. The read must then be resumed before responding."""
 
 
 def get(history: History, key: AnyKey, revision: int | None = None) -> Record | None:
-    """The record of `key`; None: the key does not exist. Raises Compacted or FutureRevision."""
+    """Return the record of `key`, or None if it does not exist. Raises Compacted or FutureRevision."""
     if revision is None:
         return history.records.get(key)
     history.check_revision(revision)
@@ -154,7 +154,7 @@ def _open(history: History, span: Wanted) -> tuple[int, Iterator[AnyKey]]:
 _TOKEN_FORMAT = 1
 _TOKEN_FIELDS = 4
 _TOKEN_PLACE = ARGS + 2
-"""In all requests for pages."""
+"""Position of the continue token in every paginated request."""
 
 
 def _token(revision: int, key: AnyKey, reverse: bool) -> bytes:
@@ -187,16 +187,16 @@ def _key(field: str | bytes) -> AnyKey:
     return field if isinstance(field, str) else key_of(field)
 
 
-# ---------------------------------------------------------------- answers to requests
+# ---------------------------------------------------------------- request handlers
 
 
 def answer(history: History, request: Request, bounds: Bounds) -> Answer:
-    """The result fields of a checked READ request, as `wire.operations` lists them, and what they took."""
+    """Execute a validated READ request. Returns its result fields, as listed in `wire.operations`, and its cost."""
     return _ANSWERS[request[OP]](history, request[ARGS:], bounds)
 
 
 def resumed(request: Request, token: bytes) -> Request:
-    """The request for a page, to continue at `token`."""
+    """Return a copy of a paginated request that continues at `token`."""
     return *request[:_TOKEN_PLACE], token, *request[_TOKEN_PLACE + 1 :]
 
 
@@ -204,7 +204,7 @@ def _answer(page: ReadPage, fields: tuple[Any, ...]) -> Answer:
     return fields, page.keys, page.size, None if page.count else page.token
 
 
-def _get(history: History, arguments: tuple[Any, ...], bounds: Bounds) -> Answer:  # noqa: ARG001 -- one shape for all
+def _get(history: History, arguments: tuple[Any, ...], bounds: Bounds) -> Answer:  # noqa: ARG001 -- common signature
     key, revision, watchable = arguments
     if watchable and revision is not None:
         history.check_revision(revision, watchable)

@@ -28,16 +28,16 @@ LEASE: Final = 5
 CREATED_AT_MS: Final = 6
 
 OVERHEAD_BYTES = 320
-"""Memory that a record takes besides its key and value: the tuple, its integers, its places in the indexes."""
+"""Memory that a record uses besides its key and value: the tuple, its integers and its index entries."""
 
 _WIRE_OVERHEAD_BYTES = 48
-"""Upper bound of what a record takes on the wire besides its key and value: five integers and the headers."""
+"""Upper bound of a record's encoded size besides its key and value: five integers and the headers."""
 
 
 def successor(
     old: Record | None, key: AnyKey, value: bytes, revision: int, lease: int, wall_ms: int
 ) -> Record:
-    """The record after a write at `revision`. `old` is the present one; None: the key does not exist."""
+    """Return the record after a write at `revision`. `old` is the current record, or None for a new key."""
     if old is None:
         return (key, value, revision, revision, 1, lease, wall_ms)
     # Reuse the old key object, so that memory holds one string per key, however often it is written.

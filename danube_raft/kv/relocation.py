@@ -1,20 +1,20 @@
-"""Relocation: turns the state of one cluster into the first state of another, for `danube-raft node recover`.
+"""Relocation: converts the state of one cluster into the initial state of a new one, for `danube-raft node recover`.
 
-The old cluster may have continued after this state, and clients remember its replies. They must not mistake
-anything of the old cluster for something of the new one:
+The old cluster may have advanced beyond this state, and clients remember its responses. They must never mistake a
+revision or ID of the old cluster for one of the new cluster:
 
-- The revision advances by 2^32, and the history is compacted up to there. If a client requests a revision or events
-  that only the old cluster had, it gets Compacted. No revision is used twice. Records keep their revisions, so a
-  record that was read before still compares equal.
-- Counters and the next lease id advance by 2^32, so no id is allocated twice. This changes the record of a counter,
-  which therefore gets the new revision. A counter that would exceed the highest id has no ids left.
-- Cluster time continues from this state. So every lease has the time left that it had then.
-- Sessions are kept, because they make a write happen once. If a client repeats a write that this state contains, it
-  gets the first result. If the write came later, the new cluster applies it, for the first time here.
-- Nodes are not kept. Their proposals can never reach another cluster, so their origins and alarms are dropped. The caller
-  provides the new configuration.
+- The revision advances by 2^32, and the history is compacted up to that revision. A client that requests a revision or
+  events that only the old cluster had gets Compacted. No revision is reused. Records keep their revisions, so a record
+  that was read earlier still compares equal.
+- Counters and the next lease ID advance by 2^32, so no ID is allocated twice. This changes each counter's record, which
+  therefore gets the new revision. A counter that would exceed the maximum ID is exhausted.
+- Cluster time continues from this state, so every lease keeps the remaining TTL that it had then.
+- Sessions are preserved for deduplication. The retry of a write that this state contains gets the original result. A
+  write that came after this state is applied by the new cluster as a new write.
+- Per-node state, such as batch origins and alarms, is dropped, because proposals of the old nodes can never reach the
+  new cluster. The caller provides the new configuration.
 
-Index and term are kept: the log of the new cluster continues after the last entry.
+The index and term are preserved, so the new cluster's log continues after the last applied entry.
 """
 
 from __future__ import annotations
@@ -31,19 +31,21 @@ from danube_raft.wire.byte_key import below
 from danube_raft.wire.limits import MAX_INTEGER
 
 STEP: Final = 1 << 32
-"""How far revisions and ids advance. To get that far after this state, the old cluster would have to make 10,000
-changes a second for five days."""
+"""How far revisions and IDs advance. To get that far beyond this state, the old cluster would need 10,000 changes per
+second for five days."""
 
 
 def relocate(machine: Machine, configuration: bytes) -> None:
-    """Turn the state into the first state of a new cluster with this (packed) configuration.
+    """Convert the state into the initial state of a new cluster with this encoded configuration.
 
-    Raises InvalidArgument if the revisions or lease ids cannot advance any further.
+    Raises InvalidArgument if the revisions or lease IDs cannot advance any further.
     """
     old = machine.history
     revision, next_lease_id = old.revision + STEP, machine.leases.next_id + STEP
     if max(revision, next_lease_id) > MAX_INTEGER - STEP:
-        raise InvalidArgument("the store has been recovered too often: it has no revisions or lease ids left")
+        raise InvalidArgument(
+            "the store has been recovered too often: its revisions or lease IDs are exhausted"
+        )
     records = {key: old.records[key] for key in old.keys("", None)}
     for key in old.keys(*below(COUNTERS)):
         if machine.reserved.covers(old, key):

@@ -1,15 +1,17 @@
-"""Reserved keys: those that only special operations write. No other write changes them, and a delete of many keys leaves them out.
+"""Reserved keys, which only dedicated operations may write. Other writes are rejected, and range deletes skip them.
 
 From feature level 2 on:
 
     /danube-raft/users/NAME      a user (`users.py`)
     /danube-raft/counters/NAME   the mark of a counter
-    /counters/NAME               that counter. A key below /counters/ that has no mark is free
+    /counters/NAME               that counter. A key under /counters/ without a mark is an ordinary key
 
-In a cluster of feature level 1 everything below /counters/ and /users/ is reserved, and the users are there. When the level rises, they get
-new records. Those below /users/ stay as copies, since programs of 0.1.0 read them there; nobody's rights depend on a copy.
+At feature level 1, everything under /counters/ and /users/ is reserved, and users are stored under /users/. Raising the
+level creates new user records. The records under /users/ remain as copies, because clients of release 0.1.0 read them
+there. Permissions never depend on a copy.
 
-A mark is stored with an empty value, and clients see it as `{}` (`readable`), because they decode every value as JSON by default.
+A mark is stored with an empty value. Clients see it as `{}` (`readable`), because they decode every value as JSON by
+default.
 """
 
 from __future__ import annotations
@@ -24,24 +26,24 @@ from danube_raft.wire.arguments import COUNTERS, MARKS, OWN, USER_COPIES, USERS
 from danube_raft.wire.byte_key import AnyKey, begins, below, bytes_of, key_of, prefix_end
 
 _MAY_BE: Final = (*OWN, COUNTERS, USER_COPIES)
-"""No other key is reserved."""
+"""Only keys with one of these prefixes can be reserved."""
 _MAY_BE_BYTES: Final = tuple(map(str.encode, _MAY_BE))
 
 
 class Reserved:
-    """What is reserved at one feature level."""
+    """The reserved keys of one feature level."""
 
     __slots__ = ("_marks", "_roots", "users")
 
     def __init__(self, roots: tuple[str, ...], users: str, marks: str) -> None:
         self._roots = roots
         self._marks = marks
-        """The prefix of the marks for counters; empty: there are none."""
+        """The prefix of counter marks, or "" if this level has none."""
         self.users = users
         """The prefix of the users' records."""
 
     def mark_of(self, counter: str) -> str | None:
-        """The mark for a counter, where counters need one."""
+        """Return the key of a counter's mark, or None if this level has no marks."""
         return self._marks + counter if self._marks else None
 
     def covers(self, history: History, key: AnyKey) -> bool:
@@ -55,7 +57,7 @@ class Reserved:
         return self._marks + key.removeprefix(COUNTERS) in history.records
 
     def count(self, history: History, start: AnyKey, end: AnyKey | None) -> int:
-        """How many reserved keys there are from `start` on and below `end`."""
+        """Count the reserved keys in [start, end)."""
         found = sum([history.count(*_within(root, start, end)) for root in self._roots])
         if self._marks:
             first, last = _within(COUNTERS, start, end)
@@ -63,7 +65,7 @@ class Reserved:
         return found
 
     def _mark_at(self, bound: AnyKey) -> AnyKey:
-        """A bound of the counters, as a bound of their marks."""
+        """Map a range bound under the counters' prefix to the corresponding bound under the marks' prefix."""
         if not begins(bound, COUNTERS):
             return prefix_end(self._marks) or ""
         return key_of(self._marks.encode() + bytes_of(bound)[len(COUNTERS) :])
@@ -80,11 +82,11 @@ class Reserved:
         return [key for key in keys if not self.covers(history, key)]
 
     def other_count(self, history: History, start: AnyKey, end: AnyKey | None) -> int:
-        """Their number, without a walk over them."""
+        """Count the unreserved keys in this span without iterating over them."""
         return history.count(start, end) - self.count(history, start, end)
 
     def keys_of_user(self, history: History, name: str) -> list[AnyKey]:
-        """The keys of a user, sorted: the record, and its copy unless somebody has changed or deleted that."""
+        """Return a user's record key and the key of its copy, sorted. A copy that a client changed is omitted."""
         own, copy = self.users + name, USER_COPIES + name
         mine, theirs = history.records.get(own), history.records.get(copy)
         if mine is None or theirs is None:
@@ -94,7 +96,7 @@ class Reserved:
         return [own, copy] if is_copied and own != copy else [own]
 
     def take_over(self, history: History, before: Reserved, users: list[str], wall_ms: int) -> None:
-        """Make the records that this feature level needs, in one revision. Raises InvalidArgument if others are in their place."""
+        """Create this level's records in one revision. Raises InvalidArgument if other keys occupy their prefixes."""
         if before is self:
             return
         if own_count(history):
@@ -120,7 +122,7 @@ def readable(history: History, record: Record) -> Record:
 
 
 def own_count(history: History) -> int:
-    """How many keys there are where feature level 2 has its records. Before that level, they keep the cluster from raising it."""
+    """Count the keys under the prefixes that feature level 2 reserves. At level 1, any such key blocks the upgrade."""
     return sum([history.count(*below(root)) for root in OWN])
 
 
@@ -136,5 +138,5 @@ _LEVEL_2 = Reserved(OWN, USERS, MARKS)
 
 
 def reserved_at(level: int) -> Reserved:
-    """What is reserved in a cluster with this feature level."""
+    """Return the reserved keys of a feature level."""
     return _LEVEL_1 if level < 2 else _LEVEL_2

@@ -1,14 +1,14 @@
 """Restores the state machine from the bytes of a snapshot.
 
-`storage/snapshot_file.py` verifies the bytes. It returns a frame only after the checksum of that frame has matched,
-and ends only after the SHA-256 of the whole file has. So this module first reads everything, then builds the state,
-and validates no field again. It compares the number of items in each section and the sizes of the state, to show
+`storage/snapshot_file.py` verifies the bytes. It yields a frame only after its checksum has matched, and finishes only
+after the SHA-256 of the whole file has matched. This module therefore reads everything first, then builds the state
+without validating individual fields. It checks the item count of each section and the sizes of the state, to confirm
 that writer and reader agree.
 
-To build the state of millions of keys takes as long as to read them, so this module reports progress meanwhile.
+Building a state with millions of keys takes as long as reading it, so this module reports its progress.
 
-The restored machine equals the encoded one, in its content and in its behaviour. The present record of a key and
-the event that wrote it are one object again, and all versions of a key share one string.
+The restored machine equals the encoded machine in both content and behaviour. The current record of a key and the event
+that wrote it are the same object again, and all versions of a key share one string.
 """
 
 from __future__ import annotations
@@ -41,16 +41,15 @@ from danube_raft.wire.byte_key import AnyKey, unpacked_key
 from danube_raft.wire.codec import Malformed, expect
 
 _Block = tuple[Any, ...]
-"""Some thousand items of one section."""
+"""Up to `BLOCK_ITEMS` items of one section."""
 
 
 def restore(chunks: Iterable[bytes], report: Callable[[int], None] = lambda _: None) -> Machine:
-    """Restore the state from `chunks`, which may be cut anywhere.
+    """Restore the state from `chunks`, which may be split at any byte.
 
-    While it builds the state, it calls `report` repeatedly with the percentage that is built.
+    `report` is called repeatedly with the percentage of the state that has been built.
 
-    Raises Corrupt or NewerFormat, and what `chunks` raises. If the state may be large, call it in
-    `collector_paused`.
+    Raises Corrupt, NewerFormat and any error of `chunks`. For a large state, call this inside `collector_paused`.
     """
     pieces = (chunk for chunk in chunks if chunk)
     first = next(pieces, b"\0")
@@ -61,7 +60,7 @@ def restore(chunks: Iterable[bytes], report: Callable[[int], None] = lambda _: N
         objects = list(chain.from_iterable(map(row.feed, chain((first[1:],), pieces))))
         row.finish()
     except Malformed as error:
-        raise Corrupt(f"the snapshot is damaged at byte {row.end + 1}: {error}") from None
+        raise Corrupt(f"the snapshot is corrupt at byte {row.end + 1}: {error}") from None
     try:
         return _machine(objects, report)
     except (ValueError, TypeError, LookupError) as error:
@@ -133,7 +132,7 @@ def _machine(objects: list[Any], report: Callable[[int], None]) -> Machine:
 
 
 def _record(fields: Any) -> Record:
-    """A record as the state machine has it: one whose key is no valid UTF-8 comes with plain bytes."""
+    """Convert a decoded record to its in-memory form. A key that is not valid UTF-8 is decoded as plain bytes."""
     key, *others = fields
     return fields if type(key) is str else (unpacked_key(key), *others)
 

@@ -1,25 +1,25 @@
-"""Sessions: the kept results of each client's recent writes, which make a write happen once.
+"""Sessions: the cached results of each client's recent writes, which deduplicate retries.
 
-A session begins with the first write of a client. It is dropped after ten minutes of cluster time without a write.
-It is also dropped if a new client needs the place and none of the session's writes can be retried any more. The clients
-that share one key of a user have at most a quarter of all sessions: a new one is refused until another one has ended.
+A client's first write creates its session. The session expires after ten minutes of cluster time without a write. It is
+also evicted if a new client needs its slot and none of its writes can still be retried. Clients that share an access
+key may hold at most a quarter of all sessions. Beyond that, a new session is rejected until an existing one is dropped.
 
-`low_water` is the client's promise that it has the answers to all serials below it. nil means all serials below
-this write (a client that sends one request at a time). The results below the low water are forgotten, and a late
-copy of such a write gets StaleSerial. While the session lives, no result at or above the low water is forgotten.
+With `low_water`, a client declares that it has received the responses for all lower serials. nil means all serials
+below this write, which suits a client that sends one request at a time. Results below the low-water mark are discarded,
+and a late duplicate of such a write gets StaleSerial. While the session exists, no result at or above it is discarded.
 
-A serial far above the low water gets Overloaded. The limit is a distance and not a number of results, because only
-the end of the lowest outstanding write raises the low water. A full table would refuse the retry of that very
-write, and so block all other writes of the client.
+A serial too far above the low-water mark gets Overloaded. The limit is a distance, not a number of results, because
+only the completion of the oldest outstanding write raises the mark. A full table would reject the retry of that very
+write, and thereby block all other writes of the client.
 
           low water                     low water + SESSION_SERIALS
-    forgotten │ always accepted: new, or result kept │ refused
-    ──────────┴──────────────────────────────────────┴─────────► serial
+    discarded │ always accepted: new, or result cached │ rejected
+    ──────────┴────────────────────────────────────────┴─────────► serial
 
 Most clients have one write in flight. Their session is one small tuple, which the next write replaces.
 
-The result of a refused command is kept as well. If the records and other tuples in a result are larger than 64 KiB,
-nil replaces each of them. A retry still gets the revision and the version of the write.
+The result of a rejected command is cached too. If the records and other tuples in a result exceed 64 KiB, each is
+replaced with nil. A retry still gets the revision and version of the write.
 """
 
 from __future__ import annotations
@@ -36,23 +36,23 @@ from danube_raft.wire import codec
 from danube_raft.wire import limits as shared
 
 Owner = int | tuple[str, int]
-"""Whose session it is: a client id, or the public key of a user with the client id of a client that has it."""
+"""The identity of a session: a client ID, or the pair (user's public key, client ID)."""
 
 SHARE = "share"
-"""Details of the refusal where the clients of one key have as many sessions as they may."""
+"""Rejection details for an access key that has reached its session limit. Must never change."""
 
 Lone = tuple[int, int, Result]
-"""The session of a client with one write in flight: (used_ms, serial, result). Its floor is that serial, and
-the result contains no records.
+"""The compact form of a session with one write in flight: (used_ms, serial, result). Its floor is that serial, and the
+result contains no records.
 
-Between two commands a session is a tuple exactly if `_slim` makes it one. So its form depends on its content alone, and
-is the same on a replica that has loaded a snapshot meanwhile. The two forms free the previous result at different
-moments, which decides whether a put still fits into a full store."""
+Between commands, a session is a tuple if and only if `_slim` converts it to one. Its form therefore depends only on its
+content, and is the same on a replica that has loaded a snapshot. This matters because the two forms free the previous
+result at different points, which can determine whether a put still fits into a full store."""
 
 
 @final
 class SessionState:
-    """The kept results of one client."""
+    """The cached results of one client."""
 
     __slots__ = ("floor", "results", "sizes", "used_ms")
 
@@ -60,31 +60,31 @@ class SessionState:
         self.used_ms = used_ms
         """Cluster time of the last write."""
         self.floor = floor
-        """The highest low water so far: results of lower serials are forgotten."""
+        """The highest low-water mark so far. Results of lower serials have been discarded."""
         self.results: dict[int, Result] = {}
         self.sizes: dict[int, int] = {}
-        """By serial, for results that contain tuples: how much these add to the size of the state."""
+        """The size that each result's nested tuples add to the state, by serial. Other results have no entry."""
 
 
 class Sessions:
-    """All sessions, ordered by their last write, the oldest first: a write takes its session out and puts it back."""
+    """All sessions, least recently used first. A write removes its session and reinserts it at the end."""
 
     __slots__ = ("_by_owner", "_idle_at_ms", "_settled_at_ms", "_shares", "kept_bytes")
 
     def __init__(self) -> None:
         self._by_owner: dict[Owner, Lone | SessionState] = {}
         self.kept_bytes = 0
-        """How much all kept results add to the size of the state."""
+        """The size that all cached results add to the state."""
         self._idle_at_ms = 0
         """No session is idle before this cluster time."""
         self._settled_at_ms = 0
-        """No session can be replaced before this cluster time."""
+        """No session can be evicted before this cluster time."""
         self._shares: Counter[str] = Counter()
-        """By public key of a user: how many sessions its clients have."""
+        """Number of sessions per user public key."""
 
     @classmethod
     def restore(cls, sessions: Iterable[tuple[Owner, int, int, dict[int, Result]]]) -> Sessions:
-        """The sessions of a snapshot, as `each` yields them. Their sizes are computed here."""
+        """Build the sessions from a snapshot, in the form that `each` yields. Their sizes are recomputed."""
         restored = cls()
         restored._insert(sessions)
         return restored
@@ -113,8 +113,9 @@ class Sessions:
     def reallocate(self) -> None:
         """Replace every session by an equal copy, so that the memory of deleted records can be released.
 
-        Python frees an arena of 1 MiB only when no object is left in it. Results that were kept while a large state was being deleted
-        are scattered over its arenas. The copies are allocated after the originals are freed, so they fill arenas that are in use anyway.
+        Python frees a 1 MiB arena only when no object is left in it. Results that were cached while a large state was
+        being deleted are scattered over its arenas. The copies are allocated after the originals are freed, so they
+        fill arenas that are in use anyway.
         """
         packed = [codec.pack((*head, *results.items())) for *head, results in self.each()]
         self._by_owner.clear()
@@ -141,9 +142,9 @@ class Sessions:
             self._drop(owner)
 
     def recall(self, owner: Owner, serial: int, low_water: int, now_ms: int) -> Result | None:
-        """The kept result of this write; None: it must be applied now, and then `keep` must be called.
+        """Return the cached result of a write. If it returns None, the caller must apply the write and call `keep`.
 
-        Raises StaleSerial if the result is forgotten, Overloaded if there is no room for the session or the serial.
+        Raises StaleSerial if the result was discarded, and Overloaded if a session or serial limit is reached.
         """
         found = self._by_owner.get(owner)
         if type(found) is tuple and found[1] < serial == low_water:
@@ -164,21 +165,21 @@ class Sessions:
         return kept
 
     def kept(self, owner: Owner, serial: int) -> Result | None:
-        """The kept result of this write, if there is one. Unlike `recall`, this changes nothing."""
+        """Return the cached result of a write, if there is one. Unlike `recall`, this changes nothing."""
         session = self._by_owner.get(owner)
         if isinstance(session, tuple):
             return session[2] if session[1] == serial else None
         return None if session is None else session.results.get(serial)
 
     def has_seen(self, owner: Owner, serial: int) -> bool:
-        """Whether the write with this serial was applied, or may have been: its result is kept or forgotten."""
+        """Whether the write with this serial was or may have been applied: its result is cached or below the floor."""
         session = self._by_owner.get(owner)
         if isinstance(session, tuple):
             return serial <= session[1]
         return session is not None and (serial < session.floor or serial in session.results)
 
     def keep(self, owner: Owner, serial: int, result: Result, now_ms: int) -> None:
-        """Keep the result of a write for which `recall` returned None."""
+        """Cache the result of a write for which `recall` returned None."""
         session = self._by_owner.pop(owner)
         if type(session) is not SessionState:
             if tuple not in map(type, result[2]):
@@ -239,7 +240,7 @@ def _used_ms(session: Lone | SessionState) -> int:
 
 
 def _slim(session: SessionState) -> Lone | SessionState:
-    """The session as a tuple, if it holds one plain result, and that of its lowest serial."""
+    """Return the compact form of a session whose only result is at its floor and has no nested tuples."""
     result = session.results.get(session.floor)
     if result is None or len(session.results) > 1 or session.sizes:
         return session

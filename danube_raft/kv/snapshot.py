@@ -4,12 +4,12 @@
     then      MessagePack objects back to back: the header, then blocks of items
     block     [section, items]; up to 4,096 items or 512 KiB (or one larger item)
 
-Sections come in the order of their numbers. The header contains the number of items in each section. An item is
+Sections appear in numerical order. The header contains the number of items in each section. The items are:
 
     PRESENT      a record, in key order
     PAST         a version at or below the compaction revision that a read may still need, in key order
-    EVENTS       a change above the compaction revision, in order: the key alone if the change is the present record of
-                 that key, [key, revision] for a delete, else the whole superseded version
+    EVENTS       a change above the compaction revision, in order: only the key if the change is that key's current
+                 record, [key, revision] for a delete, otherwise the whole superseded version
     LEASES       [id, ttl_ms, deadline_ms, private, owner, generation, number of keys], by id
     LEASE_KEYS   a key: the sorted keys of the first lease, then those of the second, …
     ORIGINS      [node id, boot epoch, batch seq], by node
@@ -24,16 +24,16 @@ From feature level 3 on, these follow:
     CLUSTER      five items: whether authentication is enabled, its revision, the sorted ids of the exposed members, the members'
                  [node id, etcd URL] by id, and the wall clock of the last entry
 
-The header gains no more fields: an older release must be able to read the feature level in it, and reject the snapshot for that reason.
+No fields may be added to the header, because an older release must be able to read the feature level from it and reject
+the snapshot for that reason.
 
-The bytes do not depend on how a replica reached its state. Where an order has a meaning (events, sessions), the
-snapshot keeps it; everything else is sorted. Data that the reader can derive (chains, indexes, the size of each
-item, the heap of deadlines) is left out.
+The encoding does not depend on how a replica reached its state. Order is preserved where it is significant (events,
+sessions), and everything else is sorted. Data that the reader can derive (chains, indexes, item sizes, the deadline
+heap) is omitted.
 
-`encode` returns the bytes in chunks. A reader may get them cut anywhere.
+`encode` returns the bytes in chunks. A reader must accept them split at any byte.
 
-`kv/restorer.py` restores the state from these bytes. How they are stored on disk, with checksums, does not belong
-here.
+`kv/restorer.py` decodes these bytes. The on-disk framing and checksums belong in `storage/snapshot_file.py`.
 """
 
 from __future__ import annotations
@@ -78,8 +78,8 @@ SECTIONS = (
 BLOCK_ITEMS = 4096
 BLOCK_BYTES = 512 << 10
 MAX_ITEM_BYTES = 64 << 20
-"""Far above the size of any record, because a record fits in a message. A reader refuses larger items, so a writer must
-not make one."""
+"""Far above the size of any record, because a record fits in a message. A reader rejects larger items, so a writer must
+never produce one."""
 CHUNK_BYTES = 512 << 10
 """A chunk is complete when it has at least this many bytes."""
 
@@ -104,14 +104,15 @@ class SnapshotHeader(NamedTuple):
     feature_level: int
     counts: tuple[int, ...]
     etcd_urls: tuple[tuple[int, str], ...] = ()
-    """By node id. Only at feature level 2, and left out if there are none. Release 0.1.0 takes a header with this field for corrupt."""
+    """Sorted by node ID. Written only at feature level 2, and only if not empty, because release 0.1.0 considers a
+    header with this field corrupt."""
 
 
 def encode(machine: Machine) -> Iterator[bytes]:
-    """Encode the present state, in chunks of 512 KiB to 1 MiB (or one larger item).
+    """Encode the current state in chunks of 512 KiB to 1 MiB (or one larger item).
 
-    The machine may apply entries while the caller takes the chunks: everything that can change is copied before this
-    returns. The copy takes about 0.5 s for a million records.
+    The machine may apply entries while the caller consumes the chunks, because everything mutable is copied before this
+    function returns. The copy takes about 0.5 s per million records.
     """
     sections = _sections(machine)
     history = machine.history

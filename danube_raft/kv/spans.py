@@ -1,4 +1,4 @@
-"""Spans of keys: from the first key on, and below the second (None: no bound)."""
+"""Key spans: half-open ranges [start, end). An end of None is unbounded."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ Span: TypeAlias = tuple[AnyKey, AnyKey | None]
 
 
 def span_of_prefix(prefix: AnyKey, start: AnyKey | None = None, end: AnyKey | None = None) -> Span:
-    """The keys that begin with `prefix`, from `start` on and below `end`."""
+    """Return the span of the keys that start with `prefix` and are in [start, end)."""
     return max(prefix, start or ""), lower_end(prefix_end(prefix), end)
 
 
 def lower_end(one: AnyKey | None, other: AnyKey | None) -> AnyKey | None:
-    """The end that comes first."""
+    """Return the lower of two range ends."""
     if one is None or other is None:
         return other if one is None else one
     return min(one, other)
@@ -30,7 +30,7 @@ def contains(span: Span, key: AnyKey) -> bool:
 
 
 def overlap(spans: Iterable[Span], other: Span) -> list[Span]:
-    """The parts of `other` that any of the spans covers, without those that are covered twice."""
+    """Return the intersection of `other` with the union of `spans`, as sorted, disjoint spans."""
     found: list[Span] = []
     for start, end in sorted(
         [(max(start, other[0]), lower_end(end, other[1])) for start, end in spans], key=itemgetter(0)

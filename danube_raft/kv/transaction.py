@@ -1,7 +1,8 @@
-"""A transaction on its way through the state machine.
+"""Evaluates transactions without modifying the store.
 
-`Draft` goes through the steps and notes what each would change and return. The store stays as it is, so an error in the last
-step refuses the whole transaction. Afterwards the machine takes all noted changes at once, in one revision.
+A `Draft` executes the steps and records each step's changes and result. The store is not modified during evaluation, so
+an error in any step rejects the whole transaction. `machine.py` then applies all recorded changes atomically, in one
+revision.
 """
 
 from __future__ import annotations
@@ -47,20 +48,20 @@ _PLACES = {
 }
 
 _CHANGES_PER_RECORD = 16
-"""A step that reads or deletes a range visits all earlier changes. From feature level 3 on, so many of them count as one visited record."""
+"""A range read or delete visits all earlier changes. From feature level 3 on, this many count as one visited record."""
 _RECORDS_PER_SPAN = 4
 """The cost, in visited records, of counting the keys in one span that an earlier step has deleted."""
 
 
 def read_limits(feature_level: int) -> tuple[int, int]:
-    """The records that one command may visit, and the bytes that it may return."""
+    """Return the maximum number of records that one command may visit, and of bytes that it may return."""
     if feature_level < 3:
         return level_2.MAX_READ_RECORDS, level_2.MAX_READ_BYTES
     return MAX_READ_RECORDS, MAX_READ_BYTES
 
 
 def visits(history: History, conditions: tuple[Step, ...], *branches: tuple[Step, ...]) -> int | None:
-    """Estimate the records that the ranges of a transaction would visit now. None: it reads single keys only."""
+    """Estimate how many records a transaction's ranges would visit now. Returns None if it uses only single keys."""
     steps = list(flattened(*branches))
     compared = [*conditions, *(condition for step in steps if step[0] == TXN for condition in step[1])]
     spans = [(each[2], each[3] or None) for each in compared if len(each) > SHORT and each[3] is not None]
@@ -87,10 +88,11 @@ def visits(history: History, conditions: tuple[Step, ...], *branches: tuple[Step
 
 
 def next_block(counter: Record | None, count: int) -> tuple[int, bytes]:
-    """The first of `count` new ids, and the new value of the counter. Raises InvalidArgument if fewer are left.
+    """Return the first of `count` new IDs and the counter's new value. Raises InvalidArgument if too few are left.
 
-    The counter is a record, and not in the memory of a leader: its successor would allocate the same ids again."""
-    # The value is a number: no other command may write below the counters.
+    A counter is a replicated record. If it lived in the leader's memory, the next leader would allocate the same IDs.
+    """
+    # The value is always a number, because no other command may write a counter.
     last = 0 if counter is None else int(counter[VALUE] or 0)
     if last + count > MAX_INTEGER:
         raise InvalidArgument(details=MAX_INTEGER - last)
@@ -98,7 +100,7 @@ def next_block(counter: Record | None, count: int) -> tuple[int, bytes]:
 
 
 def _holds(record: Record | None, field: str, relation: str, expected: Any) -> bool:
-    """Whether a record fulfils a condition. A key that does not exist has no value, and zeros for the rest."""
+    """Whether a record satisfies a condition. An absent key has no value, and zero in all other fields."""
     if record is None and field == "value":
         return False
     found: Any = 0 if record is None else record[_PLACES[field]]
@@ -109,18 +111,18 @@ def _holds(record: Record | None, field: str, relation: str, expected: Any) -> b
 
 
 class Draft:
-    """The changes and the results of the steps that are done, one by one."""
+    """The accumulated changes of a transaction while its steps are evaluated."""
 
     def __init__(self, history: History, feature_level: int, wall_ms: int) -> None:
         self.changes: dict[AnyKey | Span, Record | None] = {}
-        """In the order of the steps. By key: the new record, or None if the key is deleted. By span: None, since its keys are deleted."""
+        """Changes in step order. A key maps to its new record, or to None if deleted. A deleted span maps to None."""
         self.leases: list[int] = []
-        """Those that the steps put keys under."""
+        """The leases that the steps attach keys to."""
         self._spans: list[Span] = []
-        """The deleted spans, sorted and disjoint. Their keys are looked up at the end: a transaction that is refused must not cost more than its reads may,
-        however many there are."""
+        """The deleted spans, sorted and disjoint. Their keys are enumerated only at the end, so that a rejected
+        transaction costs no more than its read limit, however many keys it would delete."""
         self._new: list[AnyKey] = []
-        """The keys among them that the store does not have."""
+        """Keys that the transaction creates."""
         self._history = history
         self._records = history.records
         self._feature_level = feature_level
@@ -133,7 +135,7 @@ class Draft:
         """When to report progress next, in visited records. One entry may hold many expensive transactions."""
 
     def hold(self, conditions: Iterable[Step]) -> bool:
-        """Whether the state before the transaction fulfils all conditions."""
+        """Whether the state before the transaction satisfies all conditions."""
         return all(map(self._hold, conditions))
 
     def _hold(self, condition: Step) -> bool:
@@ -162,23 +164,23 @@ class Draft:
         return found is not None or _holds(None, field, relation, expected)
 
     def take(self, steps: Iterable[Step]) -> tuple[Any, ...]:
-        """Note what these steps change; returns the result of each. An error refuses the whole transaction."""
+        """Evaluate the steps and return the result of each. An error rejects the whole transaction."""
         return tuple([self._STEPS[step[0]](self, *full(step)[1:]) for step in steps])
 
     def nested(
         self, conditions: tuple[Step, ...], then: tuple[Step, ...], otherwise: tuple[Step, ...]
     ) -> tuple[Any, ...]:
-        """Take one of two branches. Returns whether the conditions held, and the results of the steps."""
+        """Evaluate one of two branches. Returns whether the conditions held, and the results of the steps."""
         held = self.hold(conditions)
         return held, self.take(then if held else otherwise)
 
     def deleted_keys(self, change: AnyKey | Span) -> Sequence[AnyKey]:
-        """The keys that one of the `changes` deletes. Those of the earlier ones must be deleted already."""
+        """Return the keys that an item of `changes` deletes. All earlier items must already be applied."""
         if isinstance(change, tuple):
             return self._reserved.other_keys(self._history, *change)
         return (change,) if change in self._records else ()
 
-    # No key is put twice, or put and deleted. So where a step puts, the store has the record from before the transaction.
+    # No key is put twice, or both put and deleted, so a put always replaces the record from before the transaction.
 
     def _put(
         self, key: AnyKey, value: bytes, prev: bool, lease: int, keep_value: bool, keep_lease: bool
@@ -212,7 +214,7 @@ class Draft:
         return self._delete_span(span), old
 
     def _free_records(self, span: Span) -> Iterator[Record]:
-        """The records that a delete of this span removes, for a result. The reserved ones that it passes count as read."""
+        """Yield the records that deleting this span removes. Skipped reserved records count towards the read limit."""
         for record in self._records_in(span):
             if self._is_reserved(record[KEY]):
                 self._spend(0)
@@ -220,7 +222,7 @@ class Draft:
                 yield self._returned(record)
 
     def _delete_span(self, span: Span) -> int:
-        """Note that these keys are deleted. Returns their number."""
+        """Record the deletion of a span, and return the number of keys that it deletes."""
         self._spend_on_changes()
         count = self._reserved.other_count(self._history, *span) - self._deleted_in(span)
         self.changes[span] = None
@@ -311,7 +313,7 @@ class Draft:
         return (tuple(found), more, self._count(span, revision)) if total else (tuple(found), more)
 
     def _count(self, span: Span, revision: int | None) -> int:
-        """How many keys there are in this span."""
+        """Count the keys in a span, after the earlier steps or at a past revision."""
         if revision is None:
             new = sum([contains(span, key) for key in self._new])
             return self._history.count(*span) + new - self._deleted_in(span)
@@ -322,7 +324,7 @@ class Draft:
         return count
 
     def _present(self, key: AnyKey) -> Record | None:
-        """The record after the earlier steps."""
+        """Return a key's record as modified by the earlier steps."""
         if key in self.changes:
             return self.changes[key]
         if self._spans and self._in_deleted_span(key) and not self._reserved.covers(self._history, key):
@@ -334,7 +336,7 @@ class Draft:
         return after > 0 and contains(self._spans[after - 1], key)
 
     def _records_in(self, span: Span, revision: int | None = None, reverse: bool = False) -> Iterator[Record]:
-        """The records of these keys after the earlier steps, or at a past revision, in the order of the keys."""
+        """Yield a span's records in key order, as modified by the earlier steps or at a past revision."""
         history = self._history
         found: Iterable[Record | None]
         if revision is None:
@@ -345,18 +347,18 @@ class Draft:
             found = (history.at(key, revision) for key in history.past_keys(*span, reverse))
         for record in found:
             if record is None:
-                # Each range passes the keys that an earlier step has deleted. There may be a million of them.
+                # Skipping a deleted key counts as work, because an earlier step may have deleted a million of them.
                 self._spend(0)
             else:
                 yield record
 
     def _returned(self, record: Record) -> Record:
-        """The record, for a result."""
+        """Prepare a record for a result, and charge it to the read limit."""
         self._spend(wire_bytes(record))
         return self._readable(record)
 
     def _readable(self, record: Record) -> Record:
-        """Sessions keep results, so a mark's value stays empty while a replica may run release 0.2.0."""
+        """Apply `readable` from feature level 3 on. Sessions cache results, so they must match 0.2.0 below that."""
         return record if record[VALUE] or self._feature_level < 3 else readable(self._history, record)
 
     def _spend_on_changes(self) -> None:
@@ -364,7 +366,7 @@ class Draft:
             self._spend(0, len(self.changes) // _CHANGES_PER_RECORD)
 
     def _spend(self, size: int, records: int = 1) -> None:
-        """Count what a read has found. Raises RequestTooLarge if that is too much for one transaction."""
+        """Charge a read to the transaction's limits. Raises RequestTooLarge if a limit is exceeded."""
         self.records_spent += records
         self.bytes_spent += size
         if self.records_spent > self._progress_at:
@@ -383,11 +385,11 @@ class Draft:
         "range": _range,
         TXN: nested,
     }
-    """By name: what takes the step. With bound methods each draft would refer to itself, and wait for the garbage collector."""
+    """The handler of each step. Bound methods would put every draft in a reference cycle."""
 
 
 class ReadDraft(Draft):
-    """A transaction that only reads. No replica repeats its work, so its limits and its methods do not depend on the feature level."""
+    """A read-only transaction. It is not replicated, so its limits and methods do not depend on the feature level."""
 
     def __init__(self, history: History, max_count_keys: int) -> None:
         super().__init__(history, FEATURE_LEVEL, 0)

@@ -1,14 +1,15 @@
 """Users: names with credentials and permissions. Both ports share one set of users.
 
-A user's access keys and paths are in its record (`reserved.py` says where), because clients of earlier releases read them there:
+A user's access keys and paths are stored in its record (see `reserved.py` for the location), because clients of earlier
+releases read them there:
 
     broker   {"admin": false, "keys": {"host7": "<public key>"}, "read": ["/topics"], "write": ["/cluster*"]}
 
 Its password and roles are in its account, outside the key space (`accounts.py`). A user may have either or both.
 
-A command names the credential of its sender (`wire/commands.py`): the public key of an access key, or a stand-in for a certificate or a
-token. The replicas trust the node that received the request, because it holds all data anyway. This module derives the index of those
-credentials from the records and the accounts. `permissions.py` decides what they permit.
+A command carries its sender's credential (`wire/commands.py`): the public key of an access key, or a placeholder for a
+certificate or token. The replicas trust the node that received the request, because that node holds all data anyway.
+This module derives an index of credentials from the records and accounts. `permissions.py` evaluates their permissions.
 """
 
 from __future__ import annotations
@@ -37,20 +38,26 @@ TOO_MANY_USERS = "too many users"
 TOO_MANY_KEYS = "too many keys"
 NO_CREDENTIALS = "no credentials"
 INVALID_TOKEN = "invalid token"  # noqa: S105 -- the details of an error
-"""Details of refusals. They are part of the state, so their wording stays; `results.py` has the messages."""
+"""Rejection details. They are part of the replicated state and must never change. `results.py` has the messages."""
 
 LOGIN = "~t"
 """The prefix of `key_of_login`."""
 
 
 def key_of_user(name: str) -> str:
-    """What stands in place of a public key where a node names the user itself, whose certificate it has checked. It is as long as one, but
-    Z85 has no tilde: so no client can prove to have it, and no admin can give it to another user."""
+    """Return the placeholder public key of a user whose certificate a node has verified.
+
+    It has the length of a public key, but starts with a tilde, which is not in the Z85 alphabet. No client can
+    therefore authenticate with it, and no admin can assign it to another user.
+    """
     return "~" + hashlib.blake2b(name.encode(), digest_size=20).hexdigest()[1:]
 
 
 def key_of_login(name: str, account: Account) -> str:
-    """The stand-in for a public key of a user who has logged in. It changes with each password, which invalidates the tokens and the writes still in flight."""
+    """Return the placeholder public key of a user who has logged in with a password.
+
+    It changes with each password, which invalidates the user's tokens and any writes still in flight.
+    """
     return LOGIN + hashlib.blake2b(name.encode(), key=account.secret, digest_size=19).hexdigest()
 
 
@@ -62,11 +69,11 @@ def why_unknown(key: str) -> str | None:
 
 
 class User(NamedTuple):
-    """What the record of a user holds."""
+    """The contents of a user's record."""
 
     admin: bool = False
     keys: Mapping[str, str] = {}
-    """By holder: the public key, in Z85."""
+    """The Z85-encoded public key of each key owner."""
     read: tuple[str, ...] = ()
     write: tuple[str, ...] = ()
 
@@ -92,7 +99,7 @@ class Holder(NamedTuple):
     """Whether etcd's rules for leases apply (`lease_access.py`): a certificate or a token, from feature level 3 on."""
 
     def lacks(self, op: str, arguments: tuple[Any, ...]) -> Need | None:
-        """The first need of a client's operation that this holder's permissions do not cover."""
+        """Return the first permission that a client operation requires and this credential lacks, or None."""
         operation = OPERATIONS[op]
         if self.rights.admin and operation.kind != INTERNAL:
             return None
@@ -107,17 +114,17 @@ class Users:
         """The users that have a record."""
         self.accounts = Accounts(self.by_name)
         self.by_key: dict[str, Holder] = {}
-        """By public key, `key_of_user`, `key_of_login` and ANONYMOUS."""
+        """Credentials by public key, `key_of_user`, `key_of_login` or ANONYMOUS."""
         self.changes = 0
         """Number of changes that were applied here. While it stays the same, no user has lost a permission."""
         self._has_roles = False
         self._keys_of: dict[str, list[str]] = {}
-        """By user: its entries in `by_key`."""
+        """Each user's entries in `by_key`."""
         self._index(())
 
     @classmethod
     def of(cls, history: History, prefix: str) -> Users:
-        """The users in the present records, which are below `prefix`."""
+        """Build the users from the current records under `prefix`."""
         users = cls()
         for key in history.keys(*below(prefix)):
             value = history.records[key][VALUE]
@@ -136,7 +143,7 @@ class Users:
         return sorted(self.by_name.keys() | self.accounts.by_name.keys())
 
     def replace(self, name: str, user: User | None) -> None:
-        """The record of a user has changed; None: it was deleted, or never existed."""
+        """Update the index after a user's record has changed. `user` is None if the record does not exist."""
         if user is None:
             self.by_name.pop(name, None)
         else:
@@ -174,7 +181,7 @@ class Users:
     # ---------------------------------------------------------------- changes
 
     def with_rights(self, name: str, read: tuple[str, ...], write: tuple[str, ...], admin: bool) -> User:
-        """The user with these rights: a new one, or with the keys that it has. Raises InvalidArgument."""
+        """Return the user with these permissions, keeping any existing access keys. Raises InvalidArgument."""
         user = self.by_name.get(name)
         if user is None:
             if len(self.by_name) >= limits.MAX_USERS:
@@ -183,7 +190,7 @@ class Users:
         return user._replace(admin=admin, read=read, write=write)
 
     def with_key(self, name: str, holder: str, key: str) -> User:
-        """The user with one more key. Raises InvalidArgument."""
+        """Return the user with an additional access key. Raises InvalidArgument."""
         user = self.by_name.get(name)
         if user is None:
             if name not in self.accounts.by_name:
@@ -198,7 +205,7 @@ class Users:
         return user._replace(keys={**user.keys, holder: key})
 
     def without_key(self, name: str, holder: str) -> User | None:
-        """The user without the key of that holder; None: there is no such key."""
+        """Return the user without that owner's access key, or None if there is no such key."""
         user = self.by_name.get(name)
         if user is None or holder not in user.keys:
             return None
@@ -207,7 +214,7 @@ class Users:
     # ---------------------------------------------------------------- checks
 
     def check(self, key: str, op: str, arguments: tuple[Any, ...]) -> None:
-        """Raise an error unless the holder of this key may do that now: Unauthenticated if the key was removed."""
+        """Raise Unauthenticated if the credential is unknown, or PermissionDenied if it does not permit `op`."""
         holder = self.by_key.get(key)
         if holder is None:
             raise Unauthenticated(details=why_unknown(key))
@@ -215,6 +222,6 @@ class Users:
             raise PermissionDenied
 
     def may_read(self, reader: str, key: AnyKey) -> bool:
-        """Whether the holder of the public key `reader` may read `key` now."""
+        """Whether the credential `reader` currently permits reading `key`."""
         holder = self.by_key.get(reader)
         return holder is not None and holder.rights.lacks((Need(permissions.READ, key),)) is None

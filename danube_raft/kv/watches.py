@@ -1,23 +1,23 @@
-"""Watches: cursors into the shared history, without a buffer for each.
+"""Watches, implemented as cursors into the shared history instead of per-watch buffers.
 
-A watch is a cursor and a credit in bytes. It gets every event of its prefixes from its cursor on, in revision
-order, exactly once and without a gap. If events that it still needs are compacted, it gets Compacted. It never
-skips events silently.
+A watch is a cursor and a flow-control credit in bytes. It receives every event under its prefixes from its cursor on,
+in revision order, exactly once and without gaps. If events that it still needs are compacted, it fails with Compacted.
+Events are never skipped silently.
 
-- Watches with equal prefixes and options form a group. The watches of a group at the same position share one
-  frame, which is packed once.
-- Most watches are *in front*: except for the `pending` events of their group, they have everything up to
-  `_frontier`. New events are distributed to the groups by a lookup of each key's prefixes, so a group without a
-  match costs nothing. A huge revision is distributed in several calls of `collect`. Until that is done, nothing is sent to
-  the watches in front, and none joins them.
-- All other watches are *behind*. Their group keeps them by cursor: (next revision, how many events of that
-  revision they have passed). The groups that can advance take turns. The others are *stalled*, and cost nothing until they get
+- Watches with equal prefixes and options form a group. Watches of a group at the same position share a frame, which is
+  encoded once.
+- Most watches are *in front* (caught up): they have received everything up to `_frontier`, except their group's
+  `pending` events. New events are distributed to groups by a prefix lookup of each key, so a group without a match
+  costs nothing. A very large revision is distributed over several calls of `collect`. Until that is complete, nothing
+  is sent to the watches in front, and no watch joins them.
+- All other watches are *behind*. Their group indexes them by cursor: (next revision, events of that revision already
+  passed). Groups that can advance are served round-robin. The others are *stalled*, and cost nothing until they get
   credit, the store reaches a cursor, or the history is compacted.
-- A watch gets a frame if its credit is above 0. The size of the frame is subtracted, even if the credit becomes
-  negative. So a single event that is larger than the whole credit still gets through.
-- One call of `collect` sends a limited number of bytes and scans a limited number of past events. Watches that it has no room for
-  fall behind, and the next call continues with them.
-- Watches are not replicated: they belong to one node, and nothing here changes the history.
+- A watch gets a frame if its credit is positive. The frame's size is subtracted even if the credit becomes negative, so
+  an event that is larger than the whole credit is still delivered.
+- One call of `collect` sends a bounded number of bytes and scans a bounded number of past events. Watches that exceed
+  the budget fall behind, and the next call continues with them.
+- Watches are local to a node and are not replicated. Nothing here modifies the history.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ from danube_raft.wire.byte_key import AnyKey
 from danube_raft.wire.limits import MAX_INTEGER
 
 AT_ONCE = 10_000
-"""No call of `collect` distributes more new events than this: other clients wait for it."""
+"""Maximum number of new events that one call of `collect` distributes, because other clients wait while it runs."""
 ADVANCE_WORK = 200
 """The minimum cost of advancing the watches at one cursor, in events."""
 
@@ -56,14 +56,14 @@ Cursor: TypeAlias = tuple[int, int]
 
 
 class Collected(NamedTuple):
-    """What `collect` returns."""
+    """The result of `collect`."""
 
     frames: list[tuple[tuple[Hashable, ...], bytes]]
-    """(watch keys, result fields of a watch reply, packed back to back without an array header)"""
+    """(watch keys, result fields of a watch response, concatenated without an array header)"""
     compacted: list[Hashable]
     """Watches that were removed, because events that they still needed are compacted."""
     more: bool
-    """More can be sent at once: call `collect` again."""
+    """Whether more can be sent immediately, by calling `collect` again."""
 
 
 class _Watch:
@@ -96,13 +96,13 @@ class Watches:
         self._history = history
         self._frontier = history.revision
         self._passed = 0
-        """How many events of the revision after `_frontier` are distributed, too."""
+        """Number of events of the revision after `_frontier` that are already distributed."""
         self._watches: dict[Hashable, _Watch] = {}
         self._groups: dict[tuple[tuple[AnyKey, ...], EventOptions], _Group] = {}
         self._by_prefix: PrefixTable[_Group] = PrefixTable()
         self._touched: dict[_Group, None] = {}
         self._lagging: OrderedDict[_Group, None] = OrderedDict()
-        """The queue of the groups whose watches behind may be able to advance."""
+        """Round-robin queue of the groups whose lagging watches may be able to advance."""
         self._stalled: dict[_Group, None] = {}
         self._stalled_until = MAX_INTEGER
         """The revision at which the stalled groups are queued again."""
@@ -117,7 +117,7 @@ class Watches:
         return len(self._watches)
 
     def attach(self, history: History) -> None:
-        """Continue with the history of an installed snapshot, which must not be older. Cursors stay."""
+        """Switch to the history of an installed snapshot, which must not be older. Cursors are preserved."""
         self._distribute()
         self._history.before_compaction = None
         assert history.revision >= self._frontier
@@ -135,13 +135,13 @@ class Watches:
         credit: int = 0,
         options: EventOptions = ALL,
     ) -> int:
-        """Begin a watch at `from_revision` (None: at the next revision). Returns the first revision that it may get.
+        """Open a watch at `from_revision`, or at the next revision if None. Returns the first revision it may receive.
 
         If this node has not reached `from_revision` yet, the watch waits for it. Raises Compacted if events from
         `from_revision` on are compacted, InvalidArgument if `key` is in use.
         """
         if key in self._watches:
-            raise InvalidArgument("a watch with this id is open already")
+            raise InvalidArgument("a watch with this ID is already open")
         history = self._history
         start = history.revision + 1 if from_revision is None else from_revision
         if start <= history.compaction_revision:
@@ -157,7 +157,7 @@ class Watches:
         return start
 
     def remove(self, key: Hashable) -> bool:
-        """End a watch. Returns False if there is none with this key."""
+        """Close a watch. Returns False if there is no watch with this key."""
         watch = self._watches.pop(key, None)
         if watch is None:
             return False
@@ -173,7 +173,7 @@ class Watches:
         return True
 
     def credit(self, key: Hashable, added_bytes: int, max_bytes: int) -> None:
-        """Add to the credit of a watch, up to `max_bytes` in all. An unknown key is ignored: its watch has ended."""
+        """Add credit to a watch, up to a total of `max_bytes`. An unknown key (a closed watch) is ignored."""
         watch = self._watches.get(key)
         if watch is not None:
             watch.credit = min(watch.credit + added_bytes, max_bytes)
@@ -181,7 +181,7 @@ class Watches:
                 self._lagging[watch.group] = None
 
     def progress(self, key: Hashable) -> int | None:
-        """The revision up to which the watch has been sent all its events; None: the key is unknown."""
+        """Return the revision up to which all of a watch's events have been sent, or None if the key is unknown."""
         watch = self._watches.get(key)
         if watch is None:
             return None
@@ -191,7 +191,7 @@ class Watches:
         return revision_of(pending[0]) - 1 if pending else self._frontier
 
     def _detach(self, key: Hashable, watch: _Watch) -> None:
-        """Remove a watch from its place in its group."""
+        """Remove a watch from its position in its group."""
         group = watch.group
         if watch.cursor is None:
             del group.front[key]
@@ -202,7 +202,7 @@ class Watches:
             del group.behind[watch.cursor]
 
     def _place(self, key: Hashable, watch: _Watch, cursor: Cursor | None) -> None:
-        """Add a watch to its group at `cursor` (None: in front). It must have no place there yet."""
+        """Add a detached watch to its group at `cursor`, or in front if `cursor` is None."""
         group = watch.group
         watch.cursor = cursor
         if cursor is None:
@@ -222,12 +222,12 @@ class Watches:
     def collect(
         self, max_frame_bytes: int, max_bytes: int = 8 << 20, max_events: int = MAX_SCANNED_EVENTS
     ) -> Collected:
-        """The frames that can be sent now, about one per watch. Frames of one watch are in order.
+        """Return the frames that can be sent now, about one per watch. The frames of each watch are in order.
 
-        `max_bytes` limits the frames together, each counted for every receiver, and `max_events` the past events to scan.
+        `max_bytes` limits their total size, counted once per receiver. `max_events` limits the past events scanned.
         Call this after entries were applied, after credit was added, and after a watch was added.
         """
-        # The other half is for those behind: steady events for the watches in front must not starve them.
+        # Reserve half for lagging watches, so that a steady stream of events for those in front cannot starve them.
         self._room = max_bytes // 2
         self._distribute(min(max_events, AT_ONCE))
         collected = Collected([], [], False)
@@ -242,7 +242,7 @@ class Watches:
         return collected._replace(more=more)
 
     def _before_compaction(self, revision: int) -> None:
-        """Distribute what is about to be dropped: the events up to `revision`."""
+        """Distribute the events up to `revision`, which are about to be dropped."""
         history = self._history
         dropped = history.position(revision + 1)
         if revision > self._frontier:
@@ -297,7 +297,7 @@ class Watches:
             self._move(sent, self._cursor_of(events[taken]))
 
     def _send(self, keys: list[Hashable], frame: bytes, collected: Collected) -> list[Hashable]:
-        """Send a frame to the first of these watches, as many as there is room for. Returns them."""
+        """Send a frame to as many of these watches as the byte budget allows (at least one), and return them."""
         size = len(frame)
         keys = keys[: max(1, self._room // size)]
         self._room -= size * len(keys)
@@ -317,7 +317,7 @@ class Watches:
         return revision, 0  # the event is compacted: this cursor leads to Compacted
 
     def _catch_up(self, max_bytes: int, budget: int, collected: Collected) -> bool:
-        """Serve the groups in the queue, each at most once. Returns whether some of them can continue at once."""
+        """Serve each queued group at most once. Returns whether any can continue immediately."""
         lagging = self._lagging
         self.advanced = []
         if self._history.revision >= self._stalled_until:
@@ -340,7 +340,7 @@ class Watches:
     def _serve_behind(
         self, group: _Group, max_bytes: int, budget: int, collected: Collected
     ) -> tuple[int, bool]:
-        """Serve the watches of a group that are behind. Returns (the rest of the budget, whether some can continue at once)."""
+        """Serve a group's lagging watches. Returns (remaining budget, whether any can continue immediately)."""
         history = self._history
         more = False
         for cursor in list(group.behind):
@@ -361,7 +361,7 @@ class Watches:
     def _advance(
         self, group: _Group, cursor: Cursor, budget: int, max_bytes: int, collected: Collected
     ) -> tuple[int, bool]:
-        """Advance the watches at `cursor`. Returns (the work done, whether they can continue at once)."""
+        """Advance the watches at `cursor`. Returns (work done, whether they can continue immediately)."""
         history, watches = self._history, group.behind[cursor]
         ready = [key for key, watch in watches.items() if watch.credit > 0]
         if not ready:

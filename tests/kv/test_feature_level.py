@@ -156,7 +156,7 @@ def test_any_key_below_counters_is_free_except_for_counters():
     assert store.do("delete_prefix", "/counters/") == (2,)
     assert store.value("/counters/shop") == b"1"
     store.do("put", "/counters/visits", b"7")
-    with pytest.raises(InvalidArgument, match="which is none"):
+    with pytest.raises(InvalidArgument, match="an ordinary key already has this counter's name"):
         store.do("allocate_id", "visits")
 
 

@@ -139,7 +139,7 @@ def test_a_late_copy_never_brings_a_deleted_place_back(store):
     token, _ = lock(store, "/a", 1)
     store.do("delete", "/a/1")
     for seen in (first, token):
-        with pytest.raises(errors.Timeout, match="send it again"):
+        with pytest.raises(errors.Timeout, match="retry the request"):
             store.do("lock", "/a", 1, 0, b"", seen)
     assert store.value("/a/1") is None
     assert store.do("lock", "/a", 2, 0, b"", first) == (token + 2,)

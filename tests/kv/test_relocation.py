@@ -167,7 +167,7 @@ def test_a_counter_that_has_no_ids_left_hands_out_none():
         machine.history.put(record, (key, full, *record[2:3], machine.revision + 1, 3, *record[5:]))
     there = moved(driver)
     assert there.value(key) == b"%d" % MAX_INTEGER
-    with pytest.raises(InvalidArgument, match="has 0 ids left"):
+    with pytest.raises(InvalidArgument, match="has 0 IDs left"):
         there.do("allocate_id", "n")
 
 

@@ -39,7 +39,7 @@ REFUSALS = [
     (_full, ("put", "/a", b""), NoSpace, None, "the store is full: delete keys"),
     (_compacted, ("compact", 1), Compacted, 2, "already compacted to revision 2"),
     (_compacted, ("compact", 3), FutureRevision, 2, "the store is at revision 2"),
-    (_used_up, ("allocate_id", "c", 4), InvalidArgument, 3, "the counter has 3 ids left"),
+    (_used_up, ("allocate_id", "c", 4), InvalidArgument, 3, "the counter has 3 IDs left"),
 ]
 
 
@@ -63,12 +63,15 @@ def test_the_state_holds_no_words_and_a_client_gets_them_also_for_a_retry(
 def test_refusals_of_a_session_are_explained(monkeypatch):
     store = Driver()
     store.do("put", "/a", b"", client_id=CLIENT, serial=7)
-    with pytest.raises(StaleSerial, match="forgotten the results below serial 7"):
+    with pytest.raises(StaleSerial, match="discarded the results below serial 7"):
         store.do("put", "/a", b"", client_id=CLIENT, serial=6)
-    with pytest.raises(Overloaded, match="since the one with serial 7: finish older writes first"):
+    with pytest.raises(Overloaded, match="since the write with serial 7: complete older writes first"):
         store.do("put", "/a", b"", client_id=CLIENT, serial=7_000, low_water=7)
     monkeypatch.setattr(limits, "MAX_SESSIONS", 1)
-    with pytest.raises(Overloaded, match=r"^1 clients have written .* keep one store open"):
+    with pytest.raises(
+        Overloaded,
+        match=r"^the session limit is reached because 1 clients have written .* reuse one open store",
+    ):
         store.do("put", "/a", b"", client_id=CLIENT + 1, serial=1)
 
 

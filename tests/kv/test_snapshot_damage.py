@@ -40,7 +40,7 @@ def test_a_snapshot_that_is_cut_short_anywhere_is_refused(rich):
     for size in range(0, len(rich), 7):
         with pytest.raises(Corrupt):
             restore([rich[:size]])
-    with pytest.raises(Corrupt, match="damaged at byte"):
+    with pytest.raises(Corrupt, match="corrupt at byte"):
         restore([rich, b"\xc1"])
 
 

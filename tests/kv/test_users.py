@@ -149,16 +149,16 @@ def test_users_and_keys_are_refused_for_a_reason(store, monkeypatch):
     with pytest.raises(InvalidArgument, match="no such user"):
         store.do("user_key_add", "u", "h", KEY)
     with_user(store)
-    with pytest.raises(InvalidArgument, match="has a key already"):
+    with pytest.raises(InvalidArgument, match="already has an access key"):
         store.do("user_key_add", "u", "h", OTHER_KEY)
     store.do("user_set", "v", (), ())
-    with pytest.raises(InvalidArgument, match="another holder has this key"):
+    with pytest.raises(InvalidArgument, match="already belongs to another key owner"):
         store.do("user_key_add", "v", "h", KEY)
-    with pytest.raises(InvalidArgument, match="users, which is the limit"):
+    with pytest.raises(InvalidArgument, match=r"the limit of \d+ users is reached"):
         store.do("user_set", "w", (), ())
     store.do("user_set", "v", ("/a",), ())
     store.do("user_key_add", "u", "h2", OTHER_KEY)
-    with pytest.raises(InvalidArgument, match="keys, which is the limit"):
+    with pytest.raises(InvalidArgument, match=r"reached the limit of \d+ access keys"):
         store.do("user_key_add", "u", "h3", "x" * 40)
 
 

@@ -440,7 +440,7 @@ def test_a_write_that_is_on_its_way_when_the_right_ends_is_refused(node):
     node.sent.append(("consensus", second))
     node.settle()
     assert statuses(node, 1) == [0]
-    assert "changed meanwhile" in refusal(node, 2)
+    assert "permissions changed before it was applied" in refusal(node, 2)
     assert "/a/y" not in node.machine.history.records
     node.ask("put", 3, "/a/x", b"v", key=key, client_id=7, serial=1, low_water=1)
     node.settle()
