@@ -1,8 +1,9 @@
-"""All settings of a node, each with its default, its meaning and its range: first those that people set.
+"""Declares every setting of a node with its section, default, range and description.
 
-Units are in the names: `_ms`, `_bytes`, `_entries`. Addresses are `host:port`.
+The unit is part of the name: `_ms`, `_bytes`, `_entries`. Addresses are `host:port`. The descriptions are published in
+the settings reference, and the first sentence of each also appears in validation errors.
 
-The result is a plain frozen dataclass. So the processes of a node rebuild it without the libraries that read files.
+`Config` is a plain frozen dataclass, so that child processes can rebuild it without importing the YAML parser.
 
 Limits that affect how an entry is applied are not settings, because all replicas must agree on them: see `kv/limits.py`.
 """
@@ -11,7 +12,7 @@ from __future__ import annotations
 
 import json
 from dataclasses import asdict, dataclass, field, fields
-from typing import Any
+from typing import Any, NamedTuple
 
 from danube_raft.config.addresses import is_loopback, split_address
 from danube_raft.wire.limits import (
@@ -27,202 +28,268 @@ from danube_raft.wire.limits import (
 MIB = 1 << 20
 
 NEVER = 1 << 62
-"""As a time in ms."""
+"""A time in ms that is never reached."""
 
 FRAME_ROOM_BYTES = 64 << 10
-"""Room in a message between nodes for everything but its entries."""
+"""Space reserved in a peer message for everything except its entries."""
 
 
-def setting(default: Any, doc: str, low: int | None = None, high: int | None = None) -> Any:
-    """Declare a setting; `low` and `high` are the lowest and highest values that are allowed."""
-    return field(default=default, metadata={"doc": doc, "low": low, "high": high})
+class Section(NamedTuple):
+    """A group of settings in the reference.
+
+    Unstable settings exist for internal tuning and tests. Their effect and defaults are not documented as stable.
+    """
+
+    title: str
+    unstable: bool = False
+
+
+STORAGE = Section("Storage")
+ADDRESSES = Section("Addresses")
+BOOTSTRAP = Section("Bootstrapping")
+SECURITY = Section("Security")
+ETCD = Section("etcd API")
+MONITORING = Section("Monitoring and logging")
+BACKUPS = Section("Backups")
+CONNECTIONS = Section("Connections")
+TIMING = Section("Raft timing")
+HISTORY = Section("History retention")
+RAFT = Section("Raft replication and retries", unstable=True)
+REQUESTS = Section("Request limits", unstable=True)
+LEASES = Section("Lease expiry", unstable=True)
+DISK = Section("Log and disk", unstable=True)
+SUPERVISION = Section("Process supervision", unstable=True)
+WATCHES = Section("Watches", unstable=True)
+LOOP = Section("Event loop", unstable=True)
+SNAPSHOTS = Section("Snapshots", unstable=True)
+
+
+def setting(
+    section: Section, default: Any, *, doc: str, low: int | None = None, high: int | None = None
+) -> Any:
+    """Declare a setting. `low` and `high` are the inclusive bounds of its value."""
+    metadata = {"doc": doc, "low": low, "high": high, "section": section.title, "unstable": section.unstable}
+    return field(default=default, metadata=metadata)
 
 
 @dataclass(frozen=True, slots=True)
 class Config:
     """The settings of one node."""
 
-    data_dir: str = setting("./danube-data", "directory for all data of the node")
-    raft_listen: str = setting("127.0.0.1:7650", "address for peers")
-    client_listen: str = setting("127.0.0.1:7750", "address for clients")
-    raft_advertise: str = setting("", "address that peers use for this node; default: raft_listen")
-    client_advertise: str = setting("", "address that clients use for this node; default: client_listen")
-    seed_nodes: tuple[str, ...] = setting(
-        (),
-        "raft addresses of all nodes that form a cluster together, this one included; none: a cluster of its own",
-    )
-    join: bool = setting(
-        False,
-        "without keys, a node with an empty data_dir joins the cluster of its seeds at once, without `members add`",
-    )
-    expect_data: bool = setting(
-        False, "refuse to start on an empty data_dir, since its volume may not be mounted yet"
-    )
-    cluster_key_file: str = setting(
-        "",
-        "file with the cluster's key, the same on every node (`danube-raft key new`); empty: no keys, no encryption",
-    )
-    insecure: bool = setting(False, "without a key, listen on addresses other than loopback all the same")
-    etcd_listen: str = setting(
-        "",
-        "address for etcd's clients, over gRPC and JSON; empty: none. Needs `pip install 'danube-raft[etcd]'`",
-    )
-    etcd_advertise: str = setting("", "address that etcd's clients use for this node; default: etcd_listen")
-    etcd_cert_file: str = setting(
-        "", "certificate with which the node proves to etcd's clients who it is; empty: no TLS"
-    )
-    etcd_key_file: str = setting("", "private key of that certificate")
-    etcd_client_ca_file: str = setting(
-        "",
-        "CA that signs the certificates of etcd's clients; a certificate's common name is its user",
-    )
-    etcd_certificates_admin: bool = setting(
-        False,
-        "give every certificate signed by etcd_client_ca_file all permissions while authentication is disabled",
-    )
-    etcd_plaintext_passwords: bool = setting(
-        False, "accept passwords and tokens without TLS although etcd_listen is not a loopback address"
-    )
-    etcd_progress_ms: int = setting(
-        600_000, "interval of progress notifications for idle etcd watches that request them", 10
-    )
-    etcd_batch_max_ms: int = setting(
-        100,
-        "how long requests of etcd's clients may wait for others while the processors are overloaded; 0: never",
-        0,
-        500,
-    )
-    health_listen: str = setting(
-        "127.0.0.1:7850", "address of /health, /ready and /metrics over HTTP; empty: none"
-    )
-    health_open: bool = setting(
-        False, "show reasons and metrics to others, too, if health_listen is not a loopback address"
-    )
-    log_level: str = setting("info", "debug, info, warning or error")
-    log_format: str = setting("text", "text, or json: one object per log line")
-    slow_request_ms: int = setting(
-        1_000, "a request that takes longer is logged with the reason; 0: none", 0, 3_600_000
-    )
-    low_space_bytes: int = setting(
-        512 * MIB,
-        "free disk space below which (or below twice the last snapshot) writes that need space are refused",
-        0,
-    )
-    snapshot_log_bytes: int = setting(
-        64 * MIB, "log since the last snapshot, or the size of that if larger, that makes another due", 100
-    )
-    digest_ms: int = setting(
-        600_000,
-        "time between two digests of all nodes' states, which also raise the feature level; 0: only on request",
-        0,
-        1 << 40,
-    )
-    backup_dir: str = setting("", "directory into which the node writes backups; empty: it makes none")
-    backup_ms: int = setting(3_600_000, "time between two backups", 1_000, 1 << 40)
-    backup_keep: int = setting(24, "number of backups that stay in backup_dir", 1)
-    connections_max: int = setting(
-        0, "connections of clients; 0: half of the file descriptors that the node may open", 0
-    )
-
-    # All that follow are for tests and rare cases.
-
-    heartbeat_ms: int = setting(150, "time between heartbeats of a leader", 10, 10_000)
-    election_min_ms: int = setting(1_000, "shortest election timeout", 50, 60_000)
-    election_max_ms: int = setting(2_000, "longest election timeout", 60, 120_000)
-    retry_min_ms: int = setting(50, "shortest pause after a lost or split election", 1, 10_000)
-    retry_max_ms: int = setting(300, "longest pause after a lost or split election", 2, 20_000)
-    request_timeout_ms: int = setting(5_000, "deadline of a request that names none", 10, REQUEST_MS)
-    propose_retry_ms: int = setting(500, "silence after which a batch is proposed again", 10, 60_000)
-    expiry_check_ms: int = setting(100, "time between checks for due leases", 10, 60_000)
-    lease_checkpoint_ms: int = setting(
-        2_000, "idle time after which cluster time is written to the log", 100, 60_000
-    )
-    mark_interval_ms: int = setting(
-        50, "delay of the durable mark behind the log; a younger loss is not detected", 1, 10_000
-    )
-    progress_ms: int = setting(1_000, "interval at which a process reports its progress", 50, 1_500)
-    consensus_stuck_ms: int = setting(
-        5_000, "consensus is killed after this time without progress", 500, 600_000
-    )
-    kv_stuck_ms: int = setting(
-        10_000, "the kv-server is killed after this time without progress", 500, 600_000
-    )
-    log_stuck_ms: int = setting(
-        15_000, "the log-writer is killed after this time without progress", 500, 600_000
-    )
-    space_check_ms: int = setting(5_000, "time between checks of the free disk space", 50, 60_000)
-    disk_stable_ms: int = setting(
-        300_000, "if the disk fails again within this time, the node stays down", 0, 86_400_000
-    )
-    stop_timeout_ms: int = setting(2_000, "time for the processes to end in order", 100, 60_000)
-    watch_progress_ms: int = setting(10_000, "time between progress marks of a watch", 100, 600_000)
-    watch_keep_alive_ms: int = setting(
-        WATCH_SILENCE_MS, "silence after which a watch is dropped", WATCH_SILENCE_MS, 3_600_000
-    )
-    ballast_bytes: int = setting(32 * MIB, "size of a file that is deleted when the disk is full; 0: none", 0)
-    client_frame_max_bytes: int = setting(
-        FRAME_BYTES, "largest frame on the client port", FRAME_BYTES, 128 * MIB
-    )
-    body_max_requests: int = setting(
-        FRAME_REQUESTS, "requests in one body; what follows is refused", FRAME_REQUESTS, 1_000_000
-    )
-    peer_frame_max_bytes: int = setting(
-        4 * MIB, "largest frame on the peer port", REQUEST_BYTES + FRAME_ROOM_BYTES, 256 * MIB
-    )
-    client_queue_max_messages: int = setting(64, "replies that wait for one connection", 10, 1_000_000)
-    batch_max_bytes: int = setting(MIB, "a batch is closed before it is larger than this", 1_024, 64 * MIB)
-    append_max_bytes: int = setting(MIB, "entries in one AppendEntries, unless one entry is larger", 1_024)
-    inflight_max_messages: int = setting(64, "unanswered AppendEntries per peer", 1, 10_000)
-    inflight_max_bytes: int = setting(16 * MIB, "unanswered AppendEntries per peer", 1_024)
-    uncommitted_max_bytes: int = setting(256 * MIB, "log that is not committed yet; more is refused", MIB)
-    waiting_max_commands: int = setting(10_000, "commands of clients that wait for a reply", 1)
-    waiting_max_bytes: int = setting(64 * MIB, "commands of clients that wait for a reply", MIB)
-    unacked_write_max_bytes: int = setting(64 * MIB, "writes that the log-writer has not confirmed", MIB)
-    unapplied_max_bytes: int = setting(64 * MIB, "committed entries that are not applied yet", MIB)
-    log_cache_bytes: int = setting(32 * MIB, "payloads of the newest entries kept in memory", MIB)
-    read_log_max_bytes: int = setting(MIB, "entries read back from the log at a time", 1_024)
-    drain_max_messages: int = setting(1_000, "messages taken from one socket in one turn", 1, 100_000)
-    drain_max_ms: int = setting(100, "time after which a turn takes no more messages from a socket", 1, 1_000)
-    turn_work_max: int = setting(
-        100_000, "keys and events that all clients together read in one turn; the rest waits", 100
-    )
-    turn_reply_max_bytes: int = setting(
-        16 * MIB, "answers to all that is read in one turn; the rest waits", MIB
-    )
-    snapshot_backoff_max_ms: int = setting(
-        30_000,
-        "longest rest between two snapshots, which goes by what one takes, and the pause after one that failed",
-        10,
-        3_600_000,
-    )
-    snapshot_max_ms: int = setting(
-        600_000, "a snapshot that is not finished after this time is given up", 1_000, 86_400_000
-    )
-    snapshot_tail_entries: int = setting(
-        1_000, "log kept before the newest snapshot, for followers that lag a little", 0
-    )
-    snapshot_tail_bytes: int = setting(16 * MIB, "most log kept before the newest snapshot, roughly", 0)
-    snapshot_chunk_bytes: int = setting(MIB, "chunk of a snapshot that is sent to another node", 16)
-    snapshot_window_chunks: int = setting(2, "chunks of a snapshot under way to one node", 1, 64)
-    snapshot_pin_ms: int = setting(
-        600_000, "time for which the log behind a snapshot that is being sent is kept", 1_000, 86_400_000
-    )
-    snapshot_pin_bytes: int = setting(
-        1_024 * MIB, "most log that is kept behind a snapshot that is being sent", 1_024
-    )
-    page_max_bytes: int = setting(MIB, "records in one answer", 1_024, 16 * MIB)
-    page_max_records: int = setting(5_000, "records in one answer", 1, 100_000)
-    history_max_events: int = setting(100_000, "events kept for watches and reads in the past", 10)
-    history_max_bytes: int = setting(128 * MIB, "events kept for watches and reads in the past", 1_024)
-    delete_max_keys: int = setting(
-        100_000, "keys that a prefix delete removes in one revision; more keys take several", 1
-    )
-    expire_max_leases: int = setting(
-        MAX_EXPIRED_LEASES, "leases in one expiry command", 1, MAX_EXPIRED_LEASES
-    )
-    watches_per_connection_max: int = setting(1_000, "watches on one connection", 1)
-    watch_frame_max_bytes: int = setting(MIB, "events in one frame of a watch", 1_024, 16 * MIB)
-    watch_credit_max_bytes: int = setting(16 * MIB, "most credit that a watch may hold", WATCH_CREDIT_BYTES)
+    # fmt: off
+    data_dir: str = setting(STORAGE, "./danube-data",
+        doc="Directory that holds all data of the node. Do not store anything else in it.")
+    raft_listen: str = setting(ADDRESSES, "127.0.0.1:7650",
+        doc="Address on which the node listens for other nodes.")
+    client_listen: str = setting(ADDRESSES, "127.0.0.1:7750",
+        doc="Address on which the node listens for clients of the native protocol.")
+    raft_advertise: str = setting(ADDRESSES, "",
+        doc="Address that other nodes use to reach this node. If empty, `raft_listen` is used, which must then not be "
+            "a wildcard address.")
+    client_advertise: str = setting(ADDRESSES, "",
+        doc="Address that clients use to reach this node. If empty, `client_listen` is used, which must then not be a "
+            "wildcard address.")
+    seed_nodes: tuple[str, ...] = setting(BOOTSTRAP, (),
+        doc="Raft addresses of all nodes that bootstrap the cluster, including this node. At most 7 are allowed. If "
+            "empty, a new node starts a single-node cluster.")
+    join: bool = setting(BOOTSTRAP, False,
+        doc="Join the cluster of `seed_nodes` automatically if `data_dir` is empty, without waiting for `danube-raft "
+            "members add`. Has no effect if `cluster_key_file` is set.")
+    expect_data: bool = setting(BOOTSTRAP, False,
+        doc="Fail to start if `data_dir` is empty. This protects against starting before the data volume is mounted. "
+            "Enable it after the first start of the node.")
+    cluster_key_file: str = setting(SECURITY, "",
+        doc="File that contains the cluster key, which must be the same on every node. Generate it with `danube-raft "
+            "key new`. If empty, the Raft and client ports use neither authentication nor encryption.")
+    insecure: bool = setting(SECURITY, False,
+        doc="Allow listening on non-loopback addresses without a cluster key. Anyone who can reach the node then has "
+            "full access.")
+    etcd_listen: str = setting(ETCD, "",
+        doc="Address on which the node serves the etcd v3 API, over gRPC and JSON. If empty, the API is disabled. "
+            "Requires the `etcd` extra of the package.")
+    etcd_advertise: str = setting(ETCD, "",
+        doc="Address that etcd clients use to reach this node. If empty, `etcd_listen` is used, which must then not "
+            "be a wildcard address.")
+    etcd_cert_file: str = setting(ETCD, "",
+        doc="TLS server certificate for the etcd port. If empty, the port does not use TLS.")
+    etcd_key_file: str = setting(ETCD, "",
+        doc="Private key of the certificate in `etcd_cert_file`. If empty, the private key is read from the "
+            "certificate file.")
+    etcd_client_ca_file: str = setting(ETCD, "",
+        doc="CA certificates that verify the certificates of etcd clients. If set, every client must present a "
+            "certificate, whose common name is the user name. If empty, no client certificate is requested.")
+    etcd_certificates_admin: bool = setting(ETCD, False,
+        doc="Grant all permissions to every certificate signed by `etcd_client_ca_file` while authentication is "
+            "disabled.")
+    etcd_plaintext_passwords: bool = setting(ETCD, False,
+        doc="Accept passwords and tokens without TLS even if `etcd_listen` is not a loopback address. `insecure` does "
+            "not imply this setting.")
+    etcd_progress_ms: int = setting(ETCD, 600_000, low=10,
+        doc="Interval between progress notifications on idle etcd watches that request them. Corresponds to etcd's "
+            "`--watch-progress-notify-interval`.")
+    etcd_batch_max_ms: int = setting(ETCD, 100, low=0, high=500,
+        doc="Maximum time for which etcd requests are delayed to form larger batches while the CPUs are overloaded. 0 "
+            "disables the delay.")
+    health_listen: str = setting(MONITORING, "127.0.0.1:7850",
+        doc="Address of the HTTP endpoints `/health`, `/ready` and `/metrics`. If empty, the endpoints are disabled.")
+    health_open: bool = setting(MONITORING, False,
+        doc="Serve metrics and the reasons for failed health checks even if `health_listen` is not a loopback "
+            "address. They are served without authentication.")
+    log_level: str = setting(MONITORING, "info",
+        doc="Minimum severity of logged messages. One of `debug`, `info`, `warning` or `error`.")
+    log_format: str = setting(MONITORING, "text",
+        doc="Format of the log output. Either `text`, or `json` for one object per line.")
+    slow_request_ms: int = setting(MONITORING, 1_000, low=0, high=3_600_000,
+        doc="Duration above which a request is logged as slow, with the cause of the delay. 0 disables slow-request "
+            "logging.")
+    low_space_bytes: int = setting(STORAGE, 512 * MIB, low=0,
+        doc="Free disk space below which the node rejects writes that need more space. The threshold is twice the "
+            "size of the last snapshot if that is larger.")
+    snapshot_log_bytes: int = setting(STORAGE, 64 * MIB, low=100,
+        doc="Amount of Raft log written since the last snapshot that triggers the next snapshot. The threshold is the "
+            "size of the last snapshot if that is larger.")
+    digest_ms: int = setting(MONITORING, 600_000, low=0, high=1 << 40,
+        doc="Interval between digests, which compare the state of all nodes to detect divergence. A digest also "
+            "raises the feature level once all members support a higher level. With 0, digests run only on request.")
+    backup_dir: str = setting(BACKUPS, "",
+        doc="Directory to which the node writes scheduled backups. It must be outside `data_dir`. If empty, scheduled "
+            "backups are disabled.")
+    backup_ms: int = setting(BACKUPS, 3_600_000, low=1_000, high=1 << 40,
+        doc="Interval between scheduled backups.")
+    backup_keep: int = setting(BACKUPS, 24, low=1,
+        doc="Number of backups retained in `backup_dir`. Older backups are deleted.")
+    connections_max: int = setting(CONNECTIONS, 0, low=0,
+        doc="Maximum number of client connections. 0 means half of the node's limit on open files.")
+    heartbeat_ms: int = setting(TIMING, 150, low=10, high=10_000,
+        doc="Interval between the leader's heartbeats. Must be at most a third of `election_min_ms`.")
+    election_min_ms: int = setting(TIMING, 1_000, low=50, high=60_000,
+        doc="Lower bound of the randomized election timeout. A follower starts an election if it does not hear from a "
+            "leader within the timeout.")
+    election_max_ms: int = setting(TIMING, 2_000, low=60, high=120_000,
+        doc="Upper bound of the randomized election timeout. Must be greater than `election_min_ms`.")
+    retry_min_ms: int = setting(RAFT, 50, low=1, high=10_000,
+        doc="Lower bound of the random delay before a lost or split election is retried. Also the delay before a "
+            "rejected proposal is retried.")
+    retry_max_ms: int = setting(RAFT, 300, low=2, high=20_000,
+        doc="Upper bound of the random delay before a lost or split election is retried. Must be greater than "
+            "`retry_min_ms`.")
+    request_timeout_ms: int = setting(REQUESTS, 5_000, low=10, high=REQUEST_MS,
+        doc="Timeout of client requests that do not specify their own.")
+    propose_retry_ms: int = setting(RAFT, 500, low=10, high=60_000,
+        doc="Time without a result after which a batch of writes is proposed again.")
+    expiry_check_ms: int = setting(LEASES, 100, low=10, high=60_000,
+        doc="Interval between checks for expired leases.")
+    lease_checkpoint_ms: int = setting(LEASES, 2_000, low=100, high=60_000,
+        doc="Idle time after which the cluster time is written to the Raft log, if any lease exists.")
+    mark_interval_ms: int = setting(DISK, 50, low=1, high=10_000,
+        doc="Maximum delay before the durable mark is updated. The mark records how much of the log was fsynced, so "
+            "that a node detects lost writes at startup. The loss of writes newer than the mark is not detected.")
+    progress_ms: int = setting(SUPERVISION, 1_000, low=50, high=1_500,
+        doc="Interval at which each process of the node reports progress to the supervisor. Each `*_stuck_ms` setting "
+            "must be at least three times as long.")
+    consensus_stuck_ms: int = setting(SUPERVISION, 5_000, low=500, high=600_000,
+        doc="Time without progress after which the supervisor kills the consensus process.")
+    kv_stuck_ms: int = setting(SUPERVISION, 10_000, low=500, high=600_000,
+        doc="Time without progress after which the supervisor kills the kv-server process.")
+    log_stuck_ms: int = setting(SUPERVISION, 15_000, low=500, high=600_000,
+        doc="Time without progress after which the supervisor kills the log-writer process.")
+    space_check_ms: int = setting(DISK, 5_000, low=50, high=60_000,
+        doc="Interval between checks of the free disk space.")
+    disk_stable_ms: int = setting(SUPERVISION, 300_000, low=0, high=86_400_000,
+        doc="Period after a disk failure in which a second failure stops the node instead of restarting it.")
+    stop_timeout_ms: int = setting(SUPERVISION, 2_000, low=100, high=60_000,
+        doc="Time that the processes of the node have to shut down gracefully before they are killed.")
+    watch_progress_ms: int = setting(WATCHES, 10_000, low=100, high=600_000,
+        doc="Interval between progress marks, which report the current revision to a watch.")
+    watch_keep_alive_ms: int = setting(WATCHES, WATCH_SILENCE_MS, low=WATCH_SILENCE_MS, high=3_600_000,
+        doc="Time without credit or a keep-alive from the client after which the node closes a watch.")
+    ballast_bytes: int = setting(DISK, 32 * MIB, low=0,
+        doc="Size of the ballast file, which reserves disk space and is deleted when the disk is full. 0 disables the "
+            "ballast file.")
+    client_frame_max_bytes: int = setting(REQUESTS, FRAME_BYTES, low=FRAME_BYTES, high=128 * MIB,
+        doc="Maximum size of a frame received on the client port.")
+    body_max_requests: int = setting(REQUESTS, FRAME_REQUESTS, low=FRAME_REQUESTS, high=1_000_000,
+        doc="Maximum number of requests in one frame from a client. Further requests in the frame are rejected.")
+    peer_frame_max_bytes: int = setting(RAFT, 4 * MIB, low=REQUEST_BYTES + FRAME_ROOM_BYTES, high=256 * MIB,
+        doc="Maximum size of a frame received on the Raft port. Must exceed `append_max_bytes`, `batch_max_bytes` and "
+            "`snapshot_chunk_bytes` by at least 64 KiB.")
+    client_queue_max_messages: int = setting(REQUESTS, 64, low=10, high=1_000_000,
+        doc="Maximum number of outgoing messages queued for one client connection.")
+    batch_max_bytes: int = setting(RAFT, MIB, low=1_024, high=64 * MIB,
+        doc="Maximum size of the batch of writes in one log entry. A larger write forms a batch of its own.")
+    append_max_bytes: int = setting(RAFT, MIB, low=1_024,
+        doc="Maximum total size of the entries in one AppendEntries message. A larger entry is sent alone.")
+    inflight_max_messages: int = setting(RAFT, 64, low=1, high=10_000,
+        doc="Maximum number of unacknowledged AppendEntries messages per peer.")
+    inflight_max_bytes: int = setting(RAFT, 16 * MIB, low=1_024,
+        doc="Maximum total size of unacknowledged AppendEntries messages per peer.")
+    uncommitted_max_bytes: int = setting(RAFT, 256 * MIB, low=MIB,
+        doc="Maximum total size of uncommitted entries in the leader's log. Further proposals are rejected.")
+    waiting_max_commands: int = setting(REQUESTS, 10_000, low=1,
+        doc="Maximum number of client commands that wait for a response.")
+    waiting_max_bytes: int = setting(REQUESTS, 64 * MIB, low=MIB,
+        doc="Maximum total size of the client commands that wait for a response.")
+    unacked_write_max_bytes: int = setting(DISK, 64 * MIB, low=MIB,
+        doc="Maximum total size of the log writes that the log-writer process has not yet confirmed as durable.")
+    unapplied_max_bytes: int = setting(RAFT, 64 * MIB, low=MIB,
+        doc="Maximum total size of the committed entries that were passed to the state machine but are not yet "
+            "applied.")
+    log_cache_bytes: int = setting(DISK, 32 * MIB, low=MIB,
+        doc="Size of the in-memory cache of the newest log entries.")
+    read_log_max_bytes: int = setting(DISK, MIB, low=1_024,
+        doc="Maximum total size of the log entries read from disk in one batch.")
+    drain_max_messages: int = setting(LOOP, 1_000, low=1, high=100_000,
+        doc="Maximum number of messages received from one socket per event-loop iteration.")
+    drain_max_ms: int = setting(LOOP, 100, low=1, high=1_000,
+        doc="Maximum time spent receiving from one socket per event-loop iteration.")
+    turn_work_max: int = setting(LOOP, 100_000, low=100,
+        doc="Maximum number of keys and watch events read for all clients per event-loop iteration. The remaining "
+            "work is deferred.")
+    turn_reply_max_bytes: int = setting(LOOP, 16 * MIB, low=MIB,
+        doc="Maximum total size of the read responses and watch events produced per event-loop iteration. The "
+            "remaining work is deferred.")
+    snapshot_backoff_max_ms: int = setting(SNAPSHOTS, 30_000, low=10, high=3_600_000,
+        doc="Upper bound of the pause between two snapshots, which grows with the time that a snapshot takes. Also "
+            "the pause after a failed snapshot.")
+    snapshot_max_ms: int = setting(SNAPSHOTS, 600_000, low=1_000, high=86_400_000,
+        doc="Time after which an unfinished snapshot is aborted.")
+    snapshot_tail_entries: int = setting(SNAPSHOTS, 1_000, low=0,
+        doc="Number of log entries retained before the newest snapshot, so that a follower that lags slightly can "
+            "catch up from the log. Also the maximum lag at which a learner can be promoted.")
+    snapshot_tail_bytes: int = setting(SNAPSHOTS, 16 * MIB, low=0,
+        doc="Approximate limit on the total size of the entries that `snapshot_tail_entries` retains.")
+    snapshot_chunk_bytes: int = setting(SNAPSHOTS, MIB, low=16,
+        doc="Size of the chunks in which a snapshot is sent to another node.")
+    snapshot_window_chunks: int = setting(SNAPSHOTS, 2, low=1, high=64,
+        doc="Maximum number of snapshot chunks in flight to one node.")
+    snapshot_pin_ms: int = setting(SNAPSHOTS, 600_000, low=1_000, high=86_400_000,
+        doc="Maximum time for which the log that follows a snapshot is retained for a node that receives the "
+            "snapshot.")
+    snapshot_pin_bytes: int = setting(SNAPSHOTS, 1_024 * MIB, low=1_024,
+        doc="Maximum size of the log that is retained for a node that receives a snapshot.")
+    page_max_bytes: int = setting(REQUESTS, MIB, low=1_024, high=16 * MIB,
+        doc="Maximum total size of the records in one response. Larger results are paginated.")
+    page_max_records: int = setting(REQUESTS, 5_000, low=1, high=100_000,
+        doc="Maximum number of records in one response. Larger results are paginated.")
+    history_max_events: int = setting(HISTORY, 100_000, low=10,
+        doc="Number of changes retained for watches and for reads at past revisions. Older changes are compacted "
+            "automatically.")
+    history_max_bytes: int = setting(HISTORY, 128 * MIB, low=1_024,
+        doc="Total size of the changes retained for watches and for reads at past revisions. The history is compacted "
+            "when it exceeds either this limit or `history_max_events`.")
+    delete_max_keys: int = setting(REQUESTS, 100_000, low=1,
+        doc="Maximum number of keys that a prefix delete removes in one revision. A larger delete spans several "
+            "revisions.")
+    expire_max_leases: int = setting(LEASES, MAX_EXPIRED_LEASES, low=1, high=MAX_EXPIRED_LEASES,
+        doc="Maximum number of leases that one command expires.")
+    watches_per_connection_max: int = setting(WATCHES, 1_000, low=1,
+        doc="Maximum number of watches on one client connection.")
+    watch_frame_max_bytes: int = setting(WATCHES, MIB, low=1_024, high=16 * MIB,
+        doc="Maximum total size of the events in one frame sent to a watch.")
+    watch_credit_max_bytes: int = setting(WATCHES, 16 * MIB, low=WATCH_CREDIT_BYTES,
+        doc="Maximum flow-control credit of a watch, which is the amount of event data that the node may send before "
+            "the client grants more.")
+    # fmt: on
 
     @property
     def raft_address(self) -> str:
@@ -234,7 +301,7 @@ class Config:
 
     @property
     def etcd_url(self) -> str:
-        """Where etcd's clients find this node; empty: nowhere."""
+        """The URL advertised to etcd clients, or an empty string if there is no etcd address."""
         address = self.etcd_advertise or self.etcd_listen
         return address and f"{'https' if self.etcd_cert_file else 'http'}://{address}"
 
@@ -251,11 +318,11 @@ class Config:
     @staticmethod
     def from_json(text: str) -> Config:
         values: dict[str, Any] = json.loads(text)
-        # JSON knows no tuples.
+        # JSON has no tuple type.
         values["seed_nodes"] = tuple(values["seed_nodes"])
         return Config(**values)
 
 
 def documentation() -> dict[str, str]:
-    """The line of documentation of each setting."""
+    """Return the description of each setting, by name."""
     return {f.name: str(f.metadata["doc"]) for f in fields(Config)}

@@ -84,11 +84,18 @@ def _read_all(found: Mapping[str, Any], places: Mapping[str, str]) -> dict[str, 
             result[name] = _read_one(setting, value)
         except ValueError as error:
             subject = f"{name} has no value" if value is None else f"{name} = {value!r}"
-            known = setting.metadata["doc"] + (f"; {place}" if place else "")
-            problems.append(f"{subject}: {error} ({known})")
+            context = _summary(setting) + (f"; {place}" if place else "")
+            problems.append(f"{subject}: {error} ({context})")
     if problems:
         raise ConfigInvalid("; ".join(problems))
     return result
+
+
+def _summary(setting: Field[Any]) -> str:
+    """Return the first sentence of the description of a setting, for use inside an error message."""
+    sentence = str(setting.metadata["doc"]).partition(". ")[0].removesuffix(".")
+    first = sentence.split()[0]
+    return sentence if first.isupper() or first == "Raft" else sentence[0].lower() + sentence[1:]
 
 
 def _hint(name: str, value: Any) -> str:

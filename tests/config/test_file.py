@@ -159,7 +159,7 @@ def test_the_line_that_is_no_setting_is_named_with_its_cause(tmp_path, content, 
         ("node: {log_level: info}", "unknown setting 'node' in line 1 of node.yaml: settings stand in no group"),
         (
             "# a\nheartbeat_ms: 5",
-            "heartbeat_ms = '5': expected 10 to 10,000 ms (time between heartbeats of a leader; line 2 of node.yaml)",
+            "heartbeat_ms = '5': expected 10 to 10,000 ms (interval between the leader's heartbeats; line 2 of node.yaml)",
         ),
         ("\n\nlog_level: loud", "log_level = 'loud': expected debug, info, warning or error (line 3 of node.yaml)"),
     ],
