@@ -1,1 +1,1 @@
-"""The command line `danube-raft`: one file per noun, installed as the package danube_raft_cli."""
+"""The `danube-raft` command-line tool, installed as the package `danube_raft_cli`. Start reading at `main.py`."""

@@ -1,4 +1,4 @@
-"""`python -m danube_raft_cli` is `danube-raft`."""
+"""Makes `python -m danube_raft_cli` equivalent to `danube-raft`."""
 
 from __future__ import annotations
 

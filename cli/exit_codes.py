@@ -1,8 +1,8 @@
 """The exit codes of `danube-raft`.
 
-0 fine, 1 failed, 2 wrong usage, 3 not found, 4 no connection, no leader or a wrong key, 5 uncertain (a write that may be applied),
-130 interrupted by Ctrl-C. Ctrl-C is the usual way to end `watch` and `node start`, so there the exit code is 0. Errors of
-the kind Fatal have their own codes, from 10 on: see `danube_raft/errors.py`.
+0 success, 1 failure, 2 usage error, 3 not found, 4 no connection, no leader or authentication failure, 5 uncertain (a
+write may have been applied), 130 interrupted by Ctrl-C. `watch` and `node start` exit with 0 on Ctrl-C, because that is
+the normal way to stop them. Fatal errors have their own codes, starting at 10: see `danube_raft/errors.py`.
 """
 
 from __future__ import annotations

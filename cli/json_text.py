@@ -1,6 +1,6 @@
-"""JSON whose numbers keep the digits that somebody typed: 1.10 does not become 1.1, nor 12345e6 12345000000.0.
+"""JSON that preserves the digits of numbers: 1.10 does not become 1.1, and 12345e6 does not become 12345000000.0.
 
-`value_of` reads a text, and `text_of` writes it again. In between, a number that Python would write in another way is a `Number`.
+`value_of` parses and `text_of` serializes. A number that Python would format differently is represented as a `Number`.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ class NoJsonError(ValueError):
 
 
 def real(text: str) -> Any:
-    """A number with a point or an exponent."""
+    """Parse a number that has a decimal point or an exponent."""
     value = float(text)
     return value if repr(value) == text else Number(text)
 
@@ -34,23 +34,23 @@ def _integer(text: str) -> Any:
 
 
 def _refuse_constant(name: str) -> Any:
-    raise NoJsonError(f"there is no {name} in JSON")
+    raise NoJsonError(f"JSON does not allow {name}")
 
 
-@cache  # making one takes longer than decoding a small value
+@cache  # creating a decoder takes longer than decoding a small value
 def _decoder(read_real: Callable[[str], Any]) -> json.JSONDecoder:
     return json.JSONDecoder(parse_float=read_real, parse_int=_integer, parse_constant=_refuse_constant)
 
 
 def value_of(text: str | bytes, read_real: Callable[[str], Any] = real) -> Any:
-    """The value of a JSON text. Raises ValueError if it is none, RecursionError if it is nested too deeply."""
+    """Parse JSON. Raises ValueError if it is invalid, and RecursionError if it is nested too deeply."""
     if isinstance(text, bytes):
         text = text.decode(json.detect_encoding(text))
     return _decoder(read_real).decode(text)
 
 
 def text_of(value: Any, *, sort_keys: bool = False, ensure_ascii: bool = False) -> str:
-    """A value as JSON without blanks."""
+    """Serialize a value as JSON without whitespace."""
     encode = json.JSONEncoder(sort_keys=sort_keys, ensure_ascii=ensure_ascii, separators=(",", ":")).encode
 
     def text(value: Any) -> str:
@@ -71,5 +71,5 @@ def text_of(value: Any, *, sort_keys: bool = False, ensure_ascii: bool = False) 
     try:
         return encode(value)
     except TypeError:
-        # There is a Number in it.
+        # The value contains a Number.
         return text(value)

@@ -1,10 +1,10 @@
-"""The entry point: the tree of commands, and how errors are reported.
+"""The entry point: builds the command tree and reports errors.
 
-Every error is one line on stderr that begins with `error:`, and an exit code from `exit_codes.py`; a traceback is a bug.
-`--help` imports typer and nothing else that is slow: each command imports what it needs when it runs.
+Every error produces one line on stderr that starts with `error:`, and an exit code from `exit_codes.py`. A traceback is
+a bug. To keep `--help` fast, typer is the only slow import here: each command imports its dependencies when it runs.
 
-`_run` invokes the commands without typer's own error handling, which has other exit codes (1 for a closed pipe) and
-prints errors in several lines.
+`_run` bypasses typer's error handling, which uses different exit codes (1 for a closed pipe) and prints multi-line
+errors.
 """
 
 from __future__ import annotations
@@ -60,20 +60,20 @@ NAME = "danube-raft"
 CONTEXT: dict[str, Any] = {"help_option_names": ["-h", "--help"], "auto_envvar_prefix": "DANUBE_RAFT"}
 
 COMPLETE = "_DANUBE_RAFT_COMPLETE"
-"""The variable with which a shell asks for completions."""
+"""The environment variable with which a shell requests completions."""
 
-# UsageError, the base class of all errors of wrong usage. Some versions of typer import it from click, others have a copy
-# of click inside; neither exports it.
+# UsageError, the base class of all usage errors. Some versions of typer import it from click and others vendor click,
+# but none exports it.
 _USAGE_ERROR: type[Any] = typer.BadParameter.__mro__[1]
 
 app = typer.Typer(
     name=NAME,
     cls=Commands,
-    epilog="Variables: DANUBE_RAFT_ENDPOINTS, DANUBE_RAFT_KEY_FILE, DANUBE_RAFT_OUTPUT and DANUBE_RAFT_TIMEOUT set the options above. "
-    "For one command, add its name: DANUBE_RAFT_GET_LIMIT. A node has one for each setting: DANUBE_RAFT_DATA_DIR. "
-    "DANUBE_RAFT_PROGRESS=off keeps long commands from showing their progress.\n\n"
-    "Exit codes: 0 fine, 1 failed, 2 wrong usage, 3 not found, 4 no connection, no leader or a wrong key, 5 uncertain: the write "
-    "may have been applied.",
+    epilog="Environment variables: DANUBE_RAFT_ENDPOINTS, DANUBE_RAFT_KEY_FILE, DANUBE_RAFT_OUTPUT and DANUBE_RAFT_TIMEOUT "
+    "set the global options. For an option of one command, include the command name, as in DANUBE_RAFT_GET_LIMIT. Every "
+    "node setting also has a variable, such as DANUBE_RAFT_DATA_DIR. DANUBE_RAFT_PROGRESS=off disables progress output.\n\n"
+    "Exit codes: 0 success, 1 failure, 2 usage error, 3 not found, 4 no connection, no leader or authentication failure, "
+    "5 uncertain (the write may have been applied).",
     context_settings=CONTEXT,
     rich_markup_mode=None,
     pretty_exceptions_enable=False,
@@ -106,7 +106,7 @@ def _version(given: bool) -> None:
 
 
 def _variable(name: str) -> str | None:
-    """The value of a variable, without the quotes that `docker --env-file` passes on; None if it is empty."""
+    """Return an environment variable without the quotes that `docker --env-file` keeps, or None if it is empty."""
     return os.environ.get(name, "").strip(" '\"") or None
 
 
@@ -128,7 +128,9 @@ def root(
         ),
     ] = False,
 ) -> None:
-    """A replicated store for the metadata of messaging clusters. Keys are paths, values are JSON.
+    """danube-raft is a distributed key-value store for cluster metadata, replicated with Raft.
+
+    Keys are usually paths, and values are JSON by default. To get started:
 
     \b
       danube-raft cluster start
@@ -158,12 +160,12 @@ _CLEARER = {
     "Input should be a valid integer, unable to parse string as an integer": "expected a whole number",
     "Input should be greater than or equal to": "expected at least",
 }
-"""Messages of pydantic about numbers, and what the error says instead."""
+"""Clearer replacements for pydantic's messages about numbers."""
 
 
 def _explain(error: Any) -> str:
-    """The text of a usage error, and which help to read."""
-    # typer checks values with pydantic, which puts this before the message of a choice.
+    """Format a usage error, with a pointer to the relevant help."""
+    # typer validates values with pydantic, which adds this prefix to the message for an invalid choice.
     error.message = error.message.removeprefix("Value error, ")
     text = error.format_message().removeprefix("Invalid value: ")
     for said, clearer in _CLEARER.items():
@@ -174,7 +176,7 @@ def _explain(error: Any) -> str:
     elif option.startswith("-") and not option.startswith("--"):
         text += f" (if {option} is a value, write `--` before the arguments)"
     if text.startswith("Got unexpected extra argument"):
-        text += " (put a value with blanks in single quotes)"
+        text += " (put a value that contains spaces in single quotes)"
     command = error.ctx.command_path if error.ctx is not None else NAME
     return f"{text.removesuffix('.')}; see {command} --help"
 
@@ -187,7 +189,7 @@ def _run(arguments: list[str]) -> int:
         return FAILED
     command = hide_variables(get_command(app))
     if COMPLETE in os.environ:
-        command.main(arguments, NAME)  # answers the shell and exits
+        command.main(arguments, NAME)  # prints the completions and exits
     try:
         with command.make_context(NAME, arguments) as context:
             context.command.invoke(context)
@@ -200,7 +202,7 @@ def _run(arguments: list[str]) -> int:
     except DanubeRaftError as error:
         text = f"{type(error).__name__}: {error.message}" if error.message else type(error).__name__
         if isinstance(error, NoConnection):
-            text += "; to ask other nodes, use --endpoints or DANUBE_RAFT_ENDPOINTS"
+            text += "; to use other nodes, set --endpoints or DANUBE_RAFT_ENDPOINTS"
         complain(text)
         return exit_code(error)
     except KeyboardInterrupt:
@@ -209,7 +211,7 @@ def _run(arguments: list[str]) -> int:
 
 
 def _finish(code: int) -> int:
-    """Flush stdout; returns the exit code. If stdout is broken, it is replaced, or Python would report that at exit."""
+    """Flush stdout and return `code`. A broken stdout is replaced, so that Python does not report it at exit."""
     try:
         if sys.stdout is not None:
             sys.stdout.flush()

@@ -1,19 +1,21 @@
-"""The options that several commands share, and how a command opens the store.
+"""Options that several commands share, and the construction of the client from them.
 
-`--endpoints`, `--key-file`, `--output` and `--timeout` may stand before or after the command: `danube-raft --output json get k`
-and `danube-raft get k --output json` are the same. The option after the command wins, then the one before it, then the
-environment variable, then the default. So only the options before the command read the variables: otherwise a variable
-would win over an option. The client itself looks for a key if no option names its file.
+`--endpoints`, `--key-file`, `--output` and `--timeout` are accepted before or after the command: `danube-raft --output
+json get k` equals `danube-raft get k --output json`. The order of precedence is the option after the command, the option
+before it, the environment variable, and the default. Only the options before the command read the environment, because
+a variable would otherwise override an explicit option. Without `--key-file`, the client looks for an access key itself.
 
-A command has these options if it is decorated with `with_settings`. Its first argument is then the merged `Settings`.
+A command decorated with `with_settings` has these options and receives the merged `Settings` as its first argument.
+A command decorated with `with_node_settings` has `--config`, `--set` and flags for the settings of a node.
 """
 
 from __future__ import annotations
 
 import functools
 import os
+import re
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
 from inspect import Parameter, signature
@@ -29,25 +31,25 @@ if TYPE_CHECKING:
     from danube_raft.client.sync.store import MetadataStore
 
 CLIENT_PORT = 7750
-"""The usual client port of a node, and that of the first node of `cluster start`."""
+"""The default client port of a node, which the first node of `cluster start` also uses."""
 ENDPOINTS = f"127.0.0.1:{CLIENT_PORT}"
 TIMEOUT = "5s"
 ALIKE = 0.8
-"""How much a variable without effect is like a known one if it is misspelt. 1 is the same."""
+"""Minimum similarity (0 to 1) to a known name at which an unrecognized environment variable counts as a typo."""
 
 
 def plain_option(metavar: str | None, what: str, *flags: str, **facts: Any) -> Any:
-    """An option that has no variable of its own."""
+    """An option without an environment variable."""
     return typer.Option(*flags, metavar=metavar, allow_from_autoenv=False, help=what, **facts)
 
 
 def count_option(what: str) -> Any:
-    """An option for a number above zero."""
+    """An option for a positive integer."""
     return typer.Option(metavar="N", min=1, help=what)
 
 
 def time_option(what: str) -> Any:
-    """An option for a time, as `duration_ms` reads it."""
+    """An option for a duration, to be parsed with `duration_ms`."""
     return typer.Option(metavar="TIME", help=what)
 
 
@@ -58,26 +60,26 @@ def file_argument(what: str) -> Any:
 
 def timeout_option(default: str) -> Any:
     """The option `--timeout` with this default."""
-    return plain_option("TIME", f"How long to wait for an answer: 500ms, 5s, 1m. [default: {default}]")
+    return plain_option("TIME", f"Time to wait for a response, such as 500ms, 5s or 1m. [default: {default}]")
 
 
 EndpointsOption = Annotated[
-    str | None, plain_option("HOST:PORT,...", f"Client addresses of the nodes to ask. [default: {ENDPOINTS}]")
+    str | None, plain_option("HOST:PORT,...", f"Client addresses of the nodes. [default: {ENDPOINTS}]")
 ]
 KeyFileOption = Annotated[
     str | None,
-    plain_option("FILE", "File with your key; '' for none. [default: ~/.config/danube-raft/key]"),
+    plain_option(
+        "FILE", "File that contains your access key, or '' to use none. [default: ~/.config/danube-raft/key]"
+    ),
 ]
-OutputOption = Annotated[
-    str | None, plain_option("simple|table|json", "Format of the output.", "--output", "-o")
-]
+OutputOption = Annotated[str | None, plain_option("simple|table|json", "Output format.", "--output", "-o")]
 TimeoutOption = Annotated[str | None, timeout_option(TIMEOUT)]
 
 
 def unicode_of(argument: str) -> str:
-    """The text of an argument that names or is something in the store.
+    """Decode an argument that is a name or a value in the store, as UTF-8 if possible.
 
-    Python reads arguments in the encoding of the locale. But what this program has printed is UTF-8, and so is most other text.
+    Python decodes arguments with the locale's encoding, but the output of this tool and most other text is UTF-8.
     """
     try:
         return os.fsencode(argument).decode()
@@ -86,7 +88,7 @@ def unicode_of(argument: str) -> str:
 
 
 def key_of(argument: str) -> str | bytes:
-    """The key that an argument names: bytes if it is no valid UTF-8."""
+    """Convert an argument to a key: text if it is valid UTF-8, and bytes otherwise."""
     text = unicode_of(argument)
     try:
         text.encode()
@@ -96,18 +98,19 @@ def key_of(argument: str) -> str | bytes:
 
 
 def variable_of(key: str | bytes) -> str:
-    """A key for an environment variable, which Python writes in the encoding of the locale: so that the program gets the bytes of the key.
+    """Convert a key to the value of an environment variable, so that the child process receives the key's bytes.
 
-    No variable can hold a zero byte."""
+    Python encodes the environment with the locale's encoding. NUL bytes are escaped, because no variable can hold them.
+    """
     data = key.encode() if isinstance(key, str) else key
     return os.fsdecode(data.replace(b"\0", b"\\x00"))
 
 
 KeyOrPrefix = Annotated[
-    str, typer.Argument(metavar="KEY", help="The key; with --prefix, the prefix.", parser=key_of)
+    str, typer.Argument(metavar="KEY", help="The key, or the prefix if --prefix is given.", parser=key_of)
 ]
 KeyArgument = Annotated[str, typer.Argument(metavar="KEY", help="The key.", parser=key_of)]
-PrefixOption = Annotated[bool, typer.Option("--prefix", help="Match every key that begins with KEY.")]
+PrefixOption = Annotated[bool, typer.Option("--prefix", help="Match every key that starts with KEY.")]
 
 KeysOnlyOption = Annotated[bool, typer.Option("--keys-only", help="Print the keys without their values.")]
 
@@ -126,47 +129,82 @@ ConsistencyOption = Annotated[
         "--consistency",
         metavar="session|linearizable|stale",
         case_sensitive=False,
-        help="linearizable: the read sees every write that was acknowledged before it. session, stale: it sees what the "
-        "answering node has applied, which may lag a little. [default: session]",
+        help="Consistency level. A linearizable read reflects every write acknowledged before it. Session and stale "
+        "reads return the state of the responding node, which may lag slightly. [default: session]",
     ),
 ]
 
 
 ADDRESS = "HOST:PORT"
 SETTINGS = {
-    "data_dir": ("DIR", "Directory for all data of the node."),
-    "raft_listen": (ADDRESS, "Listen for the other nodes at this address."),
-    "client_listen": (ADDRESS, "Listen for clients at this address."),
-    "raft_advertise": (ADDRESS, "Address at which the other nodes reach this one."),
-    "client_advertise": (ADDRESS, "Address at which clients reach this node."),
-    "seed_nodes": (f"{ADDRESS},...", "Raft addresses of all nodes that form the cluster, this one included."),
-    "join": (None, "Without a key and without data, join the cluster of the seed nodes at once."),
-    "expect_data": (None, "Do not start on an empty data directory: its volume may not be mounted yet."),
-    "cluster_key_file": ("FILE", "The cluster's key, the same on every node; turns on encryption."),
-    "insecure": (None, "Without a key, listen on addresses other than loopback: everybody there may do everything."),
-    "etcd_listen": (ADDRESS, "Serve etcd's clients here, over gRPC and JSON."),
-    "etcd_advertise": (ADDRESS, "Address at which etcd's clients reach this node."),
-    "health_listen": (ADDRESS, "Serve /health, /ready and /metrics here; empty: nowhere."),
-    "log_level": ("debug|info|warning|error", "Least severe level that is logged."),
-    "log_format": ("text|json", "Format of the log lines."),
+    "data_dir": ("DIR", "Directory that holds all data of the node."),
+    "raft_listen": (ADDRESS, "Address on which to listen for other nodes."),
+    "client_listen": (ADDRESS, "Address on which to listen for clients."),
+    "raft_advertise": (ADDRESS, "Address that other nodes use to reach this node."),
+    "client_advertise": (ADDRESS, "Address that clients use to reach this node."),
+    "seed_nodes": (f"{ADDRESS},...", "Raft addresses of all nodes that bootstrap the cluster, including this node."),
+    "join": (None, "Join the cluster of the seed nodes automatically if the data directory is empty. Has no effect with a cluster key."),
+    "expect_data": (None, "Fail if the data directory is empty, for example because its volume is not mounted yet."),
+    "cluster_key_file": ("FILE", "File that contains the cluster key, which is the same on every node. Enables authentication and encryption."),
+    "insecure": (None, "Allow non-loopback addresses without a cluster key. Anyone who can reach the node has full access."),
+    "etcd_listen": (ADDRESS, "Address on which to serve the etcd v3 API, over gRPC and JSON."),
+    "etcd_advertise": (ADDRESS, "Address that etcd clients use to reach this node."),
+    "health_listen": (ADDRESS, "Address on which to serve /health, /ready and /metrics, or '' to disable them."),
+    "log_level": ("debug|info|warning|error", "Minimum severity of logged messages."),
+    "log_format": ("text|json", "Log format."),
 }  # fmt: skip
-"""The settings of a node that have an option: what stands for the value (None: it is a flag), and what it means."""
+"""The node settings that have a dedicated flag, each with its metavar (None for a boolean flag) and its help."""
 
-ConfigOption = Annotated[list[str] | None, plain_option("FILE", "YAML file with settings.")]
+ConfigOption = Annotated[list[str] | None, plain_option("FILE", "YAML configuration file of the node.")]
+SetOption = Annotated[
+    list[str] | None,
+    plain_option(
+        "NAME=VALUE", "Specify a node setting, such as slow_request_ms=2s. Can be repeated.", "--set"
+    ),
+]
+
+_SECRET = re.compile(r"danube-(cluster|user):[\w-]{20}")
+"""Matches the content of a key file, but not a host that has such a name."""
+
+
+def assigned_settings(assignments: Sequence[str] | None, flags: Collection[str]) -> dict[str, str]:
+    """Split the arguments of `--set` into setting names and values. `load` validates both.
+
+    `flags` are the settings that were given with their dedicated flags. Raises typer.BadParameter, which never quotes
+    anything but a name, because a malformed argument may be a secret.
+    """
+    from danube_raft.config.file import setting_name
+
+    found: dict[str, str] = {}
+    for text in assignments or ():
+        if _SECRET.search(text):
+            raise typer.BadParameter(
+                "--set does not accept a cluster key or an access key: pass the path of its file instead"
+            )
+        written, equals, value = text.partition("=")
+        name = setting_name(written)
+        if not equals or not name.isidentifier():
+            raise typer.BadParameter("--set expects NAME=VALUE, such as slow_request_ms=2s")
+        if name in flags:
+            raise typer.BadParameter(f"--set {name} conflicts with --{name.replace('_', '-')}: use only one")
+        if name in found:
+            raise typer.BadParameter(f"--set {name} is given more than once")
+        found[name] = value
+    return found
 
 
 def setting_option(name: str) -> Any:
-    """The option for a setting of the node. The configuration reads the variable, as it does for every setting."""
+    """The dedicated flag of a node setting. Its environment variable is read by `load`, as for every setting."""
     metavar, what = SETTINGS[name]
     return plain_option(metavar, what, f"--{name.replace('_', '-')}")
 
 
 UNITS_MS = {"ms": 1, "s": 1_000, "m": 60_000, "h": 3_600_000, "d": 86_400_000}
-"""If a unit ends with another one, it comes first."""
+"""`ms` must precede `s`, because units are matched as suffixes in this order."""
 
 
 class Given(NamedTuple):
-    """The shared options as far as they are given: before the command (or as environment variables), or after it."""
+    """The shared options that were specified: before the command, in the environment, or after the command."""
 
     endpoints: str | None = None
     output: str | None = None
@@ -176,20 +214,23 @@ class Given(NamedTuple):
 
 @dataclass(frozen=True)
 class Settings:
-    """What one command uses, after all sources were merged."""
+    """The shared options of one command, merged from all sources."""
 
     endpoints: str
     output: Format | None
     timeout_ms: int
     key_file: str | None
-    """None: the client looks at its variables, and then for the user's own file."""
+    """If None, the client checks its environment variables and then the user's default key file."""
 
     def format(self, default: Format = Format.SIMPLE) -> Format:
-        """The format that the user chose, or else this default of the command."""
+        """Return the format that the user selected, or else the command's `default`."""
         return self.output or default
 
     def store(self, *, raw: bool = False) -> MetadataStore:
-        """Open the store. Values are bytes, because the commands show what is stored. With `raw`, they are compared as bytes, too."""
+        """Open a client that returns values as bytes, because commands print what is stored.
+
+        With `raw`, values are also compared as bytes.
+        """
         from danube_raft.client.sync.store import MetadataStore
         from danube_raft.client.value import JSON_TEXT
 
@@ -198,7 +239,7 @@ class Settings:
         )
 
     def async_store(self) -> AsyncMetadataStore:
-        """The same for tasks. Call it where an event loop runs."""
+        """Open an asyncio client with raw values. Requires a running event loop."""
         from danube_raft.client.aio.store import AsyncMetadataStore
 
         return AsyncMetadataStore(
@@ -209,10 +250,10 @@ class Settings:
 def with_settings(
     *names: str, timeout: str = TIMEOUT
 ) -> Callable[[Callable[..., None]], Callable[..., None]]:
-    """Give a command the shared options `names` (by default all). It gets them merged, as its first argument.
+    """Add the shared options `names` (by default all) to a command, which receives them merged as its first argument.
 
-    `timeout` is the default of --timeout. A group of commands may have them too: if one of its commands is named, the options
-    are for that one, and the group's own function does not run.
+    `timeout` is the default of --timeout. The callback of a command group can be decorated too. If a subcommand is
+    given, the options apply to the subcommand and the callback does not run.
     """
     shared: dict[str, Any] = {
         "endpoints": EndpointsOption,
@@ -239,23 +280,22 @@ def with_settings(
 
 
 def with_node_settings(*names: str) -> Callable[[Callable[..., None]], Callable[..., None]]:
-    """Give a command `--config` and the options of these settings. Its first argument has what was given, by name."""
+    """Add `--config`, `--set` and the flags of the settings `names` to a command, which receives them by name."""
+    added = {"config": ConfigOption, **{name: _setting(name) for name in names}, "set": SetOption}
 
     def decorate(command: Callable[..., None]) -> Callable[..., None]:
         @functools.wraps(command)
         def run(ctx: typer.Context, **options: Any) -> None:
             del ctx
-            command({name: options.pop(name) for name in ("config", *names)}, **options)
+            command({name: options.pop(name) for name in added}, **options)
 
-        return _with_options(
-            run, command, {"config": ConfigOption, **{name: _setting(name) for name in names}}
-        )
+        return _with_options(run, command, added)
 
     return decorate
 
 
 def _setting(name: str) -> Any:
-    """The type and the option of a setting."""
+    """Return the annotated type that declares the flag of a setting."""
     metavar = SETTINGS[name][0]
     kind: Any = bool if metavar is None else list[str] if "," in metavar else str
     return Annotated[kind | None, setting_option(name)]
@@ -264,7 +304,7 @@ def _setting(name: str) -> Any:
 def _with_options(
     run: Callable[..., None], command: Callable[..., None], added: dict[str, Any]
 ) -> Callable[..., None]:
-    """Declare what `run` takes: the context in place of the first argument of `command`, its other arguments, and the added options."""
+    """Set the signature of `run`: the context, the arguments of `command` except the first, and the `added` options."""
     # Typer reads the options of a command from its signature.
     declared = signature(command, eval_str=True)
     first, *own = declared.parameters.values()
@@ -277,13 +317,13 @@ def _with_options(
         ),
     ]
     run.__signature__ = declared.replace(parameters=parameters)  # type: ignore[attr-defined]
-    # Typer looks here first. Annotations that are still text would be compiled twice more for each start.
+    # Typer reads `__annotations__` first. String annotations would be compiled twice more at every start.
     run.__annotations__ = {parameter.name: parameter.annotation for parameter in parameters}
     return run
 
 
 def _checked(given: Given, default_timeout: str) -> Settings:
-    """The settings of a command. Raises typer.BadParameter."""
+    """Validate the shared options and apply their defaults. Raises typer.BadParameter."""
     output = given.output and given.output.strip().lower()
     if output is not None and output not in FORMATS:
         raise typer.BadParameter(f"--output {given.output!r}: expected simple, table or json")
@@ -303,7 +343,10 @@ def _checked(given: Given, default_timeout: str) -> Settings:
 
 
 def _warn_of_misspelt_variables() -> None:
-    """Without `DANUBE_RAFT_ENDPOINTS`, a command would go to a node on this host. Others may have variables of their own."""
+    """Warn of likely typos: with a misspelled `DANUBE_RAFT_ENDPOINTS`, a command would use a node on this host.
+
+    Dissimilar names are not reported, because other software may define variables with the same prefix.
+    """
     usual = {
         f"DANUBE_RAFT_{name}" for name in ("ENDPOINTS", "KEY", "KEY_FILE", "OUTPUT", "PROGRESS", "TIMEOUT")
     }
@@ -320,7 +363,7 @@ def _warn_of_misspelt_variables() -> None:
 
 
 def duration_ms(name: str, text: str) -> int:
-    """Milliseconds of `500ms`, `32s`, `5m`, `1h`, `7d` or a number of seconds; raises typer.BadParameter."""
+    """Parse `500ms`, `32s`, `5m`, `1h`, `7d` or a number of seconds into milliseconds. Raises typer.BadParameter."""
     number = text.strip().lower()
     unit = next((unit for unit in UNITS_MS if number.endswith(unit)), "")
     try:
@@ -328,19 +371,21 @@ def duration_ms(name: str, text: str) -> int:
     except (ValueError, OverflowError):
         value = 0
     if value < 1:
-        raise typer.BadParameter(f"{name} {text!r}: expected a time above zero such as 500ms, 32s, 5m or 10")
+        raise typer.BadParameter(
+            f"{name} {text!r}: expected a positive duration such as 500ms, 32s, 5m or 10"
+        )
     return value
 
 
 def help_without_command(ctx: typer.Context) -> None:
-    """If no command was named, show the help on stderr and end with the exit code of wrong usage."""
+    """If no subcommand was given, print the help to stderr and exit with the code of a usage error."""
     if ctx.invoked_subcommand is None:
         print(ctx.get_help(), file=sys.stderr)
         raise typer.Exit(USAGE)
 
 
 def command_group(name: str, what: str) -> typer.Typer:
-    """A group that does nothing without one of its commands. `what` is its help."""
+    """Create a command group that requires a subcommand. `what` is its help text."""
     return typer.Typer(
         name=name,
         help=what,
@@ -351,8 +396,10 @@ def command_group(name: str, what: str) -> typer.Typer:
 
 
 def hide_variables(command: Any) -> Any:
-    """Let the help of a command and of those below it leave out the variable of each option. The epilog of `danube-raft --help`
-    says how they are named."""
+    """Omit the environment variables of options from the help of a command and its subcommands.
+
+    The epilog of `danube-raft --help` explains the naming scheme instead.
+    """
     for parameter in command.params:
         parameter.show_envvar = False
     for each in getattr(command, "commands", {}).values():

@@ -1,7 +1,7 @@
-"""How results are printed: `simple` for people and pipes, `table` for people, `json` for programs.
+"""Prints results in the three output formats: `simple` for people and pipes, `table` for people, `json` for scripts.
 
-JSON output is one line; a stream of events is one line for each event. In it a stored value that is valid JSON appears as
-that value, UTF-8 text as a string, anything else as {"base64": …}. Only results go to stdout.
+JSON output is one line, or one line per event for a stream. A stored value appears in it as JSON if it is valid JSON, as
+a string if it is other UTF-8 text, and otherwise as {"base64": …}. Only results go to stdout.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ FORMATS = {item.value: item for item in Format}
 # Characters that would break a line or a column, or control the terminal: C0, DEL, C1 and the line separators.
 _ESCAPES = {code: f"\\x{code:02x}" for code in (*range(0x20), *range(0x7F, 0xA0))}
 _ESCAPES |= {ord("\n"): "\\n", ord("\r"): "\\r", ord("\t"): "\\t", 0x2028: "\\u2028", 0x2029: "\\u2029"}
-# The same in JSON, which allows the first three only between values.
+# The escapes for JSON text, where a newline, carriage return or tab can only be whitespace between values.
 _JSON_ESCAPES = {code: f"\\u{code:04x}" for code in _ESCAPES} | dict.fromkeys(map(ord, "\n\r\t"), " ")
 _PLAIN_BYTES = frozenset(range(0x20, 0x7F)) - set(b"'\\")
 
@@ -45,7 +45,7 @@ _AS_JSON = "danube_raft.as_json"
 
 
 def _as_json(error: UnicodeError) -> tuple[str, int]:
-    """Write the characters that an encoding lacks as JSON does: \\u20ac."""
+    """Replace the characters that an encoding lacks with JSON escapes such as \\u20ac."""
     assert isinstance(error, UnicodeEncodeError), "only for output"
     return text_of(error.object[error.start : error.end], ensure_ascii=True)[1:-1], error.end
 
@@ -54,10 +54,10 @@ codecs.register_error(_AS_JSON, _as_json)
 
 
 def accept_any_text() -> None:
-    """Let standard output take any text, whatever the locale.
+    """Configure stdout to accept any text, regardless of the locale.
 
-    Programs and files get UTF-8, like the values in the store: so `put KEY -` and other readers of JSON understand it. A terminal gets its
-    own encoding.
+    Pipes and files get UTF-8, like stored values, so that `put KEY -` and other JSON parsers can read the output. A
+    terminal keeps its own encoding.
     """
     if isinstance(sys.stdout, io.TextIOWrapper):
         encoding = sys.stdout.encoding if sys.stdout.isatty() else "utf-8"
@@ -70,7 +70,7 @@ def printable(text: str) -> str:
 
 
 def shown_key(key: str | bytes) -> str:
-    """A key as `printable` text. Bytes that are no UTF-8 are escaped, too."""
+    """Format a key as `printable` text. Bytes that are not valid UTF-8 are also escaped."""
     return printable(key if isinstance(key, str) else key.decode(errors="backslashreplace"))
 
 
@@ -137,7 +137,7 @@ def resumable(command: str) -> Iterator[None]:
 
 
 def fail(text: str, code: int) -> NoReturn:
-    """End the command with an error that has an exit code of its own."""
+    """Print an error and exit with the given code."""
     print(f"error: {text}", file=sys.stderr)
     raise typer.Exit(code)
 
@@ -175,7 +175,7 @@ def show_result(how: Format, fields: dict[str, Any], simple: str) -> None:
 
 
 def heading(names: Iterable[str]) -> list[str]:
-    """The names of fields, as the header of a table has them."""
+    """Convert field names to table headers."""
     return [name.upper().replace("_", " ") for name in names]
 
 
@@ -188,13 +188,12 @@ def show_fields(fields: dict[str, Any], how: Format) -> None:
 
 
 def cut_to(width: int, text: str) -> str:
-    """A line that fits on a terminal. Three dots show that something is missing."""
+    """Truncate text to `width` characters, ending in three dots if it was cut."""
     return text if len(text) <= width else f"{text[: max(0, width - 3)]}..."
 
 
 def table_lines(header: Sequence[str], rows: Sequence[Sequence[Any]]) -> list[str]:
-    """The lines of a table: the header, then the rows. If a row is shorter than the header, its last cell may be as long
-    as it likes: no column gets wider for it."""
+    """Format a table as lines. The last cell of a row that is shorter than the header does not widen its column."""
     cells = [[printable(str(cell)) if cell is not None else "" for cell in row] for row in rows]
     rows = [list(header), *cells]
     widths = [
@@ -219,7 +218,7 @@ def plain_value(raw: bytes | None) -> Any:
 
 
 def text_value(raw: bytes | None) -> str:
-    """The stored bytes as text without control characters. What is JSON stays JSON, of the same value."""
+    """Format stored bytes as text without control characters. Valid JSON remains JSON with the same value."""
     if raw is None:
         return ""
     try:
@@ -235,7 +234,7 @@ def text_value(raw: bytes | None) -> str:
 
 
 def plain_record(record: Record) -> dict[str, Any]:
-    """A record as a JSON object; without a value if the record came without one."""
+    """Convert a record to a JSON object, which has no `value` if the record was read without its value."""
     shown = {"key": plain_key(record.key)}
     if record.raw is not None:
         shown["value"] = plain_value(record.raw)
@@ -258,7 +257,7 @@ def plain_event(event: Event) -> dict[str, Any]:
 
 
 def show_records(records: Iterable[Record], how: Format) -> None:
-    """Print records. There may be many: only a table, whose columns need all of them, keeps them in memory."""
+    """Print records as they arrive. Only the table format buffers them, to compute its column widths."""
     if how is Format.JSON:
         show_json_list(map(plain_record, records))
     elif how is Format.TABLE:
@@ -274,7 +273,7 @@ def show_records(records: Iterable[Record], how: Format) -> None:
 
 
 def show_json_list(values: Iterable[Any]) -> None:
-    """Print a list as one line of JSON, each value as soon as it is there."""
+    """Print a list as one line of JSON, writing each value as it arrives."""
     before = "["
     for value in values:
         sys.stdout.write(before + json_text(value))

@@ -1,6 +1,6 @@
-"""How far a command is that takes more than a second: a bar on a terminal, a line every few seconds elsewhere. Both go to stderr.
+"""Reports the progress of slow commands on stderr: a bar on a terminal, and otherwise a line every few seconds.
 
-A thread draws it, so the work itself only has to say what it does, and may block.
+A background thread does the drawing, so the command only updates the counters and is free to block.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from typing import Self
 from .output import cut_to, printable
 
 QUIET_S = 1.0
-"""Work that takes less shows nothing."""
+"""No progress is shown for work that finishes within this time."""
 BAR_S = 0.2
 LINE_S = 5.0
 BAR_CELLS = 16
@@ -24,16 +24,17 @@ CLEAR = "\r\x1b[K"
 
 
 def is_wanted() -> bool:
-    """Whether progress is shown at all. A job of cron may not want a mail for it."""
+    """Whether progress output is enabled. It can be disabled for cron jobs, whose output triggers mail."""
     return sys.stderr is not None and os.environ.get("DANUBE_RAFT_PROGRESS", "").strip(
         " '\""
     ).lower() not in ("off", "0", "no", "false")
 
 
 class ProgressBar:
-    """Shows `doing`, and `done` of `total`, while its block runs. The block may change all three. A total of 0 is not known.
+    """Shows `doing`, and `done` of `total`, while its block runs. The block may update all three.
 
-    `count` returns `done` instead, for work that cannot tell it by itself. The thread calls it, and it may raise the errors of a store.
+    A total of 0 means unknown. For work that cannot update `done` itself, the thread polls `count`, and ignores any
+    DanubeRaftError that it raises.
     """
 
     def __init__(
@@ -47,11 +48,11 @@ class ProgressBar:
         self._has_bar = False
 
     def begin(self, doing: str, total: int = 0, unit: str = "") -> None:
-        """Go on with the next part of the work."""
+        """Start the next phase of the work."""
         self.doing, self.total, self.unit, self.done = doing, total, unit, 0
 
     def reach(self, done: int) -> None:
-        """The same as to set `done`, for work that takes a function."""
+        """Set `done`. For use as a callback."""
         self.done = done
 
     def __enter__(self) -> Self:
@@ -60,7 +61,7 @@ class ProgressBar:
         return self
 
     def __exit__(self, *_: object) -> None:
-        # The thread may wait for a node. It writes nothing after this.
+        # The thread may be blocked on a request, so it is not joined. It writes nothing after this point.
         with self._writing:
             self._ended.set()
             if self._has_bar:
@@ -83,7 +84,7 @@ class ProgressBar:
                     _write(CLEAR + cut_to(_columns() - 1, text) if is_terminal else f"{text}\n")
 
     def text(self, seconds: float, with_bar: bool) -> str:
-        """One line about it."""
+        """Format the progress as one line."""
         parts = [f"{printable(self.doing)}:"]
         done, total = self.done, self.total
         if total:
@@ -101,7 +102,7 @@ class ProgressBar:
 
 
 def _columns() -> int:
-    """Those of stderr: stdout may be a pipe."""
+    """Return the terminal width of stderr, because stdout may be a pipe."""
     with suppress(OSError, ValueError):
         return os.get_terminal_size(sys.stderr.fileno()).columns or 80
     return 80

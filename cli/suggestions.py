@@ -1,4 +1,4 @@
-"""What people type who know etcdctl, redis-cli, consul or zkCli, and the command that does it here."""
+"""Suggests the equivalent `danube-raft` command for commands of etcdctl, redis-cli, consul and zkCli."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Any
 from typer.core import TyperGroup
 
 LONGEST = 3
-"""Words of a habit."""
+"""Maximum number of words in a command of another tool."""
 
 _TYPED = {
     "--help": "help",
@@ -61,10 +61,10 @@ _TYPED = {
     "user show": "user get",
     "watch": "addwatch, monitor, psubscribe, subscribe",
 }
-"""By the command here: what people type for it."""
+"""The commands of other tools, by the equivalent `danube-raft` command."""
 
 HABITS = {typed: meant for meant, habits in _TYPED.items() for typed in habits.split(", ")}
-"""By all words after `danube-raft`. The longest that fits counts."""
+"""Suggestions by the words that follow `danube-raft`. The longest match wins."""
 
 OPTIONS = {
     "--command-timeout": "--timeout",
@@ -72,14 +72,14 @@ OPTIONS = {
     "--write-out": "--output",
     "-w": "--output",
 }
-"""Options of other stores, and those that every command has in their place."""
+"""Options of other tools, and the equivalent global options."""
 
 
 class Commands(TyperGroup):
-    """A group of commands that names the right one when somebody types a habit."""
+    """A command group that suggests the equivalent when the user types a command of another tool."""
 
     def resolve_command(self, ctx: Any, args: list[str]) -> Any:
-        """See click. Ends with a usage error if there is no such command."""
+        """Override click's lookup. Raises a usage error if the command does not exist."""
         if not ctx.resilient_parsing and self.get_command(ctx, args[0]) is None:
             _, *group = ctx.command_path.split()
             words = [word.lower() for word in [*group, *args[:LONGEST]]]

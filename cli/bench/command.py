@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 WATCHERS = 100
 WATCH_SILENCE_S = 10.0
-"""If no event arrives for this long, the missing ones are counted as lost."""
+"""If no event arrives for this long, the missing events are counted as lost."""
 
 
 class Mode(StrEnum):
@@ -51,33 +51,36 @@ def bench(
     settings: Settings,
     mode: Annotated[
         Mode,
-        typer.Argument(metavar="MODE", help="put; get; watch: puts, while watchers receive the events."),
+        typer.Argument(
+            metavar="MODE",
+            help="put, get, or watch (puts while watchers receive the events).",
+        ),
     ],
     clients: Annotated[int, _number("Number of clients; each has one request in flight.")] = 1,
     connections: Annotated[int, _number("Number of connections, spread over the endpoints.")] = 1,
-    total: Annotated[int, _number("Number of requests, rounded down to the same for each client.")] = 10_000,
+    total: Annotated[int, _number("Requests, rounded down to a multiple of --clients.")] = 10_000,
     value_size: Annotated[int, typer.Option(metavar="BYTES", min=0, help="Size of each value.")] = 256,
     keys: Annotated[int, _number("Number of keys.")] = 1_000,
-    watchers: Annotated[int | None, _number(f"watch: number of watchers. [default: {WATCHERS}]")] = None,
+    watchers: Annotated[int | None, _number(f"Watchers in watch mode. [default: {WATCHERS}]")] = None,
     consistency: ConsistencyOption = None,
     at: Annotated[
         At,
-        typer.Option(help="Which of the endpoints get the load. With one connection, it makes a difference."),
+        typer.Option(help="Which nodes receive the load. This affects the result with a single connection."),
     ] = At.ALL,
     keep: Annotated[
-        bool,
-        typer.Option("--keep", help="Leave the keys for the next run with --keep, which overwrites them."),
+        bool, typer.Option("--keep", help="Keep the keys. The next run with --keep overwrites them.")
     ] = False,
 ) -> None:
     """Measure the server capacity of a cluster.
 
     The load generator encodes its requests in advance and batches those of many clients. An application that uses a client
-    library reaches less, so do not compare these figures with a benchmark of another store's client.
+    library achieves less, so do not compare these figures with a benchmark of another store's client.
 
-    Writes keys below /danube-raft-bench/, and deletes them at the end. Exit code 1 if a request failed or a watcher missed an event.
+    Writes keys below /danube-raft-bench/ and deletes them at the end. Exit code 1 if a request failed or a watcher missed
+    an event.
 
-    On a machine that others use too, compare the processor time per operation: it is steadier than throughput. That of the
-    nodes is known only if all members of the cluster run on this machine.
+    On a shared machine, compare the CPU time per operation, which is more stable than throughput. The CPU time of the
+    nodes is reported only if all members run on this machine.
     """
     if consistency is not None and mode is not Mode.GET:
         raise typer.BadParameter(f"--consistency works only with get, not with {mode.value}")
@@ -116,7 +119,7 @@ def bench(
 
 
 def _places(store: MetadataStore, given: str, at: At) -> tuple[Sequence[str], str | None]:
-    """The endpoints that get the load, and the one that leads; None: not known. Raises NoLeader: every request would wait in vain."""
+    """Return the target endpoints and the leader's endpoint (None if unknown). Raises NoLeader if no node has a leader."""
     from danube_raft.client.core.endpoints import Endpoints
     from danube_raft.errors import DanubeRaftError, NoLeader
 
@@ -158,7 +161,7 @@ def _value(size: int) -> bytes:
 
 
 def _check_size(value_size: int, key: str, timeout_ms: int, per_connection: int) -> None:
-    """Raises typer.BadParameter if one put is larger than a request may be, or the puts of a connection than a frame."""
+    """Raise typer.BadParameter if a put exceeds the request limit, or the puts of a connection exceed the frame limit."""
     from danube_raft.wire.limits import FRAME_BYTES, REQUEST_BYTES
 
     from .load import Run, puts
@@ -178,7 +181,7 @@ def _check_size(value_size: int, key: str, timeout_ms: int, per_connection: int)
 
 
 class Benchmark:
-    """The three modes. `cost` measures the processor time of the run itself, without the preparations."""
+    """The three benchmark modes. `cost` measures the CPU time of the run itself, excluding setup."""
 
     def __init__(
         self,
@@ -233,7 +236,7 @@ class Benchmark:
             return self._load.run(work, self._draws)
 
     def watch(self, count: int) -> tuple[Measured, dict[str, Any]]:
-        """Puts of random keys, and how many of the events have reached the watchers."""
+        """Put random keys and count the events that reach the watchers."""
         import time
 
         watchers = self._load.watch([self._path] * count)
@@ -248,7 +251,7 @@ class Benchmark:
 
 
 def summary(measured: Measured, cost: ProcessorTime) -> dict[str, Any]:
-    """Throughput, latencies, the number of errors, and the CPU time per operation. None: not known."""
+    """Return throughput, latencies, error count and CPU time per operation. Unknown figures are None."""
     ordered = sorted(measured.latencies)
     number = len(ordered)
 
@@ -288,4 +291,4 @@ def _judge(shown: dict[str, Any], measured: Measured) -> None:
             f"{measured.errors} requests failed, the first with {type(error).__name__}: {error.message}"
         )
     if shown.get("events") != shown.get("events_wanted"):
-        raise DanubeRaftError(f"only {shown['events']} of {shown['events_wanted']} events have arrived")
+        raise DanubeRaftError(f"watchers received only {shown['events']} of {shown['events_wanted']} events")

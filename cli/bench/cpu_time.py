@@ -1,10 +1,10 @@
-"""The processor time that a benchmark costs the nodes and the load generator.
+"""Measures the CPU time that the nodes and the load generator use during a benchmark.
 
-On a machine that others use too, it is steadier than throughput: a process that waits for a processor uses no time.
+On a shared machine, CPU time is more stable than throughput, because a process that waits for a CPU accumulates none.
 
-A put costs every member of the cluster, so all members count, not only the endpoints that get the load. The time of a node
-is that of the processes in its `status`; the child process that writes a snapshot does not count. The time is known only if
-all members run on this machine.
+Every member processes every put, so all members are measured, not only the endpoints that receive the load. A node's
+CPU time is the sum over the processes in its `status`, which excludes the child that writes a snapshot. It is available
+only if all members run on this machine.
 """
 
 from __future__ import annotations
@@ -27,9 +27,9 @@ ANSWER_MS = 2_000
 
 
 class ProcessorTime:
-    """A stopwatch for processor time, in seconds: it runs inside of `with`.
+    """A context manager that measures CPU time in seconds.
 
-    `nodes` are the processes of the nodes. If they are not known (None), neither is `nodes_s`.
+    `nodes` are the processes of the nodes. If `nodes` is None, `nodes_s` is None too.
     """
 
     def __init__(self, nodes: Sequence[psutil.Process] | None) -> None:
@@ -49,7 +49,7 @@ class ProcessorTime:
     def _read(self) -> tuple[float | None, float]:
         nodes_s = None
         if self._nodes is not None:
-            # If a node has restarted its processes, the time of the old ones is lost.
+            # If a node has restarted its processes, the CPU time of the old processes is lost.
             with contextlib.suppress(psutil.Error):
                 times = [process.cpu_times() for process in self._nodes]
                 nodes_s = sum(each.user + each.system for each in times)
@@ -57,9 +57,9 @@ class ProcessorTime:
 
 
 def node_processes(store: MetadataStore) -> list[psutil.Process] | None:
-    """The processes of all members of the cluster; None if a member runs on another machine, or does not answer.
+    """Return the processes of all members, or None if a member runs on another machine or does not respond.
 
-    Raises Unauthenticated if the nodes do not accept the key of the store.
+    Raises Unauthenticated if the nodes reject the client's access key.
     """
     try:
         addresses = [row["client_addr"] for row in store.members()]
@@ -82,7 +82,7 @@ def node_processes(store: MetadataStore) -> list[psutil.Process] | None:
 
 
 def _is_here(address: str) -> bool:
-    """Whether `host:port` is an address of this machine: a socket can only be bound to one of those."""
+    """Whether `host:port` is a local address, which is the case if a socket can be bound to the host."""
     host = address.rpartition(":")[0].strip("[]")
     try:
         family, kind, protocol, _, place = socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)[0]

@@ -1,10 +1,10 @@
-"""Where `danube-raft bench` writes: below a path of its own, so that it touches no other keys, and can delete all of them.
+"""The key prefix of a benchmark run. Each run has its own prefix, so it touches no other keys and can clean up.
 
     /danube-raft-bench/5f0c93ab/t7    a run, which deletes its keys at the end, also if it is interrupted
     /danube-raft-bench/kept/t7        runs with --keep
 
-A put that the interrupted load generator has sent may still be under way. A node applies the writes of a connection in order. So when
-it has answered one more on each connection, no put comes after the delete.
+Puts of an interrupted run may still be in flight. A node applies the writes of a connection in order, so once one more
+write has completed on every connection, no put can follow the delete.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from .load import Load
 
 ALL_RUNS = "/danube-raft-bench/"
 HURRY_MS = 1_000
-"""How long each step of the deletion may take after an interrupted run: somebody waits."""
+"""Timeout of each cleanup step after an interrupted run. It is short because the user is waiting."""
 KEPT = ALL_RUNS + "kept/"
 
 
@@ -57,5 +57,5 @@ def _delete(settings: Settings, load: Load, path: str, timeout_ms: int) -> None:
             store.delete_prefix(path)
     except DanubeRaftError as error:
         warn(
-            f"the keys below {path} may be left ({type(error).__name__}: {error.message}): danube-raft delete {path} --prefix"
+            f"cannot delete the keys below {path} ({type(error).__name__}: {error.message}); run: danube-raft delete {path} --prefix"
         )

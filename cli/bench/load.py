@@ -1,14 +1,14 @@
 """The load generator of `danube-raft bench`: a closed loop in one process.
 
 Every client has exactly one request in flight. The clients share the connections, and the connections are spread over the
-endpoints. When several answers have arrived on a connection, the next requests of their clients leave in one message.
+endpoints. When several responses arrive on a connection, the next requests of their clients are sent in one message.
 
-The generator often shares its cores with the nodes that it measures, so a request must cost it little: all its bytes are
-packed before the run begins, except for one number, which is request id, serial and low_water at the same time.
+The generator often shares CPUs with the nodes that it measures, so requests must be cheap to produce. They are encoded
+before the run starts, except for one number that serves as request ID, serial and low_water.
 
-The generator sends no request twice. It counts each refusal. A request without an answer, or an answer without a request,
-ends the run with an error. The latency of a request is the time from the client's last answer to this one, so it includes
-the work of the generator.
+The generator never retries, and it counts every rejection. A missing or unexpected response aborts the run with an
+error. The latency of a request is measured from the client's previous response to this response, so it includes the
+generator's own work.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ from danube_raft.wire.limits import MAX_INTEGER
 from ..progress import ProgressBar
 
 CHECK_S = 0.25
-"""Time between two checks for requests without an answer."""
+"""Interval between checks for requests that have timed out."""
 CREDIT_BYTES = 8 << 20
 """More than the usual credit of a watch: the generator must not slow down the events that it measures."""
 KEEP_ALIVE_S = PROBE_MS / 1000
@@ -93,7 +93,7 @@ class Watchers:
         self._credit = [0] * (count + 1)
 
     def frame(self, reply: tuple[Any, ...], size_bytes: int, now: float) -> bytes:
-        """Take one frame of a watch; returns the credit to send, if any. Raises the error with which a watch ends."""
+        """Process one watch frame and return the credit to send, if any. Raises the error that closed the watch."""
         watch = reply[wire.R_REQUEST_ID]
         if reply[wire.R_STATUS] != wire.STATUS_OK:
             raise error_of(reply)
@@ -117,7 +117,7 @@ class Watchers:
 
 
 class Measured(NamedTuple):
-    """The latency of each answered request, the length of the run (both in seconds), and the refusals."""
+    """The latency of each successful request, the duration of the run (both in seconds), and the rejections."""
 
     latencies: list[float]
     elapsed: float
@@ -144,7 +144,7 @@ class Load:
             for number in range(connections):
                 endpoint, address = endpoints[number % len(endpoints)], addresses[number % len(endpoints)]
                 if not address:
-                    raise NoConnection(unresolved([endpoint]) or f"nobody answers at {endpoint}")
+                    raise NoConnection(unresolved([endpoint]) or f"cannot connect to {endpoint}")
                 self.sockets.append(dealer(self._context, keyring.key_for(endpoint)))
                 self.sockets[-1].ipv6 = address.startswith("[")
                 self.sockets[-1].connect(f"tcp://{address}")
@@ -164,14 +164,14 @@ class Load:
         socket = self.sockets[0]
         socket.send(wire.pack_request(op, 0, *args, timeout_ms=self._timeout_ms))
         if not socket.poll(self._timeout_ms):
-            raise Timeout(f"no answer to {op} within {self._timeout_ms} ms")
+            raise Timeout(f"no response to {op} within {self._timeout_ms} ms")
         (reply,) = wire.unpack_replies(socket.recv())
         if reply[wire.R_STATUS] != wire.STATUS_OK:
             raise error_of(reply)
         return reply
 
     def settle(self, key: str, timeout_ms: int) -> None:
-        """Wait until all puts have ended. To learn that, it deletes `key`, which need not exist. Raises Timeout or NoConnection."""
+        """Wait for all puts to finish by deleting `key`, which need not exist. Raises Timeout or NoConnection."""
         number = self._next_number
         for socket in self.sockets:
             self._send(socket, wire.pack_request("delete", number, key, timeout_ms=timeout_ms))
@@ -180,7 +180,7 @@ class Load:
             answered = False
             while not answered:
                 if not socket.poll(whole_ms(deadline - time.monotonic() * 1000)):
-                    raise Timeout(f"no answer within {timeout_ms} ms")
+                    raise Timeout(f"no response within {timeout_ms} ms")
                 answered = any(
                     reply[wire.R_REQUEST_ID] == number for reply in wire.unpack_replies(socket.recv())
                 )
@@ -217,7 +217,7 @@ class Load:
                 self._send(socket, credits)
 
     def collect(self, done: Callable[[], bool], silence_s: float) -> None:
-        """Take frames of the watches until `done`, or until none has arrived for `silence_s`."""
+        """Receive watch frames until `done` returns true, or until no frame has arrived for `silence_s`."""
         last_frame_at = time.perf_counter()
         while not done() and time.perf_counter() - last_frame_at < silence_s:
             for socket, _ in self._poller.poll(100):
@@ -242,17 +242,19 @@ class Load:
         try:
             socket.send(body, zmq.NOBLOCK)
         except zmq.Again:
-            raise NoConnection("a connection was lost, with the answers that were on their way") from None
+            raise NoConnection("a connection was lost while requests were in flight") from None
 
     def _frame(self, reply: tuple[Any, ...], now: float) -> bytes:
         end = self._unpacker.tell()
         size, self._begin = end - self._begin, end
         return self.watchers.frame(reply, size, now)
 
-    @collector_paused()  # a pause of the generator would look like one of the nodes
+    @collector_paused()  # a garbage collection pause here would be attributed to the nodes
     def run(self, work: Work, draws: list[list[int]]) -> Measured:
-        """Each client `c` sends requests for the keys `draws[c]`, one after the other. Raises Timeout if a request gets no
-        answer, and DanubeRaftError if an answer belongs to no request."""
+        """Run the load: client `c` sends sequential requests for the keys `draws[c]`.
+
+        Raises Timeout if a request gets no response, and DanubeRaftError if a response matches no request.
+        """
         first = self._first_number(len(draws), max(map(len, draws)))
         run = Run(work, draws, first)
         with ProgressBar(
@@ -278,7 +280,7 @@ class Load:
                     run.check_lost(checked, self._timeout_ms / 1000)
                     self._keep_alive(checked)
         except ValueError as error:
-            raise DanubeRaftError(f"an answer is not a MessagePack reply: {type(error).__name__}") from None
+            raise DanubeRaftError(f"a response is not valid MessagePack: {type(error).__name__}") from None
         return Measured(run.latencies, now - begin, run.refused, run.first_error)
 
     def _first_number(self, clients: int, per_client: int) -> int:
@@ -327,7 +329,7 @@ class Run:
         on_frame: Callable[[tuple[Any, ...], float], bytes],
         now: float,
     ) -> bytes:
-        """Take answers; returns the next requests of their clients. The time of a run is spent here."""
+        """Process responses and return the next requests of their clients. This is the hot loop of a run."""
         head, middles, writes, _ = self._work
         waiting, started, tails, answered = self._waiting, self._started, self._tails, self.latencies.append
         first, clients = self._first, len(waiting)
@@ -340,7 +342,7 @@ class Run:
             client = number % clients
             if waiting[client] != number:
                 raise DanubeRaftError(
-                    f"answer to request {number} of client {client}, which waits for {waiting[client]}"
+                    f"received a response to request {number}, but client {client} is waiting for request {waiting[client]}"
                 )
             if reply[2]:
                 self._refuse(reply)
@@ -367,7 +369,7 @@ class Run:
             self.first_error = error_of(reply)
 
     def check_lost(self, now: float, timeout_s: float) -> None:
-        """Raises Timeout if a request has had no answer for `timeout_s`."""
+        """Raise Timeout if a request has had no response for `timeout_s`."""
         late = [
             client
             for client, number in enumerate(self._waiting)
@@ -375,5 +377,5 @@ class Run:
         ]
         if late:
             raise Timeout(
-                f"{len(late)} requests without an answer after {timeout_s:g} s; {len(self.latencies)} were answered"
+                f"{len(late)} requests got no response within {timeout_s:g} s; {len(self.latencies)} succeeded"
             )

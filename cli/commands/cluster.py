@@ -1,4 +1,4 @@
-"""`danube-raft cluster start`: run a whole cluster on this machine, in the foreground."""
+"""`danube-raft cluster start`: run a local cluster in the foreground."""
 
 from __future__ import annotations
 
@@ -12,17 +12,22 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from ..exit_codes import FAILED, FINE
-from ..options import CLIENT_PORT, command_group, plain_option, setting_option
+from ..options import CLIENT_PORT, SetOption, assigned_settings, command_group, plain_option, setting_option
 from ..output import line
 
 if TYPE_CHECKING:
     from danube_raft.node.embed.local_cluster import LocalNode
 
-app = command_group("cluster", "Run a whole cluster on this machine, to try it out.")
+app = command_group("cluster", "Run a local cluster for development and testing.")
 
 NODES = 3
 NODES_MAX = 7
 DATA_DIR = "./danube-cluster"
+PER_NODE = frozenset(
+    ("data_dir", "seed_nodes", "raft_listen", "client_listen", "health_listen", "etcd_listen", "raft_advertise",
+     "client_advertise", "etcd_advertise")
+)  # fmt: skip
+"""Settings that follow from the directory and the ports of the cluster, so `--set` must not change them."""
 
 
 @app.command()
@@ -38,31 +43,36 @@ def start(
         int | None,
         plain_option(
             "PORT",
-            f"First of the ports that the cluster uses, 3 for each node, 4 with --etcd. [default: {CLIENT_PORT}]",
+            f"First port of the cluster. Each node uses 3 ports, or 4 with --etcd. [default: {CLIENT_PORT}]",
             min=1,
             max=65_535,
         ),
     ] = None,
     cluster_key_file: Annotated[str | None, setting_option("cluster_key_file")] = None,
-    etcd: Annotated[bool, typer.Option("--etcd", help="Serve etcd's clients, too.")] = False,
+    etcd: Annotated[bool, typer.Option("--etcd", help="Also serve the etcd v3 API.")] = False,
+    assignments: SetOption = None,
 ) -> None:
-    """Start a cluster and run it in the foreground, until Ctrl-C.
+    """Start a local cluster and run it until Ctrl-C.
 
-    Prints one line `ready endpoints=…` as soon as the cluster accepts writes: pass these endpoints to the other commands.
-    The next start with the same directory continues the same cluster.
+    Prints `ready endpoints=…` as soon as the cluster accepts writes. Pass these endpoints to other commands. Starting
+    again with the same directory resumes the same cluster.
+
+    --set applies to every node. It cannot change addresses, seed nodes or data directories.
     """
     from danube_raft.config import named_path
     from danube_raft.errors import PortInUse
     from danube_raft.node.embed.local_cluster import ClusterPlan, has_data, running, settle_plan
     from danube_raft.node.system.signals import StopRequest
 
+    settings = _shared_settings(assignments, cluster_key_file)
+    cluster_key_file = settings.pop("cluster_key_file", cluster_key_file)
     stop = StopRequest()
     directory = named_path("--data-dir", data_dir)
     plan = settle_plan(directory, nodes, base_port, ClusterPlan(NODES, CLIENT_PORT))
     keeps_ports = has_data(directory)
     try:
         with (
-            running(directory, plan, cluster_key_file, etcd) as members,
+            running(directory, plan, cluster_key_file, etcd, **settings) as members,
             selectors.DefaultSelector() as selector,
         ):
             selector.register(stop.descriptor, selectors.EVENT_READ)
@@ -72,12 +82,28 @@ def start(
     except PortInUse as error:
         way_out = "choose other ports with `cluster start --base-port PORT`"
         if keeps_ports:
-            way_out = "stop the program that uses it, since a cluster keeps its ports"
+            way_out = "stop the process that uses the port, because an existing cluster keeps its ports"
         raise PortInUse(f"{error.message}; {way_out}") from None
 
 
+def _shared_settings(assignments: list[str] | None, cluster_key_file: str | None) -> dict[str, str]:
+    """Return the settings of `--set`, which apply to all nodes. Raises typer.BadParameter or ConfigInvalid."""
+    from danube_raft.config import documentation, load
+
+    settings = assigned_settings(assignments, () if cluster_key_file is None else ("cluster_key_file",))
+    if fixed := sorted(PER_NODE & settings.keys()):
+        raise typer.BadParameter(
+            f"--set {fixed[0]}: `cluster start` derives this setting from --data-dir, --nodes, --base-port and --etcd"
+        )
+    if not settings.keys() <= documentation().keys():
+        load(
+            flags=settings
+        )  # raises the error for an unknown setting, which could be taken for an argument of `running`
+    return settings
+
+
 def _attend(selector: selectors.BaseSelector, members: list[LocalNode], data_dir: str) -> int:
-    """Wait for a signal, or until all nodes have ended; the exit code."""
+    """Wait for a signal or until all nodes have exited, and return the exit code."""
     missing, alive = {member.number for member in members}, len(members)
     while alive:
         for key, _ in selector.select():
@@ -107,7 +133,7 @@ def _attend(selector: selectors.BaseSelector, members: list[LocalNode], data_dir
 
 
 def _program() -> list[str]:
-    """What to type here for `danube-raft`."""
+    """Return the command that runs `danube-raft` in this environment."""
     found = shutil.which("danube-raft")
     here = found is not None and Path(found).resolve() == Path(sys.argv[0]).resolve()
     if sys.argv[0].endswith("__main__.py"):
@@ -116,7 +142,7 @@ def _program() -> list[str]:
 
 
 def _first_step(node: LocalNode) -> str:
-    """A command for this cluster, as it can be typed here."""
+    """Return an example command for this cluster that the user can paste."""
     words = _program()
     if node.config.client_address != f"127.0.0.1:{CLIENT_PORT}":
         words += ["--endpoints", node.config.client_address]
@@ -126,7 +152,7 @@ def _first_step(node: LocalNode) -> str:
 def _report_end(node: LocalNode) -> None:
     again = shlex.join([*_program(), "node", "start", "--config", str(node.config_path)])
     print(
-        f"node {node.number} has ended: see {node.log_path}. To start it again: {again}",
+        f"node {node.number} has exited: see {node.log_path}. To restart it: {again}",
         file=sys.stderr,
         flush=True,
     )

@@ -1,4 +1,4 @@
-"""`danube-raft compact`: drop old revisions now. Nodes do that by themselves when the history exceeds its limits."""
+"""`danube-raft compact`: drop old revisions on request. Nodes also compact automatically when the history is full."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from ..output import show_result
 from ..progress import ProgressBar
 
 AT_ONCE = 5_000
-"""Revisions in one request. No node serves others while it compacts, so the nodes do as much at once by themselves."""
+"""Revisions per request. A node serves no clients while it compacts, so automatic compaction uses the same step."""
 
 
 @with_settings(timeout="30s")
@@ -21,16 +21,16 @@ def compact(
     revision: Annotated[
         int | None,
         typer.Argument(
-            metavar="[REVISION]", min=1, help="The oldest one to keep. [default: the present one]"
+            metavar="[REVISION]", min=1, help="Oldest revision to keep. [default: the current revision]"
         ),
     ] = None,
 ) -> None:
-    """Drop the history before a revision, to make room in the store.
+    """Drop the history before a revision to free space.
 
     \b
       danube-raft compact
 
-    Keys and their values stay. Reads at older revisions fail afterwards, and so do watches that would begin there.
+    Current keys and values are not affected. Afterwards, reads and watches at older revisions fail.
     """
     from danube_raft.errors import Compacted
 
@@ -42,7 +42,7 @@ def compact(
         oldest = store.status()["compaction_revision"]
         with ProgressBar("compacting", max(0, revision - oldest), "revisions") as progress:
             for step in range(oldest + AT_ONCE, revision, AT_ONCE):
-                with suppress(Compacted):  # the nodes may do it at the same time
+                with suppress(Compacted):  # automatic compaction may run concurrently
                     store.compact(step)
                 progress.done = step - oldest
             compacted = store.compact(revision)

@@ -1,8 +1,8 @@
 """`danube-raft digest`: check that all nodes have the same state.
 
-Every node hashes its state at the same index of the log and reports the hash. The command waits for the reports and
-compares each with that of the majority of voters. The exit code is 1 if hashes differ or a report is missing. A node whose
-state has diverged starts again without it, and loads a snapshot of the leader's.
+Every node hashes its state at the same log index and reports the hash. The command waits for the reports and compares
+each hash with the hash of the majority of voters. The exit code is 1 if hashes differ or a report is missing. A diverged
+node discards its state, restarts, and loads a snapshot from the leader.
 
 A node skips a digest while it is still hashing for an earlier digest, or is catching up, and it does not report the skip. The command
 therefore requests another digest when reports stop arriving, with exponential backoff. It keeps polling the earlier digests too, because
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from danube_raft.kv.digests import Report
 
 ASK_AGAIN_S = 0.1
-"""Pause between two requests for the reports."""
+"""Interval at which the reports are polled."""
 RETRY_S = 1.0
 """Another digest is requested after this time without a new report. The time doubles with each new digest."""
 
@@ -39,7 +39,10 @@ def digest(
     settings: Settings,
     wait: Annotated[str, time_option("How long to wait for the hashes.")] = "1m",
 ) -> None:
-    """Check that all nodes have the same state. Exit code 1 if one differs or does not report its hash."""
+    """Check that all nodes have the same state.
+
+    Exit code 1 if a node has diverged or does not report its hash.
+    """
     deadline = time.monotonic() + duration_ms("--wait", wait) / 1000
     with settings.store() as store:
         members = {row["node_id"]: row for row in store.members()}
@@ -60,8 +63,8 @@ def digest(
 def _collect(store: MetadataStore, members: Members, deadline: float) -> dict[int, dict[int, Report]]:
     """Request digests until all members have reported for the same index or the deadline passes. Returns the reports by index and node ID.
 
-    Every node collects the reports of all nodes, but forgets them when it restarts, as one does whose state has diverged.
-    So the command asks any node, and keeps what it has seen.
+    Every node collects the reports of all nodes but loses them on restart, and a diverged node restarts. The command
+    therefore queries any node and accumulates the reports itself.
     """
     from danube_raft.client.core.call import RETRYABLE
     from danube_raft.kv.digests import Report
@@ -113,7 +116,7 @@ def _most_informative(digests: dict[int, dict[int, Report]], members: Members) -
 
 
 def _judged(members: Members, reports: dict[int, Report]) -> tuple[list[dict[str, Any]], bool]:
-    """A row for each member, and whether all states are the same."""
+    """Return a row for each member, and whether all states agree."""
     from danube_raft.kv.digests import judge
 
     verdict = judge(reports, [node_id for node_id, row in members.items() if row["kind"] == "voter"])

@@ -27,12 +27,12 @@ COUNTED_FROM = 10_000
 def export(
     settings: Settings,
     prefix: Annotated[
-        str, typer.Argument(metavar="[PREFIX]", help="Export only keys that start with this.", parser=key_of)
+        str, typer.Argument(metavar="[PREFIX]", help="Export only keys with this prefix.", parser=key_of)
     ] = "",
     revision: RevisionOption = None,
     backup: BackupOption = None,
 ) -> None:
-    """Print keys in etcdctl's JSON format, which `import` reads.
+    """Export keys in etcdctl's JSON format.
 
     \b
       danube-raft export > keys.json
@@ -40,8 +40,9 @@ def export(
       danube-raft export /topics/ --revision 4711
       danube-raft export /topics/ --from backup.snap
 
-    --from needs no running cluster. The output includes the records of users (names, permissions and public keys) and of locks, which `import`
-    skips. To take a backup, use `danube-raft snapshot save`.
+    `danube-raft import` reads this format. --from needs no running cluster. The output includes the records of users
+    (names, permissions and public keys) and of locks, which `import` skips. To take a backup, use `danube-raft snapshot
+    save`.
     """
     if backup is not None:
         _print(Backup(backup, revision).records(prefix), lambda: 0)

@@ -1,7 +1,7 @@
-"""`danube-raft key …`: make key files, show what is in them, and replace the key of a cluster.
+"""`danube-raft key …`: generate and inspect key files, and rotate the cluster key.
 
-The commands write key files themselves: only the owner can read a new one, and none takes the place of another. A file that is
-changed keeps its owner and its mode, since a node may read it through its group.
+The commands write key files themselves, so that a new file is readable only by its owner and never overwrites another.
+An updated file keeps its owner and mode, because a node may rely on group permissions to read it.
 """
 
 from __future__ import annotations
@@ -21,28 +21,32 @@ from ..output import line, show_fields
 if TYPE_CHECKING:
     from danube_raft.wire.credentials import ClusterKey, UserKey
 
-app = command_group("key", "Make the keys of a cluster, show them, replace them.")
+app = command_group("key", "Generate, inspect and rotate cluster and access keys.")
 
 CLUSTER_FILE = "cluster.key"
 ADMIN_FILE = "admin.key"
 RESTART = (
-    "Copy it to every host, and restart the nodes one after the other: the next one only when `danube-raft node status` shows "
-    "the last one again"
+    "Copy it to every host and restart the nodes one at a time, waiting for each node to reappear in "
+    "`danube-raft node status`"
 )
 
-ClusterFile = Annotated[Path, file_argument("The key file of the nodes.")]
+ClusterFile = Annotated[Path, file_argument("The cluster key file.")]
 
 
 @app.command()
 def new() -> None:
-    """Make cluster.key for the nodes, and admin.key for you."""
+    """Generate cluster.key and admin.key.
+
+    cluster.key contains the cluster key, which every node needs. admin.key contains an access key with all permissions.
+    Both files are written to the current directory.
+    """
     from danube_raft.wire.credentials import ClusterKey
 
     secret = secrets.token_bytes(32)
     cluster = ClusterKey(secrets.token_bytes(32), _public(secret))
     write_new({CLUSTER_FILE: [cluster], ADMIN_FILE: [_users(cluster, secret)]})
     line(
-        f"{CLUSTER_FILE} is for the nodes: copy it to every host, and start each with --cluster-key-file {CLUSTER_FILE}"
+        f"{CLUSTER_FILE} contains the cluster key: copy it to every host, and start each node with --cluster-key-file {CLUSTER_FILE}"
     )
     _explain_admin()
 
@@ -51,12 +55,18 @@ def new() -> None:
 @with_settings("key_file", "output")
 def show(
     settings: Settings,
-    file: Annotated[Path | None, file_argument("A key file. [default: the one with your key]")] = None,
+    file: Annotated[Path | None, file_argument("A key file. [default: your access key file]")] = None,
     zmq: Annotated[
-        bool, typer.Option("--zmq", help="Print the keys that a bare ZeroMQ client sets. One is secret!")
+        bool,
+        typer.Option(
+            "--zmq", help="Print the CURVE keys for a plain ZeroMQ client, including the secret key."
+        ),
     ] = False,
 ) -> None:
-    """Show what a key file is for, but no secret."""
+    """Show the type and the public keys of a key file.
+
+    No secret is printed unless --zmq is given.
+    """
     if file is not None and not zmq and "danube-cluster:" in file.read_text(errors="replace"):
         shown = _of_nodes(file)
     else:
@@ -85,7 +95,7 @@ def _of_user(file: str | Path | None, zmq: bool) -> dict[str, Any]:
 
     held, source = find(None, file)
     if not held:
-        raise ConfigInvalid("no key found: name its file")
+        raise ConfigInvalid("no access key found: specify a key file")
     port, secret = held[0]
     if zmq:
         names = ("ZMQ_CURVE_SERVERKEY", "ZMQ_CURVE_PUBLICKEY", "ZMQ_CURVE_SECRETKEY")
@@ -96,43 +106,50 @@ def _of_user(file: str | Path | None, zmq: bool) -> dict[str, Any]:
 
 @app.command("next")
 def add_next(file: ClusterFile) -> None:
-    """Add the next key of a cluster, to replace the old one.
+    """Start a rotation by adding a new cluster key.
 
-    Nodes and clients accept each key in their file, and use the first. So the key can be replaced while they run.
+    Nodes and clients accept every key in their file and use the first, so the cluster key can be rotated without
+    downtime.
     """
     from danube_raft.errors import ConfigInvalid
     from danube_raft.wire.credentials import ClusterKey, read_file
 
     held = read_file(file, ClusterKey)
     if len(held) > 1:
-        raise ConfigInvalid(f"{file} has the next key already: see `danube-raft key switch`")
+        raise ConfigInvalid(
+            f"{file} already contains a new cluster key: continue with `danube-raft key switch`"
+        )
     rewrite(file, [*held, ClusterKey(secrets.token_bytes(32), held[0].admin)])
     line(
-        f"{file} has the next key too. {RESTART}. Then run `danube-raft key refresh` for each key file of a user"
+        f"added a new cluster key to {file}. {RESTART}. Then run `danube-raft key refresh` on every access key file"
     )
 
 
 @app.command()
 def switch(file: ClusterFile) -> None:
-    """Use the next key first, and still accept the old one."""
+    """Switch to the new cluster key.
+
+    The old cluster key is still accepted until you delete it from the file.
+    """
     from danube_raft.errors import ConfigInvalid
     from danube_raft.wire.credentials import ClusterKey, read_file
 
     held = read_file(file, ClusterKey)
     if len(held) == 1:
-        raise ConfigInvalid(f"{file} has only one key: begin with `danube-raft key next`")
+        raise ConfigInvalid(f"{file} contains only one cluster key: run `danube-raft key next` first")
     rewrite(file, held[::-1])
     line(
-        f"{file} begins with the next key. {RESTART}. Then delete the last line, the old key, restart them again, and run `danube-raft key refresh` again"
+        f"{file} now lists the new cluster key first. {RESTART}. Then delete the last line (the old cluster key), "
+        "restart the nodes again, and rerun `danube-raft key refresh`"
     )
 
 
 @app.command()
 @with_settings("endpoints", "timeout")
-def refresh(settings: Settings, file: Annotated[Path, file_argument("The key file of a user.")]) -> None:
-    """Bring a user's file up to date with the nodes.
+def refresh(settings: Settings, file: Annotated[Path, file_argument("An access key file.")]) -> None:
+    """Update an access key file during a rotation.
 
-    The file gets a line for each key that the nodes accept for their cluster. Running programs read it when they need it.
+    The file gets one line for each cluster key that the nodes accept. Running clients reload the file when needed.
     """
     from zmq.utils import z85
 
@@ -146,15 +163,16 @@ def refresh(settings: Settings, file: Annotated[Path, file_argument("The key fil
         rewrite(file, current)
     elif len(current) == 1:
         line(
-            f"{file} is unchanged: the node has no next key. To replace the key, restart the nodes with the next one first"
+            f"{file} is unchanged because the node has no new cluster key. To rotate the cluster key, first restart the "
+            "nodes with the new key"
         )
         return
-    line(f"{file} has the {'key' if len(current) == 1 else 'old and the next key'} of the cluster")
+    line(f"{file} is valid for the {'current' if len(current) == 1 else 'old and the new'} cluster key")
 
 
 @app.command()
 def admin(file: ClusterFile) -> None:
-    """Make another admin.key, in place of a lost one."""
+    """Generate a new admin.key to replace a lost one."""
     from danube_raft.wire.credentials import ClusterKey, read_file
 
     secret = secrets.token_bytes(32)
@@ -162,14 +180,14 @@ def admin(file: ClusterFile) -> None:
     write_new({ADMIN_FILE: [_users(each, secret) for each in held]})
     rewrite(file, held)
     line(
-        f"{file} names the new admin. {RESTART}. Then the new {ADMIN_FILE} works, and the old one is worth nothing"
+        f"{file} now authorizes the new {ADMIN_FILE}. {RESTART}. The new {ADMIN_FILE} is then accepted, and the old one is rejected"
     )
     _explain_admin()
 
 
 def _explain_admin() -> None:
     line(
-        f"{ADMIN_FILE} is for you, and may do everything: export DANUBE_RAFT_KEY_FILE={ADMIN_FILE}, or move it to "
+        f"{ADMIN_FILE} contains your access key, which has all permissions: export DANUBE_RAFT_KEY_FILE={ADMIN_FILE}, or move it to "
         "~/.config/danube-raft/key"
     )
 
@@ -189,14 +207,14 @@ def _public(secret: bytes) -> bytes:
 
 
 def _users(cluster: ClusterKey, secret: bytes) -> UserKey:
-    """The key of a user for the client ports of a cluster."""
+    """Build the access key with this secret for the client ports of a cluster."""
     from danube_raft.wire.credentials import CLIENT_PORT, UserKey, derive
 
     return UserKey(_public(derive(cluster.secret, CLIENT_PORT)), secret)
 
 
 def write_new(files: Mapping[str, Sequence[ClusterKey | UserKey]]) -> None:
-    """Write new key files, which only their owner can read. If one of them exists, writes none."""
+    """Write new key files that only their owner can read. Writes nothing if any of the files exists."""
     from danube_raft.errors import ConfigInvalid
     from danube_raft.storage.files import sync_directory
     from danube_raft.wire.credentials import to_line
@@ -204,7 +222,7 @@ def write_new(files: Mapping[str, Sequence[ClusterKey | UserKey]]) -> None:
     for name in files:
         if os.path.lexists(name):
             raise ConfigInvalid(
-                f"{name} exists already, and may be the only copy of a key: move it away first"
+                f"{name} already exists and may be the only copy of a secret: move it away first"
             )
     for name, held in files.items():
         path = Path(name)
@@ -222,13 +240,13 @@ def rewrite(path: Path, held: Sequence[ClusterKey | UserKey]) -> None:
     with path.open("r+") as file:
         comments = [text for text in file.read().splitlines() if text.startswith("#")]
         file.seek(0)
-        # With one write, a reader never sees half of it.
+        # A single write keeps readers from seeing partial content.
         file.write("\n".join([*comments, *map(to_line, held), ""]))
         file.truncate()
         _sync(file)
 
 
 def _sync(file: IO[str]) -> None:
-    """Make a key durable before anybody relies on it: the file may be the only copy."""
+    """Fsync a key file before it is used, because it may be the only copy of the secret."""
     file.flush()
     os.fsync(file.fileno())

@@ -1,15 +1,15 @@
-"""`danube-raft get | ls | put | delete | cas | next-id`: keys and values.
+"""`danube-raft get | ls | put | delete | cas | next-id`: read and write keys.
 
-A VALUE that is valid JSON is stored as JSON, with sorted keys and without blanks. Other text is stored as a JSON string:
+A VALUE that is valid JSON is stored as JSON, with sorted keys and no whitespace. Other text is stored as a JSON string:
 
     put k 1.10               1.10             a number, with the digits that were typed
     put k hello              "hello"          a string
     put k '{"b":1,"a":2}'    {"a":2,"b":1}    an object
     put k '"5"'              "5"              a string that would be a number without its quotes
-    put k '{b:1}'            refused          it begins with { [ or ", so it was meant as JSON, but it is not valid
+    put k '{b:1}'            rejected         text that starts with { [ or " must be valid JSON
 
-JSON with a number that no double can hold (1e999) is refused too: the user meant neither infinity nor a string. `-` reads
-the value from stdin. `--raw` stores the bytes of the VALUE as they are.
+A number outside the range of a double (1e999) is also rejected, because the user meant neither infinity nor a string.
+`-` reads the value from stdin. `--raw` stores the bytes of VALUE unchanged.
 """
 
 from __future__ import annotations
@@ -64,43 +64,41 @@ LS_KEYS = 1_000
 AFTER_SLASH = b"0"
 
 BYTE_ORDER_MARK = "\ufeff"
-"""Editors on Windows put it before a text; no value begins with it."""
+"""Windows editors prepend it to text. It is never part of a value."""
 
 VALUE_HELP = (
-    "JSON, or plain text, which is stored as a JSON string. What begins with "
-    '{ [ or " must be valid JSON. `-` reads stdin. If a value begins with a dash, write `--` before KEY.'
+    "JSON, or plain text to store as a JSON string. A value that starts with "
+    '{ [ or " must be valid JSON. `-` reads stdin. If a value starts with a dash, put `--` before KEY.'
 )
 
 
 def stored(text: str) -> bytes:
-    """The bytes to store for a VALUE of the command line; raises typer.BadParameter."""
+    """Convert a VALUE argument to the bytes to store. Raises typer.BadParameter."""
     text = (_stdin_text() if text == "-" else unicode_of(text)).removeprefix(BYTE_ORDER_MARK)
     try:
         return encoded(typed(text))
     except (json.JSONDecodeError, NoJsonError) as error:
         if text.lstrip().startswith(("{", "[", '"')):
             raise typer.BadParameter(
-                f"VALUE begins with {text.lstrip()[0]} but is not valid JSON ({error}): correct it, and put it in single "
-                "quotes, so that the shell keeps the double ones; write text as '\"hello\"', or store it as it is with --raw"
+                f"VALUE starts with {text.lstrip()[0]} but is not valid JSON ({error}): correct it, and put it in single "
+                "quotes so that the shell keeps the double quotes; write a string as '\"hello\"', or store the bytes with --raw"
             ) from None
         return encoded(text)
     except (ValueError, RecursionError):
-        raise typer.BadParameter("VALUE is nested too deeply, or has too long a number") from None
+        raise typer.BadParameter("VALUE is nested too deeply or contains a number that is too long") from None
 
 
 def typed(text: str | bytes) -> Any:
-    """The value of a JSON text that a user has typed. Raises ValueError, or typer.BadParameter for a number that nobody could read."""
+    """Parse JSON from the user. Raises ValueError, or typer.BadParameter for a number that is out of range."""
     return value_of(text, _finite)
 
 
 def encoded(value: Any) -> bytes:
-    """The bytes to store for such a value, in which numbers keep their digits. Raises typer.BadParameter."""
+    """Encode a result of `typed` for storage, preserving the digits of numbers. Raises typer.BadParameter."""
     try:
         return text_of(value, sort_keys=True).encode()
     except UnicodeEncodeError:
-        raise typer.BadParameter(
-            "VALUE has characters that are not Unicode: store it as it is with --raw"
-        ) from None
+        raise typer.BadParameter("VALUE is not valid Unicode: use --raw to store its bytes") from None
 
 
 def _finite(text: str) -> Any:
@@ -110,13 +108,13 @@ def _finite(text: str) -> Any:
 
 
 def _stdin_text() -> str:
-    """Standard input without its last line end. Editors on Windows end lines with two characters, and may write UTF-16."""
+    """Read stdin without its final line break. Accepts the CRLF and UTF-16 that Windows editors may write."""
     data = read_stdin()
     try:
         text = data.decode(json.detect_encoding(data))
     except UnicodeDecodeError:
         raise typer.BadParameter(
-            "stdin is not UTF-8 text: save it as UTF-8, or store it as it is with --raw"
+            "stdin is not UTF-8 text: convert it to UTF-8, or use --raw to store its bytes"
         ) from None
     return text.removesuffix("\r\n") if text.endswith("\r\n") else text.removesuffix("\n")
 
@@ -139,16 +137,21 @@ def get(
     prefix: PrefixOption = False,
     keys_only: KeysOnlyOption = False,
     count: Annotated[
-        bool, typer.Option("--count", help="With --prefix: print only how many there are.")
+        bool, typer.Option("--count", help="With --prefix, print only the number of keys.")
     ] = False,
-    limit: Annotated[int | None, count_option("With --prefix: print at most N records.")] = None,
+    limit: Annotated[int | None, count_option("With --prefix, print at most N records.")] = None,
     revision: Annotated[int | None, count_option("Read the state as of revision N.")] = None,
     consistency: ConsistencyOption = None,
-    raw: Annotated[bool, typer.Option("--raw", help="Print the stored bytes as they are.")] = False,
+    raw: Annotated[bool, typer.Option("--raw", help="Print the stored bytes unchanged.")] = False,
 ) -> None:
-    """Print the value of a key, or all keys with a prefix. Exit code 3 if the key does not exist."""
+    """Print the value of a key, or all keys with a prefix.
+
+    Exit code 3 if the key does not exist.
+    """
     if raw and (prefix or keys_only):
-        raise typer.BadParameter("--raw prints the bytes of one value: leave out --prefix and --keys-only")
+        raise typer.BadParameter(
+            "--raw prints a single value and cannot be used with --prefix or --keys-only"
+        )
     if (limit is not None or count) and not prefix:
         raise typer.BadParameter(f"{'--count' if count else '--limit'} works only with --prefix")
     how = settings.format()
@@ -165,7 +168,7 @@ def get(
             return
         record = store.get(key, revision=revision, consistency=consistency)
     if record is None:
-        hint = "; for all keys that begin with it, use --prefix" if key[-1:] in ("/", b"/") else ""
+        hint = "; for all keys that start with it, use --prefix" if key[-1:] in ("/", b"/") else ""
         fail(f"key {key!r} does not exist{hint}", NOT_FOUND)
     if raw:
         sys.stdout.buffer.write(record.raw or b"")
@@ -184,10 +187,13 @@ def get(
 def ls(
     settings: Settings,
     path: Annotated[
-        str, typer.Argument(metavar="[PATH]", help="Where to look. [default: the top]", parser=key_of)
+        str, typer.Argument(metavar="[PATH]", help="Path to list. [default: the top level]", parser=key_of)
     ] = "",
 ) -> None:
-    """List what is directly below a path, like a directory. If a key has keys below it, it ends with a slash."""
+    """List the direct children of a path.
+
+    Keys are listed like the entries of a directory. A child that has keys below it is shown with a trailing slash.
+    """
     with settings.store() as store:
         found = _children(
             store, path if path[-1:] in ("/", b"/", "") else path + ("/" if isinstance(path, str) else b"/")
@@ -197,14 +203,14 @@ def ls(
 
 
 def _children(store: MetadataStore, prefix: str | bytes) -> list[str | bytes]:
-    """The keys directly below the prefix. If a page ends inside of a child, the next one begins behind that child."""
+    """List the direct children of `prefix`. If a page ends within a child, the next page skips the rest of it."""
     from danube_raft.wire.byte_key import bytes_of, key_of, next_key, prefix_end
 
     found: dict[bytes, bool] = {}  # whether it has keys below it
     start, end = key_of(bytes_of(prefix)), prefix_end(key_of(bytes_of(prefix)))
     while records := store.range(start, end, limit=LS_KEYS, keys_only=True):
         for record in records:
-            # The slash that a key begins with separates nothing.
+            # A leading slash is not a separator.
             key = bytes_of(record.key)
             slash = key.find(b"/", max(1, len(bytes_of(prefix))))
             child = key if slash < 0 else key[:slash]
@@ -221,14 +227,20 @@ def put(
     key: KeyArgument,
     value: Annotated[str, typer.Argument(metavar="VALUE", help=VALUE_HELP)],
     ttl: Annotated[
-        str | None, time_option("Delete the key after this time: 500ms, 32s, 5m; a bare number is seconds.")
+        str | None,
+        time_option("Delete the key after this time, such as 500ms, 32s or 5m. A bare number means seconds."),
     ] = None,
     lease: Annotated[
-        int | None, typer.Option(metavar="ID", min=1, help="Delete the key when this lease ends.")
+        int | None,
+        typer.Option(
+            metavar="ID",
+            min=1,
+            help="Attach the key to this lease. The key is deleted when the lease expires or is revoked.",
+        ),
     ] = None,
-    prev: Annotated[bool, typer.Option("--prev", help="Also print the value that is replaced.")] = False,
+    prev: Annotated[bool, typer.Option("--prev", help="Also print the previous value.")] = False,
     raw: Annotated[
-        bool, typer.Option("--raw", help="Store the bytes of VALUE as they are, not as JSON.")
+        bool, typer.Option("--raw", help="Store the bytes of VALUE unchanged instead of as JSON.")
     ] = False,
 ) -> None:
     """Store a value under a key.
@@ -276,7 +288,10 @@ def _warn_if_empty(settings: Settings, key: str | bytes, data: bytes, raw: bool,
 
 @with_settings()
 def delete(settings: Settings, key: KeyOrPrefix, prefix: PrefixOption = False) -> None:
-    """Delete a key, or all keys with a prefix. Prints how many keys there were; none is not an error."""
+    """Delete a key, or all keys with a prefix.
+
+    Prints the number of deleted keys. It is not an error if no key matches.
+    """
     with settings.store() as store:
         removed = _delete_prefix(store, key) if prefix else store.delete(key)
     show_result(settings.format(), {"removed": removed}, str(removed))
@@ -284,12 +299,12 @@ def delete(settings: Settings, key: KeyOrPrefix, prefix: PrefixOption = False) -
 
 def _delete_prefix(store: MetadataStore, prefix: str) -> int:
     def count() -> int:
-        # The total is what is left when it first takes long: a quick delete needs no more requests than itself.
+        # The total is the number of keys left at the first progress update, so a quick delete needs no extra request.
         left = store.count(prefix, consistency="stale")
         progress.total = max(progress.total, left)
         return progress.total - left
 
-    with ProgressBar("deleting the rest", unit="keys", count=count) as progress:
+    with ProgressBar("deleting the remaining keys", unit="keys", count=count) as progress:
         return store.delete_prefix(prefix)
 
 
@@ -299,7 +314,10 @@ def cas(
     key: KeyArgument,
     values: Annotated[
         list[str],
-        typer.Argument(metavar="[EXPECTED] NEW", help=f"Only NEW with --absent or --revision. {VALUE_HELP}"),
+        typer.Argument(
+            metavar="[EXPECTED] NEW",
+            help=f"Omit EXPECTED with --absent or --revision. Each value is {VALUE_HELP}",
+        ),
     ],
     absent: Annotated[
         bool, typer.Option("--absent", help="Store NEW only if the key does not exist.")
@@ -309,10 +327,12 @@ def cas(
     ] = None,
     ttl: Annotated[str | None, time_option("Delete the key after this time.")] = None,
     raw: Annotated[
-        bool, typer.Option("--raw", help="Take the bytes of EXPECTED and NEW as they are, not as JSON.")
+        bool, typer.Option("--raw", help="Treat EXPECTED and NEW as bytes instead of JSON.")
     ] = False,
 ) -> None:
-    """Store a value if the key is as expected (compare and swap). Exit code 1 if it is not.
+    """Compare and swap the value of a key.
+
+    Stores NEW only if the key is in the expected state. Exit code 1 if the comparison fails.
 
     \b
       danube-raft cas KEY EXPECTED NEW
@@ -363,12 +383,15 @@ def next_id(
     counter: Annotated[
         str,
         typer.Argument(
-            metavar="COUNTER", help="Name of the counter; a new one begins with 1.", parser=unicode_of
+            metavar="COUNTER", help="Name of the counter. A new counter starts at 1.", parser=unicode_of
         ),
     ],
-    count: Annotated[int, count_option("Take N ids in a row.")] = 1,
+    count: Annotated[int, count_option("Allocate N consecutive IDs.")] = 1,
 ) -> None:
-    """Take the next id of a counter: no id is given out twice. With --count, prints the first of the ids."""
+    """Allocate the next ID from a counter.
+
+    No ID is allocated twice. With --count, prints the first of the allocated IDs.
+    """
     with settings.store() as store:
         first = store.allocate_monotonic_id(counter, count)
     show_result(settings.format(), {"counter": counter, "first": first, "count": count}, str(first))

@@ -1,4 +1,4 @@
-"""`danube-raft lease`: leases, at whose end their keys are deleted."""
+"""`danube-raft lease`: manage leases. The keys of a lease are deleted when it expires or is revoked."""
 
 from __future__ import annotations
 
@@ -15,7 +15,9 @@ if TYPE_CHECKING:
 
 app = command_group(
     "lease",
-    """Let keys live only as long as somebody renews them.
+    """Grant, renew, inspect and revoke leases.
+
+    Keys that are attached to a lease are deleted when the lease expires or is revoked.
 
     \b
       lease=$(danube-raft lease grant 30s)
@@ -25,10 +27,10 @@ app = command_group(
 )
 
 RENEWALS = 3
-"""Renewals in the time of one TTL."""
+"""Number of renewals per TTL."""
 
 LeaseArgument = Annotated[
-    int, typer.Argument(metavar="LEASE", min=1, help="Its id, as `grant` has printed it.")
+    int, typer.Argument(metavar="LEASE", min=1, help="Lease ID, as printed by `lease grant`.")
 ]
 
 
@@ -36,15 +38,23 @@ LeaseArgument = Annotated[
 @with_settings()
 def grant(
     settings: Settings,
-    ttl: Annotated[str, typer.Argument(metavar="TTL", help="500ms, 32s, 5m; a bare number is seconds.")],
+    ttl: Annotated[
+        str,
+        typer.Argument(
+            metavar="TTL", help="Time to live, such as 500ms, 32s or 5m. A bare number means seconds."
+        ),
+    ],
     lease: Annotated[
         int | None,
         plain_option(
-            "LEASE", "An id of your own. [default: the next free one]", "--id", min=1, show_default=False
+            "LEASE", "Use this lease ID. [default: the next unused ID]", "--id", min=1, show_default=False
         ),
     ] = None,
 ) -> None:
-    """Begin a lease and print its id. It ends after the TTL, unless it is renewed."""
+    """Grant a lease and print its ID.
+
+    The lease expires after the TTL unless it is renewed.
+    """
     ttl_ms = duration_ms("TTL", ttl)
     with settings.store() as store:
         granted = store.lease_grant(ttl_ms, lease=lease or 0)
@@ -52,13 +62,16 @@ def grant(
 
 
 @app.command()
-@with_settings(timeout="30s")  # a cluster that finds a new leader does not end it
+@with_settings(timeout="30s")  # long enough to survive a leader election
 def keep_alive(
     settings: Settings,
-    leases: Annotated[list[int], typer.Argument(metavar="LEASE", min=1, help="One or several ids.")],
-    once: Annotated[bool, typer.Option("--once", help="Renew once and end.")] = False,
+    leases: Annotated[list[int], typer.Argument(metavar="LEASE", min=1, help="One or more lease IDs.")],
+    once: Annotated[bool, typer.Option("--once", help="Renew once and exit.")] = False,
 ) -> None:
-    """Keep leases alive until Ctrl-C. Fails as soon as one of them has ended."""
+    """Renew leases until Ctrl-C.
+
+    Fails as soon as any of the leases has expired or been revoked.
+    """
     with settings.store() as store:
         while True:
             times = store.lease_keep_alive(*leases)
@@ -73,7 +86,10 @@ def keep_alive(
 @app.command()
 @with_settings()
 def revoke(settings: Settings, lease: LeaseArgument) -> None:
-    """End a lease and delete its keys. Prints how many there were."""
+    """Revoke a lease and delete its keys.
+
+    Prints the number of deleted keys.
+    """
     with settings.store() as store:
         removed = store.lease_revoke(lease)
     show_result(settings.format(), {"removed": removed}, str(removed))
@@ -84,9 +100,9 @@ def revoke(settings: Settings, lease: LeaseArgument) -> None:
 def show_lease(
     settings: Settings,
     lease: LeaseArgument,
-    keys: Annotated[bool, typer.Option("--keys", help="List the keys instead.")] = False,
+    keys: Annotated[bool, typer.Option("--keys", help="List the attached keys instead.")] = False,
 ) -> None:
-    """Show how much time is left, and how many keys there are."""
+    """Show the remaining TTL and key count of a lease."""
     with settings.store() as store:
         if keys:
             names = store.lease_keys(lease)
@@ -100,7 +116,10 @@ def show_lease(
 @app.command("list")
 @with_settings()
 def list_leases(settings: Settings) -> None:
-    """List your leases. An admin sees those of all users, and of keys with a TTL."""
+    """List your leases.
+
+    An admin sees the leases of all users, including the leases behind keys with a TTL.
+    """
     with settings.store() as store:
         found = store.lease_list()
     _show_leases(found, settings, [each._asdict() for each in found])

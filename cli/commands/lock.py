@@ -1,6 +1,6 @@
-"""`danube-raft lock` and `elect`: run a command while a lock is held, and see who holds it.
+"""`danube-raft lock` and `elect`: run a command while holding a lock, show the holder, or break the lock.
 
-An election is a lock whose key has a value that others read. `lock_runner.py` runs the command.
+An election is a lock whose key has a value that other clients read. `lock_runner.py` runs the command.
 """
 
 from __future__ import annotations
@@ -21,26 +21,33 @@ if TYPE_CHECKING:
     from danube_raft.client.record import Record
 
 NO_COMMAND = 127
-"""What a shell returns for a command that does not exist."""
+"""The exit code of a shell for a command that is not found."""
 TTL = "30s"
 TIMEOUT = "10s"
-"""Enough for a cluster to find a new leader."""
+"""Long enough for a cluster to elect a new leader."""
 
 NameArgument = Annotated[
     str, typer.Argument(metavar="NAME", help="Name of the lock, such as /locks/backup.", parser=unicode_of)
 ]
 CommandArgument = Annotated[
     list[str] | None,
-    typer.Argument(metavar="COMMAND", help="What to run. Write `--` before it.", show_default=False),
+    typer.Argument(metavar="COMMAND", help="Command to run, preceded by `--`.", show_default=False),
 ]
-TtlOption = Annotated[str, time_option("If this host fails, the others wait for this time.")]
+TtlOption = Annotated[
+    str, time_option("TTL of the lock's lease. If this host fails, the lock is released after this time.")
+]
 WaitOption = Annotated[
-    str | None, time_option("Give up if it is not free by then; 0: at once. [default: never]")
+    str | None,
+    time_option(
+        "Maximum time to wait for the lock, or 0 to fail immediately if it is held. [default: unlimited]"
+    ),
 ]
 WhoOption = Annotated[
-    bool, plain_option(None, "Only show the holder. Exit code 3 if there is none.", "--who")
+    bool, plain_option(None, "Show the current holder and exit. Exit code 3 if there is no holder.", "--who")
 ]
-BreakOption = Annotated[bool, plain_option(None, "Only take it away from its holder.", "--break")]
+BreakOption = Annotated[
+    bool, plain_option(None, "Forcibly release the lock from its current holder and exit.", "--break")
+]
 
 
 @with_settings(timeout=TIMEOUT)
@@ -53,15 +60,17 @@ def lock(
     who: WhoOption = False,
     break_: BreakOption = False,
 ) -> None:
-    """Run a command while no other holder of the same lock runs one.
+    """Run a command while holding a distributed lock.
 
     \b
       danube-raft lock /locks/backup -- ./backup.sh
       danube-raft lock /locks/backup --who
 
-    Ends with the exit code of the command. If the lock is lost, the command gets SIGTERM, and SIGKILL a third of --ttl later. In
-    its environment, DANUBE_RAFT_LOCK_KEY is the key of the holder, and DANUBE_RAFT_LOCK_TOKEN the create_revision of that key: a
-    transaction that compares it has no effect after the lock was lost.
+    Exits with the exit code of the command. If the lock is lost, the command receives SIGTERM, and SIGKILL a third of
+    --ttl later.
+
+    In the command's environment, DANUBE_RAFT_LOCK_KEY is the holder's key, and DANUBE_RAFT_LOCK_TOKEN is a fencing token:
+    the create_revision of that key. A transaction that compares the token has no effect once the lock is lost.
     """
     _take_or_show(settings, name, command, ttl, wait, who, break_, None)
 
@@ -73,20 +82,23 @@ def elect(
     command: CommandArgument = None,
     value: Annotated[
         str | None,
-        typer.Option(metavar="VALUE", help="What --who shows to others. [default: host and process id]"),
+        typer.Option(
+            metavar="VALUE",
+            help="Value that --who shows for this candidate. [default: host name and process ID]",
+        ),
     ] = None,
     ttl: TtlOption = TTL,
     wait: WaitOption = None,
     who: WhoOption = False,
     break_: BreakOption = False,
 ) -> None:
-    """Run a command while this candidate is the elected one.
+    """Campaign in an election and run a command as leader.
 
     \b
       danube-raft elect /leaders/jobs --value host7:8080 -- ./scheduler
       danube-raft elect /leaders/jobs --who
 
-    It is a lock with a value; see danube-raft lock --help.
+    An election is a lock with a value. See `danube-raft lock --help` for signals and the fencing token.
     """
     _take_or_show(settings, name, command, ttl, wait, who, break_, value)
 
@@ -107,7 +119,10 @@ def _take_or_show(
         _show_holder(settings, name, break_)
         return
     if not hasattr(os, "fork"):
-        fail("only Linux and macOS can run a command under a lock; --who and --break work here", FAILED)
+        fail(
+            "running a command under a lock requires Linux or macOS; only --who and --break work on this system",
+            FAILED,
+        )
     if shutil.which(command[0]) is None:
         fail(f"{command[0]}: command not found", NO_COMMAND)
     import asyncio
@@ -123,13 +138,13 @@ def _take_or_show(
 
 
 def _show_holder(settings: Settings, name: str, break_: bool) -> None:
-    """Show who holds the lock, and end that if `break_`."""
+    """Show the holder of the lock. With `break_`, also delete the holder's key."""
     from danube_raft.client.record import queue_of
 
     with settings.store() as store:
         queue = queue_of(name, store.get_prefix(f"{name}/", consistency="linearizable"))
         if not queue:
-            fail(f"nobody holds {name!r}", NOT_FOUND)
+            fail(f"lock {name!r} is not held", NOT_FOUND)
         if break_:
             store.delete(queue[0].key)
     _show(queue[0], len(queue) - 1, settings.format(), broken=break_)
@@ -147,7 +162,7 @@ def _show(holder: Record, waiting: int, how: Format, *, broken: bool) -> None:
         "waiting": waiting,
     }
     text = printable(name) if isinstance(name, str) else text_value(holder.raw)
-    if name in (None, ""):  # a program has taken it without a value
+    if name in (None, ""):  # a client acquired the lock without a value
         text = f"lease {holder.key.rpartition('/')[2]}"
     simple = f"taken away from {text}, who held it since {since}" if broken else f"{text}\tsince {since}"
     row = (text, since, holder.key, holder.create_revision, waiting)

@@ -1,12 +1,13 @@
-"""Run a command while this process holds a lock, which the store keeps alive (`client/aio/lease.py`).
+"""Runs a command while this process holds a lock, whose lease the client renews (`client/aio/lease.py`).
 
-The command has to end before the lease does, or two would run at once. If the lock is lost, there is time for that:
+The command must exit before the lease expires, or two commands could run at once. A lost lock leaves time for that:
 
     last renewal          2/3 TTL: SIGTERM       TTL: SIGKILL
     ├─────────────────────┼──────────────────────┤
 
-If somebody breaks the lock, the next holder may start at once. Then only the fencing token keeps the old command from harm: its
-transactions compare it. If this process is killed, Linux kills the command; other systems cannot.
+If the lock is broken, the next holder can start immediately. The only protection against the old command is then the
+fencing token, which its transactions must compare. If this process is killed, the command is killed too, but only on
+Linux.
 """
 
 from __future__ import annotations
@@ -29,10 +30,10 @@ from danube_raft.node.system.prctl import die_with_parent
 from ..options import variable_of
 
 KEY_VARIABLE = "DANUBE_RAFT_LOCK_KEY"
-TOKEN_VARIABLE = "DANUBE_RAFT_LOCK_TOKEN"  # noqa: S105 -- a number, no secret
+TOKEN_VARIABLE = "DANUBE_RAFT_LOCK_TOKEN"  # noqa: S105 -- a fencing token, not a secret
 
 LOOK_AGAIN_S = 0.02
-"""Pause between two looks at processes that should end."""
+"""Interval at which terminating processes are polled."""
 _SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 
@@ -46,7 +47,7 @@ async def run_while_held(
 ) -> int:
     """Run the command while the lock is held. Returns its exit code, as a shell would.
 
-    Raises LeaseNotFound if the lock was lost, Timeout if it was not free in time, and the errors of the store.
+    Raises LeaseNotFound if the lock was lost, Timeout if it was not acquired in time, and the errors of the client.
     """
     async with store:
         running = _Command()
@@ -58,21 +59,21 @@ async def run_while_held(
 
 
 class _Command:
-    """The command, and the signals for it."""
+    """Runs the command and forwards signals to it."""
 
     def __init__(self) -> None:
         self.stopped_by = 0
-        """The signal that has ended this process before the command could start."""
+        """The signal that stopped this process before the command started."""
         self._process: asyncio.subprocess.Process | None = None
         loop, task = asyncio.get_running_loop(), asyncio.current_task()
         assert task is not None
         for number in _SIGNALS:
-            # `nohup` and the background jobs of a shell ignore some, and so does the command then.
+            # `nohup` and background jobs ignore some signals. The command inherits that disposition.
             if signal.getsignal(number) is not signal.SIG_IGN:
                 loop.add_signal_handler(number, self._on_signal, number, task)
 
     def _on_signal(self, number: int, task: asyncio.Task[int]) -> None:
-        """Pass a signal on to the command. Without a command, end."""
+        """Forward a signal to the command, or stop waiting for the lock if the command has not started."""
         if self._process is None:
             self.stopped_by = number
             task.cancel()
@@ -80,7 +81,7 @@ class _Command:
             _send(self._family(), number)
 
     async def run(self, command: Sequence[str], lock: AsyncLock) -> int:
-        """Run the command to its end. If the lock is lost, this is cancelled, and ends the command."""
+        """Run the command to completion. Losing the lock cancels this coroutine, which terminates the command."""
         self._process = await asyncio.create_subprocess_exec(
             *command,
             env={**os.environ, KEY_VARIABLE: variable_of(lock.key), TOKEN_VARIABLE: str(lock.token)},
@@ -94,17 +95,17 @@ class _Command:
         return code if code >= 0 else 128 - code
 
     async def _end(self, patience_s: float) -> None:
-        """Ask all processes of the command to end, and kill those that do not."""
+        """Send SIGTERM to all processes of the command, and SIGKILL to any that remain after `patience_s`."""
         family = self._family()
         _send(family, signal.SIGTERM)
-        # No `asyncio.timeout`: before Python 3.11.4 it does not end in a task that is being cancelled.
+        # Before Python 3.11.4, `asyncio.timeout` does not expire correctly in a task that is being cancelled.
         until = time.monotonic() + patience_s
-        while any(map(_runs, family)) and time.monotonic() < until:  # noqa: ASYNC110 -- the end of a grandchild is no event
+        while any(map(_runs, family)) and time.monotonic() < until:  # noqa: ASYNC110 -- a grandchild's exit cannot be awaited
             await asyncio.sleep(LOOK_AGAIN_S)
         _send(family, signal.SIGKILL)
 
     def _family(self) -> list[psutil.Process]:
-        """The command and all processes that it has started."""
+        """Return the process of the command and all its descendants."""
         assert self._process is not None
         try:
             parent = psutil.Process(self._process.pid)
@@ -115,7 +116,7 @@ class _Command:
 
 def _send(processes: Sequence[psutil.Process], number: int) -> None:
     for process in processes:
-        # It may have ended, or belong to another user.
+        # The process may have exited, or belong to another user.
         with contextlib.suppress(psutil.Error):
             process.send_signal(number)
 

@@ -1,7 +1,7 @@
-"""`danube-raft members`: list the members of the cluster, and change them.
+"""`danube-raft members`: list the members of the cluster and change the membership.
 
-The leader answers, whichever node gets the request. A change takes as long as a node needs to fetch the data, so the commands
-show on standard error what they wait for. If one ends before its change is done, run it again: it goes on where it was.
+The leader handles these requests, whichever node receives them. A change lasts until the affected node has caught up, so
+the commands report their progress on stderr. An interrupted command resumes the change when it is run again.
 """
 
 from __future__ import annotations
@@ -26,24 +26,24 @@ if TYPE_CHECKING:
 app = typer.Typer(name="members", rich_markup_mode=None)
 
 CHANGE_TIMEOUT = "10m"
-"""A new node first fetches all data."""
+"""Long, because a new node must first receive all data."""
 REQUEST_MS = 5_000
-"""If no node answers for this long, a command ends, however long it would wait for its change."""
+"""A command fails if no node responds for this long, regardless of the timeout of the change."""
 
 _COLUMNS = (
     "raft_addr", "node_id", "client_addr", "kind", "is_leader", "reachable", "match_index", "lag_entries", "version",
 )  # fmt: skip
 VERSIONS_MS = 1_000
-"""How long the list waits for the versions, which only the nodes themselves know."""
+"""Time to wait for the versions, which must be queried from each node."""
 
 NodeArgument = Annotated[
-    str, typer.Argument(metavar="NODE", help="Raft address of the member (HOST:PORT), or its node id.")
+    str, typer.Argument(metavar="NODE", help="Raft address (HOST:PORT) or node ID of the member.")
 ]
 ForceOption = Annotated[
     bool,
     typer.Option(
         "--force",
-        help="Do it even if too few healthy voters are left for a majority: the cluster may then stop until others return.",
+        help="Proceed even if the remaining healthy voters are not a quorum. The cluster may then be unavailable until other voters return.",
     ),
 ]
 
@@ -52,11 +52,13 @@ ForceOption = Annotated[
 @with_settings()
 def members(
     settings: Settings,
-    history: Annotated[bool, typer.Option("--history", help="List the last changes instead.")] = False,
+    history: Annotated[
+        bool, typer.Option("--history", help="List recent membership changes instead.")
+    ] = False,
 ) -> None:
-    """List the members of the cluster, or change them.
+    """List or change the members of the cluster.
 
-    Without a command: list the members, how far behind each is, and its version.
+    Without a subcommand, lists the members with their replication lag and version.
     """
     with settings.store() as store:
         if history:
@@ -73,16 +75,22 @@ def add(
         str, typer.Argument(metavar="HOST:PORT", help="Raft address of the node, which must be running.")
     ],
     learner: Annotated[
-        bool, typer.Option("--learner", help="Add it as a learner, which has the data but no vote.")
+        bool,
+        typer.Option("--learner", help="Add the node as a learner, which replicates data but does not vote."),
     ] = False,
     replaces: Annotated[
         str | None,
         typer.Option(
-            "--replace", metavar="NODE", help="Member to remove in the same change; address or node id."
+            "--replace",
+            metavar="NODE",
+            help="Raft address or node ID of a member to remove in the same change.",
         ),
     ] = None,
 ) -> None:
-    """Add a node once it has the data. Without --learner, a learner becomes a voter."""
+    """Add a node to the cluster.
+
+    Waits until the node has caught up. Without --learner, the node becomes a voter, even if it is already a learner.
+    """
     _change(
         settings,
         "is a {kind} now",
@@ -93,21 +101,21 @@ def add(
 @app.command()
 @with_settings(timeout=CHANGE_TIMEOUT)
 def promote(settings: Settings, node: NodeArgument) -> None:
-    """Make a learner a voter."""
+    """Promote a learner to a voter."""
     _change(settings, "is a voter now", lambda store, **wait: store.promote_member(node, **wait))
 
 
 @app.command()
 @with_settings(timeout=CHANGE_TIMEOUT)
 def demote(settings: Settings, node: NodeArgument, force: ForceOption = False) -> None:
-    """Make a voter a learner."""
+    """Demote a voter to a learner."""
     _change(settings, "is a learner now", lambda store, **wait: store.demote_member(node, force, **wait))
 
 
 @app.command()
 @with_settings(timeout=CHANGE_TIMEOUT)
 def remove(settings: Settings, node: NodeArgument, force: ForceOption = False) -> None:
-    """Remove a member for good."""
+    """Remove a member permanently."""
     _change(settings, "was removed", lambda store, **wait: store.remove_member(node, force, **wait))
 
 
@@ -117,17 +125,20 @@ def transfer(
     settings: Settings,
     node: Annotated[
         str | None,
-        typer.Argument(metavar="NODE", help="Raft address or node id; by default the leader chooses."),
+        typer.Argument(
+            metavar="NODE",
+            help="Raft address or node ID of the new leader. If omitted, the current leader chooses.",
+        ),
     ] = None,
 ) -> None:
-    """Make another voter the leader."""
+    """Transfer leadership to another voter."""
     _change(settings, "is the leader now", lambda store, **wait: store.transfer_leadership(node, **wait))
 
 
 def _change(settings: Settings, outcome: str, change: Callable[..., dict[str, Any]]) -> None:
-    """Make a change, show what it waits for, and print one line when it is done.
+    """Run a membership change with progress output, and print one line when it completes.
 
-    `outcome` is the end of that line, and may name fields of the answer.
+    `outcome` is the end of that line, and may contain format fields of the response.
     """
     requests = replace(settings, timeout_ms=min(settings.timeout_ms, REQUEST_MS))
     with requests.store() as store, _progress() as progress:
@@ -138,8 +149,10 @@ def _change(settings: Settings, outcome: str, change: Callable[..., dict[str, An
 
 @contextmanager
 def _progress() -> Iterator[Callable[[dict[str, Any]], None]]:
-    """Shows answers on standard error: on a terminal in one line, which is cleared at the end; else a line for each new
-    reason to wait."""
+    """Yield a callback that shows progress responses on stderr.
+
+    A terminal gets a single line, which is cleared at the end. Otherwise, each new reason for waiting gets a line.
+    """
     if sys.stderr is None:
         yield lambda _: None
         return
@@ -167,7 +180,7 @@ def _progress() -> Iterator[Callable[[dict[str, Any]], None]]:
 
 
 def _waiting(answer: dict[str, Any]) -> str:
-    """What a change waits for, and how much is left to send."""
+    """Describe what a change is waiting for, and how much data remains to be sent."""
     parts, entries, size = [f"{_name(answer)}: {answer['waiting']}"], answer["entries"], answer["bytes"]
     if entries is not None:
         parts.append(f"{entries:,} entries to go")
@@ -177,7 +190,7 @@ def _waiting(answer: dict[str, Any]) -> str:
 
 
 def _name(answer: dict[str, Any]) -> str:
-    """A node as people know it: its address first. Its id is 0 until it has answered."""
+    """Format a node as its address and ID. The ID is 0, and omitted, until the node has responded."""
     address, node_id = answer["raft_addr"], answer["node_id"]
     return f"{address} (node {node_id})" if node_id else str(address)
 
@@ -185,7 +198,7 @@ def _name(answer: dict[str, Any]) -> str:
 def _show_members(store: MetadataStore, settings: Settings) -> None:
     rows = store.members()
     if not any(row.get("is_leader") and row.get("match_index") is not None for row in rows):
-        warn("the leader does not answer, so these are the members as another node knows them")
+        warn("the leader did not respond, so this member list comes from another node and may be stale")
     versions = _versions(rows, settings)
     rows = [{**row, "version": versions.get(row["client_addr"])} for row in rows]
     shown = [{**row, "version": row["version"] or UNKNOWN} for row in rows]
@@ -195,7 +208,7 @@ def _show_members(store: MetadataStore, settings: Settings) -> None:
 
 
 def _versions(rows: list[dict[str, Any]], settings: Settings) -> dict[str, str]:
-    """The version of each node that answers at its address for clients, by that address."""
+    """Return the version of each responding node, by client address."""
     addresses = [
         row["client_addr"] for row in rows if row["client_addr"] and row.get("reachable") is not False
     ]

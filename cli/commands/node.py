@@ -1,4 +1,4 @@
-"""`danube-raft node …`: start a node, show the status of nodes, check the data of a stopped node, recover from it."""
+"""`danube-raft node …`: start a node, show node status, and verify or recover the data of a stopped node."""
 
 from __future__ import annotations
 
@@ -15,7 +15,9 @@ from ..exit_codes import NO_CONNECTION
 from ..options import (
     SETTINGS,
     ConfigOption,
+    SetOption,
     Settings,
+    assigned_settings,
     command_group,
     setting_option,
     with_node_settings,
@@ -29,15 +31,15 @@ if TYPE_CHECKING:
     from danube_raft.config import Config
     from danube_raft.offline.recover import Left
 
-app = command_group("node", "Start a node, show its status, check its data.")
+app = command_group("node", "Start, inspect, verify or recover a node.")
 
 STATUS_TIMEOUT = "1s"
-"""Short, since people often ask for the status because a node is dead."""
+"""Short, because the status is often requested when a node is down."""
 AT_ONCE_S = 0.2
-"""`node status` shows the nodes that answer within this time without waiting for the others."""
+"""`node status` prints the nodes that respond within this time without waiting for the others."""
 
 SEEDS_WAIT_MS = 1_000
-"""How long `node recover` waits for the replies of the seeds."""
+"""Time that `node recover` waits for responses from the seed nodes."""
 
 
 @app.command()
@@ -45,8 +47,9 @@ SEEDS_WAIT_MS = 1_000
 def start(given: Mapping[str, Any]) -> None:
     """Start a node and run it in the foreground.
 
-    Ctrl-C or SIGTERM stops it. Each setting may stand in the file, in a variable (DANUBE_RAFT_DATA_DIR for --data-dir) or
-    here: options win over variables, and these over the file. The file and the variables know more settings.
+    Ctrl-C or SIGTERM stops the node. Every setting can be specified in the configuration file (data_dir), in an
+    environment variable (DANUBE_RAFT_DATA_DIR) or with --set (--set data_dir=DIR). Common settings also have a dedicated
+    flag. The command line overrides environment variables, which override the file.
     """
     settings = _settings_of_node(given)
     from danube_raft.node.start import run
@@ -57,9 +60,9 @@ def start(given: Mapping[str, Any]) -> None:
 @app.command()
 @with_settings(timeout=STATUS_TIMEOUT)
 def status(settings: Settings) -> None:
-    """Show the role and the progress of the nodes at --endpoints. Exit code 4 if none answers.
+    """Show the Raft role and progress of each node.
 
-    Asks all --endpoints at the same time.
+    Queries all --endpoints concurrently. Exit code 4 if no node responds.
     """
     from danube_raft.client.core.endpoints import Endpoints
 
@@ -97,28 +100,29 @@ def recover(
         ),
     ] = None,
     yes: Annotated[
-        str | None, typer.Option(metavar="NODE_ID", help="Do not ask for the node id, but take this one.")
+        str | None,
+        typer.Option(metavar="NODE_ID", help="Confirm with this node ID instead of prompting for it."),
     ] = None,
     skip_unsupported: Annotated[
         bool,
         typer.Option(
             "--skip-unsupported",
-            help="Continue without the keys, users and permissions of etcd that danube-raft cannot hold.",
+            help="Skip the etcd keys, users and permissions that danube-raft does not support.",
         ),
     ] = False,
     bump_revision: Annotated[
         bool,
         typer.Option(
             "--bump-revision",
-            help="Advance the revision and drop the history, because etcd accepted writes after its snapshot was taken.",
+            help="Advance the revision and drop the history. Use this if etcd accepted writes after the snapshot was taken.",
         ),
     ] = False,
 ) -> None:
     """Start a new cluster after quorum loss, or from etcd.
 
-    The new cluster starts from the data directory of a stopped node, or from a snapshot. The command summarizes that state, with
-    the users and credentials that become valid again, and asks for the node id before it replaces a node's data. Run it with the
-    node's settings and as the node's user.
+    The new cluster starts from the data directory of a stopped node, or from a snapshot. The command summarizes that
+    state, including the users and credentials that become valid again, and prompts for the node ID before it replaces a
+    node's data. Run it with the node's settings and as the operating system user that runs the node.
     """
     node = _settings_of_node(given)
     _warn_of_unread_variables()
@@ -127,21 +131,22 @@ def recover(
 
 
 def _settings_of_node(given: Mapping[str, Any]) -> Config:
-    """The settings with which a node would start here."""
+    """Load the settings that a node would start with, given these command-line options."""
     from danube_raft.config import load
 
     flags = {name: value for name, value in given.items() if value not in (None, False, [])}
     if "seed_nodes" in flags:
         flags["seed_nodes"] = ",".join(flags["seed_nodes"])
-    # As in release 0.1.0, the last file counts: images may have one before that of their user.
+    # As in release 0.1.0, the last file wins, because a container image may pass its own file before the user's.
     files = flags.pop("config", None) or [os.environ.get("DANUBE_RAFT_CONFIG") or None]
     if len(files) > 1:
-        warn(f"a node reads one file, the last --config: {files[-1]}; put all settings into it")
-    return load(files[-1], flags)
+        warn(f"--config was given more than once; only the last file is read: {files[-1]}")
+    assignments = flags.pop("set", None)
+    return load(files[-1], flags | assigned_settings(assignments, flags))
 
 
 def _warn_of_unread_variables() -> None:
-    """Name the variables that a node would ignore. Otherwise somebody would check or recover another directory than the node's."""
+    """Warn of ignored environment variables, because a typo could make the command use the wrong directory."""
     from danube_raft.config import unread_variables
 
     for said in unread_variables(os.environ):
@@ -149,7 +154,7 @@ def _warn_of_unread_variables() -> None:
 
 
 def _read(snapshot: Path, skip_unsupported: bool, bump_revision: bool) -> Left:
-    """Read the file of --from. Lists what the store cannot hold and raises InvalidArgument, unless that may be skipped."""
+    """Read the --from snapshot. If it has unsupported items, lists them and raises InvalidArgument, unless skipped."""
     from danube_raft.errors import InvalidArgument
     from danube_raft.offline.recover import read_snapshot
 
@@ -161,7 +166,7 @@ def _read(snapshot: Path, skip_unsupported: bool, bump_revision: bool) -> Left:
         for text in left.left_out:
             warn(printable(f"unsupported: {text}"))
         raise InvalidArgument(
-            f"cannot recover from {snapshot}: danube-raft cannot hold the items above, and nothing was changed. "
+            f"cannot recover from {snapshot}: danube-raft does not support the items above, and nothing was changed. "
             "Remove them in etcd and take another snapshot, or use --skip-unsupported"
         )
     return left
@@ -208,7 +213,7 @@ def _recover(node: Config, left: Left | None, yes: str | None) -> None:
 
 
 def _refuse_beside_a_leader(node: Config) -> None:
-    """Raise ConfigInvalid if a seed belongs to a cluster that has a leader: nothing has to be recovered then."""
+    """Raise ConfigInvalid if a seed node belongs to a cluster that has a leader, which needs no recovery."""
     from danube_raft.errors import ConfigInvalid
     from danube_raft.node.boot import cluster_keys
     from danube_raft.node.transport.peer_probe import ask_seeds
@@ -216,29 +221,32 @@ def _refuse_beside_a_leader(node: Config) -> None:
     for address, info in ask_seeds(node, cluster_keys(node), SEEDS_WAIT_MS).items():
         if info.initialised and info.leader_id:
             raise ConfigInvalid(
-                f"{address} belongs to cluster {info.cluster_id}, which has a leader. To make this node a member of it, move its "
-                "data directory away and start the node: it logs the command that adds it. To put this state in its place, stop all its "
-                "nodes first"
+                f"{address} belongs to cluster {info.cluster_id}, which has a leader. To add this node to that cluster, move its "
+                "data directory away and start the node, which logs the command that adds it. To replace that cluster with "
+                "this state, stop all its nodes first"
             )
 
 
 def _confirm(node_id: int, typed: str | None) -> None:
-    """Ask for the node id, unless it was given. Raises typer.BadParameter if it is another one."""
+    """Prompt for the node ID unless it was given. Raises typer.BadParameter if it does not match."""
     if typed is None:
         line(
-            "Acknowledged writes that only other nodes have will be lost. If another node is left, compare it first."
+            "Acknowledged writes that exist only on other nodes will be lost. If another node survives, compare its state first."
         )
-        line(f"To begin a new cluster with this state, type the node id, {node_id}:")
+        line(f"To start a new cluster from this state, type the node ID, {node_id}:")
         typed = sys.stdin.readline()
     if typed.strip() != str(node_id):
         raise typer.BadParameter(
-            f"{printable(typed.strip())!r} is not the id of this node: nothing was changed"
+            f"{printable(typed.strip())!r} is not the ID of this node: nothing was changed"
         )
 
 
 def ask_all(store: MetadataStore, endpoints: Sequence[str]) -> Iterator[list[dict[str, Any]]]:
-    """Ask all endpoints at the same time. Yields two lists of entries: first the endpoints that have answered until
-    `AT_ONCE_S` after the first one; then the same entries, followed by those of all other endpoints."""
+    """Query the status of all endpoints concurrently, and yield two lists of entries.
+
+    The first list has the endpoints that finished within `AT_ONCE_S` of the fastest. The second has the same entries,
+    followed by the entries of all other endpoints.
+    """
     import threading
     import time
 
@@ -252,12 +260,12 @@ def ask_all(store: MetadataStore, endpoints: Sequence[str]) -> Iterator[list[dic
             answers[place] = {"endpoint": endpoint, **store.status(endpoint)}
         except DanubeRaftError as error:
             said = f"{type(error).__name__}: {error.message}"
-            said = f"does not answer ({said})" if isinstance(error, NoConnection | Timeout) else said
+            said = f"no response ({said})" if isinstance(error, NoConnection | Timeout) else said
             answers[place] = {"endpoint": endpoint, "error": said}
         finally:
             answered.set()
 
-    # Daemon threads: Ctrl-C ends the command without waiting for them.
+    # Daemon threads let Ctrl-C exit without waiting for them.
     threads = [threading.Thread(target=ask, args=each, daemon=True) for each in enumerate(endpoints)]
     for thread in threads:
         thread.start()
@@ -278,16 +286,19 @@ def verify(
     settings: Settings,
     config: ConfigOption = None,
     data_dir: Annotated[str | None, setting_option("data_dir")] = None,
+    assignments: SetOption = None,
 ) -> None:
-    """Check all files in the data directory of a stopped node.
+    """Verify the data directory of a stopped node.
 
-    Shows what is there, what is damaged and what to do about it. Changes nothing. Exit codes: 0 sound, 10 a node is
-    running on the directory, 11 damaged, 12 the disk cannot be read, 14 written by a newer version.
+    Checks every file, and reports the contents, any corruption and the remedy. Nothing is modified.
+
+    Exit codes: 0 intact, 10 the directory is in use by a running node, 11 corrupt, 12 disk read error, 14 written by a
+    newer version.
     """
     from danube_raft.errors import DiskFailed, NewerFormat
     from danube_raft.offline.verify import check, exit_code
 
-    node = _settings_of_node({"config": config, "data_dir": data_dir})
+    node = _settings_of_node({"config": config, "data_dir": data_dir, "set": assignments})
     _warn_of_unread_variables()
     with ProgressBar("checking the data directory"):
         findings = check(Path(node.data_dir))

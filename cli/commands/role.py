@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from danube_raft.client.sync.store import MetadataStore
     from danube_raft.wire.byte_key import AnyKey
 
-app = command_group("role", "List, add and remove roles, and change their permissions.")
+app = command_group("role", "Manage roles and their permissions.")
 auth = command_group("auth", "Enable or disable authentication on the etcd port.")
 
 
@@ -51,9 +51,9 @@ def administered(settings: Settings, user: str = "", role: str = "") -> Iterator
             yield store
     except InvalidArgument as error:
         if error.details == NO_USER:
-            fail(f"there is no user {printable(user)}", NOT_FOUND)
+            fail(f"user {printable(user)} does not exist", NOT_FOUND)
         if error.details == NO_ROLE:
-            fail(f"there is no role {printable(role)}", NOT_FOUND)
+            fail(f"role {printable(role)} does not exist", NOT_FOUND)
         raise
 
 
@@ -68,11 +68,14 @@ def list_roles(settings: Settings) -> None:
 @app.command("show")
 @with_settings()
 def show_role(settings: Settings, role: Role) -> None:
-    """Show the permissions of a role. Any user may show its own roles."""
+    """Show the permissions of a role.
+
+    Users may always show their own roles.
+    """
     with settings.store() as store:
         found = store.roles(role)
     if role not in found:
-        fail(f"there is no role {printable(role)}", NOT_FOUND)
+        fail(f"role {printable(role)} does not exist", NOT_FOUND)
     _show(settings, {role: found[role]})
 
 
@@ -168,14 +171,17 @@ def revoke(
 
 def _end(end: str | None, prefix: bool, from_key: bool) -> str | None:
     if (end is not None) + prefix + from_key > 1:
-        raise typer.BadParameter("END, --prefix and --from-key exclude each other")
+        raise typer.BadParameter("END, --prefix and --from-key are mutually exclusive")
     return "\0" if from_key else end
 
 
 @auth.command()
 @with_settings()
 def enable(settings: Settings) -> None:
-    """Require a password or a certificate on the etcd port. The user root must exist and have the role root."""
+    """Enable authentication on the etcd port.
+
+    Clients must then present a password or a certificate. The user root must exist and have the role root.
+    """
     with settings.store() as store:
         store.enable_auth()
     line("authentication is enabled")
@@ -184,7 +190,10 @@ def enable(settings: Settings) -> None:
 @auth.command()
 @with_settings()
 def disable(settings: Settings) -> None:
-    """Stop requiring credentials on the etcd port. A cluster with a cluster key still requires them from other hosts."""
+    """Disable authentication on the etcd port.
+
+    A cluster with a cluster key still requires credentials from other hosts.
+    """
     with settings.store() as store:
         store.disable_auth()
     line("authentication is disabled")
@@ -193,6 +202,9 @@ def disable(settings: Settings) -> None:
 @auth.command()
 @with_settings()
 def status(settings: Settings) -> None:
-    """Show whether authentication is enabled, and the revision that counts changes of users and roles."""
+    """Show whether authentication is enabled.
+
+    Also shows the auth revision, which counts changes to users and roles.
+    """
     with settings.store() as store:
         show_fields(store.auth_status(), settings.format())

@@ -1,7 +1,7 @@
-"""`danube-raft snapshot …`: backups. Save a snapshot to a file, check the file. `danube-raft node recover` begins a new
-cluster with it.
+"""`danube-raft snapshot …`: save a snapshot to a backup file, and verify such a file.
 
-The exit code is 11 if the file is damaged, and 14 if a newer version wrote it.
+`danube-raft node recover` starts a new cluster from a backup. The exit code is 11 if the file is corrupt, and 14 if a
+newer version wrote it.
 """
 
 from __future__ import annotations
@@ -23,13 +23,11 @@ from ..progress import ProgressBar
 if TYPE_CHECKING:
     from danube_raft.storage.snapshot_file import SnapshotMeta
 
-app = command_group("snapshot", "Back up a cluster, check a backup.")
+app = command_group("snapshot", "Take and verify backups.")
 
 SavedFile = Annotated[
     Path,
-    typer.Argument(
-        metavar="FILE", dir_okay=False, readable=False, help="File with a saved snapshot; `-` reads stdin."
-    ),
+    typer.Argument(metavar="FILE", dir_okay=False, readable=False, help="Snapshot file; `-` reads stdin."),
 ]
 
 
@@ -42,10 +40,10 @@ def save(
         typer.Argument(
             metavar="FILE",
             dir_okay=False,
-            help="File to write; an older one is replaced. `-` writes to stdout.",
+            help="File to write; `-` writes to stdout. An existing file is replaced.",
         ),
     ],
-    wait: Annotated[str, time_option("How long to wait until a node has made the snapshot.")] = "10m",
+    wait: Annotated[str, time_option("Maximum time to wait for a node to take the snapshot.")] = "10m",
 ) -> None:
     """Save a snapshot of the running cluster to a file.
 
@@ -53,11 +51,12 @@ def save(
       danube-raft snapshot save backup.snap
       danube-raft snapshot save - | gzip > backup.snap.gz
 
-    The snapshot contains every write that was acknowledged before the command began. The command tries the endpoints in
-    order, and checks the snapshot before it replaces an older file. The last 32 bytes of the file are the SHA-256 of the
-    bytes before them, which is also printed.
+    The snapshot contains every write that was acknowledged before the command started. The command tries the endpoints
+    in order, and verifies the snapshot before it replaces an existing file. The last 32 bytes of the file are the SHA-256
+    of the preceding bytes. This checksum is also printed.
 
-    A pipe or device gets the snapshot when it is complete and checked. Until then it needs room in $TMPDIR.
+    Output to a pipe or a device starts only after the snapshot is complete and verified. Until then, the snapshot is
+    stored in $TMPDIR.
     """
     from .stream import is_stdout, written
 
@@ -72,7 +71,7 @@ def save(
 
 
 def _save(settings: Settings, file: Path, wait_ms: int) -> tuple[str, SnapshotMeta]:
-    """Save a snapshot of the first endpoint that can make one. Returns its name, and what the snapshot is."""
+    """Save a snapshot from the first endpoint that can take one. Returns the endpoint and the snapshot's metadata."""
     from danube_raft.client.core.endpoints import Endpoints
     from danube_raft.errors import Corrupt, DiskFailed, DiskFull, NoConnection, NoLeader, NoSpace, Timeout
 
@@ -101,7 +100,9 @@ def _save(settings: Settings, file: Path, wait_ms: int) -> tuple[str, SnapshotMe
 @app.command()
 @with_settings("output")
 def status(settings: Settings, file: SavedFile) -> None:
-    """Verify a snapshot of danube-raft or etcd, and summarize it. Exit code 11 if it is corrupt.
+    """Verify and summarize a snapshot file.
+
+    Reads snapshots of danube-raft and of etcd. Exit code 11 if the file is corrupt.
 
     `time` is the time of the snapshot's last entry. If the snapshot does not record it, `not_before` may show a lower bound.
     """

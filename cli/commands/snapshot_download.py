@@ -1,10 +1,10 @@
 """`danube-raft snapshot save`: fetch a snapshot from a running node, chunk by chunk, into a file.
 
-All chunks come from one node. The command first sends it a linearizable read: when that is answered, the node has applied
-every write that was acknowledged before the command began, and the snapshot contains them.
+All chunks come from one node. The command first sends that node a linearizable read. Once the read returns, the node has
+applied every write that was acknowledged before the command started, so the snapshot contains those writes.
 
-The command writes to a temporary file in the same directory. When that is durable and all its checksums are right, a rename
-gives it its name; only then is an older file replaced.
+The command writes to a temporary file in the target directory, fsyncs it and verifies all checksums. Only then does it
+rename the file, which replaces any existing file.
 """
 
 from __future__ import annotations
@@ -28,11 +28,11 @@ if TYPE_CHECKING:
 
 ASK_AGAIN_S = 0.2
 REPLACED_MAX = 3
-"""Attempts to fetch a snapshot: the node may replace it with a newer one meanwhile."""
+"""Maximum number of download attempts. The node may replace its snapshot with a newer one during a download."""
 
 
 def check_place(file: Path) -> None:
-    """Check that the file can be written, before a node has to make a snapshot for it. Raises DiskFailed."""
+    """Check that the file is writable before a node is made to take a snapshot. Raises DiskFailed."""
     unfinished = file.with_name(file.name + UNFINISHED_SUFFIX)
     with guarded(file, "write"):
         os.close(os.open(unfinished, os.O_WRONLY | os.O_CREAT, 0o600))
@@ -42,12 +42,12 @@ def check_place(file: Path) -> None:
 def save(store: MetadataStore, file: Path, wait_ms: int, progress: ProgressBar | None = None) -> SnapshotMeta:
     """Save a snapshot of the node at the only endpoint of `store`; returns its metadata.
 
-    Raises Timeout if the node has made no snapshot after `wait_ms`, Corrupt if the file is not the announced snapshot,
+    Raises Timeout if the node has taken no snapshot after `wait_ms`, Corrupt if the file is not the announced snapshot,
     DiskFailed, and the errors of the node.
     """
     progress = progress or ProgressBar("")
     if not store.whoami()["admin"]:
-        # Or the next line would name the right to read a key, as if that were enough.
+        # The error of the next request would suggest that permission to read a key is sufficient.
         raise PermissionDenied("only admins may save a snapshot: use admin.key")
     store.get("/", consistency="linearizable")
     index, found = store.snapshot_take()
@@ -55,7 +55,7 @@ def save(store: MetadataStore, file: Path, wait_ms: int, progress: ProgressBar |
     for _ in range(REPLACED_MAX):
         while found is None:
             if time.monotonic() >= deadline:
-                raise Timeout(f"the node made no snapshot within {wait_ms} ms: see its log")
+                raise Timeout(f"the node did not take a snapshot within {wait_ms} ms: see its log")
             time.sleep(ASK_AGAIN_S)
             found = store.snapshot_take(index)[1]
         progress.begin("fetching the snapshot", found.size_bytes, "MiB")
@@ -64,12 +64,12 @@ def save(store: MetadataStore, file: Path, wait_ms: int, progress: ProgressBar |
             return meta
         found = store.snapshot_take(index)[1]
     raise Timeout(
-        f"the node replaced {REPLACED_MAX} snapshots with newer ones before they were fetched: try again"
+        f"the node replaced its snapshot during each of {REPLACED_MAX} download attempts: try again"
     )
 
 
 def _fetch(store: MetadataStore, found: SavedMeta, file: Path, progress: ProgressBar) -> SnapshotMeta | None:
-    """Fetch the snapshot into the file; None if the node has replaced it with a newer one."""
+    """Download the snapshot into the file. Returns None if the node has replaced it with a newer snapshot."""
     unfinished = file.with_name(file.name + UNFINISHED_SUFFIX)
     try:
         with guarded(file, "write"):
@@ -84,19 +84,19 @@ def _fetch(store: MetadataStore, found: SavedMeta, file: Path, progress: Progres
         meta = verify(unfinished)
         if (meta.index, meta.term, meta.size, meta.sha256) != found:
             raise Corrupt(
-                f"the node sent another snapshot than that of index {found.index}, which it had announced"
+                f"the downloaded snapshot differs from the snapshot that the node announced for index {found.index}"
             )
         with guarded(file, "finish"):
             DISK.rename(unfinished, file)
         return meta
     finally:
-        # After a success it has been renamed.
+        # On success, the file has already been renamed.
         with suppress(OSError):
             unfinished.unlink()
 
 
 def _chunks(store: MetadataStore, found: SavedMeta, output: IO[bytes], progress: ProgressBar) -> bool:
-    """Whether the node still had all chunks."""
+    """Write all chunks to `output`. Returns False if the node no longer has the snapshot."""
     offset = 0
     while offset < found.size_bytes:
         chunk = store.snapshot_chunk(found, offset)

@@ -1,9 +1,9 @@
-"""Pipes, devices and `-` in place of a file.
+"""Lets pipes, devices and `-` be used in place of a snapshot file.
 
-A snapshot has to be complete and checked before anybody gets it, and to check it, one has to read its end first. No pipe can do that.
-So a snapshot on its way from or to a stream is a temporary file in between, in $TMPDIR.
+A snapshot must be complete and verified before it is passed on, and verification reads its end first, which a pipe does
+not allow. A snapshot that comes from or goes to a stream is therefore staged in a temporary file in $TMPDIR.
 
-A link stays a link: the file that it leads to is replaced.
+Symbolic links are preserved: the target of the link is replaced.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ DASH = Path("-")
 
 
 def is_stdout(file: Path) -> bool:
-    """Whether the file is what standard output goes to: `-`, or a name such as /dev/stdout."""
+    """Whether `file` refers to standard output: `-`, or a name such as /dev/stdout."""
     if file == DASH:
         return True
     try:
@@ -34,7 +34,7 @@ def is_stdout(file: Path) -> bool:
 
 @contextmanager
 def written(file: Path) -> Iterator[Path]:
-    """The path of a file to write. If `file` is a stream, the content of that path goes there at the end, unless there is an error.
+    """Yield the path to write to. If `file` is a stream, the content is copied to it when the block succeeds.
 
     Raises DiskFailed.
     """
@@ -54,9 +54,9 @@ def written(file: Path) -> Iterator[Path]:
 
 
 def _output(file: Path) -> IO[bytes] | None:
-    """The stream to write to; None: `file` is a file, or does not exist yet.
+    """Open the stream to write to. Returns None if `file` is a regular file or does not exist yet.
 
-    It is opened before there is anything to write, so that the reader of a named pipe gets an end even after an error.
+    The stream is opened early, so that the reader of a named pipe receives EOF even after an error.
     """
     if is_stdout(file):
         stream = os.fdopen(os.dup(sys.stdout.fileno()), "wb")
@@ -66,13 +66,15 @@ def _output(file: Path) -> IO[bytes] | None:
         stream = os.fdopen(os.open(file, os.O_WRONLY), "wb")
     if stream.isatty():
         stream.close()
-        raise typer.BadParameter("a terminal cannot show a snapshot: name a file, or redirect the output")
+        raise typer.BadParameter(
+            "cannot write a snapshot to a terminal: specify a file, or redirect the output"
+        )
     return stream
 
 
 @contextmanager
 def _explained(file: Path) -> Iterator[None]:
-    """Turn OSError into DiskFailed. A pipe without a reader is one, too: somebody lacks the snapshot."""
+    """Convert OSError to DiskFailed. This includes a broken pipe, because the snapshot was not delivered."""
     from danube_raft.storage.files import disk_failed
 
     try:
@@ -83,7 +85,7 @@ def _explained(file: Path) -> Iterator[None]:
 
 @contextmanager
 def read(file: Path) -> Iterator[Path]:
-    """The path of a file to read, with all that comes from `file` if that is a stream. Raises typer.BadParameter if there is none."""
+    """Yield the path to read from, staging `file` if it is a stream. Raises typer.BadParameter if it does not exist."""
     if file != DASH and file.is_file():
         yield file
         return

@@ -1,11 +1,12 @@
-"""`danube-raft txn`: a transaction as JSON on standard input.
+"""`danube-raft txn`: run a transaction that is given as JSON on standard input.
 
     {"compare": [{"key": "/owner", "value": "b1"}, {"prefix": "/b2/", "empty": true}],
      "then":    [{"put": "/owner", "value": "b2"}, {"delete": "/b1"}],
      "else":    [{"get": "/owner"}]}
 
-A condition names a key and what its record must have. A step names what it does, then its other arguments. Both have the
-names of the wire (`danube_raft/wire/transactions.py`), and are checked one by one, so that an error tells which one is wrong.
+A condition specifies a key and the expected fields of its record. A step specifies an operation and its arguments. Both
+use the names of the wire protocol (`danube_raft/wire/transactions.py`). Items are validated one at a time, so that an
+error can identify the invalid item.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ if TYPE_CHECKING:
 
 Item = dict[str, Any]
 _KEYS = ("key", "prefix", "start", "end", "put", "get", "range", "delete", "delete_prefix", "delete_range")
-"""The names in an item that have a key or a prefix."""
+"""The fields of an item whose value is a key or a prefix."""
 
 
 @with_settings()
@@ -37,13 +38,14 @@ def txn(
         bool,
         typer.Option(
             "--compare-bytes",
-            help="Compare values as the stored bytes: needed for a relation, for many keys, and in an inner txn.",
+            help='Compare values as stored bytes. Required to compare values with a "relation", across several keys, or in a nested txn.',
         ),
     ] = False,
 ) -> None:
-    """Read a transaction from stdin and do all of it, or nothing.
+    """Run an atomic transaction read from stdin.
 
-    If all conditions of `compare` hold, it does the steps of `then`. If not, it does those of `else`, and the exit code is 1.
+    If all conditions in `compare` hold, the steps in `then` are applied. Otherwise, the steps in `else` are applied and
+    the exit code is 1.
 
     \b
       danube-raft txn <<END
@@ -53,24 +55,24 @@ def txn(
       END
 
     \b
-    Conditions, of which one item may have several:
+    Conditions (one item may combine several):
       {"key": K, "exists": true}       or false
       {"key": K, "value": V}           also version, mod_revision, create_revision, lease
       {"key": K, "version": {"<": 3}}  also >, != and =, for numbers
       {"key": K, "value": V, "relation": "!="}
-      {"prefix": P, "empty": true}     no key begins with P; or false
-      {"prefix": P, "version": 1}      every key that begins with P; "start" and "end" name any span
+      {"prefix": P, "empty": true}     no key starts with P; or false
+      {"prefix": P, "version": 1}      every key that starts with P; use "start" and "end" for a range
 
     \b
-    Steps, with the arguments that may be left out in brackets:
+    Steps (optional arguments in brackets):
       {"put": K, "value": V}           [lease, prev, keep_lease]
       {"delete": K}                    [prev]
       {"delete_prefix": P}             {"delete_range": START}  [end, prev]
       {"get": K}                       {"range": P}  [limit, keys_only, start, end, order, descending, revision, total, …]
       {"allocate_id": COUNTER}         [count]
-      {"txn": {"then": [...]}}         a transaction, with its own compare, then and else
+      {"txn": {"then": [...]}}         a nested transaction with its own compare, then and else
 
-    A key that is no UTF-8 is {"base64": "…"}.
+    Write a key that is not valid UTF-8 as {"base64": "…"}.
     """
     what = parsed(read_stdin())
     with settings.store(raw=compare_bytes) as store:
@@ -81,7 +83,7 @@ def txn(
 
 
 def parsed(text: bytes) -> Txn:
-    """The transaction of a JSON text. Raises typer.BadParameter, which names the wrong item."""
+    """Parse a transaction from JSON. Raises typer.BadParameter, which identifies the invalid item."""
     try:
         given = typed(text)
     except (ValueError, RecursionError) as error:
@@ -119,7 +121,7 @@ def _items(given: Item, name: str, read: Callable[[Item], Any]) -> list[Any]:
 
 
 def _key(given: Any) -> Any:
-    """The key that `plain_key` shows so. Anything else stays as it is, for the checks of the wire."""
+    """Decode a key in the base64 form of `plain_key`. Other values are left for the wire validation to check."""
     from danube_raft.wire.byte_key import key_of
 
     if not isinstance(given, dict) or given.keys() != {"base64"}:
@@ -170,7 +172,7 @@ def _conditions(item: Item) -> list[Condition]:
 
 
 def _step(item: Item) -> Step[Any]:
-    """The step of one item. Its own name has its first argument."""
+    """Parse one step. The field that is named after the operation holds its first argument."""
     from danube_raft.client.transaction import Nested, Step
     from danube_raft.client.value import RAW
     from danube_raft.wire import transactions
@@ -186,8 +188,8 @@ def _step(item: Item) -> Step[Any]:
     others = {key: value for key, value in item.items() if key != name}
     unknown = others.keys() - {argument.name for argument in declared}
     if unknown:
-        takes = ", ".join(sorted(argument.name for argument in declared)) or "nothing else"
-        raise typer.BadParameter(f"{name} has no {', '.join(sorted(unknown))}: it takes {takes}")
+        takes = ", ".join(sorted(argument.name for argument in declared)) or "no other arguments"
+        raise typer.BadParameter(f"{name} does not accept {', '.join(sorted(unknown))}: it takes {takes}")
     if name == "put":
         if "value" not in others and not others.get("keep_value"):
             raise typer.BadParameter("put needs a value")
@@ -200,7 +202,7 @@ def _step(item: Item) -> Step[Any]:
 
 
 def _returned(result: tuple[Any, ...], codec: Codec) -> tuple[Any, ...]:
-    """What the step returns on the wire, with its records."""
+    """Return the wire result of a step, with its records decoded."""
     from danube_raft.client.record import Record
 
     def decoded(value: Any) -> Any:
@@ -221,7 +223,7 @@ def _show(what: Txn, outcome: Outcome, settings: Settings) -> None:
 
 
 def _outcome(what: Txn, outcome: Outcome) -> tuple[Item, list[tuple[str, str, str]]]:
-    """An outcome as JSON, and as rows of a step, a key and a text."""
+    """Format an outcome as JSON, and as table rows of step, key and result."""
     results: list[Item] = []
     rows: list[tuple[str, str, str]] = []
     for step, result in zip(what.steps if outcome else what.others, outcome.results, strict=True):
@@ -238,7 +240,7 @@ def _outcome(what: Txn, outcome: Outcome) -> tuple[Item, list[tuple[str, str, st
 
 
 def _result(name: str, key: str, result: tuple[Any, ...]) -> tuple[Item, list[tuple[str, str]]]:
-    """What a step returned: as JSON, and as lines of a key and a text."""
+    """Format the result of a step as JSON, and as pairs of key and text."""
     first, *others = result
     if name == "put":
         version, previous = others

@@ -1,7 +1,8 @@
-"""`danube-raft user …`: who may read and write which keys.
+"""`danube-raft user …`: manage users, their credentials and their permissions.
 
-A user is a name with paths and roles. It may have a password, and an access key for each key owner: a person, a broker, a host. A command
-that generates an access key writes it to a file that only its owner can read. The nodes get the public half only, so the file is the one copy.
+A user is a name with paths and roles. It may have a password, and an access key for each key owner, such as a person, a
+broker or a host. A generated access key is written to a file that only its owner can read. The nodes receive only the
+public key, so the file is the only copy of the secret.
 
 A password is read from a prompt or from standard input. It is never an argument, because all users of a host can read command lines.
 """
@@ -27,35 +28,44 @@ from .role import Role, administered
 if TYPE_CHECKING:
     from danube_raft.client.sync.store import MetadataStore
 
-app = command_group("user", "Manage users, their access keys, passwords and roles.")
-keys = command_group("key", "Add and remove the keys of a user.")
+app = command_group("user", "Manage users and their credentials and roles.")
+keys = command_group("key", "Add and remove the access keys of a user.")
 app.add_typer(keys)
-passwords = command_group(
-    "password", "Set and remove the password with which a user logs in on the etcd port."
-)
+passwords = command_group("password", "Set and remove passwords for the etcd port.")
 app.add_typer(passwords)
 
 Name = Annotated[str, typer.Argument(metavar="USER", help="Name of the user.", parser=unicode_of)]
-Holder = Annotated[str, typer.Argument(metavar="HOLDER", help="Who has the key: a person, a broker, a host.")]
+Holder = Annotated[
+    str,
+    typer.Argument(metavar="HOLDER", help="Owner of the access key, such as a person, a broker or a host."),
+]
 Read = Annotated[
     list[str] | None,
     typer.Option(
         "--read",
         metavar="PATH",
-        help="May read this key and all below: /topics. '/topics*': every key that begins with /topics; '*': every key. Repeat it for more.",
+        help="Grant read access to a path. /topics matches that key and all keys below it, '/topics*' every key that starts "
+        "with /topics, and '*' every key. Can be repeated.",
     ),
 ]
 Write = Annotated[
     list[str] | None,
-    typer.Option("--write", metavar="PATH", help="The same for writing, which includes reading."),
+    typer.Option(
+        "--write", metavar="PATH", help="Grant read and write access to a path, specified as for --read."
+    ),
 ]
-Admin = Annotated[bool, typer.Option("--admin", help="May do everything, also with users and members.")]
+Admin = Annotated[
+    bool, typer.Option("--admin", help="Grant all permissions, including user and membership management.")
+]
 
 
 @app.command("list")
 @with_settings()
 def list_users(settings: Settings) -> None:
-    """List the users with their paths, the owners of their access keys, their roles, and whether they have a password."""
+    """List the users.
+
+    Shows each user's paths, key owners and roles, and whether the user has a password.
+    """
     with settings.store() as store:
         _show(settings, store.users())
 
@@ -63,11 +73,14 @@ def list_users(settings: Settings) -> None:
 @app.command("show")
 @with_settings()
 def show_user(settings: Settings, name: Name) -> None:
-    """Show one user, as `list` does. Any user may show itself."""
+    """Show one user.
+
+    The columns are the same as for `user list`. Users may always show themselves.
+    """
     with settings.store() as store:
         found = store.users(name)
     if name not in found:
-        fail(f"there is no user {printable(name)}", NOT_FOUND)
+        fail(f"user {printable(name)} does not exist", NOT_FOUND)
     _show(settings, {name: found[name]})
 
 
@@ -77,7 +90,7 @@ def _show(settings: Settings, users: dict[str, dict[str, Any]]) -> None:
         [name, "yes" if each["admin"] else "", *(",".join(each[part]) for part in ("read", "write", "keys"))]
         for name, each in users.items()
     ]
-    # Scripts that know only the first five columns keep working on a cluster without roles and passwords.
+    # Scripts that expect five columns keep working on a cluster without roles and passwords.
     if any("roles" in each or "has_password" in each for each in users.values()):
         header += ("ROLES", "PASSWORD")
         for row, each in zip(rows, users.values(), strict=True):
@@ -89,7 +102,7 @@ def _show(settings: Settings, users: dict[str, dict[str, Any]]) -> None:
 @app.command()
 @with_settings()
 def whoami(settings: Settings) -> None:
-    """Show who you are to the cluster, and what you may do."""
+    """Show your user name and permissions."""
     with settings.store() as store:
         found = store.whoami()
     if "roles" in found:
@@ -120,7 +133,7 @@ def add(
         bool, typer.Option("--no-key", help="Generate no access key, for a user who has only a certificate.")
     ] = False,
 ) -> None:
-    """Add a user, and write its first access key to USER.key.
+    """Add a user and write its access key to USER.key.
 
     \b
       danube-raft user add broker --write /topics
@@ -135,7 +148,7 @@ def add(
     def begin(store: MetadataStore) -> None:
         if name in _users_to_change(store):
             raise InvalidArgument(
-                f"there is a user {name}: see `danube-raft user set` and `danube-raft user key add`"
+                f"user {name} already exists: see `danube-raft user set` and `danube-raft user key add`"
             )
         store.set_user(name, read or (), write or (), admin=admin)
 
@@ -179,7 +192,10 @@ def _read_password(name: str) -> str | bytes:
 @passwords.command("set")
 @with_settings()
 def set_password(settings: Settings, name: Name) -> None:
-    """Set a user's password, read from a prompt or from standard input. The user's tokens become invalid."""
+    """Set a user's password.
+
+    The password is read from a prompt or from standard input. The user's tokens become invalid.
+    """
     password = _read_password(name)
     with administered(settings, name) as store:
         store.set_password(name, password)
@@ -189,7 +205,10 @@ def set_password(settings: Settings, name: Name) -> None:
 @passwords.command("remove")
 @with_settings()
 def remove_password(settings: Settings, name: Name) -> None:
-    """Remove a user's password. The user's tokens become invalid; its access keys and certificates keep working."""
+    """Remove a user's password.
+
+    The user's tokens become invalid. Access keys and certificates keep working.
+    """
     with administered(settings, name) as store:
         store.remove_password(name)
     line(f"removed the password of user {printable(name)}")
@@ -218,46 +237,56 @@ def revoke_role(settings: Settings, name: Name, role: Role) -> None:
 def set_rights(
     settings: Settings, name: Name, read: Read = None, write: Write = None, admin: Admin = False
 ) -> None:
-    """Replace the paths of a user. Its access keys, password and roles stay."""
+    """Replace the path permissions of a user.
+
+    The user's access keys, password and roles are not changed.
+    """
     with settings.store() as store:
         if name not in _users_to_change(store):
-            fail(f"there is no user {name}", NOT_FOUND)
+            fail(f"user {name} does not exist", NOT_FOUND)
         store.set_user(name, read or (), write or (), admin=admin)
 
 
 @app.command()
 @with_settings()
 def remove(settings: Settings, name: Name) -> None:
-    """Remove a user. Its access keys, password and tokens are rejected from now on."""
+    """Remove a user and revoke its credentials.
+
+    The user's access keys, password and tokens are rejected from then on.
+    """
     with settings.store() as store:
         if not store.remove_user(name):
-            fail(f"there is no user {name}", NOT_FOUND)
-    line(f"user {name} is removed: the nodes refuse its keys from now on")
+            fail(f"user {name} does not exist", NOT_FOUND)
+    line(f"removed user {name}: its access keys are now rejected")
 
 
 @keys.command("add")
 @with_settings()
 def add_key(settings: Settings, name: Name, holder: Holder) -> None:
-    """Make one more key for a user, and write it to USER-HOLDER.key."""
+    """Generate another access key for a user.
+
+    The access key is written to USER-HOLDER.key.
+    """
     _add_key(settings, name, holder, f"{name}-{holder}.key", lambda _: None)
 
 
 @keys.command("remove")
 @with_settings()
 def remove_key(settings: Settings, name: Name, holder: Holder) -> None:
-    """Refuse the key of one holder from now on."""
+    """Revoke the access key of one key owner."""
     with settings.store() as store:
         if not store.remove_user_key(name, holder):
-            fail(f"user {name} has no key for {holder}", NOT_FOUND)
-    line(f"the nodes refuse the key of user {name} for {holder} from now on")
+            fail(f"user {name} has no access key for {holder}", NOT_FOUND)
+    line(f"revoked the access key of user {name} for {holder}")
 
 
 def _add_key(
     settings: Settings, name: str, holder: str, path: str, begin: Callable[[MetadataStore], None]
 ) -> None:
-    """Make a key, write it to a file, and tell the nodes its public half. `begin` is called before the nodes learn of it.
+    """Generate an access key, write it to a file, and register its public key. `begin` runs before the registration.
 
-    The file comes first: without it, nobody would have a key that the nodes know. If the nodes have refused the key, the file is deleted.
+    The file is written first, so that the cluster never accepts an access key whose secret is lost. It is deleted if the
+    cluster rejects the request.
     """
     from danube_raft.client.core.keyring import find
     from danube_raft.errors import ConfigInvalid, Rejected
@@ -269,8 +298,9 @@ def _add_key(
     own, _ = find(None, settings.key_file)
     if not own:
         raise ConfigInvalid(
-            "users are for clusters with keys, and you have none. Run `danube-raft key new` and start the nodes with cluster.key "
-            "first; if they have one, set DANUBE_RAFT_KEY_FILE to your own. `user add --password` needs no access key"
+            "adding an access key requires your own access key, and none was found. If the cluster has a cluster key, set "
+            "DANUBE_RAFT_KEY_FILE. Otherwise, run `danube-raft key new` and start the nodes with cluster.key first. "
+            "`user add --password` needs no access key"
         )
     secret = secrets.token_bytes(32)
     write_new({path: [UserKey(each.port, secret) for each in own]})
@@ -282,11 +312,13 @@ def _add_key(
         Path(path).unlink()
         raise
     whose = f"user {name}" if holder == name else f"user {name} for {holder}"
-    line(f"{path} is the key of {whose}: hand it over, and set DANUBE_RAFT_KEY_FILE there")
+    line(
+        f"{path} is the key of {whose}: give the file to its owner, who sets DANUBE_RAFT_KEY_FILE to its path"
+    )
 
 
 def _users_to_change(store: MetadataStore) -> dict[str, Any]:
-    """All users, for an admin. The error for others would name the right to read the users, which is not enough."""
+    """Return all users. Checks for an admin first, because the node's error would suggest that read access suffices."""
     from danube_raft.errors import PermissionDenied
 
     if not store.whoami()["admin"]:

@@ -1,7 +1,8 @@
 """`danube-raft watch`: print changes as they happen, or run a command for each, until Ctrl-C or --count.
 
-A command gets the event as JSON on standard input, and what names it in variables. The next event waits for its end. If it fails, the
-watch ends with an error that says how to continue, so that no change is missed unnoticed.
+A command receives the event as JSON on stdin, and its type, key and revision in environment variables. The next event is
+handled after the command exits. If the command fails, the watch stops with an error that gives the revision to resume
+from, so that no change is silently missed.
 """
 
 from __future__ import annotations
@@ -35,32 +36,35 @@ def watch(
     key: KeyOrPrefix,
     prefix: PrefixOption = False,
     from_revision: Annotated[
-        int | None, count_option("Begin with revision N, which may be in the past. [default: now]")
+        int | None, count_option("Start at revision N, which may be in the past. [default: now]")
     ] = None,
-    prev: Annotated[
-        bool, typer.Option("--prev", help="json: also print the record before the change.")
-    ] = False,
+    prev: Annotated[bool, typer.Option("--prev", help="Include the previous record in JSON output.")] = False,
     keys_only: KeysOnlyOption = False,
     latest: Annotated[
         bool,
-        typer.Option("--latest", help="If changes come too fast, leave out all but the last one of a key."),
+        typer.Option(
+            "--latest", help="If changes arrive too fast, report only the latest change of each key."
+        ),
     ] = False,
-    count: Annotated[int | None, count_option("End after N changes.")] = None,
+    count: Annotated[int | None, count_option("Exit after N changes.")] = None,
     command: Annotated[
         str | None,
         plain_option(
             "COMMAND",
-            "Run this in a shell for each change, one after the other. It gets the change as JSON on stdin, and the variables "
+            "Run this shell command for each change, one at a time. It receives the change as JSON on stdin, and the environment variables "
             "DANUBE_RAFT_EVENT (put or delete), DANUBE_RAFT_EVENT_KEY and DANUBE_RAFT_EVENT_REVISION.",
             "--exec",
         ),
     ] = None,
 ) -> None:
-    """Print the changes of a key or a prefix as they happen. Ctrl-C ends it; a lost connection loses no change."""
+    """Watch a key or a prefix and print its changes.
+
+    Runs until Ctrl-C. After a lost connection, the watch resumes without missing a change.
+    """
     how = settings.format()
     seen = 0
     if not prefix and key.endswith(("/", "*")):
-        print(f"watching only the key {key}; for all keys that begin with it, use --prefix", file=sys.stderr)
+        print(f"watching only the key {key}; for all keys that start with it, use --prefix", file=sys.stderr)
     if command is None:
         show_header(how)
     try:
@@ -81,7 +85,7 @@ def watch(
                 if seen == count:
                     return
     except KeyboardInterrupt:
-        # The user ends a watch this way: no error.
+        # Ctrl-C is the normal way to stop a watch.
         return
 
 
@@ -92,7 +96,7 @@ def run(command: str, event: Event) -> None:
         "DANUBE_RAFT_EVENT_KEY": variable_of(event.key),
         "DANUBE_RAFT_EVENT_REVISION": str(event.revision),
     }
-    done = subprocess.run(  # noqa: S602 -- the user's own command; what others have written is in variables and on stdin
+    done = subprocess.run(  # noqa: S602 -- the user's own command; stored data is passed only in the environment and on stdin
         command,
         shell=True,
         input=json_text(plain_event(event)).encode(),
@@ -103,7 +107,7 @@ def run(command: str, event: Event) -> None:
         from danube_raft.errors import Rejected
 
         raise Rejected(
-            f"the command ended with {done.returncode} for {shown_key(event.key)}: to continue with this change, use --from-revision {event.revision}"
+            f"the command exited with code {done.returncode} for {shown_key(event.key)}: to resume at this change, use --from-revision {event.revision}"
         )
 
 
@@ -126,5 +130,5 @@ def show(event: Event, how: Format) -> None:
 
 
 def _row(kind: str, revision: str, key: str, value: str) -> None:
-    """The columns have fixed widths: later events are not known when a line is printed."""
+    """Print a row with fixed column widths, because later events are not known yet."""
     line(f"{kind:<6}  {revision:>10}  {key:<32}  {value}".rstrip())

@@ -14,28 +14,27 @@ from .past_state import BackupOption, RevisionOption
 def restore(
     settings: Settings,
     prefix: Annotated[
-        str, typer.Argument(metavar="PREFIX", help="Restore the keys that start with this.", parser=key_of)
+        str, typer.Argument(metavar="PREFIX", help="Restore the keys with this prefix.", parser=key_of)
     ],
     revision: RevisionOption = None,
     backup: BackupOption = None,
-    exact: Annotated[
-        bool, plain_option(None, "Restore only the key PREFIX, and no longer keys.", "--exact")
-    ] = False,
+    exact: Annotated[bool, plain_option(None, "Treat PREFIX as a single key.", "--exact")] = False,
     only_missing: Annotated[
         bool, plain_option(None, "Create missing keys; do not change or delete any key.", "--only-missing")
     ] = False,
     dry_run: Annotated[bool, plain_option(None, "List every change and write nothing.", "--dry-run")] = False,
     yes: Annotated[bool, plain_option(None, "Do not ask for confirmation.", "--yes", "-y")] = False,
 ) -> None:
-    """Return keys to an earlier revision or to a backup.
+    """Restore keys from an earlier revision or a backup.
 
     \b
       danube-raft history /topics/ --prefix --summary
       danube-raft restore /topics/ --revision 4711
       danube-raft restore /topics/ --from backup.snap --only-missing
 
-    Works on a running cluster. Shows a preview and asks for confirmation. Keys created since that revision are deleted, unless you pass --only-missing. The changes
-    are ordinary writes, one for each key. If the command is interrupted, run it again.
+    Works on a running cluster. Shows a preview and asks for confirmation. Keys created since that revision are deleted,
+    unless you pass --only-missing. The changes are ordinary writes, one for each key. If the command is interrupted, run
+    it again.
 
     Skips users, locks, keys whose lease has expired, and counters that would move back. Exit code 1 if you decline, or if a key was
     skipped because it changed after the preview.
@@ -44,7 +43,7 @@ def restore(
     """
     if revision is None and backup is None:
         raise typer.BadParameter(
-            "name the state to restore: --revision N (see `danube-raft history`) or --from BACKUP. To replace a whole "
+            "specify the state to restore: --revision N (see `danube-raft history`) or --from BACKUP. To replace a whole "
             "cluster, use `danube-raft node recover --from SNAPSHOT`"
         )
     from .procedure import RestoreOptions, run

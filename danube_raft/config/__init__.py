@@ -1,13 +1,13 @@
-"""The settings of a node: what there is, where values come from, and what they mean as people write them.
+"""Node configuration: declares the settings, loads them from their sources, and validates them.
 
-settings.py    all settings, with default, meaning and range
-sources.py     `load`: merge a file, variables and options
-file.py        read the file
-values.py      read one value: `10s`, `64MiB`, `~/data`
-variables.py   which environment variables nobody reads
-checks.py      what the settings must fulfil together
+settings.py      all settings, with default, range and description
+sources.py       `load`: merges the configuration file, environment variables and flags
+file.py          parses the YAML file
+values.py        parses a single value: `10s`, `64MiB`, `~/data`
+variables.py     detects unrecognized environment variables
+checks.py        validates constraints that span several settings
 certificates.py  the TLS context of the etcd port
-addresses.py   `host:port`
+addresses.py     parses `host:port`
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Addresses as settings and members have them: `host:port`."""
+"""Parses and classifies the `host:port` addresses of settings and members."""
 
 from __future__ import annotations
 
@@ -6,14 +6,14 @@ import ipaddress
 
 from danube_raft.errors import ConfigInvalid
 
-WILDCARDS = ("0.0.0.0", "*", "[::]")  # noqa: S104 -- recognised in order to be refused
+WILDCARDS = ("0.0.0.0", "*", "[::]")  # noqa: S104 -- listed in order to be rejected
 
 _NEVER_IN_A_HOST = frozenset("/, @<>(){}$'\"")
-"""Marks of a URL, a list, quotes, or a placeholder that nobody has replaced."""
+"""Characters that indicate a URL, a list, quotes, or an unexpanded placeholder."""
 
 
 def is_loopback(host: str) -> bool:
-    """Whether only programs on this host can connect to `host`."""
+    """Whether `host` is reachable only from this machine."""
     try:
         return host == "localhost" or ipaddress.ip_address(host.strip("[]")).is_loopback
     except ValueError:
@@ -21,7 +21,7 @@ def is_loopback(host: str) -> bool:
 
 
 def is_address(address: str) -> bool:
-    """Whether others can connect to this address: it is valid and no wildcard."""
+    """Whether `address` is valid and not a wildcard, so that others can connect to it."""
     try:
         return split_address("", address)[0] not in WILDCARDS
     except ConfigInvalid:

@@ -1,6 +1,6 @@
-"""What a node requires of its settings together, beyond the range of each one.
+"""Validates the constraints on settings that go beyond the range of a single value.
 
-An error begins with the name of the setting, so that `sources.py` can add where its value stands.
+An error message starts with the name of the setting, so that `sources.py` can append the source of its value.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from danube_raft.config.settings import FRAME_ROOM_BYTES, Config
 from danube_raft.errors import ConfigInvalid
 
 SEEDS_MAX = 7
-"""The highest number of voters in a cluster."""
+"""The maximum number of voters in a cluster."""
 
 
 def _expect(condition: object, problem: str) -> None:
@@ -23,11 +23,11 @@ def _expect(condition: object, problem: str) -> None:
 
 
 def check(config: Config) -> None:
-    """Check what no single setting shows. Raises ConfigInvalid."""
+    """Validate the settings as a whole. Raises ConfigInvalid."""
     _check_seeds(config.seed_nodes)
     _expect(
         not config.join or any(seed != config.raft_address for seed in config.seed_nodes),
-        "join = True needs seed_nodes with the raft address of another node: a member of the cluster to join",
+        "join = True needs seed_nodes with the Raft address of a member of the cluster to join",
     )
     _check_key(config)
     _check_addresses(config)
@@ -62,7 +62,7 @@ def check(config: Config) -> None:
             config.backup_dir
             and Path(config.backup_dir).resolve().is_relative_to(Path(config.data_dir).resolve())
         ),
-        f"backup_dir = {config.backup_dir!r} is inside data_dir, and would be lost with it: choose a directory on another disk",
+        f"backup_dir = {config.backup_dir!r} is inside data_dir and would be lost with it: use a directory on another disk",
     )
 
 
@@ -70,11 +70,12 @@ def _check_seeds(seeds: tuple[str, ...]) -> None:
     for seed in seeds:
         _expect(
             split_address("seed_nodes", seed)[0] not in WILDCARDS,
-            f"seed_nodes = {seed!r} is a wildcard: name the address that others connect to",
+            f"seed_nodes = {seed!r} is a wildcard: specify the address that other nodes connect to",
         )
-        _expect(seeds.count(seed) == 1, f"seed_nodes names {seed!r} more than once")
+        _expect(seeds.count(seed) == 1, f"seed_nodes lists {seed!r} more than once")
     _expect(
-        len(seeds) <= SEEDS_MAX, f"seed_nodes names {len(seeds)} nodes: at most {SEEDS_MAX} form a cluster"
+        len(seeds) <= SEEDS_MAX,
+        f"seed_nodes lists {len(seeds)} nodes: at most {SEEDS_MAX} can bootstrap a cluster",
     )
 
 
@@ -82,8 +83,8 @@ def _check_key(config: Config) -> None:
     if config.cluster_key_file:
         from danube_raft.wire import credentials  # noqa: PLC0415 -- only the supervisor reads files
 
-        _expect(not config.insecure, "insecure and cluster_key_file exclude each other")
-        # A pipe can be read only once, and the node needs the keys when it starts.
+        _expect(not config.insecure, "insecure and cluster_key_file are mutually exclusive")
+        # A pipe can be read only once, and the node must read the cluster key at startup.
         if not Path(config.cluster_key_file).is_fifo():
             credentials.read_file(config.cluster_key_file, credentials.ClusterKey)
 
@@ -96,20 +97,23 @@ def _are_installed(*modules: str) -> bool:
 
 
 def _check_etcd(config: Config) -> None:
-    """The port for etcd's clients must be no way around the keys of the cluster."""
+    """Validate the etcd settings. The etcd port must not bypass the authentication that a cluster key enables."""
     _expect(
         _are_installed("google.protobuf", "hpack", "h11"),
-        "etcd_listen needs more packages: pip install 'danube-raft[etcd]'",
+        "etcd_listen requires the etcd extra: pip install 'danube-raft[etcd]'",
     )
     has_files = bool(config.etcd_cert_file)
-    _expect(has_files or not (config.etcd_key_file or config.etcd_client_ca_file), "set etcd_cert_file, too")
+    _expect(
+        has_files or not (config.etcd_key_file or config.etcd_client_ca_file),
+        "etcd_cert_file must be set if etcd_key_file or etcd_client_ca_file is set",
+    )
     _expect(
         config.etcd_client_ca_file or not config.etcd_certificates_admin,
         "etcd_certificates_admin = True needs etcd_client_ca_file: the CA whose certificates get all permissions",
     )
     for name in ("etcd_cert_file", "etcd_key_file", "etcd_client_ca_file"):
         path = getattr(config, name)
-        _expect(not path or Path(path).is_file(), f"{name} = {path!r}: there is no such file")
+        _expect(not path or Path(path).is_file(), f"{name} = {path!r}: no such file")
     if has_files:
         from danube_raft.config.certificates import server_context  # noqa: PLC0415 -- importing ssl takes 10 ms
 
@@ -129,12 +133,12 @@ def _check_addresses(config: Config) -> None:
         if advertise:
             _expect(
                 split_address(f"{name}_advertise", advertise)[0] not in WILDCARDS,
-                f"{name}_advertise = {advertise!r} is a wildcard: name the address at which others reach this node",
+                f"{name}_advertise = {advertise!r} is a wildcard: specify the address at which this node is reachable",
             )
         else:
             _expect(
                 host not in WILDCARDS,
-                f"{name}_listen = {listen!r} is a wildcard: set {name}_advertise to the address at which others reach this node",
+                f"{name}_listen = {listen!r} is a wildcard: set {name}_advertise to the address at which this node is reachable",
             )
     listens = {"health_listen": config.health_listen} if config.health_listen else {}
     listens |= {"raft_listen": config.raft_listen, "client_listen": config.client_listen}
@@ -144,8 +148,8 @@ def _check_addresses(config: Config) -> None:
     for name, address in listens.items():
         _expect(
             config.insecure or config.cluster_key_file or is_loopback(split_address(name, address)[0]),
-            f"{name} = {address!r} is not a loopback address: give the node a key (`danube-raft key new`), or insecure: true "
-            "for a network where everybody may do everything",
+            f"{name} = {address!r} is not a loopback address: set cluster_key_file (see `danube-raft key new`), or set "
+            "insecure: true to give everyone on the network full access",
         )
     for (one, address), (other, same) in combinations(listens.items(), 2):
         _expect(address != same, f"{one} and {other} are both {address}")

@@ -1,10 +1,10 @@
-"""The configuration file: YAML with one `setting: value` per line. It is read once, so it may also be a pipe.
+"""Parses the configuration file: YAML with one `setting: value` per line. It is read once, so it may be a pipe.
 
-YAML reads a plain `0150` as octal, `10:00` as 600, `no` as false and `2026-01-01` as a date. Here each of them stays the
-text that somebody has written, and `values.py` reads it as its setting requires.
+YAML would read an unquoted `0150` as octal, `10:00` as 600, `no` as false and `2026-01-01` as a date. This parser keeps
+every such scalar as text, and `values.py` converts it to the type of its setting.
 
-The names of settings may have capitals and hyphens. A file that sets the same one twice is refused, because only its author
-knows which value counts.
+Setting names may contain uppercase letters and hyphens. A file that specifies a setting twice is rejected, because the
+intended value is ambiguous.
 """
 
 from __future__ import annotations
@@ -22,22 +22,22 @@ log = logging.getLogger("danube_raft.config")
 
 _LINE = re.compile(r"\s*(?:([\w-]+|'[\w-]+'|\"[\w-]+\") *:(?: .*)?|(?:-|#|%).*)?")
 _CAUSES = (
-    (re.compile("\t"), "has a tab, where YAML takes only blanks"),
+    (re.compile("\t"), "contains a tab, but YAML allows only spaces"),
     (
         re.compile("[\u00a0\u2007\u202f\u3000]"),
-        "has a non-breaking blank, where YAML takes only ordinary ones",
+        "contains a non-breaking space, but YAML allows only ordinary spaces",
     ),
-    (re.compile(r":\s+\"[^\"]*\\"), "has a backslash in double quotes: take single ones"),
+    (re.compile(r":\s+\"[^\"]*\\"), "contains a backslash in double quotes: use single quotes"),
     (
         re.compile(r":\s+[*&!|>%@`\[{]"),
-        "has a value that begins with a mark of YAML: put the value in quotes",
+        "has a value that starts with a YAML special character: put the value in quotes",
     ),
-    (re.compile(r":\s+\S+:\s"), "has a second colon: write addresses as host:port, without a blank"),
+    (re.compile(r":\s+\S+:\s"), "contains a second colon: write addresses as host:port, without a space"),
 )
 
 
 class FileSettings(NamedTuple):
-    """What a file sets: values, and the line of each, both by the name of the setting."""
+    """The values in a file and their line numbers, both by setting name."""
 
     values: dict[str, Any]
     lines: dict[str, int]
@@ -47,22 +47,20 @@ def read(file: Path) -> FileSettings:
     """Read the file. Names and values are checked later. Raises ConfigInvalid."""
     try:
         data = file.read_bytes()
-        # Programs that pick a part of a file print `null` if it has no such part.
+        # Tools that extract a section of a file print `null` if the section is missing.
         empty, is_file, is_pipe = data.strip() in (b"", b"null"), file.is_file(), file.is_fifo()
     except OSError as error:
         raise ConfigInvalid(f"configuration file {file} cannot be read: {error.strerror or error}") from None
     if empty and is_pipe:
         raise ConfigInvalid(
-            f"configuration file {file} is a pipe without content: the program before it has failed"
+            f"configuration file {file} is an empty pipe: check the command that writes to it"
         )
     if empty and is_file:
-        log.warning("configuration file %s is empty: all settings have their defaults", file)
+        log.warning("configuration file %s is empty and specifies no settings", file)
     try:
         text = data.decode(json.detect_encoding(data))
     except UnicodeDecodeError:
-        raise ConfigInvalid(
-            f"configuration file {file} is not valid YAML: save it as text in UTF-8"
-        ) from None
+        raise ConfigInvalid(f"configuration file {file} is not valid YAML: save it as UTF-8 text") from None
     return _parse(file, text)
 
 
@@ -70,7 +68,7 @@ def _parse(file: Path, text: str) -> FileSettings:
     import yaml  # noqa: PLC0415 -- only the supervisor reads files
 
     class AsWritten(yaml.SafeLoader):  # type: ignore[misc]
-        """Only an empty value and a merge key are more than text."""
+        """Resolves only nulls and merge keys. All other scalars remain text."""
 
         yaml_implicit_resolvers = {  # noqa: RUF012 -- declared by the base class
             first: [each for each in resolvers if each[0].endswith((":null", ":merge"))]
@@ -87,7 +85,7 @@ def _parse(file: Path, text: str) -> FileSettings:
     except (yaml.YAMLError, ValueError, RecursionError) as error:
         mark = getattr(error, "problem_mark", None)
         if not isinstance(error, yaml.composer.ComposerError):
-            # Where the part begins that has no end.
+            # The start of the unterminated construct.
             mark = getattr(error, "context_mark", None) or mark
         said = (getattr(error, "problem", None) or " ".join(str(error).split())).removeprefix("but ")
         cause = _cause(text, said, mark and mark.line + 1)
@@ -96,12 +94,12 @@ def _parse(file: Path, text: str) -> FileSettings:
 
 
 def setting_name(written: str) -> str:
-    """The name of a setting in its usual form."""
+    """Normalize a setting name to lowercase with underscores."""
     return values.plain(written).lower().replace("-", "_")
 
 
 def _lines(file: Path, text: str, root: Any) -> dict[str, int]:
-    """The line of each setting. Raises ConfigInvalid if one is set twice, or if `root` does not map names to values."""
+    """Return the line of each setting. Raises ConfigInvalid for a duplicate, or if `root` is not a mapping of names."""
     pairs = root.value if root.id == "mapping" else [(root, root)]
     lines: dict[str, int] = {}
     for key, _ in pairs:
@@ -109,9 +107,9 @@ def _lines(file: Path, text: str, root: Any) -> dict[str, int]:
             continue
         name, line = setting_name(key.value) if key.id == "scalar" else "", key.start_mark.line + 1
         if root.id != "mapping" or not name.isidentifier():
-            cause = _cause(text, "it has another form", line)
+            cause = _cause(text, "unexpected syntax", line)
             raise ConfigInvalid(
-                f"configuration file {file} must hold lines of the form `setting: value`: {cause}"
+                f"configuration file {file} must contain lines of the form `setting: value`: {cause}"
             )
         if name in lines:
             raise ConfigInvalid(
@@ -122,7 +120,7 @@ def _lines(file: Path, text: str, root: Any) -> dict[str, int]:
 
 
 def _cause(text: str, said: str, number: int | None) -> str:
-    """Why a line is no setting: the line `number`, where the parser stopped, or the first one that looks wrong before it."""
+    """Explain a syntax error in line `number`, where the parser stopped, or in the first malformed line before it."""
     lines = text.splitlines()[:number]
     number = next((at for at, line in enumerate(lines, 1) if not _LINE.fullmatch(line)), number)
     if not number or not lines:

@@ -1,7 +1,7 @@
-"""Where the settings of a node come from: a file, variables, and arguments or options; later ones win.
+"""Loads the settings of a node from a file, environment variables and flags. Later sources take precedence.
 
-`load` merges them, checks the result and raises `ConfigInvalid` with one line per bad value. The line names the setting, its
-value, where that stands and what is allowed.
+`load` merges the sources, validates the result, and raises `ConfigInvalid` with a one-line message. For each invalid
+value, the message names the setting, the value, its source and the allowed values.
 """
 
 from __future__ import annotations
@@ -24,10 +24,10 @@ def load(
     flags: Mapping[str, Any] | None = None,
     defaults: Mapping[str, Any] | None = None,
 ) -> Config:
-    """Read and check the settings from all sources.
+    """Load and validate the settings from all sources.
 
-    A flag with the value None counts as missing. `defaults` replace the declared defaults. Raises ConfigInvalid, with
-    one line that names the setting, its value and what is allowed.
+    A flag whose value is None is treated as unset. `defaults` override the declared defaults. Raises ConfigInvalid
+    with one line that names the setting, its value and the allowed values.
     """
     path = None if file is None else named_path("configuration file", file)
     written = FileSettings({}, {}) if path is None else read(path)
@@ -36,7 +36,7 @@ def load(
     for variable, value in os.environ.items():
         name = variables.setting_of(variable)
         if name:
-            found[name], places[name] = value, f"variable {variable}"
+            found[name], places[name] = value, f"environment variable {variable}"
     for name, value in (flags or {}).items():
         if value is not None:
             found[name] = value
@@ -45,13 +45,13 @@ def load(
         config = Config(**{**(defaults or {}), **_read_all(found, places)})
         _check(config, places)
     except ConfigInvalid as error:
-        # A misspelt variable may be the reason.
+        # A misspelled environment variable may be the cause.
         raise ConfigInvalid("; ".join([error.message, *variables.unread(os.environ)])) from None
     return config
 
 
 def named_path(what: str, text: str | Path) -> Path:
-    """The path that somebody has written for `what`, such as `~/node.yaml`. Raises ConfigInvalid."""
+    """Parse a user-supplied path such as `~/node.yaml`. Raises ConfigInvalid, which names the path as `what`."""
     try:
         return Path(values.path(text))
     except ValueError as error:
@@ -59,7 +59,7 @@ def named_path(what: str, text: str | Path) -> Path:
 
 
 def _check(config: Config, places: Mapping[str, str]) -> None:
-    """`check`, whose errors begin with the name of a setting, with the place where that one stands."""
+    """Run `check` and add the source of the offending setting, whose name is the first word of the error."""
     try:
         check(config)
     except ConfigInvalid as error:
@@ -68,7 +68,7 @@ def _check(config: Config, places: Mapping[str, str]) -> None:
 
 
 def _read_all(found: Mapping[str, Any], places: Mapping[str, str]) -> dict[str, Any]:
-    """The values, each of the type of its setting. Raises ConfigInvalid with all that are wrong."""
+    """Convert each value to the type of its setting. Raises ConfigInvalid, which lists every invalid value."""
     settings = {setting.name: setting for setting in fields(Config)}
     result: dict[str, Any] = {}
     problems = []
@@ -99,15 +99,15 @@ def _summary(setting: Field[Any]) -> str:
 
 
 def _hint(name: str, value: Any) -> str:
-    """What somebody may have meant who has written an unknown name."""
+    """Return a hint about what an unknown setting name may have meant."""
     if isinstance(value, dict):
-        return ": settings stand in no group"
+        return ": settings cannot be nested"
     meant = variables.nearest(name)
     return f": did you mean {meant}?" if meant else ""
 
 
 def _read_one(setting: Field[Any], value: Any) -> Any:
-    """The value in the range of its setting. Raises ValueError with what is allowed."""
+    """Parse a value and check its range. Raises ValueError, which describes the allowed values."""
     found = values.read(setting.name, str(setting.type), value)
     low, high = setting.metadata["low"], setting.metadata["high"]
     if (low is None or found >= low) and (high is None or found <= high):

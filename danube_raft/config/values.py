@@ -1,15 +1,15 @@
-"""What a value means that somebody has written into a file, a variable or an option.
+"""Parses the value of a setting from a file, an environment variable or a flag.
 
-    10s, 500ms, 5m, 1h       times; a bare number has the unit in the name of the setting
-    64MiB, 64Mi, 64MB        sizes: 1024 or 1000 bytes per step, as the standards say
+    10s, 500ms, 5m, 1h       durations; a bare number has the unit in the name of the setting
+    64MiB, 64Mi, 64MB        sizes: binary (powers of 1024) or decimal (powers of 1000)
     1,000  1_000  1 000      the number 1000
-    no, off, false           the number 0, which turns many things off
-    "debug", “debug”         the quotes do not belong to the value
+    no, off, false           the number 0, which disables many features
+    "debug", “debug”         surrounding quotes are removed
     ~/data                   a path in the home directory
 
-A value that has two usual meanings is refused with both of them: `1.000` is one or a thousand, `64M` is 64 MiB or 64 MB.
-Each reader raises ValueError with the text that follows the setting and its value in an error. Programs may also pass numbers,
-paths and lists.
+An ambiguous value is rejected, and the error offers both readings: `1.000` is one or a thousand, `64M` is 64 MiB or
+64 MB. Each parser raises ValueError with the text that follows the setting and its value in the error message. Python
+callers may also pass numbers, paths and lists.
 """
 
 from __future__ import annotations
@@ -70,22 +70,22 @@ def read(name: str, kind: str, value: Any) -> Any:
 
 
 def _empty(name: str) -> str:
-    """What `name:` with nothing behind it means. Where it would change what a node is, a template may have lost the value."""
+    """Parse `name:` without a value. Most settings reject it, because a template may have dropped the value."""
     if name in ("health_listen", "raft_advertise", "client_advertise"):
         return ""
     fixes = {
-        "seed_nodes": "write [] for a cluster of its own",
-        "cluster_key_file": 'write "" for no keys',
-        "backup_dir": 'write "" for no backups',
+        "seed_nodes": "use [] for a single-node cluster",
+        "cluster_key_file": 'use "" to run without a cluster key',
+        "backup_dir": 'use "" to disable backups',
     }
-    raise ValueError(fixes.get(name, "write one, or remove the setting"))
+    raise ValueError(fixes.get(name, "specify a value, or remove the setting"))
 
 
 def path(value: Any) -> str:
-    """A path. `~` is the home directory, unless the path exists as it is written."""
+    """Parse a path. `~` expands to the home directory, unless the literal path exists."""
     if isinstance(value, os.PathLike):
         value = os.fspath(value)
-    # Release 0.1.0 took every path literally. Where a node has its data in a directory named `~`, it stays there.
+    # Release 0.1.0 did not expand `~`, so a node may have its data in a directory with that name.
     if isinstance(value, str) and os.path.exists(value):  # noqa: PTH110 -- Path.exists raises for odd names
         return value
     text = _text(value)
@@ -94,11 +94,11 @@ def path(value: Any) -> str:
     try:
         return str(Path(text).expanduser())
     except RuntimeError:
-        raise ValueError("there is no such home directory: write the whole path") from None
+        raise ValueError("cannot determine the home directory: specify an absolute path") from None
 
 
 def plain(text: str) -> str:
-    """The text without blanks, invisible marks and quotes around it."""
+    """Strip surrounding whitespace, invisible characters and quotes."""
     text = text.strip().strip(_INVISIBLE).strip()
     return text[1:-1].strip() if len(text) > 1 and text[0] + text[-1] in _QUOTES else text
 
@@ -108,7 +108,7 @@ def _text(value: Any) -> str:
         raise ValueError("expected text")  # noqa: TRY004 -- `sources.py` explains every ValueError
     text = plain(value)
     if _PLACEHOLDER.search(text):
-        raise ValueError("a placeholder that nothing has replaced: write the value itself")
+        raise ValueError("contains an unexpanded placeholder: specify the actual value")
     return text
 
 
@@ -121,14 +121,14 @@ def _truth(value: Any) -> bool:
 
 
 def _addresses(value: Any) -> tuple[str, ...]:
-    """The items of a list, or of one text with commas."""
+    """Parse a list, or a comma-separated string."""
     if isinstance(value, str):
         text = _text(value)
         return tuple(map(_text, text.split(","))) if text else ()
     if not isinstance(value, Collection) or isinstance(value, Mapping | bytes):
         raise ValueError("expected a list of host:port")  # noqa: TRY004 -- see above
     if any(isinstance(item, dict) for item in value):
-        raise ValueError("write host:port without a blank after the colon")
+        raise ValueError("write host:port without a space after the colon")
     return tuple(map(_text, value))
 
 
@@ -140,7 +140,7 @@ def _whole_number(name: str, value: Any) -> int:
                 return int(value)
         raise ValueError(f"expected {example}")
     text = plain(value)
-    # Release 0.1.0 read them so in files, as YAML does.
+    # Release 0.1.0 read these words as 0 in files, because YAML treats them as false.
     if text.lower() in ("no", "off", "false"):
         return 0
     if re.fullmatch(r"0x[0-9a-fA-F]+|0b[01]+", text.replace("_", "")):
@@ -151,27 +151,27 @@ def _whole_number(name: str, value: Any) -> int:
     digits, unit = found[1].strip(), found[2]
     if units is SIZES and f"{unit}ib".lower() in units:
         step = unit.upper()
-        raise ValueError(f"write {digits}{step}iB, or {digits}{step}B for steps of 1000")
+        raise ValueError(f"ambiguous unit: use {digits}{step}iB (binary) or {digits}{step}B (decimal)")
     if unit and unit.lower() not in units:
         raise ValueError(f"expected {example}")
     if _AMBIGUOUS.fullmatch(digits):
         one, thousand = f"{Decimal(digits).normalize():f}", digits.replace(".", "")
-        raise ValueError(f"write {one}{unit} or {thousand}{unit}")
+        raise ValueError(f"ambiguous number: use {one}{unit} or {thousand}{unit}")
     if not unit and _IN_GROUPS.fullmatch(digits):
         digits = re.sub(r"[^0-9+-]", "", digits)
     if not _DECIMAL.fullmatch(digits):
         raise ValueError(f"expected {example}")
     number = Decimal(digits.replace("_", "")) * units.get(unit.lower(), 1)
-    # Part of a byte is no loss, but a time of 0 often has a meaning of its own.
+    # A fraction of a byte can be dropped. A duration is never rounded, because 0 often has a special meaning.
     if number != int(number) and not (units is SIZES and number > 1):
         raise ValueError(f"expected {example}")
     return int(number)
 
 
 def _units(name: str) -> tuple[dict[str, int], str]:
-    """The units that a setting may have, and what is expected of its value."""
+    """Return the units that a setting accepts, and a description of valid values for error messages."""
     if name.endswith("_ms"):
-        return TIMES, "a time such as 500ms, 10s or 5m, or a whole number of milliseconds"
+        return TIMES, "a duration such as 500ms, 10s or 5m, or a whole number of milliseconds"
     if name.endswith("_bytes"):
         return SIZES, "a size such as 64MiB, or a whole number of bytes"
     return {}, "a whole number"

@@ -1,8 +1,9 @@
-"""The environment variables that begin with `DANUBE_RAFT_`: which ones nobody reads.
+"""Maps `DANUBE_RAFT_*` environment variables to settings, and detects unrecognized variables.
 
-Each setting has one, and so has almost every option of the command line. Kubernetes adds some for each service whose name
-begins with `danube-raft`: https://kubernetes.io/docs/concepts/services-networking/service/#environment-variables. No
-setting or option may have a name that Kubernetes could give to a variable.
+Every setting has an environment variable, as does almost every command-line option. Kubernetes injects variables with
+the same prefix for each service whose name starts with `danube-raft`:
+https://kubernetes.io/docs/concepts/services-networking/service/#environment-variables. The name of a setting or an
+option must never collide with such a variable.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ OTHERS = frozenset(
     WATCH_COUNT WATCH_FROM_REVISION WATCH_KEYS_ONLY WATCH_LATEST WATCH_PREFIX WATCH_PREV
     """.split()  # noqa: SIM905 -- easier to read and to sort than 60 literals
 )
-"""Variables of the command line, and those that it sets for the programs that it starts."""
+"""Environment variables that the command line reads, or sets for its child processes."""
 
 _OF_A_SERVICE = re.compile(
     r"(.+_)?(SERVICE_HOST|SERVICE_PORT(_.+)?|PORT_[0-9]+_(TCP|UDP|SCTP)(_(PROTO|PORT|ADDR))?)"
@@ -45,20 +46,23 @@ def is_of_a_service(name: str, value: str = "tcp://") -> bool:
 
 
 def setting_of(variable: str) -> str | None:
-    """The setting that this variable sets, if there is one."""
+    """Return the name of the setting that this environment variable specifies, if any."""
     name = variable.lower().removeprefix(PREFIX.lower())
     return name if len(name) < len(variable) and name in documentation() else None
 
 
 def nearest(name: str, among: Collection[str] = (), likeness: float = 0.6) -> str | None:
-    """Which of these names is most like this one, if there is one. By default, these are all settings."""
+    """Return the name in `among` (by default, all settings) that is most similar to `name`, if any is similar."""
     from difflib import get_close_matches  # noqa: PLC0415 -- only mistakes need it
 
     return next(iter(get_close_matches(name.lower(), among or documentation(), 1, likeness)), None)
 
 
 def unread(environment: Mapping[str, str], likeness: float = 0.0) -> list[str]:
-    """One sentence for each variable that looks like a setting, but is none. `likeness`: leave out those that are less like one."""
+    """Return a warning for each unrecognized `DANUBE_RAFT_*` variable.
+
+    If `likeness` is set, only variables that are at least that similar to a known name are reported.
+    """
     known = [*documentation(), *map(str.lower, OTHERS)]
     found = []
     for variable, value in sorted(environment.items()):
@@ -69,6 +73,6 @@ def unread(environment: Mapping[str, str], likeness: float = 0.0) -> list[str]:
         hint = f"did you mean {PREFIX}{meant.upper()}?" if meant else "see danube-raft node start --help"
         if meant or not likeness:
             found.append(
-                f"the variable {variable} has no effect, since there is no setting of this name: {hint}"
+                f"environment variable {variable} has no effect because it matches no setting: {hint}"
             )
     return found

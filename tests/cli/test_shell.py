@@ -67,7 +67,19 @@ def test_every_command_has_help_under_both_names(run, command):
 
 
 @pytest.mark.parametrize(
-    "group", [(), ("node",), ("cluster",), ("snapshot",), ("members",), ("key",), ("lease",)]
+    "group",
+    [
+        (),
+        ("node",),
+        ("cluster",),
+        ("snapshot",),
+        ("members",),
+        ("key",),
+        ("lease",),
+        ("user",),
+        ("role",),
+        ("auth",),
+    ],
 )
 def test_the_line_of_a_command_in_the_list_is_whole(run, group):
     """A longer first sentence is cut where the list of commands shows it."""
@@ -106,7 +118,7 @@ def test_no_command_shows_the_help_and_is_wrong_usage(run, arguments, command):
         (("get",), "error: Missing argument 'KEY'; see danube-raft get --help\n"),
         (
             ("put", "/k", "{a:", "1}"),
-            "error: Got unexpected extra argument(s) (1}) (put a value with blanks in single quotes); see danube-raft put --help\n",
+            "error: Got unexpected extra argument(s) (1}) (put a value that contains spaces in single quotes); see danube-raft put --help\n",
         ),
         (
             ("bench", "foo"),
@@ -119,7 +131,9 @@ def test_usage_errors_name_the_help(run, arguments, said):
 
 
 def test_json_that_lost_its_quotes_in_the_shell_is_explained(run):
-    assert "put it in single quotes, so that the shell keeps the double ones" in run("put", "/k", "{a:1}").err
+    assert (
+        "put it in single quotes so that the shell keeps the double quotes" in run("put", "/k", "{a:1}").err
+    )
 
 
 def test_options_may_stand_on_both_sides_and_the_later_one_wins(ask, monkeypatch):
@@ -176,7 +190,7 @@ def test_no_connection_is_exit_code_4(run):
         assert done.code == 4, command
         assert done.err.count("\n") <= 1
     assert run("get", "/k", *NOWHERE).err.endswith(
-        "; to ask other nodes, use --endpoints or DANUBE_RAFT_ENDPOINTS\n"
+        "; to use other nodes, set --endpoints or DANUBE_RAFT_ENDPOINTS\n"
     )
 
 
@@ -239,7 +253,7 @@ def test_status_shows_who_answers_while_another_does_not(node, how, start):
 
 def test_status_gives_an_endpoint_a_second_unless_told_otherwise(run):
     (dead,) = run("node", "status", "-o", "json", "--endpoints", "127.0.0.1:1").json
-    assert "does not answer" in dead["error"]
+    assert "no response" in dead["error"]
     assert "within 1000 ms" in dead["error"]
     (dead,) = run("--timeout", "300ms", "node", "status", "-o", "json", "--endpoints", "127.0.0.1:1").json
     assert "within 300 ms" in dead["error"]
@@ -250,7 +264,7 @@ def test_status_is_a_table_for_people(run, node):
     assert header.split()[:3] == ["ENDPOINT", "NODE", "ID"]
     assert row.split()[:3] == [node.endpoint, "3", "leader"]
     both = run("node", "status", "--endpoints", f"{node.endpoint},127.0.0.1:1", "--timeout", "300ms").out
-    assert re.match(r"127.0.0.1:1 +does not answer \(NoConnection: ", both.splitlines()[2])
+    assert re.match(r"127.0.0.1:1 +no response \(NoConnection: ", both.splitlines()[2])
 
 
 def test_a_node_is_started_with_file_variables_and_flags(run, tmp_path, monkeypatch, configurations):
@@ -281,7 +295,7 @@ def test_seed_nodes_are_one_list(run, monkeypatch, configurations):
     assert [config.seed_nodes for config in configurations] == [("c:1", "d:1"), ("a:1", "b:2")]
     done = run("node", "start", "--seed-nodes", "a:1,a:1")
     assert (done.code, len(done.err.strip().splitlines())) == (2, 1)
-    assert "seed_nodes names 'a:1' more than once" in done.err
+    assert "seed_nodes lists 'a:1' more than once" in done.err
 
 
 def test_a_reader_that_leaves_a_pipe_is_no_error(node, start):

@@ -72,7 +72,7 @@ def test_a_check_names_the_variable_that_it_ignores(run, tmp_path, monkeypatch):
     """Otherwise somebody would check another directory than the node's."""
     monkeypatch.setenv("DANUBE_RAFT_DATADIR", "/elsewhere")
     done = run("node", "verify", "--data-dir", str(tmp_path))
-    assert done.err.startswith("warning: the variable DANUBE_RAFT_DATADIR has no effect")
+    assert done.err.startswith("warning: environment variable DANUBE_RAFT_DATADIR has no effect")
     assert "did you mean DANUBE_RAFT_DATA_DIR?" in done.err
 
 
@@ -98,4 +98,4 @@ def test_seeds_may_have_an_option_each_and_of_two_files_the_last_counts(run, tmp
         file.write_text(f"data_dir: /{file.name}")
     done = run("node", "start", "--config", str(files[0]), "--config", str(files[1]))
     assert configurations[1].data_dir == "/b.yaml"
-    assert f"warning: a node reads one file, the last --config: {files[1]}" in done.err
+    assert f"warning: --config was given more than once; only the last file is read: {files[1]}" in done.err

@@ -61,7 +61,7 @@ def test_a_named_pipe_is_read_to_its_end(tmp_path):
 
 @pytest.mark.parametrize("content", [b"", b"\n", b"null\n"])
 def test_an_empty_pipe_is_refused_because_its_program_has_failed(content):
-    with piped(content) as path, pytest.raises(ConfigInvalid, match="a pipe without content"):
+    with piped(content) as path, pytest.raises(ConfigInvalid, match="is an empty pipe"):
         load(path)
     assert load("/dev/null") == Config()
 
@@ -128,24 +128,24 @@ def test_a_merge_key_gives_what_the_file_does_not_set_itself(tmp_path):
 @pytest.mark.parametrize(
     ("content", "said"),
     [
-        ("log_format: text\nlog_level:\tdebug\n", "line 2 has a tab"),
-        ("log_format: text\nlog_level: debug\t\n", "line 2 has a tab"),
-        ("seed_nodes:\n\t- a:1\n", "line 2 has a tab"),
-        ("log_level:\u00a0debug\nlog_format: text\n", "line 1 has a non-breaking blank"),
-        ("log_format: text\nlog_level:\u00a0debug\n", "line 2 has a non-breaking blank"),
+        ("log_format: text\nlog_level:\tdebug\n", "line 2 contains a tab"),
+        ("log_format: text\nlog_level: debug\t\n", "line 2 contains a tab"),
+        ("seed_nodes:\n\t- a:1\n", "line 2 contains a tab"),
+        ("log_level:\u00a0debug\nlog_format: text\n", "line 1 contains a non-breaking space"),
+        ("log_format: text\nlog_level:\u00a0debug\n", "line 2 contains a non-breaking space"),
         ("log_format: text\nlog_level:debug\n", "line 2 (log_level:debug)"),
         ("log_format: text\nlog_level=debug\n", "line 2 (log_level=debug)"),
         ("log_level=debug\nlog_format: text\n", "line 1 (log_level=debug)"),
-        ("raft_listen: *:7650\n", "line 1 has a value that begins with a mark of YAML: put the value in quotes"),
-        ("log_level: info\nclient_listen: [::]:7750\n", "line 2 has a value that begins with a mark of YAML"),
-        ('data_dir: "C:\\data"\n', "line 1 has a backslash in double quotes"),
-        ("raft_listen: host1: 7650\n", "line 1 has a second colon: write addresses as host:port"),
-        ("data_dir: {{ data_dir }}\n", "line 1 has a value that begins with a mark of YAML"),
+        ("raft_listen: *:7650\n", "line 1 has a value that starts with a YAML special character: put the value in quotes"),
+        ("log_level: info\nclient_listen: [::]:7750\n", "line 2 has a value that starts with a YAML special character"),
+        ('data_dir: "C:\\data"\n', "line 1 contains a backslash in double quotes"),
+        ("raft_listen: host1: 7650\n", "line 1 contains a second colon: write addresses as host:port"),
+        ("data_dir: {{ data_dir }}\n", "line 1 has a value that starts with a YAML special character"),
         ("a: 1\n---\nb: 2\n", "line 2"),
         ("log_level: [debug\n", "line 1"),
         ("log_level: debug\n\0\0", "unacceptable character #x0000"),
         ("\0" * 40, "unacceptable character #x0000"),  # a disk that was cut off from power leaves such files
-        ("log_level: debug # größer".encode("latin-1"), "save it as text in UTF-8"),
+        ("log_level: debug # größer".encode("latin-1"), "save it as UTF-8 text"),
     ],
 )  # fmt: skip
 def test_the_line_that_is_no_setting_is_named_with_its_cause(tmp_path, content, said):
@@ -156,7 +156,7 @@ def test_the_line_that_is_no_setting_is_named_with_its_cause(tmp_path, content, 
     ("content", "said"),
     [
         ("\nheartbeat: 5", "unknown setting 'heartbeat' in line 2 of node.yaml: did you mean heartbeat_ms?"),
-        ("node: {log_level: info}", "unknown setting 'node' in line 1 of node.yaml: settings stand in no group"),
+        ("node: {log_level: info}", "unknown setting 'node' in line 1 of node.yaml: settings cannot be nested"),
         (
             "# a\nheartbeat_ms: 5",
             "heartbeat_ms = '5': expected 10 to 10,000 ms (interval between the leader's heartbeats; line 2 of node.yaml)",

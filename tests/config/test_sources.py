@@ -131,9 +131,9 @@ def test_a_child_process_gets_the_seed_nodes():
         (["::1:7650"], "seed_nodes = '::1:7650': expected host:port"),
         (["my host:1"], "seed_nodes = 'my host:1': expected host:port"),
         ("a:1,", "seed_nodes = '': expected host:port"),
-        (["a:1", "b:1", "a:1"], "seed_nodes names 'a:1' more than once"),
+        (["a:1", "b:1", "a:1"], "seed_nodes lists 'a:1' more than once"),
         (["0.0.0.0:1"], "seed_nodes = '0.0.0.0:1' is a wildcard"),
-        ([f"a:{port}" for port in range(1, 9)], "seed_nodes names 8 nodes: at most 7"),
+        ([f"a:{port}" for port in range(1, 9)], "seed_nodes lists 8 nodes: at most 7"),
         ([5], "seed_nodes = [5]: expected text"),
         (5, "seed_nodes = 5: expected a list of host:port"),
     ],
@@ -258,10 +258,10 @@ def test_an_embedded_node_listens_for_questions_only_if_it_is_told_to():
 def test_a_key_opens_other_addresses_and_excludes_insecure(tmp_path):
     file = ClusterKeys(tmp_path / "cluster.key").path
     settings = {"raft_listen": "db1:7650", "client_listen": "db1:7750", "health_listen": ""}
-    with pytest.raises(ConfigInvalid, match="give the node a key"):
+    with pytest.raises(ConfigInvalid, match="set cluster_key_file"):
         load(flags=settings)
     assert load(flags={**settings, "cluster_key_file": str(file)}).cluster_key_file == str(file)
-    with pytest.raises(ConfigInvalid, match="insecure and cluster_key_file exclude each other"):
+    with pytest.raises(ConfigInvalid, match="insecure and cluster_key_file are mutually exclusive"):
         load(flags={**settings, "cluster_key_file": str(file), "insecure": True})
 
 

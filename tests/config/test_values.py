@@ -69,15 +69,15 @@ def test_a_value_means_what_it_says_in_every_source(source, name, text, value, t
 @pytest.mark.parametrize(
     ("name", "text", "said"),
     [
-        ("slow_request_ms", "1.000", "write 1 or 1000"),
-        ("slow_request_ms", "1.500s", "write 1.5s or 1500s"),
-        ("slow_request_ms", "0.0001s", "expected a time such as 500ms, 10s or 5m"),
-        ("slow_request_ms", "10:00", "expected a time"),
-        ("slow_request_ms", "64MiB", "expected a time"),
-        ("slow_request_ms", "yes", "expected a time"),
+        ("slow_request_ms", "1.000", "ambiguous number: use 1 or 1000"),
+        ("slow_request_ms", "1.500s", "ambiguous number: use 1.5s or 1500s"),
+        ("slow_request_ms", "0.0001s", "expected a duration such as 500ms, 10s or 5m"),
+        ("slow_request_ms", "10:00", "expected a duration"),
+        ("slow_request_ms", "64MiB", "expected a duration"),
+        ("slow_request_ms", "yes", "expected a duration"),
         ("heartbeat_ms", "off", "expected 10 to 10,000 ms"),
         ("slow_request_ms", "2h", "expected 0 to 3,600,000 ms"),
-        ("snapshot_log_bytes", "64m", "write 64MiB, or 64MB for steps of 1000"),
+        ("snapshot_log_bytes", "64m", "use 64MiB (binary) or 64MB (decimal)"),
         ("snapshot_log_bytes", "10s", "expected a size such as 64MiB"),
         ("snapshot_log_bytes", "99", "expected at least 100 bytes"),
         ("inflight_max_messages", "0", "expected 1 to 10,000 messages"),
@@ -85,10 +85,10 @@ def test_a_value_means_what_it_says_in_every_source(source, name, text, value, t
         ("connections_max", "-1", "expected at least 0 ("),
         ("expect_data", "maybe", "expected true or false"),
         ("log_level", "trace", "expected debug, info, warning or error"),
-        ("data_dir", "${DATA_DIR}/node", "a placeholder that nothing has replaced"),
-        ("data_dir", "$HOME/data", "a placeholder that nothing has replaced"),
-        ("raft_advertise", "$(POD).danube-raft:7650", "a placeholder that nothing has replaced"),
-        ("seed_nodes", "a:1,${OTHER}:1", "a placeholder that nothing has replaced"),
+        ("data_dir", "${DATA_DIR}/node", "contains an unexpanded placeholder"),
+        ("data_dir", "$HOME/data", "contains an unexpanded placeholder"),
+        ("raft_advertise", "$(POD).danube-raft:7650", "contains an unexpanded placeholder"),
+        ("seed_nodes", "a:1,${OTHER}:1", "contains an unexpanded placeholder"),
         ("raft_advertise", "<host>:7650", "expected host:port"),
     ],
 )  # fmt: skip
@@ -109,10 +109,10 @@ def test_an_empty_value_in_a_file_turns_off_only_what_is_harmless(tmp_path):
     file.write_text("health_listen:\nraft_advertise: ~\n")
     assert (load(file).health_listen, load(file).raft_address) == ("", Config().raft_listen)
     for name, fix in {
-        "seed_nodes": r"write \[\] for a cluster of its own",
-        "cluster_key_file": 'write "" for no keys',
-        "data_dir": "write one, or remove the setting",
-        "heartbeat_ms": "write one, or remove the setting",
+        "seed_nodes": r"use \[\] for a single-node cluster",
+        "cluster_key_file": 'use "" to run without a cluster key',
+        "data_dir": "specify a value, or remove the setting",
+        "heartbeat_ms": "specify a value, or remove the setting",
     }.items():
         file.write_text(f"{name}:\n")
         with pytest.raises(ConfigInvalid, match=f"{name} has no value: {fix}"):
@@ -125,7 +125,7 @@ def test_a_tilde_is_the_home_directory(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("HOME", "/home/me")
     assert load(flags={"data_dir": "~/data"}).data_dir == "/home/me/data"
-    with pytest.raises(ConfigInvalid, match="no such home directory"):
+    with pytest.raises(ConfigInvalid, match="cannot determine the home directory"):
         load(flags={"data_dir": "~nobody-has-this-name/data"})
 
 
@@ -146,6 +146,6 @@ def test_the_path_of_the_file_is_read_in_the_same_way(tmp_path, monkeypatch):
     (tmp_path / "node.yaml").write_text("log_level: debug")
     assert load("~/node.yaml").log_level == "debug"
     with pytest.raises(
-        ConfigInvalid, match="configuration file '~nobody-has-this-name/x': there is no such home"
+        ConfigInvalid, match="configuration file '~nobody-has-this-name/x': cannot determine the home"
     ):
         load("~nobody-has-this-name/x")

@@ -31,7 +31,7 @@ SERVICE = {
 )
 def test_an_unknown_variable_is_named_with_the_nearest_setting(variable, meant):
     (said,) = unread_variables({variable: "7650", "PATH": "/bin"})
-    assert said.startswith(f"the variable {variable} has no effect")
+    assert said.startswith(f"environment variable {variable} has no effect")
     assert said.endswith(f"did you mean DANUBE_RAFT_{meant}?")
 
 
@@ -62,6 +62,6 @@ def test_no_setting_has_a_name_that_kubernetes_gives_to_a_variable():
 def test_an_error_names_the_unknown_variable_that_may_be_its_cause(monkeypatch):
     monkeypatch.setenv("DANUBE_RAFT_CLUSTER_KEYFILE", "/keys/cluster.key")
     with pytest.raises(
-        ConfigInvalid, match=r"give the node a key .*DANUBE_RAFT_CLUSTER_KEYFILE has no effect"
+        ConfigInvalid, match=r"set cluster_key_file .*DANUBE_RAFT_CLUSTER_KEYFILE has no effect"
     ):
         load(flags={"raft_listen": "db1:7650"})

@@ -35,7 +35,9 @@ FIGURES = {
     "nodes_cpu_us_per_op",
     "generator_cpu_us_per_op",
 }
-LEFT = r"warning: the keys below (/danube-raft-bench/\w+/) may be left .*: danube-raft delete \1 --prefix"
+LEFT = (
+    r"warning: cannot delete the keys below (/danube-raft-bench/\w+/) .*; run: danube-raft delete \1 --prefix"
+)
 
 
 @pytest.fixture(autouse=True)
@@ -162,7 +164,7 @@ def test_an_answer_that_never_comes_ends_the_run(ask, node):
     node.script += [LOST] * 2
     done = bench(ask, "put", "--timeout", "300ms")
     assert (done.code, done.out) == (1, "")
-    assert "2 requests without an answer after 0.3 s" in done.err
+    assert "2 requests got no response within 0.3 s" in done.err
 
 
 def test_an_answer_to_nothing_ends_the_run(ask, node):
@@ -172,14 +174,14 @@ def test_an_answer_to_nothing_ends_the_run(ask, node):
     node.script.append(twice)
     done = bench(ask, "put")
     assert done.code == 1
-    assert "which waits for" in done.err
+    assert "is waiting for request" in done.err
 
 
 def test_rubbish_ends_the_run(ask, node):
     node.script.append(lambda _: b"\xc1")
     done = bench(ask, "put")
     assert done.code == 1
-    assert "not a MessagePack reply" in done.err
+    assert "not valid MessagePack" in done.err
 
 
 class Telling(FakeNode):
@@ -259,7 +261,7 @@ def test_missing_events_fail_the_run(run, monkeypatch):
         done = bench(run, "watch", "--watchers", "5", "--endpoints", node.endpoint)
         assert done.code == 1
         assert done.json["events"] == 245
-        assert "only 245 of 480 events have arrived" in done.err
+        assert "watchers received only 245 of 480 events" in done.err
 
 
 def test_a_stream_that_ends_fails_the_run(run, threads):
@@ -339,7 +341,7 @@ def test_the_load_goes_where_it_is_sent(monkeypatch):
     statuses = {
         "a:1": {"role": "follower", "leader_id": 2},
         "b:1": {"role": "leader", "leader_id": 2},
-        "c:1": {"error": "does not answer"},
+        "c:1": {"error": "no response"},
         "d:1": {"role": "candidate", "leader_id": 0},
     }
     monkeypatch.setattr(

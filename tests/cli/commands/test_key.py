@@ -44,7 +44,7 @@ def fits(user, nodes):
 def test_new_keys_fit_together_and_only_their_owner_can_read_them(run, directory):
     done = run("key", "new")
     assert (done.code, done.err) == (0, "")
-    assert [text.partition(" is for ")[0] for text in done.out.splitlines()] == ["cluster.key", "admin.key"]
+    assert [text.partition(" contains ")[0] for text in done.out.splitlines()] == ["cluster.key", "admin.key"]
     assert {path.name: path.stat().st_mode & 0o777 for path in directory.iterdir()} == {
         "admin.key": 0o600,
         "cluster.key": 0o600,
@@ -60,7 +60,7 @@ def test_a_key_file_is_never_replaced(run, directory, name):
     (directory / name).write_text("precious")
     done = run("key", "new")
     assert (done.code, done.out) == (2, "")
-    assert f"{name} exists already" in done.err
+    assert f"{name} already exists" in done.err
     assert [path.read_text() for path in directory.iterdir()] == ["precious"]
 
 
@@ -69,13 +69,13 @@ def test_the_key_of_a_cluster_is_replaced_in_two_steps(run, made):
     path.chmod(0o640)
     path.write_text(f"# production\n{path.read_text()}")
     (old,) = cluster(made)
-    assert "begin with `danube-raft key next`" in run("key", "switch", "cluster.key").err
+    assert "run `danube-raft key next` first" in run("key", "switch", "cluster.key").err
     assert run("key", "next", "cluster.key").code == 0
     first, new = cluster(made)
     assert first == old
     assert new.secret != old.secret
     assert new.admin == old.admin
-    assert "has the next key already" in run("key", "next", "cluster.key").err
+    assert "already contains a new cluster key" in run("key", "next", "cluster.key").err
     assert run("key", "switch", "cluster.key").code == 0
     assert cluster(made) == (new, old)
     assert path.read_text().startswith("# production\n")
@@ -94,13 +94,13 @@ def test_a_users_file_follows_the_nodes(run, made):
             node.up()
             done = run("key", "refresh", "admin.key", "--endpoints", node.endpoint)
             assert (done.code, done.err) == (0, "")
-            assert ("restart the nodes with the next one first" in done.out) == (nodes == [old])
+            assert ("first restart the nodes with the new key" in done.out) == (nodes == [old])
             assert all(map(fits, admin(made), nodes))
             assert len(admin(made)) == len(nodes)
 
 
 def test_a_lost_admin_key_is_replaced(run, made):
-    assert "admin.key exists already" in run("key", "admin", "cluster.key").err
+    assert "admin.key already exists" in run("key", "admin", "cluster.key").err
     (before,) = admin(made)
     (made / "admin.key").unlink()
     run("key", "next", "cluster.key")
@@ -114,7 +114,7 @@ def test_a_lost_admin_key_is_replaced(run, made):
 def test_users_are_for_clusters_with_keys(run, directory):
     done = run("user", "add", "broker", "--write", "*")
     assert (done.code, done.out) == (2, "")
-    assert "Run `danube-raft key new` and start the nodes with cluster.key first" in done.err
+    assert "run `danube-raft key new` and start the nodes with cluster.key first" in done.err
     assert not list(directory.iterdir())
 
 
@@ -132,7 +132,7 @@ def test_show_tells_what_a_file_is_for_and_keeps_its_secrets(run, made):
         f"ZMQ_CURVE_PUBLICKEY: {of_admin['public_key']}",
         f"ZMQ_CURVE_SECRETKEY: {z85.encode(user.secret).decode()}",
     ]
-    assert "no key found" in run("key", "show").err
+    assert "no access key found" in run("key", "show").err
 
 
 def test_every_command_takes_a_key(run, made, monkeypatch):

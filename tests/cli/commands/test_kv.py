@@ -192,7 +192,7 @@ def test_a_missing_key_is_exit_code_3(ask):
     assert ask("get", "/k") == (3, "", "error: key '/k' does not exist\n")
     assert (
         ask("get", "/k/").err
-        == "error: key '/k/' does not exist; for all keys that begin with it, use --prefix\n"
+        == "error: key '/k/' does not exist; for all keys that start with it, use --prefix\n"
     )
 
 

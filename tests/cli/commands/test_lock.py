@@ -46,7 +46,7 @@ def test_two_take_turns_and_end_like_their_commands(live, tell, go, start):
     assert second.communicate(timeout=LIMIT_S) == ("second\n", "")
     assert second.returncode == 0
     done = tell("lock", "/lock/turns", "--who")
-    assert (done.code, done.err) == (3, "error: nobody holds '/lock/turns'\n")
+    assert (done.code, done.err) == (3, "error: lock '/lock/turns' is not held\n")
 
 
 def test_a_broken_lock_ends_even_a_command_that_ignores_sigterm(live, tell, start):
@@ -79,7 +79,7 @@ def test_the_result_of_a_command_counts_even_if_the_caller_ignored_sigchld(live,
     if command[0] == "lock":
         assert (process.returncode, err) == (3, "")
     else:
-        assert (process.returncode, "the command ended with 3" in err) == (1, True)
+        assert (process.returncode, "the command exited with code 3" in err) == (1, True)
 
 
 def test_a_signal_goes_to_the_command_and_frees_the_lock(live, tell, start):

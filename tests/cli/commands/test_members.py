@@ -47,7 +47,7 @@ def test_a_list_that_is_not_the_leaders_comes_with_a_warning(ask, node, monkeypa
     done = ask("members")
     assert done.code == 0
     assert "host3:7650" in done.out
-    assert done.err.startswith("warning: the leader does not answer")
+    assert done.err.startswith("warning: the leader did not respond")
 
 
 def test_the_history_has_time_action_address_id_and_reason(ask):

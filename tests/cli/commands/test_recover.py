@@ -253,7 +253,7 @@ def test_a_cluster_with_a_leader_is_joined_instead(run, tmp_path, monkeypatch, i
     path = made(tmp_path / "data")
     done = run("node", "recover", "--data-dir", str(path), "--yes", str(NODE), "--seed-nodes", "h:1")
     assert done.code == code
-    assert ("it logs the command that adds it" in done.err) == bool(code)
+    assert ("which logs the command that adds it" in done.err) == bool(code)
     assert (identity(path).node_id == NODE) == bool(code)
 
 

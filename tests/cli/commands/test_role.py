@@ -54,9 +54,11 @@ def test_a_user_with_only_a_password_needs_no_key(typed, tmp_path):
         "write": [],
     }
     typed("user", "remove", NAME)
-    assert "no user" in typed("user", "show", NAME, code=3).err
-    assert "no user" in typed("user", "password", "set", NAME, given=b"secret", code=3).err
-    assert "no role" in typed("user", "grant-role", "plain", "missing", code=3).err
+    assert f"user {NAME} does not exist" in typed("user", "show", NAME, code=3).err
+    assert (
+        f"user {NAME} does not exist" in typed("user", "password", "set", NAME, given=b"secret", code=3).err
+    )
+    assert "role missing does not exist" in typed("user", "grant-role", "plain", "missing", code=3).err
 
 
 def test_bad_input_adds_no_user(typed):

@@ -120,7 +120,7 @@ def test_a_snapshot_that_is_replaced_meanwhile_is_fetched_anew(store, tmp_path):
 
 def test_a_node_that_makes_none_is_not_waited_for_for_ever(store, tmp_path):
     store.left = 1 << 60
-    with pytest.raises(Timeout, match="made no snapshot within 20 ms"):
+    with pytest.raises(Timeout, match="did not take a snapshot within 20 ms"):
         snapshot_download.save(store, tmp_path / "out", 20)
 
 

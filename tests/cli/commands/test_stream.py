@@ -73,7 +73,7 @@ def test_a_terminal_gets_no_snapshot(run):
         os.close(controller)
         os.close(terminal)
     assert (done.code, done.out) == (2, "")
-    assert "a terminal cannot show a snapshot" in done.err
+    assert "cannot write a snapshot to a terminal" in done.err
 
 
 @pytest.mark.parametrize("name", ["-", "/dev/stdout"])

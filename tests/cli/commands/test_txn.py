@@ -77,7 +77,7 @@ def test_a_transaction_compares_json_and_stores_what_was_typed(txn, live):
         ({"then": [{"get": "/a"}, 3]}, "then[1] must be an object"),
         ({"then": [{"get": "/a"}, {"put": "/a"}]}, "then[1]: put needs a value"),
         ({"else": [{"fetch": "/a"}]}, "else[0]: expected a step: one of put,"),
-        ({"then": [{"get": "/a", "prev": True}]}, "then[0]: get has no prev"),
+        ({"then": [{"get": "/a", "prev": True}]}, "then[0]: get does not accept prev"),
         ({"then": [{"delete": 7}]}, "then[0]: key of delete in this step must be a string"),
         (
             {"then": [{"txn": {"than": []}}]},
