@@ -112,6 +112,6 @@ def _read_one(setting: Field[Any], value: Any) -> Any:
     low, high = setting.metadata["low"], setting.metadata["high"]
     if (low is None or found >= low) and (high is None or found <= high):
         return found
-    unit = setting.name.rpartition("_")[2].replace("max", "")
+    unit = setting.name.rpartition("_")[2].replace("max", "").replace("keep", "")
     allowed = f"at least {low:,} {unit}" if high is None else f"{low:,} to {high:,} {unit}"
     raise ValueError(f"expected {allowed.strip()}")
