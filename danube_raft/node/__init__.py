@@ -1,25 +1,37 @@
-"""What runs: a node is three processes and their parent. This page follows one write and one snapshot through the code.
+"""A running node: a supervisor, three child processes and an optional etcd process.
 
-One put, from end to end:
+    supervisor/   starts, monitors and restarts the other processes; serves health endpoints and metrics
+    kv_server/    child process: serves clients and applies committed entries to the state machine
+    consensus/    child process: drives the Raft core and communicates with the other nodes
+    log_writer/   child process: writes the log to disk
+    etcd/         optional process: translates etcd's API into requests to the kv-server
+    bootstrap/    runs in the supervisor's process until the node belongs to a cluster
+    embed/        starts a node from a Python application, as processes or as threads
+    transport/    the event loop and the ZeroMQ sockets
+    system/       interfaces to the operating system
 
-1. `client/`: one packed request, one message, to any node.
-2. `transport/client_port.py`: the message arrives at the kv-server.
-3. `kv_server/admission.py` and `kv_server/access.py`: accepted, delayed or refused.
-4. `kv_server/writes.py`: as a command (`wire/commands.py`) it joins the batch of this turn, which becomes one log entry.
-5. `consensus/forwarding.py`: the leader appends the batch; a follower forwards it to the leader.
-6. `log_writer/handler.py` writes it to disk here, while `transport/peers.py` carries it to the other nodes.
-7. `raft/leader.py`: committed, once a quorum has it on disk.
-8. `kv/machine.py`: applied on every node.
-9. `kv_server/writes.py`: answered by the node that took the request. So a client reads its own write there.
+`start.py` is the entry point, and `handler.py` defines the handler interface. The three child processes and
+`bootstrap/` implement it; start reading each of them at its own `handler.py`. The first six packages never import one
+another: processes communicate through messages (`wire/local.py`), and only `start.py`, `wiring.py` and `process.py`
+assemble them.
 
-One snapshot:
+The path of a put (`client/`, `wire/`, `raft/` and `kv/` are siblings of this package):
 
-1. `kv_server/snapshot_scheduler.py` decides when; a forked child (`node/system/forked_job.py`) writes it.
-2. `kv_server/snapshot_files.py` keeps the newest two.
-3. `consensus/snapshot_coordinator.py` purges the log that they replace.
-4. `consensus/snapshot_sender.py` sends one to a node whose next entry is purged.
-5. `consensus/snapshot_receiver.py` takes it in; `log_writer/snapshot_io.py` writes it to disk there.
+1. `client/` sends the packed request to any node, in one message.
+2. `transport/client_port.py` receives the message in the kv-server.
+3. `kv_server/admission.py` and `kv_server/access.py` admit, delay or reject the request.
+4. `kv_server/writes.py` adds it as a command (`wire/commands.py`) to the current batch, which becomes one log entry.
+5. `consensus/forwarding.py` appends the batch on the leader; a follower forwards it to the leader.
+6. `log_writer/handler.py` writes the entry to disk while `transport/peers.py` sends it to the other nodes.
+7. `raft/leader.py` commits the entry once it is durable on a quorum.
+8. `kv/machine.py` applies it on every node.
+9. `kv_server/writes.py` responds from the node that received the request, so the client can read its write there.
 
-Each folder is one running thing; start reading at its `handler.py`. The `handler.py` of this folder defines what a handler is. The
-folders never import one another: they exchange the messages of `wire/local.py`. Only `start.py` and `wiring.py` import several.
+The life of a snapshot:
+
+1. `kv_server/snapshot_scheduler.py` decides when to take it; a forked child (`system/forked_job.py`) writes it.
+2. `kv_server/snapshot_files.py` keeps the two newest snapshots.
+3. `consensus/snapshot_coordinator.py` purges the part of the log that they replace.
+4. `consensus/snapshot_sender.py` sends a snapshot to a node whose next entry has been purged.
+5. On that node, `consensus/snapshot_receiver.py` receives it and `log_writer/snapshot_io.py` writes it to disk.
 """

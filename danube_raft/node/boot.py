@@ -1,8 +1,8 @@
-"""The identity of a node for one boot, and the promise it gave when its cluster was formed.
+"""A node's identity for one boot, and the promise to join its cluster that it made during bootstrapping.
 
-The supervisor creates a `Boot` and passes it to the three processes. A node that belongs to a cluster gives no new
-promise. It only repeats the one that it gave, because the initialiser may have missed the reply. `bootstrap/handler.py`
-creates promises; the processes of a node do not load it.
+The supervisor creates a `Boot` and passes it to the child processes. A node that belongs to a cluster makes no new
+promise. It only repeats its earlier promise, because the initialiser may have missed the reply. Promises are created
+in `bootstrap/handler.py`, which the child processes do not import.
 """
 
 from __future__ import annotations
@@ -20,30 +20,30 @@ from danube_raft.wire.entry import Founding
 
 
 class Identity(NamedTuple):
-    """Node id and cluster id, which never change, and the boot epoch, which grows at each start of the processes."""
+    """The node ID and cluster ID, which never change, and the boot epoch, which increases at every start."""
 
     node_id: int
     cluster_id: int
     boot_epoch: int
     key: str = ""
-    """The public key of the node, in Z85. The members know it even while they run without keys."""
+    """The node's public key, in Z85. The members record it even while authentication is disabled."""
 
 
 class Boot(NamedTuple):
-    """What the supervisor passes to a process when it starts it."""
+    """The startup parameters that the supervisor passes to a child process."""
 
     config: Config
     identity: Identity
     founding: Founding | None = None
-    """What the node promised when its cluster was formed; None if it founded its cluster alone."""
+    """The promise that the node made during bootstrapping; None if it started its cluster alone."""
     pid: int = 0
-    """Pid of the process that holds this object; in what a child process receives, the parent's."""
+    """The PID of the process that holds this object. As received by a child process, the supervisor's PID."""
     read_only: bool = False
-    """The disk was full at the start, so this boot writes nothing."""
+    """Whether the disk was full at startup, in which case this boot writes nothing."""
     replaces: tuple[int, ...] = ()
-    """Earlier ids of this node, the newest first: it has lost promises that it gave under them."""
+    """Earlier IDs of this node, newest first, under which it may have lost votes or acknowledged entries."""
     keys: NodeKeys | None = None
-    """None: the node runs without keys, and everybody may do everything."""
+    """None if the node has no cluster key: connections are then unauthenticated."""
 
     sockets: str = ""
     """The directory of the sockets between the processes."""
@@ -75,35 +75,35 @@ def answer_prepare_init(
     header: peer.Header,
     message: peer.PrepareInit | peer.Invite,
 ) -> peer.PrepareInitReply:
-    """Reply to a PrepareInit or an Invite as a node that already belongs to a cluster.
+    """Reply to a PrepareInit or an Invite on behalf of a node that already belongs to a cluster.
 
-    It repeats the promise that it gave, and refuses any other. An invitation to its own cluster changes nothing.
+    The node repeats its earlier promise and rejects any other. An invitation to its own cluster changes nothing.
     """
     known = isinstance(message, peer.Invite) or founding == asked_for(header, message)
     if known and identity.cluster_id == message.cluster_id:
         return peer.PrepareInitReply(True, "", message.cluster_id)
-    reason = f"node {identity.node_id} belongs to cluster {identity.cluster_id} already"
+    reason = f"node {identity.node_id} already belongs to cluster {identity.cluster_id}"
     return peer.PrepareInitReply(False, reason, message.cluster_id)
 
 
 def cluster_keys(config: Config) -> tuple[ClusterKey, ...]:
-    """Read the cluster's keys; none if the node runs without. Raises ConfigInvalid."""
+    """Read the cluster keys; empty if `cluster_key_file` is not set. Raises ConfigInvalid."""
     return read_file(config.cluster_key_file, ClusterKey) if config.cluster_key_file else ()
 
 
 def node_keys(cluster: tuple[ClusterKey, ...], data_dir: DataDir) -> NodeKeys | None:
-    """The keys of the node in `data_dir`; None if it runs without."""
+    """Return the credentials of the node in `data_dir`; None if there is no cluster key."""
     return NodeKeys(cluster, data_dir.secret_key()) if cluster else None
 
 
 def next_boot(
     config: Config, data_dir: DataDir, cluster: tuple[ClusterKey, ...] = (), *, read_only: bool = False
 ) -> Boot:
-    """Count a new boot of the node in `data_dir`; the boot epoch is durable on return. `cluster`: what `cluster_keys` returned."""
+    """Advance the boot epoch in `data_dir` durably and return the new Boot. `cluster` comes from `cluster_keys`."""
     found = data_dir.identity()
     if found is None:
         raise DiskFailed(
-            f"the data directory {data_dir.path} was emptied while the node ran; start the node again"
+            f"the data directory {data_dir.path} was emptied while the node was running; restart the node"
         )
     assert found.cluster_id, "the processes start once the node belongs to a cluster"
     identity = Identity(found.node_id, found.cluster_id, data_dir.next_boot_epoch(), found.key)

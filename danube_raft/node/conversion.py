@@ -1,9 +1,9 @@
-"""The child process that converts a snapshot of the node to etcd's format: `python -m danube_raft.node.conversion FILE PARENT_PID`.
+"""The child process that converts a snapshot to etcd's format: `python -m danube_raft.node.conversion FILE PARENT_PID`.
 
-It writes the size of the database (8 bytes, big-endian), the database and its SHA-256 to stdout. It creates no file, so killing it is all
-the cleanup that it needs. On failure it writes the reason to stderr.
+It writes the size of the database (8 bytes, big-endian), the database and its SHA-256 to stdout. It creates no files,
+so it can be killed without cleanup. On failure it writes the reason to stderr.
 
-The process holds a copy of the state. It has a lower CPU priority than the node, and is the first choice of the OOM killer.
+The process holds a copy of the state. It has a lower CPU priority than the node and is the OOM killer's first choice.
 """
 
 from __future__ import annotations

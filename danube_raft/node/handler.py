@@ -1,12 +1,12 @@
-"""What a process is: messages in, messages out.
+"""The handler interface: the logic of a process, expressed as messages in and messages out.
 
-A handler owns no socket, no clock and no source of randomness. The loop (`node/transport/loop.py`), the stepped node of the
-tests and the simulator drive it in the same way: `start` once; then, again and again, `receive` for every message
-that waits, `turn` once, and everything in `outbox` is sent. `now` is monotonic milliseconds and never goes back.
+A handler owns no socket, clock or source of randomness. The event loop (`transport/loop.py`), the tests' stepped node
+and the simulator all drive it in the same way. They call `start` once. In each iteration they then call `receive` for
+every pending message, call `turn` once, and send the contents of `outbox`. `now` is monotonic time in milliseconds.
 
-Edges are named after what is at the far end: "kv-server", "consensus", "log-writer", "supervisor", "clients". To other nodes there are
-three: "peers" receives from them (and answers their questions), "links" sends to them, and "questions" asks whatever node listens at
-an address.
+An edge is a message channel, named after its far end: "kv-server", "consensus", "log-writer", "supervisor", "clients".
+Three edges lead to other nodes: "peers" receives from them (and replies to their probes), "links" sends to them, and
+"questions" probes whichever node listens at an address.
 """
 
 from __future__ import annotations
@@ -25,67 +25,67 @@ PEERS = "peers"
 LINKS = "links"
 QUESTIONS = "questions"
 AUTHENTICATOR = "authenticator"
-"""ZeroMQ asks here who may connect to the port. The handler gets no message of it."""
+"""The edge on which ZeroMQ requests authentication of new connections. It delivers no messages to the handler."""
 SEED = "seed:"
-"""Followed by an address: the edge to that seed node, while a cluster is formed."""
+"""Followed by an address, this prefix names the edge to a seed node during bootstrapping."""
 PROCESSES = (LOG, CONSENSUS, KV)
-"""In the order in which they are started."""
+"""The three child processes, in start order."""
 ETCD = "etcd"
-"""The process for etcd's clients, where there is one. The others do not need it."""
+"""The optional process that serves etcd clients. The other processes do not depend on it."""
 ETCD_LEVEL = 2
-"""The feature level from which the etcd port listens."""
+"""The minimum feature level at which the etcd port listens."""
 PEER_SENT_BYTES = "peer_sent_bytes"
 PEER_RECEIVED_BYTES = "peer_received_bytes"
-"""Among the counters of consensus, all others of which count what was refused."""
+"""The two traffic counters of consensus. All its other counters count rejections and drops."""
 
 
 class Handler:
-    """One of the three processes of a node, or its forming phase."""
+    """The logic of one of a node's three child processes, or of its bootstrap phase."""
 
     name = ""
     done = False
-    """Whether the handler has finished. Only the forming phase ever does."""
+    """Whether the handler has finished. Only the bootstrap handler ever finishes."""
     patient = ""
-    """The edge whose messages need not wake the process: it receives them with the next other message, or when a timer is due."""
+    """An edge that need not wake the process. Its messages are received with the next other message or timer."""
 
     def __init__(self) -> None:
         self.outbox: list[tuple[str, Any]] = []
-        """(edge, message) pairs to send, in order; the driver takes them after every turn."""
+        """(edge, message) pairs to send, in order. The driver drains the list after every `turn`."""
 
     @property
     def ready(self) -> bool:
-        """Whether the process does its part for the node. Once true, it stays true."""
+        """Whether the process has finished starting up. Once true, it stays true."""
         return True
 
     def start(self, now: int) -> None:
-        """Begin. Called once, before anything else."""
+        """Initialise the handler. Called once, before any other method."""
 
     def receive(self, edge: str, message: Any, now: int) -> None:
         """Process one message, now or in `turn`."""
 
     def turn(self, now: int) -> None:
-        """All waiting messages were received: do the work, and what is due by time."""
+        """Process the messages received in this event-loop iteration, and run the timers that are due."""
 
     def resume(self, pause_ms: int, now: int) -> None:
-        """The process did not get to its messages and timers for at least this long."""
+        """Note that the process was unable to handle messages and timers for at least `pause_ms`."""
 
     def next_timer(self) -> int:
-        """When to call `turn` if no message arrives, in monotonic ms; NEVER: only after a message."""
+        """Return when to call `turn` if no message arrives, in monotonic ms; NEVER if no timer is set."""
         return NEVER
 
     def report(self, now: int) -> dict[str, Any]:  # noqa: ARG002
-        """Figures for metrics, health and `status`: plain values, named as the metrics are.
+        """Return the data for metrics, health checks and `status`, as plain values named after the metrics.
 
-        The supervisor gets them every second, so they must be cheap to gather.
+        The supervisor receives a report every second, so it must be cheap to collect.
         """
         return {}
 
     def leave(self, now: int) -> bool:  # noqa: ARG002
-        """The node stops. Returns whether this process may end. The driver calls this after each turn until it may."""
+        """Return whether this process may exit. During shutdown, this is called after each `turn` until it may."""
         return True
 
     def close(self) -> None:
-        """Release what the handler owns, such as the log."""
+        """Release the handler's resources, such as the log."""
 
 
 Envelope = tuple[bytes, ...]
@@ -93,39 +93,39 @@ Envelope = tuple[bytes, ...]
 
 
 EVERYBODY = b"*"
-"""In place of a caller's credentials: a process of the node itself, which may do everything."""
+"""Used in place of a caller's credentials by the node's own processes, which have all permissions."""
 _BEHALF = b"\0for "
 
 
 class Credentials(NamedTuple):
-    """What a client of the etcd port has presented. The kv-server decides which user that is (`kv_server/access.py`)."""
+    """The credentials presented by a client of the etcd port. `kv_server/access.py` maps them to a user."""
 
     is_open: bool
-    """Whether the client may do everything while authentication is disabled."""
+    """Whether the client has all permissions while authentication is disabled."""
     token: bytes = b""
     """Contains no space."""
     name: bytes = b""
-    """The common name in its verified certificate."""
+    """The common name in the client's verified certificate."""
 
     def pack(self) -> bytes:
-        """The argument `user` of `on_behalf`."""
+        """Encode the credentials as the `user` argument of `on_behalf`."""
         assert b" " not in self.token, "the rest of the token would be taken for a verified name"
         return b"%d %b %b" % self
 
     @classmethod
     def unpack(cls, packed: bytes) -> Credentials:
-        """The reverse of `pack`. Any other bytes give no credentials."""
+        """Decode the result of `pack`. Any other bytes yield no credentials."""
         is_open, token, name = (*packed.split(b" ", 2), b"", b"")[:3]
         return cls(is_open == b"1", token, name)
 
 
 def on_behalf(user: bytes, host: bytes = b"") -> bytes:
-    """The second frame of an envelope in which a process of the node sends requests of a user, whose program runs on this host."""
+    """Build the second envelope frame, with which a node process sends requests for `user`, connected from `host`."""
     return user + _BEHALF + host
 
 
 def behalf_of(envelope: Envelope) -> tuple[bytes, bytes]:
-    """The user and the host that an envelope names; both are empty if it names none. Any client can claim them."""
+    """Return the user and host named in an envelope, or two empty values. Any client can forge them."""
     user, mark, host = envelope[1].rpartition(_BEHALF) if len(envelope) > 2 else (b"", b"", b"")
     return (user, host) if mark else (b"", b"")
 
@@ -136,35 +136,35 @@ class FromClient(NamedTuple):
     envelope: Envelope
     body: bytes
     key: str = ""
-    """The public key of the connection, in Z85. Empty if the node runs without keys."""
+    """The public key of the connection, in Z85. Empty if the node has no cluster key."""
     descriptor: int = -1
-    """The file descriptor of the connection, which tells the client's address; -1: not known."""
+    """The connection's file descriptor, used to look up the client's address; -1 if unknown."""
 
 
 class ClientGone(NamedTuple):
-    """A reply could not be sent: the connection with this identity is closed."""
+    """A reply could not be sent because the connection with this identity is closed."""
 
     identity: bytes
 
 
 class ClientSlow(NamedTuple):
-    """The queue of this connection is full: a reply and all later ones of that turn were dropped."""
+    """The connection's queue is full, so a reply and all later replies of that iteration were dropped."""
 
     identity: bytes
 
 
 class FromPeer(NamedTuple):
-    """One message from another node. Only requests of the forming phase are answered, at `envelope`."""
+    """A message from another node. Only discovery and bootstrap requests get a reply, addressed to `envelope`."""
 
     envelope: Envelope
     header: peer.Header
     message: peer.Message
     key: str = ""
-    """The public key of the connection, in Z85. Empty if the node runs without keys."""
+    """The public key of the connection, in Z85. Empty if the node has no cluster key."""
 
 
 class Peers(NamedTuple):
-    """Sent by consensus to its links: keep links to exactly these (node id, raft address) pairs."""
+    """Instructs the links edge to maintain links to exactly these (node ID, Raft address) pairs."""
 
     addresses: tuple[tuple[int, str], ...]
 
@@ -177,7 +177,7 @@ class ToPeer(NamedTuple):
 
 
 class Question(NamedTuple):
-    """One request for whatever node listens at `address`. The reply is a FromPeer whose envelope is the address."""
+    """A probe for whichever node listens at `address`. The reply is a FromPeer whose envelope is the address."""
 
     address: str
     header: peer.Header
@@ -185,23 +185,23 @@ class Question(NamedTuple):
 
 
 class NoNode(NamedTuple):
-    """What listens at this address is no peer port."""
+    """The listener at this address is not a peer port."""
 
     address: str
 
 
 class Unsent(NamedTuple):
-    """A message that a link could not send: it is down, or its queue is full."""
+    """A message that could not be sent because the link is down or its queue is full."""
 
     header: peer.Header
     message: peer.Message
 
 
 class LinkDown(NamedTuple):
-    """There is no connection to this node: it was closed, or an attempt to connect was refused."""
+    """The connection to this node was closed, or a connection attempt was refused."""
 
     node_id: int
 
 
 class OpenPort(NamedTuple):
-    """A handler sends this to its own port, which starts to listen."""
+    """Sent by a handler to its own port to make it start listening."""

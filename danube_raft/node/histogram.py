@@ -1,7 +1,7 @@
-"""Durations: a histogram for Prometheus, and the last minutes for `diagnostics`.
+"""Latency statistics: a histogram for Prometheus, and recent samples for `diagnostics`.
 
-The owner measures a duration with the stopwatch that it was given, since a handler reads no clock. It observes once per
-synced write or per batch, not once per request.
+Handlers do not read clocks, so the owner measures durations with an injected stopwatch. It records one observation per
+fsync or per batch, not per request.
 """
 
 from __future__ import annotations
@@ -12,10 +12,10 @@ from collections.abc import Callable
 from typing import Any
 
 Stopwatch = Callable[[], int]
-"""Returns nanoseconds since an unknown moment: only differences mean anything."""
+"""Returns nanoseconds since an arbitrary origin. Only differences are meaningful."""
 
 Durations = tuple[int, float, float]
-"""Their number, their sum in ms, and the longest one in ms."""
+"""A summary of durations: (count, sum in ms, maximum in ms)."""
 
 BOUNDS_S = (
     0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0,
@@ -38,17 +38,17 @@ class Histogram:
         self._sum_ns = 0
         self._longest_ns = 0
         self._taken = (0, 0)
-        """Number and sum at the last `take`."""
+        """The count and the sum at the last `take`."""
 
     def observe(self, duration_ns: int, count: int = 1) -> None:
-        """Count a duration. One that equals a bound belongs to the bucket below that bound."""
+        """Record a duration `count` times. The upper bound of a bucket is inclusive."""
         self._counts[bisect_left(_BOUNDS_NS, duration_ns)] += count
         self._sum_ns += duration_ns * count
         if duration_ns > self._longest_ns:  # noqa: PLR1730 -- without a call
             self._longest_ns = duration_ns
 
     def take(self) -> Durations:
-        """The durations since the last call."""
+        """Summarise the durations recorded since the last call."""
         (count, sum_ns), self._taken = self._taken, (sum(self._counts), self._sum_ns)
         longest_ns, self._longest_ns = self._longest_ns, 0
         return self._taken[0] - count, round((self._sum_ns - sum_ns) / 1e6, 2), round(longest_ns / 1e6, 2)
@@ -63,7 +63,7 @@ SAMPLES = 120
 
 
 class Samples:
-    """The figures of the last ten minutes, one row for every few seconds. So a page that is opened after a fault still shows it."""
+    """Ten minutes of samples, one row every few seconds, so that the web UI can show a fault after the fact."""
 
     def __init__(self) -> None:
         self._rows: deque[tuple[int, tuple[float, ...]]] = deque(maxlen=SAMPLES)
@@ -76,5 +76,5 @@ class Samples:
         self._rows.append((now, figures))
 
     def report(self, now: int) -> list[tuple[float, ...]]:
-        """The rows, the oldest first. Each begins with its age in ms."""
+        """Return the rows, oldest first. The first field of each row is its age in ms."""
         return [(now - at, *figures) for at, figures in self._rows]

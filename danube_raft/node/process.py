@@ -1,12 +1,12 @@
-"""Main program of the three child processes: `python -m danube_raft.node.process NAME DATA-DIR`.
+"""Entry point of the child processes: `python -m danube_raft.node.process NAME DATA-DIR`.
 
-Name and directory are on the command line only for `ps`. The child reads its setup as one line from standard
-input. The supervisor keeps that pipe open; when it closes, the child ends in order. The child also asks the kernel to
-kill it when its parent dies.
+The command line identifies the process in `ps`; the directory is there for no other purpose. The child reads its
+`Boot` as one line from standard input. The supervisor keeps that pipe open, and the child shuts down gracefully when
+it closes. The child also arranges for the kernel to kill it if the supervisor dies.
 
-Signals: SIGINT, SIGTERM and SIGHUP are ignored. A terminal or systemd sends them to all processes of the node at once, and
-the supervisor decides. SIGUSR1 prints the stacks of all threads; the supervisor sends it before it kills a process that makes no
-progress.
+SIGINT, SIGTERM and SIGHUP are ignored, because a terminal or systemd sends them to all processes of the node at once
+and the supervisor coordinates the shutdown. SIGUSR1 dumps the stacks of all threads; the supervisor sends it before
+killing a stalled process.
 """
 
 from __future__ import annotations
@@ -33,29 +33,32 @@ from danube_raft.wire.local import FailureReport
 log = logging.getLogger("danube_raft.process")
 
 LARGE_CHANGE = 2
-"""A change is large that leaves this many times as many new objects as begin a garbage collection."""
+"""A change is large if it leaves more new objects than this multiple of the garbage collection threshold."""
 
 
 def _settled() -> None:
-    """Exclude everything that is loaded now from garbage collection.
+    """Exclude all currently loaded objects from garbage collection.
 
-    It lives until the process ends or a snapshot replaces it. A collection looks at all of it, which takes half a second for
-    a million records. So there is none before this either: a state that was just loaded has no garbage in it.
+    They live until the process exits or a snapshot replaces them, and scanning them takes half a second per million
+    records. For the same reason the state is not collected before it is frozen: a freshly loaded state has no garbage.
 
-    A full collection begins only when the new objects are a quarter of those that the last one has looked at. This one looks at nothing, so
-    that the next ones come soon and are short. Otherwise the first one would go through all that was written since the start.
+    CPython starts a full collection only when the new objects amount to a quarter of those that the previous one
+    scanned. The collection here scans nothing, so the following ones come early and are short. Without it, the first
+    full collection would scan everything written since startup.
     """
     gc.freeze()
     gc.collect()
 
 
 def _exclude_survivors(phase: str, info: dict[str, int]) -> None:
-    """Exclude what has survived two garbage collections from the next ones. The collector calls this.
+    """Garbage collector callback that excludes objects from further collections once they have survived two.
 
-    Otherwise each full collection goes through the whole state: with three million keys it stops the process for 0.6 s, on all nodes at the
-    same time. The state is no garbage that only the collector could free, because the code leaves hardly any reference cycles behind.
+    Otherwise every full collection would scan the whole state, which with three million keys pauses the process for
+    0.6 s, on all nodes at the same time. Freezing is safe because the code creates hardly any reference cycles, so
+    reference counting alone frees the state.
 
-    For the same reason no collection goes through what one large change has made, such as a transaction that deletes 2,000 keys.
+    For the same reason, the objects created by one large change, such as a transaction that deletes 2,000 keys, are
+    frozen before a collection can scan them.
     """
     survived = phase == "stop" and info["generation"] > 0
     if survived or (phase == "start" and gc.get_count()[0] > LARGE_CHANGE * gc.get_threshold()[0]):
@@ -63,9 +66,9 @@ def _exclude_survivors(phase: str, info: dict[str, int]) -> None:
 
 
 def raise_descriptor_limit() -> None:
-    """Raise the limit of file descriptors as far as the system allows.
+    """Raise the file descriptor limit as far as the system allows.
 
-    A ROUTER socket that runs out of them spins or aborts the process.
+    A ROUTER socket that runs out of descriptors spins or aborts the process.
     """
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
@@ -83,7 +86,7 @@ def run(process: str, boot: Boot) -> int:
         try:
             Loop(handler, endpoints, boot.config, (sys.stdin.fileno(),)).run()
         except Exception:
-            # A second error does not hide the first one.
+            # A second error must not mask the first.
             with contextlib.suppress(Fatal):
                 handler.close()
             raise

@@ -1,6 +1,7 @@
-"""What keeps a running node from being ready, in words for people, with the step that mends it.
+"""Human-readable reasons why a running node is not ready, each with its remedy.
 
-`/ready` makes these of the reports of the node's processes. `danube-raft doctor` and the page make the same ones of the answer to `status`.
+`/ready` derives them from the reports of the node's processes. `danube-raft doctor` and the web UI derive the same
+reasons from the `status` response, and split a reason into finding and remedy at its last semicolon.
 """
 
 from __future__ import annotations
@@ -10,8 +11,8 @@ from typing import Any
 
 from danube_raft.config import MIB
 
-NOT_CAUGHT_UP = "this node has not caught up with a leader since it started: try another node, and check that a majority of the nodes runs"
-"""Why a node refuses a request that needs its newest state or the keys of its users."""
+NOT_CAUGHT_UP = "this node has not caught up with a leader since it started: try another node, and check that a majority of the nodes are running"
+"""The error for a request that needs current state or the users' access keys. `doctor` shows it up to the colon."""
 
 
 def _finding(report: str) -> str:
@@ -20,10 +21,10 @@ def _finding(report: str) -> str:
 
 
 def missing(status: Mapping[str, Any]) -> list[str]:
-    """Which members a node without a leader waits for."""
+    """Return the reasons that name the members a leaderless node is waiting for."""
     if status.get("leader_id") or not status.get("missing"):
         return []
-    reason = f"no leader: waiting for {status['missing']} to answer; a majority of the members must run and reach each other"
+    reason = f"no leader: waiting for {status['missing']} to respond; a majority of the members must be running and able to reach each other"
     if not status.get("lost"):
         return [reason]
     return [
@@ -33,7 +34,7 @@ def missing(status: Mapping[str, Any]) -> list[str]:
 
 
 def unsound(status: Mapping[str, Any]) -> list[str]:
-    """What is wrong although the node may have a leader."""
+    """Return the reasons that apply whether or not the node has a leader."""
     reasons = []
     if status.get("other_cluster"):
         reasons.append(
@@ -41,17 +42,17 @@ def unsound(status: Mapping[str, Any]) -> list[str]:
         )
     if status.get("read_only"):
         reasons.append(
-            "no space: the disk is full, and the node serves stale and session reads only; make room on the disk, then "
-            "the node takes writes again by itself"
+            "no space: the disk is full, and the node serves only stale and session reads; free disk space, and "
+            "the node resumes accepting writes automatically"
         )
     elif status.get("low_space"):
         free_mib = (status.get("disk_free_bytes") or 0) // MIB
         reasons.append(
             f"no space: the disk of the data directory has {free_mib} MiB free, too little for writes that need space; "
-            "make room on it"
+            "free disk space"
         )
     if status.get("full"):
         reasons.append(
-            "the store is full and refuses writes that make it larger; delete keys or compact the history"
+            "the store is full and rejects writes that increase its size; delete keys or compact the history"
         )
     return reasons

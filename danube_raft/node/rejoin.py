@@ -1,13 +1,14 @@
-"""What a node does when its disk has lost promises: it continues under a new node id.
+"""Rejoining under a new node ID after the disk may have lost votes or acknowledged entries.
 
-A promise is a vote or an acknowledged log entry. The other nodes go on counting the promises of the old id, as if that node
-had crashed for ever. The new id has promised nothing yet, so it cannot contradict itself. The leader makes it a member in
-place of the old one.
+Raft is safe only if a node never forgets a vote or an entry that it has acknowledged. The other nodes keep counting
+those of the old ID, as if that node had crashed permanently. The new ID has not voted or acknowledged anything, so it
+cannot contradict itself. The leader adds it as a member in place of the old ID.
 
-- Identity and boot epoch are checked at every start (`identify`), the log when the log-writer opens it (PromisesLost).
-- The intact part of the log stays if identity or durable mark prove which node and cluster it belongs to. Otherwise all
-  files are set aside, and the node starts as an empty one.
-- A node that knows no other node has nobody to rejoin. It changes nothing and stops.
+- The identity and the boot epoch are checked at every start (`identify`). The log is checked when the log-writer opens
+  it (PromisesLost).
+- The intact part of the log is kept if the identity or the durable mark establishes which node and cluster it belongs
+  to. Otherwise all files are set aside and the node starts empty.
+- A node that has neither other members nor other seed nodes cannot rejoin. It changes nothing and exits.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ log = logging.getLogger("danube_raft.bootstrap")
 
 
 def identify(config: Config, data_dir: DataDir) -> None:
-    """Make sure that the node has an identity that it may use. Raises Corrupt, NewerFormat or DiskFailed."""
+    """Ensure that the node has a usable identity. Raises Corrupt, NewerFormat or DiskFailed."""
     try:
         data_dir.load_or_create_identity(secrets.randbelow)
         data_dir.boot_epoch()
@@ -37,9 +38,9 @@ def identify(config: Config, data_dir: DataDir) -> None:
 
 
 def renew(config: Config, data_dir: DataDir, lost: str) -> None:
-    """Give the node a new id; durable on return. `lost` describes what the disk has lost.
+    """Durably assign the node a new ID. `lost` describes the data loss.
 
-    Raises Corrupt if the node knows no other node, DiskFailed if its disk loses data again and again, or NewerFormat.
+    Raises Corrupt if there is no other node to rejoin, DiskFailed if the disk loses data repeatedly, or NewerFormat.
     """
     old = data_dir.last_identity()
     configuration = _newest_configuration(data_dir)
@@ -47,15 +48,15 @@ def renew(config: Config, data_dir: DataDir, lost: str) -> None:
     has_members = bool(own) and any(member.node_id not in own for member in configuration.members)
     if not has_members and not set(config.seed_nodes) - {config.raft_address}:
         raise Corrupt(
-            f"{lost}. This node knows no other node that could bring it up to date, so it has changed nothing. If its cluster "
-            "has other members, start it with their addresses as seed_nodes. If not, `danube-raft node recover --data-dir "
-            f"{data_dir.path}` begins a new cluster with what is left"
+            f"{lost}. No other node is known from which to catch up, so nothing was changed. If the cluster "
+            "has other members, start this node with their addresses as seed_nodes. Otherwise, `danube-raft node recover --data-dir "
+            f"{data_dir.path}` creates a new cluster from the remaining data"
         )
     if old is None:
         data_dir.set_aside()
         new = data_dir.load_or_create_identity(secrets.randbelow)
         log.warning(
-            "%s. Nothing proves which node this was, so all its files are in %s now, and it starts as the new, empty node %d",
+            "%s. The node's identity cannot be determined, so its files were moved to %s and it starts empty as new node %d",
             lost,
             data_dir.path / "set-aside",
             new.node_id,
@@ -63,7 +64,7 @@ def renew(config: Config, data_dir: DataDir, lost: str) -> None:
         return
     new = data_dir.renew(old, configuration, secrets.randbelow, time.time_ns() // 1_000_000)
     log.warning(
-        "%s. So node %d may have lost votes or acknowledged entries: it rejoins its cluster as node %d",
+        "%s. Because node %d may have lost votes or acknowledged entries, it rejoins its cluster as node %d",
         lost,
         old.node_id,
         new.node_id,
@@ -72,9 +73,9 @@ def renew(config: Config, data_dir: DataDir, lost: str) -> None:
 
 
 def _newest_configuration(data_dir: DataDir) -> Configuration:
-    """The newest configuration in the intact part of the log, or else the founding one; empty if there is none."""
+    """Return the newest configuration in the intact part of the log, else the bootstrap one, else an empty one."""
     if data_dir.log_path.is_dir():
-        # RocksDB takes 20 MiB of memory, which a supervisor rarely needs.
+        # Imported lazily because RocksDB takes 20 MiB of memory and the supervisor rarely needs it.
         from danube_raft.storage.inspection import InspectedLog  # noqa: PLC0415
 
         with closing(InspectedLog(data_dir.log_path)) as inspected, suppress(Corrupt):

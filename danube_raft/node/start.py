@@ -1,13 +1,14 @@
-"""How a node starts: from a data directory to running processes.
+"""Node startup: from a data directory to running processes.
 
-1. `held_data_dir` locks the data directory and gives a new node its id. It rejects an exposed node if authentication is enabled.
-2. `belongs` finds the node's cluster. Once the node belongs to one, the identity on disk decides, and the seeds are only
-   addresses to ask. A new node without seeds becomes a cluster of its own: it takes a random cluster id, and consensus writes
-   the first configuration into the empty log. A new node with seeds goes through the forming phase (`bootstrap/handler.py`).
-3. The supervisor starts the three processes, and restarts them when one fails.
+1. `held_data_dir` locks the data directory and assigns a new node its ID. It rejects an exposed node if authentication
+   is enabled.
+2. `belongs` determines the node's cluster. Once the node belongs to a cluster, the identity on disk is authoritative
+   and the seeds are merely addresses to probe. A new node without seeds becomes a single-node cluster: it picks a
+   random cluster ID, and consensus writes the first configuration to the empty log. A new node with seeds goes through
+   the bootstrap phase (`bootstrap/handler.py`).
+3. The supervisor starts the three child processes, and restarts them when one fails.
 
-Each step can be interrupted at any point; the next start repeats it. Only this file and `wiring.py` import several of the folders
-beside them.
+Every step can be interrupted at any point; the next start repeats it.
 """
 
 from __future__ import annotations
@@ -51,18 +52,18 @@ from danube_raft.version import __version__, interpreter
 from danube_raft.wire.credentials import ClusterKey
 
 ORPHANS_WAIT_MS = 10_000
-"""After its supervisor was killed, a node's processes hold the lock until they notice: a new start waits this long.
+"""How long a new start waits for the lock, which the children of a killed supervisor hold until they detect its death.
 
-Those that still load their modules on a busy machine need seconds."""
+On a busy machine, a child that is still importing its modules needs seconds to do so."""
 
 log = logging.getLogger("danube_raft.bootstrap")
 
 
 @contextmanager
 def held_data_dir(config: Config, inheritable: bool) -> Iterator[DataDir]:
-    """The node's data directory, locked, with an identity. Raises Fatal when it cannot be used.
+    """Lock the data directory, ensure that it has an identity, and yield it. Raises Fatal if it is unusable.
 
-    `inheritable`: child processes inherit the lock.
+    If `inheritable` is true, child processes inherit the lock.
     """
     data_dir = DataDir(config.data_dir)
     if config.expect_data:
@@ -89,7 +90,7 @@ def belongs(
 ) -> bool:
     """Wait until the node belongs to a cluster. False if one of `stop_descriptors` became readable or closed first.
 
-    `view` shows meanwhile what the node waits for.
+    In the meantime, `view` reports what the node is waiting for.
 
     Raises PortInUse, ConfigInvalid, and the errors of the data directory.
     """
@@ -109,7 +110,7 @@ def belongs(
     promise = data_dir.founding()
     if promise is not None:
         raise ConfigInvalid(
-            f"seed_nodes is not set, but node {found.node_id} has promised to join cluster {promise.cluster_id}: start "
+            f"seed_nodes is not set, but node {found.node_id} has already agreed to join cluster {promise.cluster_id}: start "
             f"it with its seed_nodes, or empty data_dir = {str(data_dir.path)!r}"
         )
     data_dir.join_cluster(1 + secrets.randbelow(NODE_ID_LIMIT - 1))
@@ -117,7 +118,7 @@ def belongs(
 
 
 def _check_port(name: str, address: str) -> None:
-    """Raise PortInUse before any process starts. The process that will listen finds out again by itself."""
+    """Raise PortInUse before any process starts. This is an early check: the listener's own bind can still fail."""
     host, port = split_address(name, own_address(address))
     try:
         family, end = bindable(host, port)
@@ -131,14 +132,14 @@ def _check_port(name: str, address: str) -> None:
 def serve(config: Config, program_pipe: int | None = None) -> int:
     """Run a node until it is stopped, with this process as its supervisor. Raises Fatal when the node cannot run.
 
-    `program_pipe`: this closes when the program that embeds the node stops it or ends.
+    `program_pipe` closes when the embedding application stops the node or exits.
     """
     os.umask(0o077)
     logs.set_up(config, "supervisor")
     stop = StopRequest(program_pipe)
     descriptors = (stop.descriptor,)
     systemd = Systemd(embedded=program_pipe is not None)
-    # The node works in its data directory.
+    # The node changes into its data directory, so paths must be absolute.
     paths: dict[str, Any] = {
         name: str(Path(path).absolute()) for name in PATHS if (path := getattr(config, name))
     }
@@ -151,7 +152,7 @@ def serve(config: Config, program_pipe: int | None = None) -> int:
         log.info("danube-raft %s, Python %s", __version__, interpreter())
         if not config.cluster_key_file:
             log.info(
-                "this node runs without keys: every program that can connect to %s may read and change everything",
+                "this node has no cluster key: any client that can connect to %s can read and modify all data",
                 config.client_listen,
             )
         _check_port("raft_listen", config.raft_listen)
@@ -173,22 +174,24 @@ def run(config: Config) -> int:
     try:
         return serve(config)
     except errors.Fatal as error:
-        print(f"error: {error.message}", file=sys.stderr)  # noqa: T201 -- the user reads why the node ended
+        print(f"error: {error.message}", file=sys.stderr)  # noqa: T201 -- shows the user why the node exited
         return error.exit_code
 
 
 def main() -> int:
-    """`serve` for a program that embeds the node (`embed/launcher.py`). The settings arrive as one JSON line on standard
-    input, which closes when that program ends or stops the node. An error leaves as JSON on standard output.
+    """Run `serve` for an application that embeds the node (`embed/launcher.py`).
+
+    The settings arrive as one JSON line on standard input, which closes when the application exits or stops the node.
+    A fatal error is written to standard output as JSON.
     """
     forget_inherited()
     config = Config.from_json(sys.stdin.buffer.readline().decode())
     try:
         return serve(config, sys.stdin.fileno())
     except errors.Fatal as error:
-        # The program reads standard output only until the node is ready.
-        log.error("the node has ended: %s", error.message)  # noqa: TRY400 -- no bug
-        print(json.dumps([error.code, error.message]), flush=True)  # noqa: T201 -- the embedding program reads it
+        # The application reads standard output only until the node is ready.
+        log.error("the node has exited: %s", error.message)  # noqa: TRY400 -- not a bug, so no traceback
+        print(json.dumps([error.code, error.message]), flush=True)  # noqa: T201 -- read by the application
         return error.exit_code
 
 

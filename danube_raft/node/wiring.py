@@ -41,8 +41,8 @@ if TYPE_CHECKING:
     from danube_raft.node.kv_server.handler import KvServer
 
 SET_ASIDE_FACTOR = 4
-"""A node deletes what was set aside if less than `low_space_bytes` times this is free. A large state makes a disk low sooner
-(`consensus/disk_space.py`)."""
+"""A node deletes set-aside files if free space falls below this multiple of `low_space_bytes`. With a large state, the
+disk counts as low on space earlier (`consensus/disk_space.py`)."""
 _EDGES = ((CONSENSUS, LOG), (CONSENSUS, KV))
 """(process that binds, process that connects)."""
 
@@ -65,10 +65,11 @@ def build(
 ) -> Handler:
     """Create the handler and the endpoints of one process.
 
-    Each endpoint is put into `endpoints` when it is created, the one to the supervisor first, so that the caller can
-    close them after an error. `ports` is the context for the port, the only one in it (`transport/authenticator.py`).
-    `own_process`: the handler may fork; in a thread it may not. `settled` is called when a complete state was loaded. `busy` is called
-    repeatedly while a thread does something long. Raises PortInUse.
+    Each endpoint is added to `endpoints` as it is created, the supervisor's first, so that the caller can close them
+    after an error. `ports` is the context for the listening port, which must be the only port in that context
+    (`transport/authenticator.py`). `own_process` allows the handler to fork, which it must not do in a thread.
+    `settled` is called after a complete state has been loaded. `busy` is called repeatedly while a thread runs a long
+    operation. Raises PortInUse.
     """
     epoch = boot.identity.boot_epoch
     counters: Counter[str] = Counter()
@@ -76,7 +77,7 @@ def build(
     for binder, connector in _EDGES:
         if process in (binder, connector):
             other = connector if process == binder else binder
-            # The process at the other end may have ended already, and needs no message of one that ends.
+            # No linger: the other process may already have exited, and needs no messages from one that is exiting.
             endpoints[other] = LocalEdge(
                 context, address(binder, connector), process == binder, epoch, linger_ms=0
             )
@@ -85,12 +86,12 @@ def build(
         if own_process:
             supervisor.send([ProgressReport(0, doing)])
         else:
-            # Threads get messages from their supervisor, and then the loop must know of every use of the socket.
+            # Threads also receive on the supervisor socket, so only the loop may use it: it must track every use.
             busy()
         if CLIENTS in endpoints:
             handler.postpone(endpoints[CLIENTS].receive)
 
-    # Each process imports only what it needs: imports take most of the start.
+    # Each process imports only what it needs, because imports dominate the startup time.
     if process == LOG:
         return _log_writer(boot, progress)
     if process == CONSENSUS:

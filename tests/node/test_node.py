@@ -1,4 +1,4 @@
-"""One node, whole, stepped by hand: what clients see of writes, reads, time, power losses and bad input."""
+"""A complete node, stepped manually: writes, reads, time, power loss and bad input as seen by clients."""
 
 import random
 from dataclasses import replace
@@ -53,7 +53,7 @@ def test_the_port_opens_when_the_log_is_replayed():
     assert node.ask("range", "/k", None, None, None, False, True)[5] == 50
 
 
-# ---------------------------------------------------------------- writes happen once
+# ---------------------------------------------------------------- writes are applied exactly once
 
 
 def test_a_session_gets_its_first_result_again():
@@ -132,7 +132,7 @@ def test_a_dead_disk_costs_the_leadership_and_requests_say_no_leader():
 
 @pytest.mark.parametrize("seed", range(30))
 def test_power_losses_lose_no_acknowledged_write(seed):
-    """The machine stops between any two turns; of what was not synced a random part survives."""
+    """Power fails between any two iterations, and a random part of the unsynced data survives."""
     chance = random.Random(seed)
     node = SteppedNode(seed=seed)
     acknowledged = {}
@@ -201,7 +201,7 @@ def test_a_jump_of_the_wall_clock_changes_nothing(jump_ms):
 
 
 def test_a_pause_of_the_whole_node_expires_nothing():
-    """Time that the leader did not live through does not count against anybody's lease."""
+    """Time during which the leader was paused does not count against any lease."""
     node = SteppedNode()
     node.ask("put_with_ttl", "/t", b"x", 2_000)
     node.now += 60_000
@@ -318,7 +318,7 @@ def test_a_connection_that_is_gone_takes_its_streams_along():
     node.settle()
     node.kv.receive(CLIENTS, ClientGone(ENVELOPE[0]), node.now)
     assert node.ask("status")[2]["watchers"] == 0
-    # The time of their next progress mark woke the process without end.
+    # Regression: the deadline of their next progress mark woke the process in a busy loop.
     node.advance(node.config.watch_progress_ms + 1)
 
 
@@ -439,7 +439,7 @@ def test_each_kind_of_bad_request_gets_its_error(body, error):
 
 @pytest.mark.parametrize("item", [b"\x01", b"\xc0", b"\x90", b"\x93\x01\xa0\xa0"])
 def test_a_body_full_of_things_that_are_no_requests_costs_one_answer(item):
-    """Each used to be refused by itself: two million answers to one message, and no progress meanwhile."""
+    """Rejecting each item separately meant two million responses to one message, and no progress in the meantime."""
     node = SteppedNode()
     node.kv.receive(CLIENTS, FromClient(ENVELOPE, item * (1_000_000 // len(item))), node.now)
     node.settle()
@@ -448,7 +448,7 @@ def test_a_body_full_of_things_that_are_no_requests_costs_one_answer(item):
 
 
 def test_a_bug_while_serving_is_not_taken_for_a_bad_request(monkeypatch):
-    """Decoding raises ValueError for bad bytes; the same from our own code has to stop the node."""
+    """Decoding raises ValueError for bad bytes, but a ValueError from our own code must stop the node."""
     node = SteppedNode()
 
     def fail(*_):

@@ -1,4 +1,4 @@
-"""The main program of a node's processes."""
+"""The entry point of a node's child processes."""
 
 import gc
 
@@ -8,7 +8,7 @@ from danube_raft.node import process
 
 
 def test_a_loaded_state_is_excluded_before_a_garbage_collection_looks_at_it():
-    """It would take several seconds with millions of keys, and a process cannot report its progress meanwhile."""
+    """With millions of keys the collection would take seconds, during which the process cannot report progress."""
     state = [[number] for number in range(1_000)]
     looked_at = []
 
@@ -27,7 +27,7 @@ def test_a_loaded_state_is_excluded_before_a_garbage_collection_looks_at_it():
 
 @pytest.mark.parametrize("generation", [1, 2])
 def test_a_garbage_collection_looks_only_at_what_is_new(generation):
-    """With three million keys, each would stop the process for 0.6 s."""
+    """With three million keys, each full collection would pause the process for 0.6 s."""
     gc.callbacks.append(process._exclude_survivors)
     try:
         gc.collect()
@@ -42,7 +42,7 @@ def test_a_garbage_collection_looks_only_at_what_is_new(generation):
 
 
 def test_no_garbage_collection_looks_at_what_a_large_change_has_made():
-    """After a transaction that deletes 300,000 keys, it would hold up other writes for 0.1 s more."""
+    """After a transaction that deletes 300,000 keys, a collection would delay other writes by another 0.1 s."""
     begins = gc.get_threshold()[0]
     gc.collect()
     gc.disable()

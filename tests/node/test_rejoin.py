@@ -1,4 +1,4 @@
-"""A node whose disk has lost promises returns under a new id, unless it is alone: then a person has to decide."""
+"""A node that may have lost votes or acknowledged entries rejoins under a new ID. A lone node needs an operator."""
 
 import logging
 from pathlib import Path
@@ -21,7 +21,7 @@ SEED = "127.0.0.1:9"
 
 @pytest.fixture
 def held(tmp_path):
-    """The directory of a node that has run. It is the only member that its log knows."""
+    """The data directory of a node that has run before and is the only member in its log."""
     directory = DataDir(made(tmp_path / "data"))
     directory.acquire()
     yield directory
@@ -64,7 +64,7 @@ def test_the_processes_learn_of_the_earlier_ids(held):
 
 
 def test_members_that_the_node_knows_are_as_good_as_seeds(held):
-    """A node that founded its cluster alone has no seeds, also when others have joined it since."""
+    """A node that started its cluster alone has no seeds, even if other nodes have joined since."""
     members = Configuration((MEMBER, MEMBER._replace(node_id=9)))
     founding = Founding(CLUSTER, NODE, pack_configuration(members), 1)
     held._write_founding(founding)
@@ -92,7 +92,7 @@ def test_a_damaged_file_costs_the_id_and_not_the_log(held, name):
 
 
 def test_what_nothing_proves_is_set_aside(held, caplog):
-    """After a recovery two clusters may have entries of the same index and term."""
+    """After a recovery, two clusters may have entries with the same index and term."""
     for name in ("identity.json", "mark"):
         (held.path / name).write_text("damaged")
     with pytest.raises(Corrupt, match="node recover"):
@@ -102,7 +102,7 @@ def test_what_nothing_proves_is_set_aside(held, caplog):
     assert found == SavedIdentity(found.node_id, key=found.key)
     assert not (held.path / "log").exists()
     assert (held.path / NAME / "log").is_dir()
-    assert f"the new, empty node {found.node_id}" in caplog.messages[-1]
+    assert f"starts empty as new node {found.node_id}" in caplog.messages[-1]
 
 
 def test_a_disk_that_cannot_be_read_changes_nothing(held, monkeypatch):

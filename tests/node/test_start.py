@@ -1,4 +1,4 @@
-"""The start of a node, before its processes run: what it reports before it decides on its cluster."""
+"""Node startup before the child processes run: what the node reports before it has determined its cluster."""
 
 import json
 import logging
@@ -33,7 +33,7 @@ def test_a_node_reports_a_misspelt_variable_before_it_begins_a_cluster_of_its_ow
 
 
 def test_a_stop_in_the_first_moment_is_logged_as_any_other(tmp_path):
-    """The program that embeds the node has gone before the node has locked its directory."""
+    """The embedding application exits before the node has locked its data directory."""
     raft, client, nobody = (f"127.0.0.1:{port}" for port in free_ports(3))
     config = load(
         flags={
@@ -54,7 +54,7 @@ def test_a_stop_in_the_first_moment_is_logged_as_any_other(tmp_path):
         check=True,
     )
     messages = [json.loads(line)["message"] for line in done.stderr.splitlines()]
-    assert "stopping: the program that started the node has stopped it or ended" in messages
+    assert "stopping: the application that started the node has stopped it or exited" in messages
 
 
 @pytest.mark.parametrize(("taken", "is_free"), [("::1", True), ("127.0.0.1", False)])

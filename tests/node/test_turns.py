@@ -1,7 +1,7 @@
-"""What a put costs the three processes of three nodes under a light load: turns, and functions that are called in them.
+"""The cost of a put on three lightly loaded nodes, in event-loop iterations and function calls.
 
-A process that was asleep has cold caches, so a turn takes several times as long as the same code in a loop. These numbers do not depend on
-the machine. They may only go down: lower them when you have made them smaller.
+A process that was asleep has cold caches, so an iteration takes several times as long as the same code in a tight loop.
+These counts do not depend on the machine. They may only decrease: lower the limits after an optimisation.
 """
 
 import sys
@@ -14,14 +14,14 @@ from danube_raft.config import Config
 
 PUTS = 50
 PAUSE_MS = 2
-"""Between two puts of the only client."""
+"""The interval between two puts of the only client."""
 TURNS = {"leader": 12.4, "follower": 13.8}
 CALLS = {"leader": 520, "follower": 560}
 COUNTED = Counter()
 
 
 class CountingNode(ClusterNode):
-    """Counts the turns in which a process had anything to do, and the functions of the product that they called."""
+    """Counts the iterations in which a process had work to do, and the calls to product functions in them."""
 
     def step(self, name):
         calls = 0
@@ -46,7 +46,7 @@ class CountingNode(ClusterNode):
 def test_a_put_takes_few_turns(role):
     cluster = SteppedCluster([CountingNode(number, Config(), 1_000) for number in (1, 2, 3)], 1_000)
     leader = cluster.await_leader()
-    # Until the cluster has its feature level, digests take turns, too.
+    # Until the cluster has reached its feature level, digests also cost iterations.
     cluster.advance(3_000)
     node = next(each for each in cluster.up() if (each is leader) == (role == "leader"))
     COUNTED.clear()

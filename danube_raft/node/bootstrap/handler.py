@@ -1,26 +1,27 @@
-"""Forms a cluster: the nodes of a seed list agree on one cluster, and on who initialises it.
+"""Cluster bootstrapping: the nodes of a seed list agree on one cluster and on the node that initialises it.
 
-Each node requests the identity of its seeds. Once all of them have replied recently, have the same seed list
-and are bound to no cluster, the node with the lowest id becomes the initialiser. It makes a plan: a new
-cluster id, and a configuration with all nodes. Each node promises to join that cluster and no other. When all
-have promised, the initialiser joins the cluster. The others join it once it runs.
+Each node requests the identity of its seeds. Once all of them have replied recently, have the same seed list and are
+not bound to a cluster, the node with the lowest ID becomes the initialiser. It creates a plan: a new cluster ID and a
+configuration with all nodes. Each node promises to join that cluster and no other. When all have promised, the
+initialiser joins the cluster. The others join once it is running.
 
-The invariant: of two clusters with a common member at most one is ever completed (joined by its initialiser).
+Invariant: of two clusters with a common member, at most one is ever completed (joined by its initialiser).
 
-- A promise is durable before any other node learns of it. The initialiser's own promise is durable before it
-  sends the first PrepareInit.
-- An initialiser gives a plan up (makes a new one, or yields to a lower node id) only before it has joined,
-  durably. It never returns to that plan: cluster ids are random, and only their initialiser requests promises
-  for them.
-- So a member's promise ends only if the initialiser itself reports that it is not bound to that cluster, in
-  reply to a request that was sent after the promise. Then it never completes that cluster. While the
-  initialiser is silent or lost, the promise holds.
+- A promise is durable before any other node learns of it. The initialiser's own promise is durable before it sends the
+  first PrepareInit.
+- An initialiser abandons a plan (for a new one, or in favour of a lower node ID) only before it has joined, and does so
+  durably. It never returns to that plan, because cluster IDs are random and only a plan's initialiser requests promises
+  for it.
+- A member is therefore released from its promise only when the initialiser itself reports that it is not bound to that
+  cluster, in reply to a request sent after the promise. Such an initialiser can never complete the cluster. While the
+  initialiser is unreachable or lost, the promise holds.
 
-If a seed belongs to a cluster that runs, no other is formed. This node joins that cluster at once if a member there has
-its address (so this node has lost its disk), if it was started with `join`, or if the leader invites it. Otherwise it waits
-and prints the command that adds it. With keys, `join` changes nothing: an admin has to add the node.
+If a seed belongs to a running cluster, no new cluster is bootstrapped. This node joins the running cluster immediately
+if a member has its address (meaning that this node has lost its disk), if it was started with `join`, or if the leader
+invites it. Otherwise it waits and logs the command that adds it. With a cluster key, `join` has no effect: an admin
+must add the node.
 
-`seeds.py` has what is known of the seeds. Consensus writes the first entry.
+`seeds.py` tracks the seeds' replies. Consensus writes the first log entry.
 """
 
 from __future__ import annotations
@@ -56,7 +57,7 @@ log = logging.getLogger("danube_raft.forming")
 
 
 class Forming(Handler):
-    """Handler of the forming phase. Replies to other nodes on PEERS, and has one edge per seed. `ledger` has its durable state."""
+    """Handler of the bootstrap phase. It replies on PEERS, has one edge per seed, and keeps its state in `ledger`."""
 
     def __init__(
         self,
@@ -70,7 +71,7 @@ class Forming(Handler):
         assert identity.cluster_id == 0, "a node that belongs to a cluster asks no seeds"
         super().__init__()
         self.waiting = ""
-        """What this node waits for, as text for people."""
+        """A human-readable description of what this node is waiting for."""
         self._ledger = ledger
         self._random_below = random_below
         self._wall_clock_ms = wall_clock_ms
@@ -136,7 +137,7 @@ class Forming(Handler):
             reply = self._invited(header, message)
         else:
             return
-        # The promise is on disk by now, so the reply reports nothing that a crash could undo.
+        # Any promise is already on disk, so the reply reports nothing that a crash could undo.
         answer = peer.pack(peer.Header(0, self._me.node_id, header.sender, 0, 0), reply)
         self.outbox.append((PEERS, (item.envelope, answer)))
 
@@ -161,12 +162,14 @@ class Forming(Handler):
         if refusal is None and asked != self._bound:
             self._bind(asked)
             log.info(
-                "promised to join cluster %d, which node %d initialises", asked.cluster_id, asked.initialiser
+                "agreed to join cluster %d, which node %d is bootstrapping",
+                asked.cluster_id,
+                asked.initialiser,
             )
         return peer.PrepareInitReply(refusal is None, refusal or "", asked.cluster_id)
 
     def _invited(self, header: peer.Header, message: peer.Invite) -> peer.PrepareInitReply:
-        """The leader of a running cluster adds this node. It joins when a seed has answered again."""
+        """Process an invitation from the leader of a running cluster. The node joins after a seed's next reply."""
         promise = Founding(
             message.cluster_id,
             header.sender,
@@ -183,18 +186,18 @@ class Forming(Handler):
     def _unfit_to_join(self, promise: Founding) -> str | None:
         """Why this node cannot join a running cluster on invitation; None: it can."""
         if self._bound is not None and self._bound.cluster_id != promise.cluster_id:
-            return f"node {self._me.node_id} has promised to join cluster {self._bound.cluster_id}"
+            return f"node {self._me.node_id} has already agreed to join cluster {self._bound.cluster_id}"
         members = unpack_configuration(promise.configuration).members
         if len(promise.configuration) > FOUNDING_MAX_BYTES or promise.initialiser not in {
             m.node_id for m in members
         }:
-            return "the configuration is too long or lacks the leader"
+            return "the configuration is too large or does not include the leader"
         return None
 
     def _unfit(self, asked: Founding) -> str | None:
         """Why this node cannot promise to join such a cluster; None: it can."""
         if len(asked.configuration) > FOUNDING_MAX_BYTES or asked.cluster_id == 0 or asked.initialiser == 0:
-            return "the request to found a cluster is invalid"
+            return "the bootstrap request is invalid"
         try:
             configuration = unpack_configuration(asked.configuration)
         except Malformed as error:
@@ -207,12 +210,12 @@ class Forming(Handler):
             or len(ids) > SEEDS_MAX
             or configuration.voters != tuple(ids)
         ):
-            return f"the first configuration may only have voters, at most {SEEDS_MAX}"
+            return f"the initial configuration must contain only voters, and at most {SEEDS_MAX}"
         for member in members:
             if not (is_address(member.raft_addr) and is_address(member.client_addr)):
                 return f"{_name(member)} has an address that other nodes cannot connect to"
         if self._me not in members:
-            return f"the configuration lacks {_name(self._me)}, or has other addresses for it"
+            return f"the configuration does not include {_name(self._me)}, or has different addresses for it"
         if asked.initialiser not in ids or asked.initialiser == self._me.node_id:
             return f"the initialiser, node {asked.initialiser}, is not another member of the configuration"
         return None
@@ -222,9 +225,9 @@ class Forming(Handler):
         if bound is None or bound == asked:
             return None
         if bound.initialiser == self._me.node_id > asked.initialiser:
-            # Two plans: the one of the lower node id continues. This node has not joined its own, and never will.
+            # Of two competing plans, the lower node ID's wins. This node has not completed its own, and never will.
             return None
-        return f"node {self._me.node_id} has promised to join cluster {bound.cluster_id}, which node {bound.initialiser} initialises"
+        return f"node {self._me.node_id} has already agreed to join cluster {bound.cluster_id}, which node {bound.initialiser} is bootstrapping"
 
     # ---------------------------------------------------------------- replies of seeds
 
@@ -235,9 +238,9 @@ class Forming(Handler):
         if info.initialised and info.cluster_id == bound.cluster_id:
             self._join(bound)
         elif info.node_id == bound.initialiser and info.cluster_id != bound.cluster_id:
-            # This reply is later than the promise: a promise makes replies to all earlier requests stale.
+            # This reply postdates the promise, because a promise makes the replies to all earlier requests stale.
             log.info(
-                "node %d has given up cluster %d: this node may join another one",
+                "node %d abandoned bootstrapping cluster %d: this node is free to join another cluster",
                 info.node_id,
                 bound.cluster_id,
             )
@@ -265,7 +268,7 @@ class Forming(Handler):
         if bound.initialiser != self._me.node_id:
             return [self._initialiser_of(bound, now)]
         if self._seeds.disagree(self._members):
-            # A member was replaced or has a new address: this plan cannot be completed.
+            # A member was replaced or has a new address, so this plan cannot be completed.
             obstacles = self._seeds.obstacles(now)
             if obstacles:
                 return obstacles
@@ -279,7 +282,7 @@ class Forming(Handler):
         if other is not None:
             reason = (
                 f"{newest.raft_addr} belongs to cluster {newest.cluster_id} and {other.raft_addr} to cluster {other.cluster_id}: "
-                "waiting for seed nodes of one cluster"
+                "waiting for all seed nodes to belong to one cluster"
             )
             return [reason]
         if not newest.configuration_index:
@@ -288,7 +291,7 @@ class Forming(Handler):
         had_place = any(member.raft_addr == self._me.raft_addr for member in configuration.members)
         if not (self._joins or had_place):
             reason = (
-                f"cluster {newest.cluster_id} of {newest.raft_addr} runs and does not know this node. To add it: "
+                f"cluster {newest.cluster_id} is already running at {newest.raft_addr}, and this node is not a member. To add it: "
                 f"danube-raft members add {self._me.raft_addr} --endpoints {newest.client_addr}"
             )
             return [reason]
@@ -299,9 +302,9 @@ class Forming(Handler):
         return []
 
     def _gather(self, now: int) -> list[str]:
-        """Wait for all seeds, without a promise so far. Then the node with the lowest id makes a plan.
+        """Wait for all seeds while this node is unbound. The node with the lowest ID then creates a plan.
 
-        If another node has made a plan already, wait for its initialiser.
+        If another node has already created a plan, wait for its initialiser.
         """
         obstacles = self._seeds.obstacles(now)
         if obstacles:
@@ -311,7 +314,7 @@ class Forming(Handler):
         first = members[0].node_id if bound is None else bound.leader_id or bound.node_id
         if first != self._me.node_id:
             known = next((_name(member) for member in members if member.node_id == first), f"node {first}")
-            return [f"waiting for {known}, which initialises the cluster"]
+            return [f"waiting for {known} to bootstrap the cluster"]
         self._plan(now)
         return self._collect(now)
 
@@ -320,7 +323,7 @@ class Forming(Handler):
         packed = pack_configuration(Configuration(self._seeds.members()))
         self._bind(Founding(cluster_id, self._me.node_id, packed, self._wall_clock_ms()))
         self._prepare_at = now
-        log.info("initialising cluster %d with %s", cluster_id, ", ".join(map(_name, self._members)))
+        log.info("bootstrapping cluster %d with %s", cluster_id, ", ".join(map(_name, self._members)))
 
     def _collect(self, now: int) -> list[str]:
         """Request the missing promises. If all members have promised, join the cluster."""
@@ -356,33 +359,35 @@ class Forming(Handler):
         self._ledger.join_cluster(founding.cluster_id)
         self.done = True
         self.waiting = ""
-        log.info("joined cluster %d of %s", founding.cluster_id, ", ".join(map(_name, self._members)))
+        log.info(
+            "joined cluster %d with members %s", founding.cluster_id, ", ".join(map(_name, self._members))
+        )
 
     def _send(self, edge: str, receiver: int, message: peer.Message) -> None:
         self.outbox.append((edge, ToPeer(peer.Header(0, self._me.node_id, receiver, 0, 0), message)))
 
-    # ---------------------------------------------------------------- what it waits for
+    # ---------------------------------------------------------------- reasons for waiting
 
     def _unpromised(self, member: Member, now: int) -> str:
         seed = self._seeds.of_node(member.node_id)
         if seed is None or not seed.is_recent(now):
-            return f"waiting for {_name(member)} to answer"
+            return f"waiting for {_name(member)} to respond"
         refusal = self._refusals.get(member.node_id)
-        return f"waiting for {_name(member)} to promise" + (f" ({refusal})" if refusal else "")
+        return f"waiting for {_name(member)} to agree to join" + (f" ({refusal})" if refusal else "")
 
     def _initialiser_of(self, bound: Founding, now: int) -> str:
         member = next(member for member in self._members if member.node_id == bound.initialiser)
         seed = self._seeds.of_node(member.node_id)
-        waiting = f"waiting for {_name(member)}, which initialises the cluster"
+        waiting = f"waiting for {_name(member)} to bootstrap the cluster"
         if seed is not None and seed.is_recent(now):
             return waiting
         there = self._seeds.at(member.raft_addr)
         if there is not None and there.node_id != member.node_id:
             return (
-                f"{waiting}; node {there.node_id} answers there now. If the data of node {member.node_id} is lost, "
-                "empty the data directory of this node, which has promised to join its cluster, and start again"
+                f"{waiting}; node {there.node_id} now responds at that address. If the data of node {member.node_id} is lost, "
+                "empty this node's data directory, which is bound to that cluster, and restart this node"
             )
-        return f"{waiting}, to answer"
+        return f"{waiting}; it is not responding"
 
     def _log_reason(self, reason: str, now: int) -> None:
         if reason != self.waiting:

@@ -1,11 +1,11 @@
-"""The seeds of a node that belongs to no cluster yet: their last replies, and what they still lack.
+"""The seeds of a node that has no cluster yet: their latest replies, and what still prevents bootstrapping.
 
-- Each request asks a seed who it is (GetNodeInfo). One request per seed is in flight. It times out after `ANSWER_MS`. The next one follows `ASK_MS` after a
-  reply.
-- Only a reply to the request in flight counts. So after `forget_questions` every reply that counts was given
-  later than that call.
-- A seed is this node itself if it has this node's advertised address, or replies with this node's id.
-- Seed lists are compared as sets of strings, so every node must have the same list, written in the same way.
+- Each request queries a seed's identity (GetNodeInfo). One request per seed is in flight, and it times out after
+  `ANSWER_MS`. The next request follows `ASK_MS` after a reply.
+- Only the reply to the request in flight is accepted. Every reply accepted after `forget_questions` was therefore sent
+  after that call.
+- A seed is this node itself if it has this node's advertised address, or replies with this node's ID.
+- Seed lists are compared as sets of strings, so every node must have the same list, spelled the same way.
 
 `handler.py` decides what to do; the sockets are in `transport/peers.py`.
 """
@@ -23,7 +23,7 @@ from danube_raft.wire.peer import NodeInfo
 ASK_MS = 100
 ANSWER_MS = 1_000
 RECENT_MS = 2_000
-"""How old a reply may be to count for a decision."""
+"""The maximum age of a reply on which a decision may be based."""
 
 
 class Seed:
@@ -39,7 +39,7 @@ class Seed:
         self._nonce = 0
 
     def ask(self, nonce: int, now: int) -> None:
-        """A request with this nonce is sent now."""
+        """Record that a request with this nonce is being sent."""
         self._nonce = nonce
         self.ask_at = now + ANSWER_MS
 
@@ -49,7 +49,7 @@ class Seed:
         self.ask_at = now + ASK_MS
 
     def receive(self, info: NodeInfo, now: int) -> bool:
-        """Take a reply. False: it is stale, because it does not belong to the request in flight."""
+        """Record a reply. Returns False if it is stale, meaning that it does not match the request in flight."""
         if not self._nonce or info.nonce != self._nonce:
             return False
         self.forget(now)
@@ -77,7 +77,7 @@ class Seeds:
         return [seed for seed in self._all if not seed.is_me]
 
     def receive(self, edge: str, info: NodeInfo, now: int) -> bool:
-        """Take a reply. False: it is stale."""
+        """Record a reply. Returns False if it is stale."""
         seed = self._by_edge[edge]
         if not seed.receive(info, now):
             return False
@@ -89,7 +89,7 @@ class Seeds:
         self._by_edge[edge].forget(now)
 
     def forget_questions(self, now: int) -> None:
-        """From now on count only replies to later requests."""
+        """Accept only replies to requests sent after this call."""
         for seed in self.others:
             seed.forget(now)
 
@@ -98,7 +98,7 @@ class Seeds:
         return [seed.info for seed in self.others if seed.info is not None]
 
     def running(self, now: int) -> list[NodeInfo]:
-        """The recent replies of seeds whose cluster runs."""
+        """Return the recent replies from seeds that belong to a running cluster."""
         return [
             seed.info for seed in self.others if seed.info and seed.info.initialised and seed.is_recent(now)
         ]
@@ -125,26 +125,26 @@ class Seeds:
         return tuple([known[node_id] for node_id in sorted(known)])
 
     def disagree(self, members: tuple[Member, ...]) -> bool:
-        """Whether `members` are not, or no longer, the nodes behind the seeds, as far as that is known."""
+        """Whether the replies received so far show that `members` differ from the nodes at the seed addresses."""
         known = self.members()
         complete = all(seed.info is not None for seed in self.others)
         return not set(known) <= set(members) or (complete and known != members)
 
     def obstacles(self, now: int) -> list[str]:
-        """What keeps these nodes from forming a cluster now, as sentences for people; empty: nothing."""
+        """Return the human-readable reasons why these nodes cannot bootstrap a cluster now; empty if they can."""
         fresh = [(seed, seed.info) for seed in self.others if seed.info is not None and seed.is_recent(now)]
         found = []
         silent = [seed.address for seed in self.others if not seed.is_recent(now)]
         if silent:
             trouble = unresolved(silent)
-            found.append(f"waiting for {_and(silent)} to answer{f': {trouble}' if trouble else self._hint}")
+            found.append(f"waiting for {_and(silent)} to respond{f': {trouble}' if trouble else self._hint}")
         elif len(self.others) == len(self._all):
             found.append(
                 f"this node, {self._me.raft_addr}, is not among its own seed nodes {_listed(self.addresses)}"
             )
         found += [
             f"{seed.address} (node {info.node_id}) has the seed nodes {_listed(info.seed_nodes)}, "
-            f"this node has {_listed(self.addresses)}: waiting for one list on all nodes"
+            f"but this node has {_listed(self.addresses)}: waiting for all nodes to have the same list"
             for seed, info in fresh
             if set(info.seed_nodes) != set(self.addresses)
         ]
@@ -165,7 +165,7 @@ class Seeds:
             elif seed.info is not None:
                 by_node.setdefault(seed.info.node_id, []).append(seed.address)
         found = [
-            f"the seed nodes {_and(addresses)} are one node ({node_id}): waiting for a list that names each node once"
+            f"the seed nodes {_and(addresses)} are the same node ({node_id}): waiting for a list that names each node once"
             for node_id, addresses in by_node.items()
             if len(addresses) > 1
         ]

@@ -1,15 +1,16 @@
-"""How a node finds its cluster, and its own place in it.
+"""Discovery of the other members and of this node's own membership.
 
-- A node without a leader asks the node at every address that it knows, members and seeds, who it is and who the members are.
-  So it finds members that have other addresses, and learns what has changed while it was away. Each node answers that at once.
-- A node that is no member yet, or a member under another address, sends Join to all members that it knows, until the
-  configuration has it as it is. Only the leader acts on that. A member sends it on its links, which prove its key. Any other node
-  sends it as a question: the members do not know its key yet.
-- A node that was removed learns it from its own log or from another node, and stops.
-- If this node is no member any more, but its address belongs to another id, an empty data directory has taken the place of this
-  one for a while, as when a volume is mounted late. Then this node has lost its id, and starts again with a new one.
-- Seeds that are no members are asked as long as the node runs: they may belong to another cluster. A node never guesses which
-  of two clusters is the right one. It reports that, and is not ready. Only a node that this cluster has removed may have another.
+- A leaderless node probes every known address, of members and seeds, for the node's identity and the member list. It
+  thereby finds members that have moved and learns what changed while it was offline. Every node replies immediately.
+- A node that is not yet a member, or whose address has changed, sends Join to all known members until the
+  configuration lists it correctly. Only the leader changes the configuration in response. A member sends Join over its
+  links, which authenticate its node key. Any other node sends it as a probe, because the members do not have its key.
+- A removed node learns of its removal from its own log or from another node, and exits.
+- If this node is no longer a member but its address belongs to another ID, an empty data directory temporarily took
+  the place of this one, for example because a volume was mounted late. The node then restarts under a new ID.
+- Seeds that are not members are probed for as long as the node runs, because they may belong to another cluster. A
+  node never guesses which of two clusters is correct: it reports the conflict and is not ready. The exception is a
+  node that this cluster has removed, which may belong to another cluster.
 """
 
 from __future__ import annotations
@@ -31,13 +32,13 @@ from danube_raft.wire.entry import LEARNER, VOTER, Configuration, pack_configura
 ASK_MS = 1_000
 ASK_SEEDS_MS = 5_000
 JOIN_MS = 100
-REJOIN = "To bring this host back, move its data directory away and start the node again: it logs the command that adds it"
+REJOIN = "To add this host again, move its data directory away and restart the node; it logs the command that adds it"
 
 log = logging.getLogger("danube_raft.members")
 
 
 class Discovery:
-    """Asks who belongs to the cluster, and has this node join it."""
+    """Discovers the cluster's members and requests membership for this node."""
 
     def __init__(self, boot: Boot, nodes: KnownNodes, lookup: Lookup, outbox: list[tuple[str, Any]]) -> None:
         self._boot = boot
@@ -57,12 +58,12 @@ class Discovery:
         )
         self._ask_at = self._join_at = 0
         self._others: dict[str, tuple[int, bool]] = {}
-        """Seeds that belong to another cluster: its id, and whether it is a rival: it has a leader, and this cluster has not
-        removed the node."""
+        """By address, for seeds of another cluster: its ID, and whether it is a rival. It is a rival if it has a leader
+        and this cluster has not removed the seed."""
 
     @property
     def other_cluster(self) -> str:
-        """Which seed belongs to another cluster with a leader, as text for people; empty: none."""
+        """Describe a seed that belongs to a rival cluster; empty if there is none."""
         for address, (cluster, is_rival) in self._others.items():
             if is_rival:
                 return (
@@ -75,11 +76,14 @@ class Discovery:
         return min(self._ask_at, self._join_at)
 
     def turn(self, core: Core, now: int) -> list[tuple[int, peer.Join]]:
-        """Ask what is due. Returns messages for members, or for this node if it leads. Raises RemovedFromCluster or PromisesLost."""
+        """Send the probes that are due, and return Join messages for the members (including this node if it leads).
+
+        Raises RemovedFromCluster or PromisesLost.
+        """
         if core.role != "leader":
             self._check_place(core)
         self._ask(core, now)
-        # A configuration that is not committed yet may be lost, and with it the place of this node.
+        # An uncommitted configuration may be lost, and this node's membership with it.
         newest = self._newest(core)
         place = (newest if newest.members else self._nodes.configuration).member(self._me.node_id)
         if place is not None and (place.raft_addr, place.client_addr) == self._join[1:3]:
@@ -102,11 +106,11 @@ class Discovery:
         known = set(self._nodes.addresses.values())
         asked = set(self._config.seed_nodes) - known | self._nodes.doubted
         if not core.leader_id:
-            # Also a leader that has moved while this node was away: without its address, a node that is no member yet cannot join.
+            # Include a leader that moved while this node was offline: a non-member cannot join without its address.
             members = (*self._nodes.configuration.members, *self._nodes.elsewhere[1].members)
             asked |= known | {member.raft_addr for member in members}
         asked.discard(self._config.raft_address)
-        # While the leader seems to have moved, requests go to the address that another node has reported for it.
+        # Probe faster while a move is unconfirmed, because requests to a moved leader go to the unconfirmed address.
         pause = ASK_SEEDS_MS if core.leader_id and not self._nodes.doubted else ASK_MS
         if not asked:
             self._ask_at = NEVER
@@ -131,11 +135,11 @@ class Discovery:
                 log.warning("the seed node %s belongs to another cluster (%d)", address, info.cluster_id)
 
     def _has_left(self, core: Core, address: str) -> bool:
-        """Whether the node there was removed from this cluster. Its new cluster is no rival of this one."""
+        """Whether the node at `address` was removed from this cluster, in which case its new cluster is not a rival."""
         changes = [each.action for each in self._newest(core).history if each.raft_addr == address]
         return changes[-1:] == ["removed"]
 
-    # ---------------------------------------------------------------- questions of other nodes
+    # ---------------------------------------------------------------- probes from other nodes
 
     def answer(
         self,
@@ -144,7 +148,7 @@ class Discovery:
         question: peer.Header,
         message: peer.GetNodeInfo | peer.PrepareInit | peer.Invite,
     ) -> None:
-        """Reply to a node that asks who this one is, or whether it can join another cluster."""
+        """Reply to a request for this node's identity, or to a request to join a cluster."""
         me = self._me
         if isinstance(message, peer.GetNodeInfo):
             reply: peer.Message = self._node_info(core, message.nonce)
@@ -173,7 +177,7 @@ class Discovery:
     # ---------------------------------------------------------------- removed
 
     def _newest(self, core: Core) -> Configuration:
-        """The newest configuration that is known to be committed, here or elsewhere; empty: none is."""
+        """Return the newest configuration known to be committed, locally or on another node; empty if there is none."""
         return max(core.committed_configuration, self._nodes.elsewhere)[1]
 
     def _check_place(self, core: Core) -> None:
@@ -181,7 +185,7 @@ class Discovery:
         newest = self._newest(core)
         if newest.member(me) is not None:
             return
-        # After a start the node may not know yet that anything in its log is committed.
+        # Just after a start, the node may not yet have learned that any of its log is committed.
         if core.committed_configuration[1].member(me) is None and not was_removed(me, newest):
             return  # it is not a member yet
         successor = next(
@@ -189,7 +193,7 @@ class Discovery:
         )
         if successor is not None:
             raise PromisesLost(
-                f"node {me} was replaced by node {successor.node_id}, which had the same address: this data directory was not there then"
+                f"node {me} was replaced by node {successor.node_id}, which started at the same address while this data directory was missing"
             )
         raise RemovedFromCluster(
             f"{self._config.raft_address} (node {me}) was removed from cluster {self._me.cluster_id}. {REJOIN}"

@@ -1,17 +1,16 @@
-"""What consensus does when the disk is nearly full.
+"""How consensus reacts to a nearly full disk.
 
-The disk is low if less than `low_space_bytes` are free, or less than twice the size of the last snapshot.
+A node is low on space if it has less than `low_space_bytes` free, or less than twice the size of its last snapshot.
 
-- Each node refuses commands that need more space, from its own clients, before it proposes them
-  (`kv_server/admission.py`). Applying a command must have the same result on every replica, however full its
-  disk is.
-- A leader that is low hands leadership over to a voter that is not, at most once per `HAND_OVER_MS`. If there
-  is no such voter, the leader reports that in its heartbeats, and every node refuses those commands.
-- A node that is low still acknowledges entries and votes. Without that, a few full disks would stop the whole
-  cluster.
-- A node that found its disk full at the start is passive: it writes nothing, and serves the part of its log
-  that it knows to be committed (`Core.passive_index`).
-- The disk stays low until an eighth more than the limit is free, so that the state does not flap.
+- Such a node rejects its own clients' commands that need more space before proposing them (`kv_server/admission.py`).
+  The check cannot happen at apply time, because a command must have the same result on every replica, however full
+  its disk is.
+- A leader that is low on space transfers leadership to a voter that is not, at most once per `HAND_OVER_MS`. If there
+  is no such voter, the leader reports the condition in its heartbeats, and every node rejects those commands.
+- A node that is low on space still acknowledges entries and votes. Otherwise a few full disks would stop the cluster.
+- A node whose disk was full at startup is passive: it writes nothing, and serves the part of its log that is known to
+  be committed (`Core.passive_index`).
+- To prevent flapping, the condition clears only when free space exceeds the threshold by one eighth.
 """
 
 from __future__ import annotations
@@ -25,13 +24,16 @@ from danube_raft.wire.local import Space
 
 HAND_OVER_MS = 60_000
 TRY_AGAIN_MS = 1_000
-"""The pause after no voter could take over."""
+"""The retry delay when no voter could take over leadership."""
 
 log = logging.getLogger("danube_raft.space")
 
 
 class DiskSpace:
-    """The free space on this node's disk. `snapshot_bytes` is the size of its last snapshot. `handing_over` gets the reason for a transfer."""
+    """Tracks this node's free disk space.
+
+    `snapshot_bytes` is the size of the last snapshot. `handing_over` is called with the reason for a transfer.
+    """
 
     def __init__(self, config: Config, handing_over: Callable[[str, int], None]) -> None:
         self._handing_over = handing_over
@@ -51,7 +53,7 @@ class DiskSpace:
             fields = {"free_bytes": free_bytes, "wanted_bytes": wanted}
             if low:
                 log.warning(
-                    "the disk is nearly full (%d MiB free, %d MiB needed): refusing writes that need more space. Free some space.",
+                    "the disk is nearly full (%d MiB free, %d MiB needed): rejecting writes that need more space. Free disk space.",
                     free_bytes // MIB,
                     wanted // MIB,
                     extra={"fields": fields},
@@ -64,14 +66,14 @@ class DiskSpace:
                 )
 
     def turn(self, core: Core, now: int) -> list[Space]:
-        """Hand leadership over if that is due. Returns what the kv-server must know, if it has changed."""
+        """Transfer leadership if necessary. Returns an update for the kv-server if the space status has changed."""
         core.low_space = self.low
         if self.low and core.role == "leader" and now >= self._hand_over_at:
             refusal = core.transfer(0, now)
             self._hand_over_at = now + (HAND_OVER_MS if refusal is None else TRY_AGAIN_MS)
             if refusal is None:
-                log.info("handing leadership over: the disk of this node is nearly full")
-                self._handing_over("since its disk is nearly full", now)
+                log.info("transferring leadership: this node's disk is nearly full")
+                self._handing_over("because its disk is nearly full", now)
         news = (self.low or core.leader_low_space or core.passive, core.passive_index)
         if news == self._last_reported:
             return []

@@ -1,15 +1,15 @@
-"""What the kv-servers need the leader for: batches of commands, read indexes, and questions about the members.
+"""Routes the kv-servers' requests to the leader: command batches, ReadIndex requests and membership requests.
 
-- A node that does not lead forwards the requests of its own kv-server to the leader. It refuses those of other
-  nodes. Otherwise two nodes that take each other for the leader would send a request back and forth for ever.
-- A kv-server may send a batch again. If the log of this leadership has it already, the leader drops the
-  duplicate: either the entry commits, or the leadership ends and every kv-server learns of that.
-- The leader refuses the batches of a node that is no member any more. So when the state machine has applied the change that
-  removed it, none of them can follow, and its last seq may be forgotten.
-- The leader also drops a batch with a lower seq than the last one of the same kv-server. It could never be
+- A node that is not the leader forwards its own kv-server's requests and rejects those of other nodes. Otherwise two
+  nodes that each consider the other the leader would forward a request back and forth forever.
+- A kv-server may resend a batch. If the leader has already appended it in this term, it drops the duplicate: either
+  the entry commits, or the leadership ends and every kv-server is notified.
+- The leader rejects batches from a node that is no longer a member. No such batch can therefore follow the change that
+  removed the node, and the state machine may forget the node's last seq once it has applied that change.
+- The leader also drops a batch whose seq is lower than the last one from the same kv-server. It could never be
   applied, and its kv-server detects that.
 
-Batches wait for the end of the turn, so that those that arrive together become one write.
+Batches are held until the end of the event-loop iteration, so that those that arrive together become one write.
 """
 
 from __future__ import annotations
@@ -29,10 +29,10 @@ Origin = tuple[int, int, int]
 
 
 class Forwarding:
-    """Requests of the kv-servers on their way to the leader, and its replies on their way back.
+    """Carries the kv-servers' requests to the leader, and its replies back.
 
-    Messages for the kv-server of this node go into `for_kv`. `send` sends a message to a peer. `answer` answers a question about the
-    members, with a code and a result.
+    Messages for the local kv-server are appended to `for_kv`. `send` sends a message to a peer. `answer` serves a
+    membership request and returns a code and a result.
     """
 
     def __init__(
@@ -49,7 +49,7 @@ class Forwarding:
         self._wall_clock_ms = wall_clock_ms
         self._answer = answer
         self.batches: list[tuple[Origin, bytes]] = []
-        """The batches that wait for the end of the turn."""
+        """The batches held until the end of the event-loop iteration."""
         self.awaited_index = 0
         """The last index that a read of this node waits for."""
         self._appended_term = 0
@@ -57,7 +57,7 @@ class Forwarding:
         """By node: the last (boot epoch, seq) that this leadership has appended."""
 
     def from_kv(self, core: Core | None, message: local.Message, now: int) -> None:
-        """Process a batch, a read or a question of this node's kv-server."""
+        """Process a batch, a read or a membership request from the local kv-server."""
         leader_id = 0 if core is None or core.role == "leader" else core.leader_id
         if isinstance(message, local.Propose):
             self.batches.append(((*self._me, message.seq), message.payload))
@@ -81,7 +81,7 @@ class Forwarding:
     # ---------------------------------------------------------------- peers
 
     def from_peer(self, core: Core, header: peer.Header, message: peer.Message, now: int) -> bool:
-        """Process a request of another node's kv-server, or a reply for that of this node. False: it was refused."""
+        """Process a request from a remote kv-server, or a reply for the local one. Returns False if it was rejected."""
         theirs = (header.sender, header.boot_epoch)
         if isinstance(message, peer.ForwardBatch) and message.origin[:2] == theirs:
             self.batches.append((message.origin, message.payload))
@@ -103,7 +103,7 @@ class Forwarding:
         return True
 
     def unsent(self, message: peer.Message) -> bool:
-        """The link could not send this message. False: it is none of a kv-server, or one that the kv-server repeats."""
+        """Fail a batch or read that the link could not forward. Returns False for any other message."""
         if isinstance(message, peer.ForwardBatch):
             self._for_kv.append(local.ProposeRejected(message.origin[2], "no-leader", 0))
         elif isinstance(message, peer.ForwardReadIndex):
@@ -115,7 +115,7 @@ class Forwarding:
     # ---------------------------------------------------------------- core
 
     def read_confirmed(self, read: ReadId, index: int) -> None:
-        """Tell the kv-server that requested it which index `read` must wait for."""
+        """Send the index that `read` must wait for to the kv-server that requested it."""
         if read[0] == self._me[0]:
             self.awaited_index = max(self.awaited_index, index)
             self._for_kv.append(local.ReadReady(read[2], index))
@@ -123,7 +123,7 @@ class Forwarding:
             self._send(read[0], peer.ForwardReadReply(read, index))
 
     def flush(self, core: Core, now: int) -> None:
-        """Append, forward or refuse each waiting batch."""
+        """Append, forward or reject each pending batch."""
         for origin, payload in self.batches:
             self._propose(core, origin, payload, now)
         self.batches.clear()

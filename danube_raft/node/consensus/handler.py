@@ -1,16 +1,17 @@
-"""The consensus process: drives the pure Raft core and carries out its outputs.
+"""The consensus process, which drives the pure Raft core and executes its outputs.
 
-It is the hub of the node. Batches from the kv-server become entries. Entries go to the log-writer and to the
-peers. Committed entries go back to the kv-server. Consensus never looks inside a payload.
+It is the hub of the node. Batches from the kv-server become entries, entries go to the log-writer and the peers, and
+committed entries go back to the kv-server. Payloads are opaque to consensus.
 
-- Nothing happens before the log-writer has reported what is on disk. The node does not campaign before the
-  kv-server has loaded its state; votes and acks do not wait for that.
-- A node that does not lead forwards the requests of its own kv-server to the leader (`forwarding.py`). Only kv-servers reply to
-  clients.
-- Snapshots are in `snapshots.py`. The kv-server learns of an installed snapshot after all entries that were
-  committed before it, and before all later ones.
-- A peer message is refused and counted unless it is for this node and cluster, and from a member. With keys, the connection
-  must have the key of that member.
+- Raft does not run until the log-writer has reported the recovered log. The node does not campaign until the kv-server
+  has loaded its state, but it votes and acknowledges entries before that.
+- A node that is not the leader forwards its own kv-server's requests to the leader (`forwarding.py`). Only kv-servers
+  respond to clients.
+- `snapshot_coordinator.py` handles snapshots. The kv-server is notified of an installed snapshot after all entries
+  that were committed before it, and before all later entries.
+- Apart from discovery and join requests, a peer message is rejected and counted unless it is addressed to this node
+  and cluster and comes from a known node (`known_nodes.py`). With a cluster key, the connection must also be
+  authenticated with the sender's node key.
 """
 
 from __future__ import annotations
@@ -56,15 +57,15 @@ from danube_raft.wire import local, peer
 from danube_raft.wire.entry import VOTER, Configuration, Entry, Member, unpack_configuration
 
 APPLY_MS = 5
-"""The kv-server gets committed entries within this time if no client and no read of this node waits for them.
+"""The maximum delay of committed entries to the kv-server, if no client or read on this node is waiting for them.
 
-Each message wakes it, which costs several times as much as to apply one more write."""
+Each message wakes the kv-server, which costs several times as much as applying one more write."""
 _ORDINARY = frozenset((local.Durable, local.Propose, local.ReadIndex, local.Applied, local.LogChunk))
-"""Messages of this node's processes that are about writes and reads only."""
+"""Local messages that concern only ordinary writes and reads."""
 _TELLING = frozenset((peer.HeartbeatReply, peer.RequestVote, peer.TimeoutNow))
-"""Messages that tell a round trip, or why there is an election."""
+"""Messages that reveal a round-trip time or the cause of an election."""
 _FROM_NON_MEMBERS = frozenset((peer.GetNodeInfo, peer.PrepareInit, peer.Invite, peer.Join))
-"""What a node may send that has only proved that it knows the cluster's key."""
+"""Messages accepted from a node that has authenticated with only the cluster key."""
 
 log = logging.getLogger("danube_raft.consensus")
 
@@ -89,7 +90,7 @@ class Consensus(Handler):
         self._pids = {CONSENSUS: boot.pid}
         self._kv_loaded = False
         self._kv_index = 0
-        """The index up to which the state machine had loaded its state."""
+        """The index of the state that the state machine loaded at startup."""
         self._for_kv: list[local.Message] = []
         self._forwarding = Forwarding(
             identity, self._for_kv, self._send, wall_clock_ms, self._answer_question
@@ -132,9 +133,9 @@ class Consensus(Handler):
         self._marked_index = 0
         """The last commit index that the log-writer has received."""
         self._housekeeping_at = 0
-        """When to do the work that no ordinary write or read calls for."""
+        """When housekeeping is next due: the work that ordinary writes and reads do not trigger."""
         self._timer_at = NEVER
-        """When that must be done even if no message arrives."""
+        """When housekeeping must run even if no message arrives."""
         self._committed_entries = 0
 
     @property
@@ -143,7 +144,7 @@ class Consensus(Handler):
         return self._core is not None
 
     def receive(self, edge: str, message: Any, now: int) -> None:
-        """Pass a message to the core. Batches wait for the end of the turn."""
+        """Dispatch a message. Batches are held until the end of the event-loop iteration."""
         if edge == PEERS:
             self._from_peer(message, now)
         elif edge in (LOG, KV):
@@ -164,7 +165,7 @@ class Consensus(Handler):
         self._elections.paused(pause_ms, now)
 
     def turn(self, now: int) -> None:
-        """Append the waiting batches, run due timers, and send what the core has decided."""
+        """Append the pending batches, run due timers, and send the core's output."""
         core = self._core
         if core is None:
             return
@@ -179,21 +180,21 @@ class Consensus(Handler):
         self._pass_on(output, now)
         if due or output.role is not None or core.needs_snapshot:
             self._housekeeping(core, now)
-        # The kv-server goes before the peers: clients wait for its replies.
+        # Send to the kv-server before the peers, because clients are waiting for its responses.
         if self._kv_loaded and self._for_kv and (len(self._for_kv) > self._may_wait or now >= self._apply_at):
             self.outbox.extend([(KV, message) for message in self._for_kv])
             self._for_kv.clear()
             self._may_wait, self._apply_at = 0, NEVER
         for to, term, message in output.messages:
             self._send_in_term(to, term, message)
-        # A leader's own disk is usually faster than the others' answers. That spares it a turn for each write.
+        # The leader's disk usually beats the followers' acks. Not waking for it saves one iteration per write.
         self.patient = LOG if core.waits_for_peers else ""
 
     def _housekeeping(self, core: Core, now: int) -> None:
-        """Do the work that no ordinary write or read calls for: snapshots, members and log lines.
+        """Do the work that ordinary writes and reads do not trigger: snapshots, membership and logging.
 
-        It is done when a timer is due, after any message that is not about writes and reads, and with the first message
-        after a heartbeat's time.
+        This runs when a timer is due, after any message that does not concern writes or reads, and with the first
+        message after a heartbeat interval has passed.
         """
         self._snapshots.turn(core, self._kv_loaded, now)
         self._leaderless.turn(core, now)
@@ -257,9 +258,9 @@ class Consensus(Handler):
             self._core.loaded(self._kv_index, now)
 
     def _bootstrap(self, core: Core, now: int) -> None:
-        """Begin an empty log, if that is up to this node.
+        """Write the first entry to an empty log, if this node is responsible for that.
 
-        Without seeds a node is a cluster of its own. With seeds only the initialiser begins the log.
+        A node without seeds is a single-node cluster. With seeds, only the initialiser writes the first entry.
         """
         founding, node_id = self._boot.founding, self._identity.node_id
         if founding is None:
@@ -287,14 +288,14 @@ class Consensus(Handler):
             self._core.loaded(message.index, now)
 
     def _status_requested(self, message: local.StatusRequest, now: int) -> None:
-        # At once: it needs neither the log nor the state.
+        # Respond immediately: a status report needs neither the log nor the state.
         found = self._diagnostics(now) if message.diagnostics else self.report(now)
         self.outbox.append((KV, local.StatusReply(message.id, found)))
 
     def _hand_over(self, message: local.HandOver, now: int) -> None:  # noqa: ARG002
         begun = self._core is not None and self._core.transfer(0, now) is None
         if begun:
-            self._elections.handing_over("since it was told to stop", now)
+            self._elections.handing_over("because it is shutting down", now)
         self._for_kv.append(local.HandingOver(begun))
 
     def _snapshot_done(self, message: local.SnapshotDone, now: int) -> None:
@@ -309,7 +310,7 @@ class Consensus(Handler):
         before = core.successor
         answer = self._requests.answer(core, question, now)
         if core.successor != before:
-            self._elections.handing_over("as an operator has requested", now)
+            self._elections.handing_over("at an operator's request", now)
         return answer
 
     # ---------------------------------------------------------------- core
@@ -335,7 +336,7 @@ class Consensus(Handler):
             self._forwarding.read_confirmed(read, index)
         for node_id, index in output.lost_acks:
             log.error(
-                "%s lost log entries that it had acknowledged (up to index %d). Sending them again. %s.",
+                "%s lost log entries that it had acknowledged (up to index %d). Resending them. %s.",
                 self._nodes.name(node_id),
                 index,
                 self._nodes.copies(node_id)
@@ -344,7 +345,7 @@ class Consensus(Handler):
             )
 
     def _deliver(self, entries: tuple[Entry, ...], now: int) -> None:
-        """Give committed entries to the kv-server: at once if a client or a read of this node waits for one of them."""
+        """Queue committed entries for the kv-server, without delay if a client or read on this node awaits one."""
         self._for_kv.append(local.Committed(entries, now))
         me = self._identity.node_id
         if (
@@ -378,13 +379,13 @@ class Consensus(Handler):
         }
 
     def report(self, now: int) -> dict[str, Any]:
-        """See Handler. `missing` names the silent members, as text for people."""
+        """See Handler. `missing` is human-readable text that names the unresponsive members."""
         core = self._core
         if core is None:
             return {"role": "starting", "pids": dict(self._pids)}
         counters = dict(self._counters)
         traffic = {name: counters.pop(name, 0) for name in (PEER_SENT_BYTES, PEER_RECEIVED_BYTES)}
-        # Followers send each other nothing. Only a leader, or a node without one, knows which members are silent.
+        # Followers exchange no messages, so only a leader or a leaderless node can detect unresponsive members.
         follows = core.leader_id not in (0, self._identity.node_id)
         return {
             "role": core.role,
@@ -430,8 +431,8 @@ class Consensus(Handler):
                 self._counters["peer_messages_refused"] += 1
         elif isinstance(message, peer.LaterBoot) and message.boot_epoch > self._identity.boot_epoch:
             raise PromisesLost(
-                f"this data directory is an old copy, or another node runs on a copy of it: {self._nodes.name(header.sender)} has "
-                f"refused its start number {self._identity.boot_epoch}"
+                f"this data directory is an old copy, or another node runs on a copy of it: {self._nodes.name(header.sender)} "
+                f"rejected its boot epoch {self._identity.boot_epoch}"
             )
         elif not self._forwarding.from_peer(self._core, header, message, now):
             self._counters["peer_messages_refused"] += 1
@@ -455,7 +456,7 @@ class Consensus(Handler):
             self._discovery.answer(self._core, item.envelope, header, message)
 
     def _refused(self, header: peer.Header) -> None:
-        """Count a message that was refused. If it comes from an old copy of a data directory, its sender learns that."""
+        """Count a rejected message. If its boot epoch is outdated, notify the sender that it runs on a copy."""
         self._counters["peer_messages_refused"] += 1
         later = self._nodes.later_boot(header)
         if later and self._core is not None:
@@ -464,7 +465,7 @@ class Consensus(Handler):
     def _joining(self, item: FromPeer, message: peer.Join, now: int) -> None:
         me, header, core = self._identity, item.header, self._core
         meant = (header.cluster_id, header.receiver) == (me.cluster_id, me.node_id)
-        # Node id 0 means no node: a vote for it would be no vote.
+        # Node ID 0 means "no node", so a vote for it would be indistinguishable from not having voted.
         if (
             core is None
             or not (meant and header.sender)
@@ -476,10 +477,10 @@ class Consensus(Handler):
         self._changes.join(core, header.sender, header.boot_epoch, message, now)
 
     def _replied(self, answer: FromPeer | NoNode, now: int) -> None:
-        """The node at an address has answered a question."""
+        """Process the reply to a probe."""
         core = self._core
         if core is None:
-            return  # it was asked before the last start
+            return  # the probe predates the last start
         if isinstance(answer, NoNode):
             self._lookup.replied(answer.address, answer, now)
         elif isinstance(answer.message, peer.NodeInfo):
@@ -488,9 +489,9 @@ class Consensus(Handler):
             self._discovery.receive(core, address, answer.message, now)
 
     def _unsent(self, unsent: Unsent, now: int) -> None:
-        """The link could not send a message.
+        """Handle a message that the link could not send.
 
-        If a message is lost later on its way, Raft or the kv-server repeats it after a timeout.
+        If a message is lost later in transit, Raft or the kv-server retries after a timeout.
         """
         if not self._forwarding.unsent(unsent.message):
             if isinstance(unsent.message, peer.SnapshotChunk):

@@ -1,16 +1,17 @@
-"""The other nodes as this node knows them: their addresses, and when each last sent a message.
+"""This node's view of the other nodes: their addresses, their public keys and when each last sent a message.
 
-- The members are those of the newest configuration in the log. Before there is one, they are those that the node knew
-  when it joined. A message from any other node, or for another cluster or node, is refused. Otherwise its acks and votes would count.
-- With keys, the configuration also has the key of each member, and a message counts only if it arrives over a connection with the
-  key of its sender.
-- A member may answer under another address than the configuration has. The newest one counts, until the leader has
-  written it into the configuration.
-- A node that was away for long learns the present members from the first node that answers (`discovery.py`). It connects to them
-  and accepts their messages. For votes and quorums only its own log counts.
-- A leader also connects to the nodes that it brings up to date (`member_changes.py`).
-- A leader knows the match index of each member and whether it is reachable. Any other node knows only whether
-  the leader is reachable. `members` reports None for what this node does not know.
+- The members are those of the newest configuration in the log or, until there is one, those that the node learned when
+  it joined. A message from an unknown node, or for another cluster or node, is rejected so that its acks and votes
+  cannot count.
+- With a cluster key, a message is accepted only over a connection authenticated with its sender's node key, which the
+  configuration records.
+- A member may respond from an address other than the one in the configuration. The newest address is used until the
+  leader has written it to the configuration.
+- A node that was offline for a long time learns the current members from the first node that responds
+  (`discovery.py`). It connects to them and accepts their messages, but only its own log determines votes and quorums.
+- A leader also connects to joining nodes while they catch up (`member_changes.py`).
+- A leader tracks each member's match index and reachability. Any other node tracks only whether the leader is
+  reachable. `members` reports None for values that this node does not have.
 """
 
 from __future__ import annotations
@@ -27,54 +28,54 @@ from danube_raft.wire.credentials import NodeKeys
 from danube_raft.wire.entry import Configuration, Founding, Member, unpack_configuration
 
 FORMER_LINK_MS = 5_000
-"""How long the link to a former member stays open: with the last messages it learns that it was removed."""
+"""How long the link to a former member stays open, so that the last messages can inform it of its removal."""
 TERM_STEP_MAX = 1 << 32
-"""No election takes a term so far ahead. A node that adopted one near the limit could never elect a leader again."""
+"""No election advances the term this far. Adopting a term near the limit would prevent all further elections."""
 
 
 def was_removed(node_id: int, configuration: Configuration) -> bool:
-    """Whether this node has been a member. No id returns to a cluster that it has left."""
+    """Whether the history records this node's removal. A removed ID never rejoins the cluster."""
     return any(change.action == "removed" and change.node_id == node_id for change in configuration.history)
 
 
 class KnownNodes:
-    """Addresses, keys and signs of life of the members. Their part in Raft is in `raft/membership.py`."""
+    """The members' addresses, public keys and liveness. Their role in Raft is in `raft/membership.py`."""
 
     def __init__(
         self, config: Config, identity: Identity, founding: Founding | None, keys: NodeKeys | None = None
     ) -> None:
         self._joining_keys = None if keys is None else keys.joining
-        """The keys of nodes that prove no more than that they know the cluster's key; None: this node runs without keys."""
+        """The public keys that show only possession of the cluster key; None if this node has no cluster key."""
         self._config = config
         self._me = identity
         self._founders = Configuration() if founding is None else unpack_configuration(founding.configuration)
         self.configuration = self._founders
-        """The newest configuration in this log; before there is one, that which the node knew when it joined."""
+        """The newest configuration in the log or, until there is one, the configuration at the time of joining."""
         self.elsewhere: tuple[int, Configuration] = (0, Configuration())
         """The newest committed configuration that another node has reported, with its index."""
         self._moved: dict[int, str] = {}
-        """Members that answer under another address than the configuration has."""
+        """The new addresses of members that respond from an address other than the one in the configuration."""
         self._guessed: set[int] = set()
-        """Those of them that have not reported their address themselves."""
+        """The members in `_moved` that have not confirmed the new address themselves."""
         self._found_at: dict[str, int] = {}
-        """The node that has answered at an address, by address."""
+        """By address: the ID of the node that responded there."""
         self._joining: dict[int, Member] = {}
         self._former: dict[int, tuple[str, int]] = {}
         """Address of each node that was known until recently, and when its link closes."""
         self.addresses: dict[int, str] = {}
         """The address of each node that this node is connected to, by id."""
         self._keys = {member.node_id: member.key for member in self._founders.members}
-        """The public key of each node whose messages count, by id."""
+        """By ID: the public key of each node whose messages are accepted."""
         self._changed = True
         self._contact_at: dict[int, int] = {}
         self._reached_at: dict[int, int] = {}
         self._boots: dict[int, int] = {}
         self._reported: dict[int, tuple[int, str]] = {}
-        """By member: its last start in which it has reported its address (boot epoch), and that address."""
+        """By member: the latest boot epoch in which it reported its address, and that address."""
         self._copies: dict[int, frozenset[str]] = {}
         """By member: the addresses of the nodes that run on copies of its data directory."""
 
-    # ---------------------------------------------------------------- who they are
+    # ---------------------------------------------------------------- identities and addresses
 
     def update(self, configuration: Configuration) -> None:
         self.configuration = configuration if configuration.members else self._founders
@@ -82,10 +83,10 @@ class KnownNodes:
         self._changed = True
 
     def learn(self, index: int, configuration: Configuration, address: str) -> None:
-        """The node at `address` has reported a committed configuration.
+        """Record a committed configuration reported by the node at `address`.
 
-        With keys, it must be the address of a member: a node that was removed, and is still listed as a seed, could make itself
-        a member otherwise.
+        With a cluster key, the address must belong to a member. Otherwise a removed node that is still listed as a seed
+        could declare itself a member.
         """
         if self._joining_keys is not None and address not in [
             member.raft_addr for member in self.configuration.members
@@ -96,10 +97,11 @@ class KnownNodes:
             self._changed = True
 
     def guess_address(self, core: Core, node_id: int, address: str, now: int) -> None:
-        """A node has answered, and claims to be member `node_id` with this address.
+        """Record a probe reply that claims that member `node_id` has this address.
 
-        With keys, the answer proves only that the node knows the cluster's key. So it counts only while there is no leader, and only
-        for a member that is silent and does not answer at its own address. The member itself confirms the address with Join.
+        With a cluster key, the reply shows only possession of that key. It is therefore used only while there is no
+        leader, and only for a member that is silent and does not respond at its configured address. The member itself
+        confirms the address with Join.
         """
         if self._joining_keys is not None:
             is_at_home = self._found_at.get(self._configured_address(node_id)) == node_id
@@ -109,10 +111,10 @@ class KnownNodes:
         self._move(node_id, address)
 
     def reported_address(self, node_id: int, address: str, boot_epoch: int) -> bool:
-        """This member has reported its address itself. True if that shows for the first time that two nodes have its id.
+        """Record the address that a member reported itself. Returns True on first detecting two nodes with its ID.
 
-        Each start of a data directory has a boot epoch of its own, and one address. So a second address without a later start is
-        that of a copy. If both have the same epoch, this node stays connected to the first one, so that it can refuse it.
+        Each start of a data directory has its own boot epoch and one address, so a second address without a later epoch
+        belongs to a copy. If both have the same epoch, this node stays connected to the first in order to reject it.
         """
         self._guessed.discard(node_id)
         latest, known = self._reported.get(node_id, (0, ""))
@@ -132,12 +134,12 @@ class KnownNodes:
             self._changed = True
 
     def _configured_address(self, node_id: int) -> str:
-        """The address that the configuration has for a node; empty: it is no member."""
+        """Return a node's address in the configuration; empty if it is not a member."""
         member = self.configuration.member(node_id)
         return "" if member is None else member.raft_addr
 
     def found(self, node_id: int, address: str) -> None:
-        """A node of this cluster has answered at `address`. An unknown id there means that the member lost its data."""
+        """Record that a node of this cluster responded at `address`. An unknown ID means the member lost its data."""
         self._found_at[address] = node_id
         if address == self._configured_address(node_id):
             self._forget_guesses({node_id})
@@ -150,11 +152,11 @@ class KnownNodes:
 
     @property
     def doubted(self) -> set[str]:
-        """The addresses of members that seem to have moved. An answer from there proves that they have not."""
+        """The configured addresses of members that appear to have moved. A reply from there disproves the move."""
         return {self._configured_address(node_id) for node_id in self._guessed} - {""}
 
     def connect_joining(self, joining: dict[int, Member]) -> None:
-        """Connect to the nodes that this leader brings up to date."""
+        """Connect to the joining nodes that are catching up with this leader."""
         if joining != self._joining:
             self._joining = joining
             self._changed = True
@@ -165,7 +167,7 @@ class KnownNodes:
             self.elsewhere = (0, Configuration())
             self._changed = True
         if core.leader_id:
-            # Without the address of its leader, a node gets no entries, and so not the one that has the address.
+            # Keep the leader's address: without it the node receives no entries, including the one with that address.
             self._forget_guesses(self._guessed - {core.leader_id})
         over = [node_id for node_id, (_, until) in self._former.items() if now >= until]
         if not self._changed and not over:
@@ -195,7 +197,7 @@ class KnownNodes:
     # ---------------------------------------------------------------- messages
 
     def knows(self, key: str) -> bool:
-        """Whether this is the key of a member, or of a node that may become one. Without keys, every node may."""
+        """Whether this public key belongs to a member or a potential member. Always true without a cluster key."""
         return (
             self._joining_keys is None
             or key in self._joining_keys
@@ -203,11 +205,11 @@ class KnownNodes:
         )
 
     def proves(self, item: FromPeer) -> bool:
-        """Whether a message arrived over a connection with the key of its sender."""
+        """Whether a message arrived over a connection authenticated with its sender's node key."""
         return self._joining_keys is None or self._keys.get(item.header.sender) == item.key
 
     def accepts(self, core: Core, item: FromPeer, now: int) -> bool:
-        """Whether a message is for this node and from a known one. If so, `now` counts as contact with it."""
+        """Whether a message is addressed to this node and comes from a known node. If so, record the contact."""
         me, header, message = self._me, item.header, item.message
         if (
             header.cluster_id != me.cluster_id
@@ -221,15 +223,15 @@ class KnownNodes:
             return False
         self._contact_at[header.sender] = now
         if not isinstance(message, peer.RequestPreVote | peer.RequestVote):
-            # A member that receives nothing asks for votes all the time.
+            # Vote requests do not show two-way contact: a member that receives nothing sends them constantly.
             self._reached_at[header.sender] = now
         self._boots[header.sender] = header.boot_epoch
         return True
 
     def _may_still_send(self, core: Core, item: FromPeer) -> bool:
-        """Whether a message of a former member counts.
+        """Whether to accept a message from a former member.
 
-        A leader that is removed goes on until its removal is committed. Then it only hands leadership over.
+        A removed leader keeps leading until its removal is committed. After that it may only transfer leadership.
         """
         sender, (index, committed) = item.header.sender, core.committed_configuration
         return (
@@ -239,12 +241,12 @@ class KnownNodes:
         )
 
     def later_boot(self, header: peer.Header) -> int:
-        """A later boot epoch of the sender than its message has; 0: none is known."""
+        """Return the sender's latest known boot epoch if it is later than the message's; otherwise 0."""
         known = self._boots.get(header.sender, 0)
         return known if known > header.boot_epoch else 0
 
     def is_reachable(self, node_id: int, now: int) -> bool:
-        """Whether messages have passed both ways within an election timeout. Only a leader gets messages from all."""
+        """Whether messages have passed both ways within an election timeout. Only a leader hears from all members."""
         return node_id == self._me.node_id or self._is_recent(self._reached_at.get(node_id), now)
 
     def is_silent(self, node_id: int, now: int) -> bool:
@@ -252,32 +254,32 @@ class KnownNodes:
         return node_id != self._me.node_id and not self._is_recent(self._contact_at.get(node_id), now)
 
     def silent_ms(self, node_id: int, now: int) -> int | None:
-        """How long the node has sent nothing; None: since this process began."""
+        """Return the time since the node's last message; None if it has sent none since this process started."""
         at = self._contact_at.get(node_id)
         return None if at is None else now - at
 
     def _is_recent(self, at: int | None, now: int) -> bool:
         return at is not None and now - at <= self._config.election_min_ms
 
-    # ---------------------------------------------------------------- for people
+    # ---------------------------------------------------------------- human-readable reports
 
     def name(self, node_id: int) -> str:
-        """A member as people know it: its address first."""
+        """Return a member's display name, with its address first."""
         address = self.addresses.get(node_id)
         return f"node {node_id}" if address is None else f"{address} (node {node_id})"
 
     def copies(self, node_id: int) -> str:
-        """The nodes that run on copies of one data directory as this member, and what to do, as text for people; empty: none."""
+        """Describe the nodes that run as this member on copies of one data directory, and the remedy; empty if none."""
         addresses = sorted(self._copies.get(node_id, ()))
         if not addresses:
             return ""
         return (
-            f"{' and '.join(addresses)} run on copies of one data directory, as node {node_id}. Stop one of them, and move its data "
-            "directory away before you start it again"
+            f"{' and '.join(addresses)} both run as node {node_id}, on copies of one data directory. Stop one of them, and move its data "
+            "directory away before restarting it"
         )
 
     def missing(self, now: int) -> str:
-        """The members that were silent for an election timeout, as text for people; empty: none."""
+        """Name the members that have been silent for an election timeout; empty if there are none."""
         silent = [
             self.name(member.node_id)
             for member in self.configuration.members
@@ -306,7 +308,7 @@ class KnownNodes:
         node_id = member.node_id
         mine = node_id == self._me.node_id
         match_index = core.durable_index if mine else core.followers.get(node_id)
-        # Followers send each other nothing.
+        # Followers exchange no messages.
         is_known = mine or core.role == "leader" or node_id == core.leader_id
         return {
             "node_id": node_id,
@@ -329,7 +331,7 @@ log = logging.getLogger("danube_raft.consensus")
 
 
 class Leaderless:
-    """Logs the names of the members that a node without a leader waits for.
+    """Logs the members that a leaderless node is waiting for.
 
     The first line follows after `FIRST_LINE_MS` without a leader, the next ones every `NEXT_LINE_MS`. `log_at` is
     when the next one is due; NEVER while there is a leader.
@@ -347,5 +349,5 @@ class Leaderless:
         elif now >= self.log_at:
             self.log_at = now + NEXT_LINE_MS
             missing, lost = self._nodes.missing(now), self._nodes.lost()
-            reason = f"waiting for {missing} to answer" if missing else "an election is under way"
+            reason = f"waiting for {missing} to respond" if missing else "an election is in progress"
             log.info("no leader: %s", f"{reason}. {lost}" if lost else reason)

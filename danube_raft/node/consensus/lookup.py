@@ -1,7 +1,7 @@
-"""Asks the node at an address who it is.
+"""Probes addresses to identify the nodes that listen there.
 
-Links are for known nodes; a question goes to whichever node listens at the address. With keys, the reply proves only that
-the node knows the cluster's key.
+Links lead to known nodes, whereas a probe (`Question`) goes to whichever node listens at the address. With a cluster
+key, the reply shows only that the node possesses that key; it does not authenticate the node's ID.
 """
 
 from __future__ import annotations
@@ -14,19 +14,19 @@ from danube_raft.wire import peer
 
 ASK_MS = 400
 RECENT_MS = 2_000
-"""How old a reply may be to count for a decision."""
+"""The maximum age of a reply on which a decision may be based."""
 ADDRESSES_MAX = 64
 
 
 class NodeAt(NamedTuple):
-    """What listens at an address: a node, or (None) something else. `at` is when it replied."""
+    """The result of a probe. `info` is None if the listener is not a node. `at` is the time of the reply."""
 
     at: int
     info: peer.NodeInfo | None
 
 
 class Lookup:
-    """Sends questions to addresses, and keeps the last reply of each address that `find` was called for."""
+    """Sends probes, and caches the last reply from each address passed to `find`."""
 
     def __init__(self, identity: Identity, outbox: list[tuple[str, Any]]) -> None:
         self._me = identity
@@ -43,7 +43,7 @@ class Lookup:
         self._outbox.append((QUESTIONS, Question(address, header, message)))
 
     def find(self, address: str, now: int) -> NodeAt | None:
-        """The last reply from `address`, however old. Each call asks again, but at most every `ASK_MS`."""
+        """Return the last reply from `address`, however old, and probe again, at most once per `ASK_MS`."""
         if len(self._asked_at) > ADDRESSES_MAX:
             self._asked_at.clear()
             self._found.clear()

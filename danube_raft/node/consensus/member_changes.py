@@ -1,15 +1,16 @@
-"""The leader's decisions about who is a member. `raft/change.py` carries them out, `member_requests.py` has those of operators.
+"""The leader's membership decisions. `raft/change.py` executes them; `member_requests.py` handles operator requests.
 
-- A node joins by itself: it sends Join until it is a member. The leader brings it up to date first, outside the
-  configuration, and then makes one change: the new node in, the one that it replaces out. Several nodes may catch up at the same
-  time; their changes follow one another.
-- A joining node replaces the member that had its address or one of its earlier ids. That member must be silent: two nodes with
-  one address, or with copies of one data directory, are a mistake that only people can solve.
-- With keys, an admin has to add a new node: each node that ever was a member still knows the cluster's key. Only the node at the
-  address of a member may take that member's place by itself.
-- A node whose version lacks the cluster's feature level never becomes a member: it ends with the first entry that it cannot apply.
-- Requests are repeated until they are done, and a repetition changes nothing. So a new leader needs no memory of them.
-- A change that would leave fewer healthy voters than a majority is refused, unless it is forced.
+- A node joins automatically by sending Join until it is a member. The leader first lets it catch up outside the
+  configuration, then makes a single change that adds it and removes the member it replaces. Several nodes may catch up
+  concurrently; their changes are serialised.
+- A joining node replaces the member that had its address or one of its earlier IDs. That member must be silent: two
+  nodes with one address, or with copies of one data directory, are a mistake that only an operator can resolve.
+- With a cluster key, an admin must add each new node, because every former member still has that key. Only the node at
+  a member's address may replace that member automatically.
+- A node whose version does not support the cluster's feature level never becomes a member. It exits at the first entry
+  that it cannot apply.
+- Requests are idempotent and are repeated until they complete, so a new leader needs no record of them.
+- A change that would leave fewer than a majority of the voters healthy is rejected unless it is forced.
 """
 
 from __future__ import annotations
@@ -29,19 +30,19 @@ from danube_raft.wire import peer
 from danube_raft.wire.entry import HISTORY_MAX, LEARNER, VOTER, Change, Configuration, Member
 
 JOINING_MAX = 8
-"""Nodes that the leader brings up to date at the same time. Each needs connections of its own."""
+"""The maximum number of nodes that catch up concurrently. Each needs its own connections."""
 JOINING_MS = 3_000
-"""The leader stops bringing a node up to date if it has sent no Join for this time."""
+"""The leader stops replicating to a joining node that has sent no Join for this long."""
 CHECK_MS = 50
-"""How often the leader checks whether a joining node is up to date."""
+"""How often the leader checks whether a joining node has caught up."""
 OCCUPIED_MS = 4_000
-"""A node that was killed seems to answer for an election timeout. After this time, the leader reports two nodes at one address."""
+"""The delay before reporting two nodes at one address, because a killed node seems alive for an election timeout."""
 
 log = logging.getLogger("danube_raft.members")
 
 
 class JoiningNode:
-    """A node that the leader brings up to date, before it becomes a member."""
+    """A node that is catching up with the leader before it becomes a member."""
 
     def __init__(self, member: Member, replaces: tuple[int, ...], goal: int, now: int) -> None:
         self.member = member
@@ -50,11 +51,11 @@ class JoiningNode:
         self._goal = goal
         self.joined_at = now
         self.feature_level = 1
-        """The highest one that its version supports."""
+        """The highest feature level that the node's version supports."""
         self.obstacle = ""
 
     def is_level(self, match_index: int, last_index: int, limit_ms: int, now: int) -> bool:
-        """Whether it keeps up: it has caught up with the log within an election timeout."""
+        """Whether the node keeps up, meaning that its last catch-up round took at most an election timeout."""
         if match_index < self._goal:
             return False
         soon = now - self._began_at <= limit_ms
@@ -62,7 +63,7 @@ class JoiningNode:
         return soon
 
     def replaced(self, core: Core) -> list[Member]:
-        """The members whose place it takes: its own earlier ids, or those with its address."""
+        """Return the members that it replaces: its own earlier IDs, and members with one of its addresses."""
         own = {self.member.raft_addr, self.member.client_addr}
         return [
             member
@@ -72,7 +73,7 @@ class JoiningNode:
 
 
 class MemberChanges:
-    """Brings joining nodes up to date, and changes the configuration. Only a leader does; other nodes ignore the requests."""
+    """Lets joining nodes catch up and changes the configuration. Only the leader acts on these requests."""
 
     def __init__(
         self,
@@ -93,20 +94,20 @@ class MemberChanges:
         """Nodes that an admin has added since this process started, by id."""
         self.joining: dict[int, JoiningNode] = {}
         self.feature_level = 1
-        """That of the cluster."""
+        """The cluster's feature level."""
         self._check_at = NEVER
 
     # ---------------------------------------------------------------- joining nodes
 
     def join(self, core: Core, sender: int, boot_epoch: int, join: peer.Join, now: int) -> None:
-        """Process the Join of a node that is no member yet, or a member under another address."""
+        """Process a Join from a node that is not yet a member, or from a member whose address has changed."""
         if not (is_address(join.raft_addr) and is_address(join.client_addr)):
             return
         present = core.configuration.member(sender)
         if present is not None and self._nodes.reported_address(sender, join.raft_addr, boot_epoch):
             log.error("%s", self._nodes.copies(sender), extra={"fields": {"peer": sender}})
             if core.role == "leader":
-                # Acks and votes of both would count as those of one node. So one of them has to take a new id.
+                # The acks and votes of both copies would count as one node's, so one copy must take a new ID.
                 self._send(sender, peer.LaterBoot(boot_epoch + 1))
                 return
         if core.role != "leader" or join.kind not in (VOTER, LEARNER):
@@ -116,29 +117,31 @@ class MemberChanges:
             self._move(core, present, member._replace(kind=present.kind, key=present.key), now)
             return
         if was_removed(sender, core.configuration):
-            return  # no id returns; the node learns that it was removed
+            return  # a removed ID never rejoins; the node will learn of its removal
         replaces = join.replaces
         if self._has_keys:
             if not self._may_join(core, member, now):
                 return
-            replaces = ()  # an id without its key proves nothing
+            replaces = ()  # a claim to an earlier ID cannot be authenticated without that ID's key
         node = self.joining.get(sender)
         if node is None and len(self.joining) >= JOINING_MAX:
-            return  # it repeats its request
+            return  # the node will retry
         if node is None or node.member != member:
-            log.info("%s (node %d) is joining: bringing it up to date", join.raft_addr, sender)
+            log.info("%s (node %d) is joining and catching up", join.raft_addr, sender)
             node = self.joining[sender] = JoiningNode(member, replaces, core.last_index, now)
             self._connect()
-        # Each time: the core forgets the node with its term, and may have won the next one before `turn` has noticed.
+        # Repeat this on every Join, because the core forgets the node when its term ends, and may win the next term
+        # before `turn` has seen the change.
         core.bring_up(sender, now)
         node.seen_at, node.feature_level = now, join.feature_level
         self._check_at = min(self._check_at, now + CHECK_MS)
 
     def _may_join(self, core: Core, new: Member, now: int) -> bool:
-        """Whether a node that has only proved that it knows the cluster's key may become a member.
+        """Whether a node that has authenticated with only the cluster key may become a member.
 
-        An admin has added it, or a member had its address. And it must be the node that answers there. The leader asks at no other
-        address. Otherwise any holder of the cluster's key could keep the leader busy with invented addresses.
+        An admin must have added it, or it must have a member's address. It must also be the node that responds at that
+        address. The leader probes no other addresses, because any holder of the cluster key could otherwise keep it
+        busy with made-up ones.
         """
         if new.node_id not in self.invited and new.raft_addr not in [
             member.raft_addr for member in core.configuration.members
@@ -149,7 +152,7 @@ class MemberChanges:
         return there is not None and (there.node_id, there.key) == (new.node_id, new.key)
 
     def turn(self, core: Core, now: int) -> None:
-        """Make members of the nodes that are up to date."""
+        """Admit the joining nodes that have caught up."""
         if now < self._check_at:
             return
         self._check_at = now + CHECK_MS
@@ -163,13 +166,13 @@ class MemberChanges:
                 if now - node.joined_at > OCCUPIED_MS:
                     self._obstruct(
                         node,
-                        f"node {awake.node_id} still answers at {awake.raft_addr}: two nodes have one address or copies of one "
+                        f"node {awake.node_id} still responds at {awake.raft_addr}: two nodes share an address or run on copies of one "
                         "data directory; stop one of them, or correct raft_advertise and client_advertise",
                     )
             elif node.feature_level < self.feature_level:
                 self._obstruct(
                     node,
-                    f"its version supports feature level {node.feature_level}, and the cluster has {self.feature_level}: install the "
+                    f"its version supports feature level {node.feature_level}, but the cluster is at level {self.feature_level}: install the "
                     "version that the other nodes run",
                 )
             elif node.is_level(
@@ -187,13 +190,13 @@ class MemberChanges:
         self._nodes.connect_joining({node_id: node.member for node_id, node in self.joining.items()})
 
     def _occupant(self, core: Core, node: JoiningNode, now: int) -> Member | None:
-        """A member that the joining node would replace, and that still answers."""
+        """Return a member that the joining node would replace but that still responds."""
         return next(
             (member for member in node.replaced(core) if not self._nodes.is_silent(member.node_id, now)), None
         )
 
     def _admit(self, core: Core, node: JoiningNode, now: int) -> None:
-        """Make a member of a node that is up to date, in place of the one that it replaces."""
+        """Add a caught-up node to the configuration, in place of any members that it replaces."""
         new = node.member
         old = node.replaced(core)
         if old:
@@ -222,7 +225,7 @@ class MemberChanges:
             return
         members = tuple([new if member == old else member for member in core.configuration.members])
         change = Change(0, "moved", new.node_id, new.raft_addr, f"it was {old.raft_addr}")
-        with suppress(MembersChanging, NoLeader):  # the node repeats its request
+        with suppress(MembersChanging, NoLeader):  # the node will retry
             self.change(core, members, [change], force=True, now=now)
 
     # ---------------------------------------------------------------- the change itself
@@ -230,7 +233,7 @@ class MemberChanges:
     def change(
         self, core: Core, members: tuple[Member, ...], changes: list[Change], *, force: bool, now: int
     ) -> None:
-        """Begin a change. Raises MembersChanging, NoLeader, or Rejected with the reason."""
+        """Start a membership change. Raises MembersChanging, NoLeader, or Rejected with the reason."""
         if not force:
             self._check_health(members, now)
         wall_ms = self._wall_clock_ms()
@@ -241,13 +244,13 @@ class MemberChanges:
             raise _error(refusal)
         for change in changes:
             log.info(
-                "members: %s (node %d) is %s: %s",
+                "membership change: %s (node %d) %s (%s)",
                 change.raft_addr, change.node_id, change.action, change.reason,
                 extra={"fields": change._asdict()},
             )  # fmt: skip
 
     def _check_health(self, members: tuple[Member, ...], now: int) -> None:
-        """Refuse a change after which too few voters would answer for a majority."""
+        """Reject a change after which the reachable voters would not form a quorum."""
         voters = [member for member in members if member.kind == VOTER]
         if not voters:
             raise _error(Refusal("no-voters", 0))
@@ -259,18 +262,18 @@ class MemberChanges:
         needed = len(voters) // 2 + 1
         if len(reachable) < needed:
             silent = [self._nodes.name(each.node_id) for each in voters if each not in reachable]
-            do_not, them = ("does not", "it") if len(silent) == 1 else ("do not", "them")
+            do_not, them = ("is not", "it") if len(silent) == 1 else ("are not", "them")
             raise Rejected(
-                f"{needed} of the {len(voters)} voters that this would leave must answer, and {' and '.join(silent)} {do_not}. "
-                f"Start {them}, or remove {them} first. With --force the cluster may stop for good"
+                f"after this change, {needed} of {len(voters)} voters must be reachable, but {' and '.join(silent)} {do_not}. "
+                f"Start {them}, or remove {them} first. With --force the cluster may lose quorum permanently"
             )
 
 
 def _error(refusal: Refusal) -> DanubeRaftError:
     if refusal.reason == "no-voters":
         return Rejected(
-            "the last voter cannot be removed or demoted: add another one first, or promote a learner"
+            "the last voter cannot be removed or demoted: add another voter or promote a learner first"
         )
     if refusal.reason in ("changing", "not-ready", TRANSFERRING):
-        return MembersChanging("another change of the members is under way; try again when it is done")
-    return NoLeader("this node does not lead any more; try again")
+        return MembersChanging("another membership change is in progress; try again when it has finished")
+    return NoLeader("this node is no longer the leader; try again")

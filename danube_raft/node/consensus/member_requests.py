@@ -1,7 +1,8 @@
-"""Requests of operators about the members: list them, add, remove, promote or demote one, or hand leadership over.
+"""Operator requests about membership: list, add, remove, promote or demote members, or transfer leadership.
 
-Any node lists them. Only the leader changes them (`member_changes.py`). `members add` asks the node at an address who it is,
-and invites it. Then it joins like any other. An operator's command repeats its request until the reply reports that it is done.
+Any node can list the members; only the leader changes them (`member_changes.py`). `members add` probes an address and
+invites the node there, which then joins like any other node. The operator's client repeats its request until the reply
+reports completion.
 """
 
 from __future__ import annotations
@@ -31,12 +32,12 @@ from danube_raft.wire.entry import LEARNER, LEAVING, VOTER, Change, Configuratio
 from danube_raft.wire.operations import OPERATIONS
 
 COMMITTING = "waiting for the change to be committed"
-NO_MEMBER = "{node} is no member; `danube-raft members` lists them"
+NO_MEMBER = "{node} is not a member; `danube-raft members` lists the members"
 
 
 @dataclass
 class MemberRequests:
-    """Answers these requests on the leader."""
+    """Serves membership requests. Requests for a change succeed only on the leader."""
 
     _config: Config
     _me: Identity
@@ -46,7 +47,7 @@ class MemberRequests:
     _snapshots: SnapshotCoordinator
 
     def answer(self, core: Core, question: tuple[Any, ...], now: int) -> tuple[int, Any]:
-        """Answer a question of any node: (0, result), or code and message of an error."""
+        """Serve a request from any node. Returns (0, result), or an error's code and message."""
         try:
             name, arguments = _checked(question)
             if name == "members":
@@ -97,7 +98,7 @@ class MemberRequests:
         return _state(member.node_id, member.raft_addr, COMMITTING)
 
     def _transfer(self, core: Core, node: str, now: int) -> dict[str, Any]:
-        """Hand leadership over. Without a name the leader chooses, and its answer has the name to repeat."""
+        """Transfer leadership. If `node` is empty, the leader chooses; the reply names the target for retries."""
         if node:
             member = self._find(core, node)
             if member is None:
@@ -108,19 +109,23 @@ class MemberRequests:
         if refusal is not None and refusal.reason == TRANSFERRING:
             successor = self._nodes.name(refusal.hint)
             raise MembersChanging(
-                f"leadership is being handed over to {successor}; try again when that is done"
+                f"a leadership transfer to {successor} is in progress; try again when it has finished"
             )
         if refusal is not None:
             who = f"{node} cannot" if node else "no other member can"
-            raise Rejected(f"{who} lead now: a leader must be a voter that answers and is nearly up to date")
-        return _state(core.successor, self._nodes.addresses.get(core.successor, ""), "waiting for it to lead")
+            raise Rejected(
+                f"{who} become leader now: the target must be a voter that is reachable and nearly caught up"
+            )
+        return _state(
+            core.successor, self._nodes.addresses.get(core.successor, ""), "waiting for it to become leader"
+        )
 
     # ---------------------------------------------------------------- adding a node
 
     def _add(
         self, core: Core, address: str, replace: str, *, learner: bool, force: bool, now: int
     ) -> dict[str, Any]:
-        """Invite the node at `address`, and report how far it is."""
+        """Invite the node at `address`, and report its progress."""
         member = self._find(core, address)
         if member is not None:
             return self._added(core, member, address, replace, learner=learner, force=force, now=now)
@@ -129,12 +134,12 @@ class MemberRequests:
         if node is not None:
             node_id = node.member.node_id
             behind = core.last_index - core.followers.get(node_id, 0)
-            waiting = node.obstacle or "bringing it up to date"
+            waiting = node.obstacle or "catching up"
             state = _state(node_id, node.member.raft_addr, waiting, behind)
             return state | {"bytes": self._snapshots.bytes_left(node_id)}
         if not is_address(address):
             raise InvalidArgument(
-                f"{address!r} is no address: it must be HOST:PORT, as raft_advertise of the new node"
+                f"{address!r} is not a valid address: use HOST:PORT, as in the new node's raft_advertise"
             )
         asked = dict.fromkeys([address, *[each.raft_addr for each in core.configuration.members]])
         asked.pop(self._config.raft_address, None)
@@ -144,7 +149,7 @@ class MemberRequests:
             return _state(
                 0,
                 address,
-                "waiting for its answer; it must run, with the addresses of this cluster as seed nodes",
+                "waiting for it to respond; it must be running, with this cluster's addresses as seed nodes",
             )
         info = self._fit(address, recent.pop(address))
         self._check_seeds(info, recent)
@@ -158,10 +163,10 @@ class MemberRequests:
     def _added(
         self, core: Core, member: Member, address: str, replace: str, *, learner: bool, force: bool, now: int
     ) -> dict[str, Any]:
-        """Finish what was requested for a node that is a member: promote it, or remove the one that it replaces."""
+        """Complete an add request for an existing member: promote it, or remove the member that it replaces."""
         if address == member.client_addr != member.raft_addr:
             raise InvalidArgument(
-                f"{address} is the address for clients of {member.raft_addr} (node {member.node_id}), which is a member already"
+                f"{address} is the client address of {member.raft_addr} (node {member.node_id}), which is already a member"
             )
         if core.is_changing:
             return _state(member.node_id, member.raft_addr, COMMITTING)
@@ -176,33 +181,33 @@ class MemberRequests:
         info = found.info
         if info is None:
             raise InvalidArgument(
-                f"what listens at {address} is not the port for other nodes; if it is a node's port for clients, give the "
-                "address in its raft_advertise"
+                f"the listener at {address} is not a Raft port; if it is a node's client port, use that node's "
+                "raft_advertise address instead"
             )
         if info.cluster_id not in (0, self._me.cluster_id):
             raise MemberExists(
-                f"{address} (node {info.node_id}) belongs to another cluster ({info.cluster_id}): move its data directory away "
-                "and start it again, then add it"
+                f"{address} (node {info.node_id}) belongs to another cluster ({info.cluster_id}): move its data directory away, "
+                "restart it, then add it"
             )
         return info
 
     def _check_seeds(self, new: peer.NodeInfo, members: dict[str, NodeAt]) -> None:
-        """Refuse if a node has no seed but itself: with an empty disk it would form a cluster of its own."""
+        """Raise Rejected if a node has no seed but itself: with an empty disk it would bootstrap its own cluster."""
         seeds = {self._config.raft_address: self._config.seed_nodes, new.raft_addr: new.seed_nodes}
         seeds |= {address: found.info.seed_nodes for address, found in members.items() if found.info}
         for address, names in seeds.items():
             if not set(names) - {address}:
                 raise Rejected(
-                    f"{address} was started without seed nodes: if it lost its disk, it would begin a cluster of its own. Restart "
-                    "it with --seed-nodes and the addresses of all nodes, then add the new one"
+                    f"{address} was started without seed nodes: if it lost its disk, it would bootstrap a separate cluster. Restart "
+                    "it with --seed-nodes and the addresses of all nodes, then add the new node"
                 )
 
 
 def _checked(question: tuple[Any, ...]) -> tuple[str, tuple[Any, ...]]:
-    """Name and arguments of a question. It may come from a node of another version. Raises InvalidArgument."""
+    """Validate a request, possibly from another version, and return its name and arguments. Raises InvalidArgument."""
     name, *given = question
     if name not in ("members", "member_history", "change_members"):
-        raise InvalidArgument("the leader does not know this question; its version may be older")
+        raise InvalidArgument("the leader does not support this request; it may be running an older version")
     operation = OPERATIONS[name]
     arguments = (*given[: len(operation.arguments)], *operation.defaults[len(given) :])
     for argument, value in zip(operation.arguments, arguments, strict=True):
@@ -218,7 +223,7 @@ def _is_named(member: Member, text: str) -> bool:
 
 
 def _state(node_id: int, address: str, waiting: str, entries: int | None = None) -> dict[str, Any]:
-    """The answer to a request: it is done when there is nothing to wait for."""
+    """Build the reply to a request. The request is done if `waiting` is empty."""
     return {
         "node_id": node_id,
         "raft_addr": address,

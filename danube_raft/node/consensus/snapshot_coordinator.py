@@ -1,18 +1,16 @@
-"""Consensus' part in snapshots: the hub between kv-server, log-writer and peers.
+"""Coordinates snapshots between the kv-server, the log-writer and the peers, and decides how far to purge the log.
 
-- At the start the kv-server reports its snapshots. It then loads the newest one that ends with an entry of
-  this log.
-- If there is none, and the log is purged, this node is *without a state*. It votes and acks, since its
-  log is undamaged, but does not campaign and serves no client. It requests a snapshot from the leader, again and
-  again, that reaches the end of what its log has purged. The only voter has no leader to ask, and stops.
-- Chunks of a leader are refused until the kv-server has reported, because it first deletes what the last boot
-  left unfinished.
-- The log is purged only as far as `Retention` allows, and never beyond the applied index. A node that found
-  its disk full purges nothing and takes in no snapshot.
-- A snapshot that was damaged while the node runs is deleted and replaced when sending it fails. Otherwise no peer could
-  catch up with it.
-- While a snapshot is being installed, a request for the chain gets no reply: the installation replaces that
-  part of the log. The kv-server gives up the snapshot that it needed the chain for.
+- At startup the kv-server reports its snapshots, then loads the newest one whose last entry is in this log.
+- If there is none and the log has been purged, the node is *without a state*. It votes and acknowledges entries,
+  because its log is intact, but does not campaign or serve clients. It repeatedly requests a snapshot from the leader
+  that reaches its purged index. A sole voter has no leader to request one from, and exits.
+- Chunks are rejected until the kv-server has reported, because it first deletes the last boot's unfinished files.
+- The log is purged only as far as `Retention` allows, and never beyond the applied index. A node whose disk was full
+  at startup neither purges nor accepts snapshots.
+- A snapshot that becomes corrupt while the node runs is deleted and replaced when sending it fails. Otherwise no peer
+  could catch up from it.
+- While a snapshot is being installed, a request for the hash chain gets no reply, because the installation replaces
+  that part of the log. The kv-server abandons the snapshot for which it needed the chain.
 """
 
 from __future__ import annotations
@@ -39,9 +37,10 @@ log = logging.getLogger("danube_raft.snapshots")
 
 
 class SnapshotCoordinator:
-    """Routes everything about snapshots through consensus.
+    """Routes all snapshot messages within the consensus process.
 
-    `outbox` is that of consensus. `send` sends a message to a peer, in the current term. `name` returns a peer as people know it.
+    `outbox` is the consensus outbox. `send` sends a message to a peer in the current term. `name` returns a peer's
+    display name.
     """
 
     def __init__(
@@ -80,7 +79,7 @@ class SnapshotCoordinator:
         return self._receiver.arriving_index
 
     def turn(self, core: Core, kv_loaded: bool, now: int) -> None:
-        """Act on all that has arrived. The caller has already taken and passed on the core's output."""
+        """Act on the messages received. The caller must already have taken and dispatched the core's output."""
         self._choose(core)
         if not self._has_state:
             self._request_state(core, now)
@@ -116,7 +115,7 @@ class SnapshotCoordinator:
             self._found = message
         elif isinstance(message, local.SnapshotDone):
             assert core is not None, "the kv-server loads a snapshot first"
-            # A snapshot from before an installation is stale: the log begins after it now.
+            # A snapshot from before an installation is stale, because the log now starts after it.
             if message.index >= core.purged_index and self._retention.done(message):
                 self._may_purge = True
         elif isinstance(message, local.SnapshotUnusable):
@@ -128,10 +127,10 @@ class SnapshotCoordinator:
                 self._outbox.append((LOG, local.GetChain(message.index)))
 
     def _choose(self, core: Core) -> None:
-        """Tell the kv-server which snapshot to load, if it waits for that.
+        """Choose the snapshot for the kv-server to load, if it is waiting for that decision.
 
-        If the log is purged and no snapshot fits, raises DiskFailed if the disk could not read one, NewerFormat if
-        one is of a later version, and Corrupt if there is no other voter.
+        If the log is purged and no snapshot matches it, raises DiskFailed if a snapshot was unreadable, NewerFormat if
+        one was written by a later version, and Corrupt if there is no other voter.
         """
         found, self._found = self._found, None
         if found is None:
@@ -145,17 +144,15 @@ class SnapshotCoordinator:
             if core.is_alone:
                 raise Corrupt(NONE_FITS.format(index=core.purged_index))
             log.warning(
-                "the log is purged up to entry %d, and no snapshot fits it: this node serves no clients until it has loaded "
-                "a snapshot of the leader's",
+                "the log is purged up to entry %d and no local snapshot matches it: this node serves no clients until it has loaded "
+                "a snapshot from the leader",
                 core.purged_index,
             )
             self._has_state = False
             return
         if self._chosen is not None:
-            older = "the whole log" if fit is None else f"the older one of index {fit[0]}"
-            log.warning(
-                "the snapshot of index %d cannot be used: this node begins with %s", self._chosen[0], older
-            )
+            older = "the whole log" if fit is None else f"the older snapshot at index {fit[0]}"
+            log.warning("the snapshot at index %d cannot be used: recovering from %s", self._chosen[0], older)
         self._chosen = fit
         self._outbox.append((KV, local.LoadSnapshot(*(fit or (0, 0)))))
 
@@ -183,10 +180,10 @@ class SnapshotCoordinator:
             self._answer(core, self._receiver.staged(message))
 
     def durable(self, core: Core) -> local.SnapshotInstalled | None:
-        """A write is durable. If it installed a snapshot, the kv-server must load that: returns the message.
+        """Handle a durable write. If it installed a snapshot, return the message that makes the kv-server load it.
 
-        The kv-server must get it after the entries that were committed before, and before all later ones. If it has no
-        state, it gets no entries yet, and the message at once.
+        The kv-server must receive that message after the entries committed before it, and before all later entries. A
+        kv-server without a state receives no entries yet, so the message is sent to it directly.
         """
         reply = self._receiver.installed(core)
         if reply is None:
@@ -208,7 +205,7 @@ class SnapshotCoordinator:
             return
         wanted = self._retention.purge_to(pinned)
         index = min(wanted, core.applied_index)
-        # The kv-server may report a snapshot before it reports that it has applied as much: purge the rest later.
+        # The kv-server may report a snapshot before it reports the matching applied index. Purge the rest later.
         self._may_purge = index < wanted
         if index <= core.purged_index:
             return
@@ -220,7 +217,7 @@ class SnapshotCoordinator:
     # ---------------------------------------------------------------- peers
 
     def from_peer(self, core: Core, header: peer.Header, message: peer.Message, now: int) -> bool:
-        """Process a chunk, a reply to one, or a request for a snapshot. False: it was refused."""
+        """Process a chunk, a chunk reply or a snapshot request. Returns False if the message was rejected."""
         if header.term != core.term or not self._kv_reported:
             return False
         if isinstance(message, peer.SnapshotChunkReply):
@@ -243,7 +240,7 @@ class SnapshotCoordinator:
 
 
 def _can_ask(core: Core) -> bool:
-    """Whether there is a leader, and room on the disk for its snapshot."""
+    """Whether there is a leader, and disk space for its snapshot."""
     return core.leader_id != 0 and not core.passive
 
 
@@ -257,14 +254,14 @@ class Retention:
         purged ≤ newest snapshot − tail
         purged ≤ a snapshot that is being sent (for a while)
 
-    - Nothing is purged before this node has two snapshots. If the only one proved to be damaged, the node
-      would need the whole log. An installed snapshot is the exception: it comes without the log before it.
-    - The tail spares a follower that lags a little a whole snapshot. It is `snapshot_tail_entries` long, or
-      about `snapshot_tail_bytes` if that is less. The sizes are known only for entries that were committed in
-      this boot, in steps of 1/64 of the tail. For older entries only the number counts.
-    - A snapshot that is being sent pins the log after it, which its receiver needs next. A peer that never
-      catches up must not fill this disk, so the pin ends after `snapshot_pin_ms` or `snapshot_pin_bytes`.
-      Then that peer needs a newer snapshot.
+    - Nothing is purged until this node has two snapshots, because it would need the whole log if its only snapshot
+      turned out to be corrupt. An installed snapshot is the exception: it arrives without the preceding log.
+    - The tail lets a slightly lagging follower catch up without a snapshot. It is `snapshot_tail_entries` long, or
+      about `snapshot_tail_bytes` if that is less. Sizes are tracked only for entries committed in this boot, in steps
+      of 1/64 of the tail. For older entries only the count applies.
+    - A snapshot that is being sent pins the log after it, which the receiver needs next. A peer that never catches up
+      must not fill this disk, so the pin expires after `snapshot_pin_ms` or `snapshot_pin_bytes`. That peer then needs
+      a newer snapshot.
     """
 
     def __init__(self, config: Config) -> None:
@@ -292,7 +289,7 @@ class Retention:
         return True
 
     def unusable(self, index: int, term: int) -> None:
-        """That snapshot is damaged, or cannot be read."""
+        """Forget a snapshot that is corrupt or unreadable."""
         kept = [each for each in (self.newest, self.older) if each is not None and each[:2] != (index, term)]
         self.newest, self.older = (*kept, None, None)[:2]
 
@@ -305,7 +302,7 @@ class Retention:
         self.forgotten(index)
 
     def forgotten(self, index: int) -> None:
-        """The log was purged up to `index`."""
+        """Record that the log was purged up to `index`."""
         while len(self._marks) > 1 and self._marks[1][0] <= index:
             self._marks.popleft()
 

@@ -1,18 +1,17 @@
-"""The follower's part in sending snapshots: receives the chunks, and installs the whole in the log.
+"""The follower's side of snapshot transfer: receives the chunks and installs the complete snapshot in the log.
 
-- Only chunks from the leader of the current term are accepted. They do not restart the election timeout;
-  heartbeats do.
-- A snapshot whose last entry is committed here is not needed. The follower reports it as installed, once that
-  entry is durable. A node without a state accepts such a snapshot all the same (`wanted`): it has nothing to
-  install in the log, only a state to load (`take_matching`).
-- The core installs a complete snapshot as one write, in order with all others. The log must not be replaced while
-  the kv-server is loading a state, so that has to end first. Once the write is durable, the kv-server gets
-  SnapshotInstalled, after the entries that were committed before it and before all later ones.
-  A crash before that write leaves the old log and state, a crash after it the new ones.
-- If the node is no longer a follower, or has committed more meanwhile, it does not install the snapshot. The
-  file stays. If the leader sends the snapshot again, the log-writer reports at once that it is complete.
+- Only chunks from the leader of the current term are accepted. They do not reset the election timeout; heartbeats do.
+- A snapshot whose last entry is committed locally is not needed. The follower reports it as installed once that entry
+  is durable. A node without a state accepts such a snapshot anyway (`wanted`): it has nothing to install in the log,
+  but needs the state (`take_matching`).
+- The core installs a complete snapshot as a single write, ordered with all other writes. The log must not be replaced
+  while the kv-server is loading a state, so loading must finish first. Once the write is durable, the kv-server
+  receives SnapshotInstalled, after the entries committed before it and before all later entries. A crash before that
+  write leaves the old log and state; a crash after it leaves the new ones.
+- If the node is no longer a follower, or has committed more in the meantime, it does not install the snapshot. The
+  file is kept, so if the leader resends the snapshot, the log-writer immediately reports it as complete.
 
-This module only decides: it returns the messages to send.
+This module does no I/O: it returns the messages to send.
 """
 
 from __future__ import annotations
@@ -57,7 +56,7 @@ class SnapshotReceiver:
         if core.role != "follower" or core.leader_id != sender or _configuration(chunk) is None:
             return None
         if core.passive:
-            # The disk is full, and a reply would promise that the snapshot is on it.
+            # The disk is full, and a reply would imply that the snapshot has been written to it.
             return None
         if chunk.index <= core.commit_index and (wanted is None or chunk.index < wanted):
             if chunk.index > core.durable_index:
@@ -70,7 +69,7 @@ class SnapshotReceiver:
         if announced != self._arriving:
             self._arriving, self.is_whole, self._began_at = announced, False, now
             log.info(
-                "receiving the snapshot of index %d (%d bytes) from %s",
+                "receiving the snapshot at index %d (%d bytes) from %s",
                 chunk.index,
                 chunk.size_bytes,
                 self._name(sender),
@@ -78,7 +77,7 @@ class SnapshotReceiver:
         return local.StageChunk(*chunk[:5], chunk.offset, chunk.data)
 
     def staged(self, staged: local.Staged) -> peer.SnapshotChunkReply | None:
-        """The log-writer reports how much has arrived. Returns the reply to the leader."""
+        """Process the log-writer's report of how much has arrived. Returns the reply to the leader."""
         arriving = self._arriving
         if arriving is None or (staged.index, staged.term) != arriving[:2]:
             return None
@@ -105,23 +104,21 @@ class SnapshotReceiver:
         configuration = unpack_configuration(whole.configuration)
         seq = core.install(whole.index, whole.term, configuration, whole.stamp_ms, now)
         if seq is None:
-            log.info("the snapshot of index %d is no longer needed", whole.index)
+            log.info("the snapshot at index %d is no longer needed", whole.index)
             return None
         self._installing = whole
-        log.info(
-            "installing the snapshot of index %d, which arrived in %d ms", whole.index, now - self._began_at
-        )
+        log.info("installing the snapshot at index %d, received in %d ms", whole.index, now - self._began_at)
         return local.InstallPoint(
             seq, whole.index, whole.term, whole.chain, whole.stamp_ms, whole.configuration
         )
 
     def installed(self, core: Core) -> peer.SnapshotChunkReply | None:
-        """A write is durable. Returns the reply to the leader if it has installed the snapshot."""
+        """Handle a durable write. Returns the reply to the leader if that write installed the snapshot."""
         done = self._installing
         if done is None or core.installing:
             return None
         self._installing = None
-        log.info("installed the snapshot of index %d: the log begins after it", done.index)
+        log.info("installed the snapshot at index %d: the log now starts after that index", done.index)
         return peer.SnapshotChunkReply(done.index, done.term, done.size_bytes, installed=True)
 
 

@@ -1,23 +1,21 @@
-"""The leader's part in sending snapshots: one transfer to each peer that needs entries which are purged.
+"""The leader's side of snapshot transfer: one transfer to each peer that needs purged entries.
 
-- A peer without a state also gets a snapshot, as long as it requests one. The snapshot must reach
-  the index that the peer has requested.
-- A transfer begins with the newest snapshot and keeps it, even if newer ones are made meanwhile. If that
-  snapshot is deleted, or the log after it is purged, the transfer begins again with the newest.
-- If a snapshot cannot be read, or a peer rejects it after it has received everything, the kv-server reads the
-  file once. If the file is damaged, the kv-server deletes it and makes another one, and the transfer begins
-  again at once. If not, the disk of the peer or the network is to blame. A leader that replaced its
-  snapshot for that would fill its own disk. So the transfer begins again after `snapshot_backoff_max_ms`.
-- The receiver reports the offset that it needs next, and the leader relies on nothing else. So a new leader
-  continues where the last one stopped. Until the first reply one chunk is in flight, then a window of
-  `snapshot_window_chunks`.
-- Lost messages are detected by silence: after `RESEND_HEARTBEATS` heartbeats without progress the leader
-  sends again from the offset that the receiver needs, one chunk first.
-- A transfer ends when the peer's log is known to begin behind the snapshot: from then on the peer needs only
-  entries. The leader keeps them in its log until the peer has reached the newest snapshot, but at most for
-  `snapshot_pin_ms`.
+- A peer without a state also receives a snapshot, for as long as it requests one. The snapshot must reach the
+  requested index.
+- A transfer starts with the newest snapshot and stays with it even if newer ones are taken. If that snapshot is
+  deleted, or the log after it is purged, the transfer restarts with the newest.
+- If a snapshot cannot be read, or a peer rejects it after receiving all of it, the kv-server verifies the file once.
+  If the file is corrupt, the kv-server deletes it and takes a new snapshot, and the transfer restarts immediately.
+  Otherwise the fault lies with the peer's disk or the network, and the transfer restarts after
+  `snapshot_backoff_max_ms`. A leader that replaced its snapshot in that case would fill its own disk.
+- The receiver reports the offset that it needs next, and the leader relies on nothing else, so a new leader resumes
+  where the previous one stopped. One chunk is in flight until the first reply, then up to `snapshot_window_chunks`.
+- Lost messages are detected by timeout: after `RESEND_HEARTBEATS` heartbeat intervals without progress, the leader
+  resends from the receiver's offset, starting with a single chunk.
+- A transfer ends once the peer's log is known to start after the snapshot, because the peer then needs only entries.
+  The leader retains those entries until the peer has reached the newest snapshot, for at most `snapshot_pin_ms`.
 
-This module only decides. The log-writer reads the chunks, the kv-server the whole files.
+This module does no I/O. The log-writer reads the chunks, and the kv-server verifies whole files.
 """
 
 from __future__ import annotations
@@ -32,22 +30,22 @@ from danube_raft.wire import local, peer
 
 RESEND_HEARTBEATS = 10
 ASKED_MS = 5_000
-"""How long the request of a peer is valid. The peer repeats it every second."""
+"""How long a peer's snapshot request stays valid. The peer repeats it every second."""
 
 log = logging.getLogger("danube_raft.snapshots")
 
 
 class SnapshotTransfer:
-    """One snapshot on its way to one peer."""
+    """The transfer of one snapshot to one peer."""
 
     def __init__(self, snapshot: local.SnapshotDone, now: int) -> None:
         self.snapshot = snapshot
         self.began_at = now
-        """When the transfer began; after the first reply, when that arrived."""
+        """When the transfer started; reset when the first reply arrives."""
         self.boot_epoch = 0
         """Boot epoch in the last reply of the receiver; 0: no reply yet."""
         self.due_at = now
-        """When to send again if there is no progress."""
+        """When to resend if there is no progress."""
         self.wanted = 0
         """The offset that the receiver needs next."""
         self.next_offset = 0
@@ -62,9 +60,9 @@ class SnapshotTransfer:
         return self.wanted < self.snapshot.size_bytes <= self.next_offset and not self.reading
 
     def again(self, offset: int, window: int = 1) -> None:
-        """Send again from `offset` on, one chunk first. `window` 0: after a pause.
+        """Resend from `offset`, starting with a single chunk. With `window` 0, wait until `due_at` first.
 
-        If the receiver has everything, the last byte is sent again, so that it replies.
+        If the receiver has everything, the last byte is resent to prompt a reply.
         """
         self.wanted = offset
         self.next_offset = min(offset, self.snapshot.size_bytes - 1)
@@ -73,7 +71,7 @@ class SnapshotTransfer:
 
 
 class SnapshotSender:
-    """All snapshot transfers of a leader. `outbox` is that of consensus, `send` sends a message to a peer."""
+    """All snapshot transfers of a leader. `outbox` is the consensus outbox; `send` sends a message to a peer."""
 
     def __init__(
         self,
@@ -99,7 +97,7 @@ class SnapshotSender:
         return bool(self._transfers or self._asked or self._pins)
 
     def bytes_left(self, to: int) -> int | None:
-        """What is left to send of the snapshot for this peer; None: it is not being sent one."""
+        """Return the bytes left to send to this peer; None if there is no transfer to it."""
         transfer = self._transfers.get(to)
         return None if transfer is None else max(transfer.snapshot.size_bytes - transfer.wanted, 0)
 
@@ -116,7 +114,7 @@ class SnapshotSender:
         return min(recent, default=None)
 
     def asked(self, by: int, index: int, now: int) -> None:
-        """Peer `by`, which is without a state, requests a snapshot that reaches `index`."""
+        """Record that peer `by`, which has no state, requests a snapshot that reaches `index`."""
         self._asked[by] = (index, now + ASKED_MS)
 
     def _needs(self, progress: Mapping[int, str], newest: local.SnapshotDone, now: int) -> list[int]:
@@ -136,10 +134,9 @@ class SnapshotSender:
         purged_index: int,
         now: int,
     ) -> None:
-        """Begin, repeat and end transfers, and request the chunks that have to be sent.
+        """Start, retry and end transfers, and request the chunks to send from the log-writer.
 
-        `progress` and `matches` are those of `Core.progress` and `Core.followers`. `newest` is the snapshot
-        to send; None: there is none.
+        `progress` is `Core.progress` and `matches` is `Core.followers`. `newest` is the snapshot to send, if any.
         """
         if newest is None:
             self._transfers.clear()
@@ -156,7 +153,7 @@ class SnapshotSender:
             self._read_chunks(transfer, purged_index)
 
     def chunk_read(self, chunk: local.Chunk, now: int) -> None:
-        """The log-writer has read a chunk: send it to the peer that waits for it."""
+        """Send a chunk that the log-writer has read to the peer that is waiting for it."""
         for to, transfer in self._transfers.items():
             whole = transfer.snapshot
             if (whole.index, whole.term) != (chunk.index, chunk.term) or chunk.offset not in transfer.reading:
@@ -169,7 +166,7 @@ class SnapshotSender:
             return
 
     def replied(self, header: peer.Header, reply: peer.SnapshotChunkReply, now: int) -> None:
-        """A receiver reports which offset it needs next, or that it has installed the snapshot."""
+        """Process a receiver's reply: the offset that it needs next, or that it has installed the snapshot."""
         sender = header.sender
         transfer = self._transfers.get(sender)
         if transfer is None or (reply.index, reply.last_term) != transfer.snapshot[:2]:
@@ -186,13 +183,13 @@ class SnapshotSender:
             transfer.due_at = now + self._silence_ms
         elif reply.offset <= 0 and transfer.unproven and not restarted:
             log.warning(
-                "%s received the whole snapshot of index %d and rejects it: checking the file",
+                "%s rejected the snapshot at index %d after receiving all of it: verifying the local file",
                 self._name(sender),
                 reply.index,
             )
             self._fail(transfer, now)
         elif reply.offset < transfer.wanted:
-            # The receiver has lost what it had, for instance by a restart.
+            # The receiver has lost its partial snapshot, for example in a restart.
             transfer.again(max(reply.offset, 0), window=0)
         elif transfer.wanted < reply.offset <= size:
             transfer.wanted = reply.offset
@@ -201,19 +198,19 @@ class SnapshotSender:
             transfer.due_at = now + self._silence_ms
 
     def unsent(self, to: int) -> None:
-        """The link could not send a chunk to peer `to`. It is sent again after the usual silence."""
+        """Record that the link could not send a chunk to peer `to`. It is resent after the usual timeout."""
         transfer = self._transfers.get(to)
         if transfer is not None:
             transfer.again(transfer.wanted, window=0)
 
     def unusable(self, index: int, term: int) -> None:
-        """That snapshot cannot be sent: its transfers begin again with the newest other one."""
+        """Drop the transfers of an unusable snapshot. They restart with the newest remaining snapshot."""
         self._transfers = {
             to: transfer for to, transfer in self._transfers.items() if transfer.snapshot[:2] != (index, term)
         }
 
     def _fail(self, transfer: SnapshotTransfer, now: int) -> None:
-        """The snapshot may be damaged: have it checked. If it is not, send it again after a pause."""
+        """Request verification of a possibly corrupt snapshot. If it is intact, it is resent after a backoff."""
         transfer.again(0, window=0)
         transfer.due_at = now + max(self._silence_ms, self._config.snapshot_backoff_max_ms)
         self._outbox.append((KV, local.CheckSnapshot(*transfer.snapshot[:2])))
@@ -224,7 +221,7 @@ class SnapshotSender:
             self._begin(to, newest, now)
         elif transfer.snapshot.index < purged_index:
             log.info(
-                "the log after the snapshot of index %d is purged: sending a newer one to %s",
+                "the log after the snapshot at index %d has been purged: sending a newer snapshot to %s",
                 transfer.snapshot.index,
                 self._name(to),
             )
@@ -232,7 +229,7 @@ class SnapshotSender:
         elif transfer.window == 0 and transfer.wanted == 0 and newest != transfer.snapshot:
             self._begin(to, newest, now)
         elif now >= transfer.due_at:
-            # A peer that has installed the snapshot and still needs one has lost it: begin again.
+            # A peer that has installed the snapshot and still needs one has lost it, so start over.
             transfer.again(0 if transfer.installed else transfer.wanted)
             transfer.installed = False
             transfer.due_at = now + self._silence_ms
@@ -242,11 +239,11 @@ class SnapshotSender:
         before = self._transfers.get(to)
         transfer = self._transfers[to] = SnapshotTransfer(snapshot, now)
         if before is not None and not before.boot_epoch:
-            # The peer has never replied. A new transfer must not keep the log for it once more.
+            # The peer has never replied, so the new transfer must not extend the time for which the log is pinned.
             transfer.began_at = before.began_at
         transfer.due_at = now + self._silence_ms
         log.info(
-            "sending the snapshot of index %d (%d bytes) to %s",
+            "sending the snapshot at index %d (%d bytes) to %s",
             snapshot.index,
             snapshot.size_bytes,
             self._name(to),
@@ -258,13 +255,13 @@ class SnapshotSender:
         self._pins[to] = (transfer.snapshot.index, transfer.began_at + self._config.snapshot_pin_ms)
         if transfer.installed:
             log.info(
-                "%s has installed the snapshot of index %d, after %d ms",
+                "%s installed the snapshot at index %d after %d ms",
                 self._name(to),
                 transfer.snapshot.index,
                 took_ms,
             )
         else:
-            log.info("%s no longer needs the snapshot of index %d", self._name(to), transfer.snapshot.index)
+            log.info("%s no longer needs the snapshot at index %d", self._name(to), transfer.snapshot.index)
 
     def _read_chunks(self, transfer: SnapshotTransfer, purged_index: int) -> None:
         whole, size = transfer.snapshot, self._config.snapshot_chunk_bytes

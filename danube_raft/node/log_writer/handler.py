@@ -1,18 +1,17 @@
 """The log-writer: the only process that accesses the log on disk.
 
-- Consensus sends Write, InstallPoint, Purge, ReadLog and the jobs for snapshots. The log-writer does them in
-  that order.
-- Consecutive Writes share one sync, up to 1/`GROUP_SHARE` of the credit that consensus has for unacknowledged
-  writes. Writes that arrive during a sync share the next one. So the ack of the first group returns credit
-  while the second is written. A CommitIndex between them takes effect after their sync: never before a write that it follows.
-- Writes are numbered 1, 2, 3 … within a boot. `Durable(seq)` is sent only after the sync that covers seq, and
-  after term and vote are in the durable mark too (`storage/mark_keeper.py`).
-- A failed write is never acknowledged and never repeated. The error leaves `turn` and ends the process.
-- If the log is damaged, or has lost what this node had promised, the process ends with PromisesLost. At a start that
-  happens before it sends anything. The supervisor then gives the node a new id.
-- The durable mark follows new entries at the beginning of a later turn, so that no put waits for a second
-  sync.
-- Snapshots pass through here because this process may wait for the disk, see snapshots.py.
+- Consensus sends Write, InstallPoint, Purge, ReadLog and snapshot jobs. The log-writer executes them in the order in
+  which they arrive.
+- Consecutive Writes share one fsync, up to 1/`GROUP_SHARE` of the credit that consensus has for unacknowledged writes.
+  Writes that arrive during an fsync share the next one, so the first group's ack returns credit while the second group
+  is being written. A CommitIndex within a group takes effect after the group's fsync, never before a preceding write.
+- Writes are numbered 1, 2, 3 … within a boot. `Durable(seq)` is sent only after the fsync that covers seq, and after
+  the term and vote are also in the durable mark (`storage/mark_keeper.py`).
+- A failed write is never acknowledged and never retried. The error propagates from `turn` and terminates the process.
+- If the log is corrupt, or has lost a vote or an acknowledged entry, the process exits with PromisesLost. At startup
+  this happens before it sends anything. The supervisor then assigns the node a new ID.
+- The durable mark is advanced over new entries at the start of a later iteration, so no put waits for a second fsync.
+- Snapshot chunks pass through this process because it is allowed to block on the disk (`snapshot_io.py`).
 
 Consensus decides which entries to write, truncate or purge.
 """
@@ -46,9 +45,8 @@ _Job = _CHANGES | local.ReadLog | local.GetChain | local.ReadChunk
 class LogWriter(Handler):
     """Handler of the log-writer process.
 
-    `slots` hold the durable mark of the log in `store`. `stage` has the node's snapshots. `stopwatch` times
-    the synced writes. `free_bytes` measures the free space on the disk, which consensus receives every
-    `space_check_ms`.
+    `slots` holds the durable mark of the log in `store`. `stage` reads and writes snapshot chunks. `stopwatch` times
+    the synced writes. `free_bytes` measures the free disk space, which is reported to consensus every `space_check_ms`.
     """
 
     name = LOG
@@ -109,7 +107,7 @@ class LogWriter(Handler):
         )
 
     def receive(self, edge: str, message: Any, now: int) -> None:
-        """Queue a message for `turn`, so that writes that arrive together share one sync."""
+        """Queue a message for `turn`, so that writes that arrive together share one fsync."""
         assert edge == CONSENSUS
         assert isinstance(message, _Job), f"the log-writer takes no {type(message).__name__}"
         assert not (self._read_only and isinstance(message, _CHANGES)), "a passive node changes nothing"
@@ -117,9 +115,9 @@ class LogWriter(Handler):
         self._waiting.append(message)
 
     def turn(self, now: int) -> None:
-        """Do the queued jobs, up to one full group of writes or as many bytes read.
+        """Execute the queued jobs, up to one full group of writes or the same number of bytes read.
 
-        Any error ends the process.
+        Any error terminates the process.
         """
         self._now = now
         self._mark.keep(now)
@@ -149,7 +147,7 @@ class LogWriter(Handler):
         self._store.close()
 
     def _do_next(self, max_bytes: int) -> int:
-        """Do the first job, and if it is a write, those after it that can share its sync. Returns its bytes."""
+        """Execute the first job, or the leading group of writes that can share an fsync. Returns the byte count."""
         group: list[local.Write] = []
         size = committed = 0
         while self._waiting and size < max_bytes:
@@ -176,7 +174,7 @@ class LogWriter(Handler):
         return size
 
     def _do(self, job: _Job) -> int:
-        """Do one job. Returns how many bytes it has read or written."""
+        """Execute one job. Returns the number of bytes read or written."""
         if isinstance(job, local.InstallPoint):
             self._count(job.seq)
             self._mark.before_install()

@@ -1,20 +1,17 @@
-"""The disk's part in sending snapshots: reads chunks of this node's own, and assembles the leader's.
+"""Disk I/O for snapshot transfer: reads chunks of local snapshots and assembles the snapshot sent by the leader.
 
-Consensus sends and receives the chunks.
+- A chunk is accepted only if it is the next in sequence. The reply contains the offset needed next. A received
+  snapshot is used only after it has been verified in full, made durable and given its final name.
+- Only one snapshot is assembled at a time. Chunks of a different snapshot mean that the leader has a newer one, so the
+  unfinished snapshot is deleted.
+- A snapshot that fails verification is also deleted, and requested again from the start. If the disk fails, the
+  process exits, as for any write.
+- If a local snapshot is unreadable or truncated, the reply is an empty chunk, and the sender restarts the transfer
+  (`consensus/snapshot_sender.py`).
+- A snapshot stays open while it is being sent, so the transfer survives its deletion. It is closed if no chunk has
+  been read for `IDLE_MS`. Reading the first chunk reopens the file by name, which may pick up a replacement.
 
-- A chunk is accepted only if it is the next one. The reply names the offset that is needed next. A received
-  snapshot is used only after all of it was verified; then it is durable and gets its final name.
-- Only one snapshot is assembled at a time. If chunks of another one arrive, the leader has a newer snapshot,
-  and the unfinished one is deleted.
-- A snapshot that fails the verification is deleted too, and requested again from its beginning. If the disk
-  fails, the process ends, as for any write.
-- If an own snapshot is unreadable or truncated, the reply is an empty chunk, and the sender begins with
-  another snapshot.
-- A snapshot that is being sent stays open, so that it can be deleted meanwhile and still be sent. It is
-  closed if no chunk was read for `IDLE_MS`. A read of the first chunk opens the file that has the name now,
-  which may be a replacement.
-
-Consensus decides which snapshots are needed.
+Consensus decides which snapshots are needed, and sends and receives the chunks.
 """
 
 from __future__ import annotations
@@ -28,7 +25,7 @@ from danube_raft.storage.snapshot_store import IncomingSnapshot, SnapshotDir
 from danube_raft.wire import local
 
 IDLE_MS = 10_000
-"""A transfer in progress reads much more often, if only to send an unconfirmed chunk again."""
+"""An active transfer reads much more often than this, if only to resend an unconfirmed chunk."""
 
 log = logging.getLogger("danube_raft.log_writer")
 
@@ -51,7 +48,7 @@ class SnapshotStage:
         self._finished: SnapshotMeta | None = None
 
     def read(self, job: local.ReadChunk, now: int) -> local.Chunk:
-        """Read a chunk of an own snapshot. It is empty if the snapshot cannot be read."""
+        """Read a chunk of a local snapshot. The chunk is empty if the snapshot cannot be read."""
         meta = SnapshotMeta(job.index, job.term, self._cluster_id)
         try:
             data = self._read(meta, job, now)
@@ -75,7 +72,7 @@ class SnapshotStage:
         self._sending[meta] = (held, now)
         data = held.read(job.offset, job.max_bytes)
         if not data:
-            raise DiskFailed(f"it ends before byte {job.offset}")
+            raise DiskFailed(f"the file ends before byte {job.offset}")
         return data
 
     def tick(self, now: int) -> None:
@@ -101,7 +98,7 @@ class SnapshotStage:
             self._finished = receiver.finish(self._report)
         except (Corrupt, NewerFormat) as error:
             log.warning(
-                "the snapshot that the leader has sent is unusable: %s; discarded it, requesting it again",
+                "the snapshot received from the leader is unusable: %s; discarding it and requesting it again",
                 error.message,
             )
             self._receiver = None

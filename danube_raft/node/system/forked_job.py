@@ -1,7 +1,8 @@
-"""Work on a frozen copy of the state while the node goes on: writing or checking a snapshot, hashing the state for a digest.
+"""Background jobs on a frozen copy of the state: writing or verifying a snapshot, or computing a digest.
 
-The work is a generator that does one step at a time. A process forks a child, which has the state as it was at the fork, and
-does all steps. A thread cannot fork: there, and in simulated nodes, the turns of the kv-server do some steps each.
+The work is a generator that advances one step at a time while the node keeps serving. A kv-server that runs as a
+process forks a child, which sees the state as of the fork and runs all steps. A kv-server that runs as a thread or in
+the simulator cannot fork, so it runs a few steps in each event-loop iteration.
 """
 
 from __future__ import annotations
@@ -23,13 +24,13 @@ from danube_raft.kv.snapshot import encode
 from danube_raft.node.system.prctl import die_with_parent, set_name
 
 Work: TypeAlias = Generator[None, bytes, bytes]
-"""Work on a frozen state. Up to its first `yield` it takes what it needs of the state. That `yield` returns what the owner has
-to `give`. Each later one ends a step. The work returns its result, and raises DiskFailed."""
+"""Work on a frozen state. Before its first `yield` it captures the state that it needs. That `yield` evaluates to the
+data passed to `give`, and each later `yield` ends a step. The generator returns its result or raises DiskFailed."""
 Encode: TypeAlias = Callable[[Machine], Iterator[bytes]]
 
 
 class Failed(NamedTuple):
-    """There is no result; `reason` is for people."""
+    """The outcome of a job that produced no result. `reason` is human-readable."""
 
     reason: str
 
@@ -39,31 +40,31 @@ ABANDONED = Failed("the result is no longer needed")
 
 
 class BackgroundJob(Protocol):
-    """One piece of work in progress."""
+    """A job in progress."""
 
     pause_ms: int
-    """After how long to call `poll` again."""
+    """The interval between calls to `poll`."""
 
     @property
     def pid(self) -> int:
-        """The process that does the work; 0: it has none of its own."""
+        """The PID of the process that does the work; 0 if the job has no process of its own."""
 
     def give(self, data: bytes) -> None:
-        """Pass on what the work waits for."""
+        """Supply the data that the work is waiting for."""
 
     def poll(self) -> Outcome | None:
-        """Do some steps, or check on the child. None: the work is not over."""
+        """Run a few steps, or check on the child. Returns None until the job has finished."""
 
     def kill(self) -> None:
-        """End the work. It is over when `poll` returns an outcome: a child that waits for the disk dies only after that."""
+        """Abort the job. It has ended only once `poll` returns an outcome: a child blocked on the disk dies late."""
 
 
 Begin: TypeAlias = Callable[[bytes, Callable[[Encode], Work]], BackgroundJob]
-"""Begins a piece of work under a name of at most 15 bytes. The state may change as soon as it returns."""
+"""Starts a job under a name of at most 15 bytes. The state may change as soon as the call returns."""
 
 
 class Worker:
-    """Does one job at a time for its owner, which calls `turn` at `poll_at`. Ends a job that takes longer than `max_ms`."""
+    """Runs one job at a time for its owner, which calls `turn` at `poll_at`. Aborts a job that exceeds `max_ms`."""
 
     def __init__(self, begin: Begin, max_ms: int) -> None:
         self.poll_at = NEVER
@@ -72,7 +73,7 @@ class Worker:
         self._job: BackgroundJob | None = None
         self.began_at = 0
         self._verdict: Failed | None = None
-        """Why the job was ended."""
+        """Why the job was aborted."""
         self._done: Callable[[Outcome, int], None] = lambda _outcome, _now: None
 
     @property
@@ -88,19 +89,19 @@ class Worker:
     def start(
         self, name: bytes, work: Callable[[Encode], Work], done: Callable[[Outcome, int], None], now: int
     ) -> None:
-        """Begin a job. When it has ended, `done` gets its outcome and the time."""
+        """Start a job. When it ends, `done` is called with its outcome and the current time."""
         assert self._job is None, "one job at a time"
         self._job = self._begin(name, work)
         self._done, self.began_at, self._verdict = done, now, None
         self.poll_at = now + self._job.pause_ms
 
     def give(self, data: bytes) -> None:
-        """Pass on what the job waits for."""
+        """Supply the data that the job is waiting for."""
         if self._job is not None:
             self._job.give(data)
 
     def abandon(self, now: int) -> None:
-        """End the job, if there is one. Its outcome will be ABANDONED."""
+        """Abort the job, if there is one. Its outcome will be ABANDONED."""
         if self._job is not None:
             self._verdict = ABANDONED
             self._job.kill()
@@ -112,7 +113,7 @@ class Worker:
             return
         outcome, took_ms = self._job.poll(), now - self.began_at
         if outcome is None and self._verdict is None and took_ms >= self._max_ms:
-            self._verdict = Failed(f"given up after {took_ms} ms")
+            self._verdict = Failed(f"timed out after {took_ms} ms")
             self._job.kill()
             outcome = self._job.poll()
         if outcome is None:
@@ -123,15 +124,15 @@ class Worker:
 
 
 SLICE_STEPS = 4
-"""Steps that one turn does. A step of a snapshot encodes and writes up to 1 MiB: some 5 ms."""
+"""Steps per event-loop iteration. A snapshot step encodes and writes up to 1 MiB, which takes about 5 ms."""
 SLICE_PAUSE_MS = 1
 """Time between two slices, for everything else that the thread does."""
 
 
 class Sliced:
-    """See `BackgroundJob`. The owner's turns do the work, for threads and for virtual time.
+    """A `BackgroundJob` that runs in slices in the owner's event loop, for threads and for virtual time.
 
-    The owner waits once, while what can change of the state is copied: some 0.5 s for a million records.
+    The owner blocks once, while the mutable part of the state is copied: about 0.5 s per million records.
     """
 
     pid = 0
@@ -171,26 +172,27 @@ class Sliced:
 POLL_MS = 100
 NICE = 10
 MESSAGE_MAX_BYTES = 2048
-"""Size of a message between parent and child. It fits into a pipe that is not being read."""
+"""The maximum size of a message between parent and child. It fits in the pipe buffer, so writing never blocks."""
 
 _IGNORED = (signal.SIGINT, signal.SIGPIPE)
-"""A terminal sends SIGINT to all at once, and the supervisor decides. A child that writes to a dead parent ends anyway."""
+"""A terminal sends SIGINT to all processes, and the supervisor handles it. An orphaned child exits without SIGPIPE."""
 _DEFAULT = (signal.SIGTERM, signal.SIGUSR1, signal.SIGHUP, signal.SIGUSR2)
 
 
 class Forked:
-    """See `BackgroundJob`. A child does the work, with the state as it was at the fork.
+    """A `BackgroundJob` that runs in a forked child, on the state as of the fork.
 
-    Only the fork itself stops the parent for a moment. Rules for the child:
+    The parent pauses only for the fork itself. Rules for the child:
 
-    - It closes all descriptors but the two pipes to its parent. An inherited listener would keep the port busy after the
-      parent's death. Descriptors 0 to 2 lead to /dev/null, so that stray output does not land in a file that the child opens.
-    - It dies with its parent. The kernel sends it a signal, it checks its parent after each step, and the pipe on which it
-      waits closes with the parent.
-    - Signals only end it. It collects no garbage, since that would copy the memory pages of all objects. It runs at a lower
-      priority, but not at the lowest: on a busy machine it would never finish.
-    - It uses no socket, thread, lock or logger of its parent, and never returns into the parent's code: it always ends with
-      `os._exit`.
+    - It closes all descriptors except the two pipes to its parent, because an inherited listener would keep the port
+      busy after the parent's death. Descriptors 0 to 2 point to /dev/null, so that stray output cannot land in a file
+      that the child opens.
+    - It dies with its parent. The kernel sends it a signal, it checks its parent after each step, and the pipe on which
+      it waits closes with the parent.
+    - It runs no signal handlers. It does not collect garbage, because that would copy the memory pages of all objects.
+      It runs at a lower priority, but not the lowest, at which it would never finish on a busy machine.
+    - It uses none of its parent's sockets, threads, locks or loggers, and never returns into the parent's code: it
+      always exits through `os._exit`.
     """
 
     pause_ms = POLL_MS
@@ -202,7 +204,7 @@ class Forked:
         self._from_child: int | None = None
         parent = os.getpid()
         of_child: list[int] = []
-        # Until the child has reset its signal handlers, a signal that is meant for the node must not run the node's.
+        # Block signals so that the child cannot run the node's signal handlers before it has reset them.
         blocked = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
         try:
             readable, self._to_child = os.pipe()
@@ -215,7 +217,7 @@ class Forked:
                 _live(name, work, parent, readable, writable)
             self.pid = pid
         except OSError as error:
-            self._outcome = Failed(f"no process can be started: {error.strerror or error}")
+            self._outcome = Failed(f"cannot fork a child process: {error.strerror or error}")
             self._close()
         finally:
             signal.pthread_sigmask(signal.SIG_SETMASK, blocked)
@@ -241,7 +243,7 @@ class Forked:
         self._close()
         self.pid = 0
         code = os.waitstatus_to_exitcode(status)
-        reason = data.decode(errors="replace") or f"its process ended with {code}"
+        reason = data.decode(errors="replace") or f"the child process exited with status {code}"
         self._outcome = Failed(reason) if code else data
         return self._outcome
 
@@ -257,7 +259,7 @@ class Forked:
 
 
 def _live(name: bytes, work: Callable[[Encode], Work], parent: int, readable: int, writable: int) -> NoReturn:
-    """The whole life of a child."""
+    """The main function of the forked child."""
     code = 1
     try:
         try:
@@ -278,7 +280,7 @@ def _do(work: Callable[[Encode], Work], parent: int, readable: int) -> bytes:
     next(steps)
     given = os.read(readable, MESSAGE_MAX_BYTES)
     try:
-        # Nothing to read: the parent has died.
+        # An empty read means that the parent has died.
         while given and os.getppid() == parent:
             steps.send(given)
     except StopIteration as end:

@@ -1,6 +1,6 @@
-"""What the operating system knows of a node: its memory, its file descriptors, its clock, and the addresses of its clients.
+"""Facts from the operating system: the node's memory, file descriptors and clock, and its clients' addresses.
 
-A handler reads none of this by itself. It gets a `Host`; in tests and in the simulator one that knows nothing.
+A handler never reads these directly. It is given a `Host`, which in tests and in the simulator returns empty values.
 """
 
 from __future__ import annotations
@@ -19,14 +19,14 @@ CGROUPS = Path("/sys/fs/cgroup")
 
 
 class Host(NamedTuple):
-    """How a kv-server finds out about its surroundings."""
+    """The kv-server's interface to the host."""
 
     facts: Callable[[], dict[str, Any]] = dict
     address_of: Callable[[int], tuple[str, int]] = lambda _: ("", 0)
 
 
 def _numbers(path: Path) -> dict[str, int]:
-    """The numbers in a file of the kernel that has a name and a number in each line; none if it cannot be read."""
+    """Parse a kernel file with a name and a number on each line. The result is empty if the file is unreadable."""
     with suppress(OSError):
         return {
             name: int(number)
@@ -38,9 +38,9 @@ def _numbers(path: Path) -> dict[str, int]:
 
 
 def memory_left(group: Path) -> int | None:
-    """The bytes that this process may still take: what the host has available, or less if a control group has a limit.
+    """Return the bytes that this process can still allocate: the host's available memory, or less under a cgroup limit.
 
-    `group` is the directory of its own one.
+    `group` is the directory of the process's own cgroup.
     """
     available = _numbers(Path("/proc/meminfo")).get("MemAvailable")
     left = [] if available is None else [1_024 * available]
@@ -48,7 +48,7 @@ def memory_left(group: Path) -> int | None:
         # Without a limit, the file is missing or says "max".
         with suppress(OSError, ValueError):
             limit, used = (int((each / name).read_text()) for name in ("memory.max", "memory.current"))
-            # The kernel gives up cached files when it needs room.
+            # The kernel reclaims the page cache under memory pressure.
             stat = _numbers(each / "memory.stat")
             left.append(limit - used + stat.get("inactive_file", 0) + stat.get("active_file", 0))
     return min(left, default=None)
@@ -63,12 +63,12 @@ def _own_group() -> Path:
 
 
 def facts() -> dict[str, Any]:
-    """Those of this process, for `diagnostics`."""
+    """Return this process's clock and resource usage, for `diagnostics`."""
     limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
     try:
         descriptors = len(os.listdir("/proc/self/fd"))  # noqa: PTH208 -- no object for each of many thousands
     except OSError:
-        # Not even one is left for this.
+        # Listing the directory needs a descriptor, and none is left.
         descriptors = limit
     return {
         "wall_ms": time.time_ns() // 1_000_000,
@@ -80,7 +80,7 @@ def facts() -> dict[str, Any]:
 
 
 def processor_times() -> tuple[int, int]:
-    """The ns that this thread has run, and has waited for a processor; zeros if the kernel does not count them."""
+    """Return this thread's CPU time and run-queue wait time, in ns; zeros if the kernel does not track them."""
     try:
         ran, waited, *_ = Path("/proc/thread-self/schedstat").read_bytes().split()
         return int(ran), int(waited)
@@ -90,7 +90,7 @@ def processor_times() -> tuple[int, int]:
 
 def address_of(descriptor: int) -> tuple[str, int]:
     """Host and port at the other end of a connection that ZeroMQ holds; empty if it is closed."""
-    # No copy of the descriptor: `socket.fromfd` leaks it if the number belongs to a file by now.
+    # Do not duplicate the descriptor: `socket.fromfd` leaks the duplicate if the number now belongs to a file.
     with suppress(OSError, ValueError):
         borrowed = socket.socket(fileno=descriptor)
         try:

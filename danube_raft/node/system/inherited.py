@@ -1,4 +1,4 @@
-"""What a process has from the program that started it. The command line begins with this, so it imports nothing that is slow."""
+"""Resets process state inherited from the parent. The command line runs this first, so it must have no slow imports."""
 
 from __future__ import annotations
 
@@ -7,10 +7,10 @@ import signal
 
 
 def forget_inherited() -> None:
-    """Undo what the program that started this process has set for itself.
+    """Undo the signal and stream settings that this process inherited from its parent.
 
-    While SIGCHLD is ignored, the system forgets how children ended. Signals that are blocked never arrive. If a standard stream is
-    closed, the next file that is opened takes its place, and gets what others write to that stream.
+    While SIGCHLD is ignored, the kernel discards the exit status of children. Blocked signals are never delivered. If a
+    standard stream is closed, the next file opened takes its descriptor and receives the output meant for that stream.
     """
     for stream in range(3):
         try:

@@ -1,10 +1,10 @@
-"""How a node logs: one line per event on standard error, with the time in UTC, the level and the process.
+"""Node logging: one line per event on standard error, with the time in UTC, the level and the process.
 
-A line is text for people, or with `log_format: json` one object for programs: time, level, process, node_id (0: not known
-yet), message, and the `fields` of the event. Code that logs passes them as `extra={"fields": {…}}`; they have the values
-of the message one by one. A traceback is a field of its object in JSON, and follows its line in text.
+A line is plain text or, with `log_format: json`, a JSON object with time, level, process, node_id (0 if not yet known),
+message and the event's `fields`. Callers pass the fields as `extra={"fields": {…}}`; they carry the message's values in
+structured form. A traceback is a field in JSON, and follows its line in text.
 
-The stacks of a stuck process have another format: `faulthandler` writes them, which works while Python code does not.
+Stack dumps of a stalled process have another format, because `faulthandler` writes them without running Python code.
 """
 
 from __future__ import annotations
@@ -54,11 +54,11 @@ def _text_lines(process: str) -> logging.Formatter:
 
 
 def _log_uncaught(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
-    log.critical("ended by %s: %s", kind.__name__, error, exc_info=(kind, error, trace))
+    log.critical("terminated by %s: %s", kind.__name__, error, exc_info=(kind, error, trace))
 
 
 def set_up(config: Config, process: str, node_id: int = 0) -> None:
-    """Log as `log_level` and `log_format` say, under the name of `process`. May be called again with the node id."""
+    """Configure logging for `process` from `log_level` and `log_format`. May be called again with the node ID."""
     as_json = config.log_format == "json"
     handler = logging.StreamHandler(sys.stderr)
     handler.setFormatter(JsonLines(process, node_id) if as_json else _text_lines(process))
@@ -76,9 +76,9 @@ WINDOW_MS = 1_000
 
 
 class LineLimit:
-    """Limits the lines about one thing to a few per second, and logs how many were left out.
+    """Rate-limits one kind of log line to a few per second, and logs how many were suppressed.
 
-    `left_out` is the text of that line, with the number as `%d`. It is logged by `tick`, which is due at `due_at`.
+    `left_out` is the format of that summary, with `%d` for the count. `tick` logs it, and must be called at `due_at`.
     """
 
     def __init__(self, logger: logging.Logger, left_out: str) -> None:
@@ -98,14 +98,14 @@ class LineLimit:
         return False
 
     def leave_out(self, count: int, now: int) -> None:
-        """Count lines that were not even written."""
+        """Count lines that the caller suppressed without calling `allows`."""
         self.tick(now)
         if count:
             self._left_out += count
             self.due_at = self._window_end
 
     def tick(self, now: int) -> None:
-        """Begin a new window if the last one is over."""
+        """Start a new window if the current one has ended."""
         if now < self._window_end:
             return
         if self._left_out:

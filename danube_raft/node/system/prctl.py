@@ -1,7 +1,7 @@
-"""What Linux does for a process on request: it kills the process when its parent dies, and shows its name in `ps` and `top`.
+"""Linux `prctl` calls: kill a process when its parent dies, and set the name shown in `ps` and `top`.
 
-The kernel sends that signal when the *thread* ends that has started the process. So a node starts its processes in the main thread. If
-the parent died before the request, no signal comes, so the process checks that itself.
+The kernel sends the parent-death signal when the *thread* that started the process exits, so a node starts its
+processes from the main thread. No signal is sent if the parent died before the call, so the process checks for that.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ _prctl = getattr(ctypes.CDLL(None), "prctl", None)
 
 
 def die_with_parent(parent: int) -> None:
-    """Have this process killed when its parent dies; end at once if that has happened. Runs also in a forked child."""
+    """Have this process killed when its parent dies, or exit now if it already has. Safe to call in a forked child."""
     if _prctl is not None:
         _prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
     if os.getppid() != parent:
@@ -25,6 +25,6 @@ def die_with_parent(parent: int) -> None:
 
 
 def set_name(name: bytes) -> None:
-    """Set the name that `top` and `ps -o comm` show, which is cut after 15 bytes."""
+    """Set the name that `top` and `ps -o comm` show. It is truncated to 15 bytes."""
     if _prctl is not None:
         _prctl(_PR_SET_NAME, name, 0, 0, 0)

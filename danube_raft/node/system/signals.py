@@ -1,11 +1,11 @@
-"""Signals of the processes that start others, and everything else that tells a node to stop.
+"""Stop requests: the signals and other events that shut a node down.
 
-| what happens                                          | what the node does                                               |
-|-------------------------------------------------------|------------------------------------------------------------------|
-| SIGTERM or SIGINT                                     | it stops in order; exit code 0                                   |
-| SIGHUP, because the terminal of the node was closed   | it stops in order; exit code 129, since nobody asked for the end |
-| SIGHUP under `nohup`, or to a node without a terminal | nothing: who sends it to a service asks for new settings or logs |
-| the program that embeds the node stops it, or ends    | it stops in order; exit code 0                                   |
+| Event                                                 | Reaction                                                  |
+|-------------------------------------------------------|-----------------------------------------------------------|
+| SIGTERM or SIGINT                                     | graceful shutdown; exit code 0                            |
+| SIGHUP because the node's terminal was closed         | graceful shutdown; exit code 129, as it was not requested |
+| SIGHUP under `nohup`, or to a node without a terminal | none: for a service, SIGHUP means reload or reopen logs   |
+| the embedding application stops the node or exits     | graceful shutdown; exit code 0                            |
 """
 
 from __future__ import annotations
@@ -20,15 +20,15 @@ import threading
 CLOSED_TERMINAL = 128 + 1
 """The exit code after SIGHUP, as a shell reports it."""
 PROGRAM_CHECK_MS = 500
-"""How often a node checks that the program that embeds it still lives."""
+"""How often a node checks that the embedding application is still alive."""
 
 log = logging.getLogger("danube_raft.supervisor")
 
 
 class StopRequest:
-    """Waits until something tells the node to stop, and logs what it was. `descriptor` is readable from then on.
+    """Waits for a stop request and logs its cause. From then on, `descriptor` is readable.
 
-    `program_pipe` closes when the program that embeds the node stops it or ends. Make this in the main thread.
+    `program_pipe` closes when the embedding application stops the node or exits. Create this object in the main thread.
     """
 
     def __init__(self, program_pipe: int | None = None) -> None:
@@ -38,7 +38,7 @@ class StopRequest:
         self._signals, writable = socket.socketpair()
         writable.setblocking(False)
         signal.set_wakeup_fd(writable.detach(), warn_on_full_buffer=False)
-        # A shell script ignores SIGINT for the programs that it starts in the background. A node must stop on SIGINT even then.
+        # A shell script starts background jobs with SIGINT ignored. A node must stop on SIGINT even then.
         for number in (signal.SIGINT, signal.SIGTERM):
             signal.signal(number, lambda _number, _frame: None)
         if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:
@@ -54,7 +54,7 @@ class StopRequest:
         self._request.close()
 
     def _reason(self) -> str:
-        """Wait for a request; what it was."""
+        """Wait for a stop request and return its description."""
         poller = select.poll()
         poller.register(self._signals, select.POLLIN)
         if self._program_pipe is not None:
@@ -66,9 +66,9 @@ class StopRequest:
                 received = signal.Signals(self._signals.recv(1)[0])
                 self.exit_code = CLOSED_TERMINAL if received is signal.SIGHUP else 0
                 return f"received {received.name}"
-            # A child that the program forked may hold the pipe open after the program has died.
+            # A child that the application forked may hold the pipe open after the application has died.
             if ready or os.getppid() != self._program:
-                return "the program that started the node has stopped it or ended"
+                return "the application that started the node has stopped it or exited"
 
 
 def _has_terminal() -> bool:

@@ -1,14 +1,14 @@
-"""The sockets of a node. All are ZeroMQ's.
+"""A node's ZeroMQ sockets and the event loop that polls them. Start at `loop.py`.
 
-Rules, with their reasons:
-
-- A socket belongs to one thread, and no forked child uses it: libzmq allows neither.
-- No call blocks, except `OwnPort.ask`, which runs in a thread of its own. Otherwise one slow peer would stop the process.
-- `LINGER` is bounded, or a process may hang at its end.
-- The size and number of received frames are limited. ZeroMQ's own limit is for each frame, not for the message. Malformed messages are
-  dropped and counted in `counters`, which `status` shows.
-- The sockets never decide by the content of a message; the handlers do.
-- Queues are short, and a link without a connection refuses messages. By default ZeroMQ would keep them, and deliver them minutes later.
-- Nobody is known by a routing id, which anybody can choose, but by the key of the connection.
-- There is no PUB socket: it drops messages for a slow receiver without a word.
+- A socket belongs to one thread and is never used in a forked child, because libzmq supports neither kind of sharing.
+- No call blocks, because one slow peer would otherwise stall the process. The exception is `OwnPort.ask`, which runs in
+  its own thread.
+- `LINGER` is bounded, because a process could otherwise hang on exit.
+- Both the size and the number of received frames are limited, because ZeroMQ's own limit applies per frame, not per
+  message. Malformed messages are dropped and counted in `counters`, which `status` shows.
+- Decisions based on a message's content belong in the handlers, not here.
+- Queues are short, and a disconnected link rejects messages. By default ZeroMQ would queue them and deliver them
+  minutes later.
+- A sender is identified by its connection's public key, never by its routing ID, which the sender can choose freely.
+- There is no PUB socket, because it silently drops messages for a slow receiver.
 """

@@ -1,18 +1,19 @@
-"""Who may connect to the ports of a node, and how both ends prove who they are.
+"""Access control and mutual authentication for connections to a node's ports.
 
-With keys, a port encrypts everything (CURVE) and proves by its own key that it belongs to the cluster. CURVE alone would let
-in every client that has any key, so ZeroMQ asks an authenticator about each new connection (ZAP, RFC 27). It answers from the
-present state of the handler, in the handler's own loop: no thread, no lock, no file of keys.
+With a cluster key, a port encrypts all traffic (CURVE), and its server key shows that it belongs to the cluster. CURVE
+alone would admit a client with any key pair, so ZeroMQ consults an authenticator for each new connection (ZAP, RFC 27).
+The authenticator decides from the handler's current state, in the handler's own loop, and so needs no thread, lock or
+key file.
 
-libzmq has no TLS, and behind a proxy with TLS a node would not know who connects. Keys also have no expiry date and no host name,
-which are most of the trouble with certificates.
+libzmq does not support TLS, and behind a TLS proxy a node could not identify its clients. CURVE keys also have no
+expiry date or host name, which cause most of the operational trouble with certificates.
 
-- ZeroMQ has one address for such questions in each context. So each port of a node has a context of its own, unless it is
-  the only port of its process.
-- The authenticator is there before its port listens. The thread that runs it also closes it, or libzmq aborts at the end.
-- A connection outlives its key, and a ROUTER cannot close one. So the ports name the key of every message, and the handlers
-  look it up again.
-- Without keys only the number of connections is limited.
+- ZeroMQ has one ZAP endpoint per context. Each port therefore has its own context, unless it is the only port of its
+  process.
+- The authenticator exists before its port listens. The thread that runs it must close it, or libzmq aborts on exit.
+- A connection can outlive the removal of its key, and a ROUTER cannot close a single connection. The ports therefore
+  attach the public key to every message, and the handlers check it again.
+- Without a cluster key, only the number of connections is limited.
 """
 
 from __future__ import annotations
@@ -32,15 +33,15 @@ from danube_raft.node.transport.loop import monotonic_ms
 from danube_raft.wire.credentials import JOINING, ClusterKey, NodeKeys, derive, public
 
 HANDSHAKE_MS = 3_000
-"""A connection that has not said who it is after this time is closed."""
+"""A connection that has not completed the handshake within this time is closed."""
 LIBZMQ_MIN = (4, 3, 5)
 LOG_MS = 10_000
 
 SUCCESS = b"200"
 TEMPORARY_ERROR = b"300"
-"""The client's libzmq tries again and again, and does not tell the client."""
+"""The client's libzmq keeps retrying without notifying the client."""
 AUTHENTICATION_FAILURE = b"400"
-"""The client's libzmq reports it, and never tries again with that socket."""
+"""The client's libzmq reports the failure and never retries on that socket."""
 
 _DOMAIN = b"danube-raft"
 _ADDRESS = "inproc://zeromq.zap.01"
@@ -49,28 +50,28 @@ log = logging.getLogger("danube_raft.authenticator")
 
 
 def check_library() -> None:
-    """Raise Fatal if this libzmq cannot refuse unknown keys."""
+    """Raise Fatal if this libzmq cannot reject unknown keys."""
     if zmq.zmq_version_info() < LIBZMQ_MIN or not zmq.has("curve"):
         raise Fatal(
-            f"libzmq {zmq.zmq_version()} is too old or lacks CURVE: install pyzmq from its wheel, which has a newer one"
+            f"libzmq {zmq.zmq_version()} is too old or lacks CURVE: install pyzmq from its wheel, which bundles a newer libzmq"
         )
 
 
 def guard(port: zmq.Socket[bytes], keys: NodeKeys | None, label: str) -> None:
-    """Have the authenticator asked about each connection to `port`. `label`: which key the port proves to have."""
+    """Route each connection to `port` through the authenticator. `label` selects the port's server key."""
     port.setsockopt(zmq.ZAP_DOMAIN, _DOMAIN)
     port.setsockopt(zmq.HANDSHAKE_IVL, HANDSHAKE_MS)
     if keys is not None:
-        # Without an authenticator, nobody gets in.
+        # Fail closed: reject all connections if there is no authenticator.
         port.setsockopt(zmq.ZAP_ENFORCE_DOMAIN, 1)
         port.curve_server = True
         port.curve_secretkey = derive(keys.cluster[0].secret, label)
 
 
 def prove(socket: zmq.Socket[bytes], cluster: ClusterKey, label: str, own: bytes | None) -> None:
-    """The next connections of `socket` expect a port with the key `label` of this cluster, and prove the secret key `own`.
+    """Make the next connections of `socket` expect the cluster's server key `label` and authenticate with `own`.
 
-    Without one, they prove that they know the cluster's key.
+    If the secret key `own` is None, they show only possession of the cluster key.
     """
     own = own or derive(cluster.secret, JOINING)
     socket.curve_secretkey, socket.curve_publickey = own, public(own).encode()
@@ -80,10 +81,11 @@ def prove(socket: zmq.Socket[bytes], cluster: ClusterKey, label: str, own: bytes
 def connect(
     socket: zmq.Socket[bytes], address: str, keys: NodeKeys | None, label: str, own: bytes | None
 ) -> list[str]:
-    """Connect to the port of a node at a literal address; see `prove`. Returns what `disconnect` needs.
+    """Connect to a node's port at a literal address; see `prove`. Returns the endpoints to pass to `disconnect`.
 
-    While the cluster's key is replaced, the port has one of two keys. So this begins two connections, and only the right one
-    comes about. ZeroMQ does not connect a socket twice to one address, unless it is written differently: with a zero more.
+    During a cluster key rotation the port uses one of two keys, so this starts two connections, of which only the
+    matching one succeeds. ZeroMQ does not connect a socket to the same address twice, so the second port number is
+    written with a leading zero.
     """
     socket.ipv6 = address.startswith("[")
     host, _, port = address.rpartition(":")
@@ -96,10 +98,10 @@ def connect(
 
 
 class ConnectionLimit:
-    """Room for connections, counted by the file descriptors of the process.
+    """Limits connections by counting the process's file descriptors.
 
-    With many of them it takes long to count. So this counts only when the room that it found the last time is used up, and at
-    most every `COUNT_MS`. The port itself cannot be closed for a while instead, since libzmq would end its connections, too.
+    Counting is slow when there are many, so it is repeated only when the capacity found last time is used up, and at
+    most once per `COUNT_MS`. Temporarily closing the port is not an option: libzmq would also close its connections.
     """
 
     COUNT_MS = 100
@@ -109,7 +111,7 @@ class ConnectionLimit:
         self._free = self._count_at = 0
 
     def take(self, now: int) -> bool:
-        """Take the place of one more connection, if there is one."""
+        """Reserve capacity for one more connection. Returns False if there is none."""
         if not self._free and now >= self._count_at:
             self._count_at = now + self.COUNT_MS
             self._free = max(self._most - self._taken(), 0)
@@ -122,15 +124,15 @@ class ConnectionLimit:
         try:
             return len(os.listdir("/proc/self/fd"))  # noqa: PTH208 -- faster, and there may be many
         except OSError:
-            # Connections that have not said who they are can take every descriptor. To count takes one as well.
+            # Connections still in their handshake can use up every descriptor, and counting needs one too.
             return self._most
 
 
 class Authenticator:
-    """Tells ZeroMQ who may connect to the one port of this context. An endpoint of the loop that has no messages for its handler.
+    """Authenticates connections to the only port of this context. As a loop endpoint, it yields no handler messages.
 
-    `knows` looks up the public key of a client ("" without keys). `refusal` is the answer to an unknown one. With `places`,
-    clients that `trusts` does not name are refused while the port is full.
+    `knows` checks a client's public key ("" without a cluster key). `refusal` is the ZAP status for an unknown key. If
+    `places` is given, clients for which `trusts` is false are rejected while the port is at its connection limit.
     """
 
     def __init__(
@@ -153,7 +155,7 @@ class Authenticator:
         self._refused = self._log_at = 0
 
     def receive(self) -> Sequence[Any] | None:
-        """Answer one question of ZeroMQ."""
+        """Serve one ZAP request."""
         try:
             version, number, _domain, address, _identity, _mechanism, *proof = self.socket.recv_multipart(
                 zmq.NOBLOCK
@@ -170,23 +172,23 @@ class Authenticator:
         now = monotonic_ms()
         if not self._knows(key):
             passes = ", which is normal while nodes start" if self._refusal == TEMPORARY_ERROR else ""
-            self._refuse(address, f"this node does not know its key{passes}", now)
+            self._refuse(address, f"its public key is unknown to this node{passes}", now)
             return self._refusal
         if self._places is None or self._trusts(key) or self._places.take(now):
             return SUCCESS
-        self._refuse(address, "there are connections_max already", now)
+        self._refuse(address, "the limit connections_max has been reached", now)
         return TEMPORARY_ERROR
 
     def _refuse(self, address: str, why: str, now: int) -> None:
-        """Count a refusal, and log one line for all of them within `LOG_MS`."""
+        """Count a rejection, and log a summary at most once per `LOG_MS`."""
         self._counters["connections_refused"] += 1
         self._refused += 1
         if now >= self._log_at:
-            log.info("refused %d connections, the last one from %s: %s", self._refused, address, why)
+            log.info("rejected %d connections, most recently from %s: %s", self._refused, address, why)
             self._refused, self._log_at = 0, now + LOG_MS
 
     def send(self, messages: list[Any]) -> list[Any]:
-        """Nothing is ever sent here: `receive` answers."""
+        """Never called: `receive` sends the ZAP replies."""
         raise AssertionError(messages)
 
     def close(self) -> None:

@@ -1,14 +1,15 @@
-"""Group commit for the etcd process: requests wait for each other only while the host is short of processor time.
+"""Group commit for the etcd process: requests wait for each other only while the host is short of CPU.
 
-Each batch costs about a dozen process turns across the cluster, however small it is. With free processors, small batches are fastest, since they keep
-all processes busy. On an overloaded host those turns take time from the requests, so larger batches are faster.
+However small it is, each batch costs about a dozen event-loop iterations across the cluster. With idle CPUs, small
+batches are fastest because they keep all processes busy. On an overloaded host that overhead takes CPU time from the
+requests, so larger batches are faster.
 
-Rules:
-- Each request that was under way with the last batch counts as one client, which will probably send again.
-- A batch leaves when most of these clients have sent again.
-- Requests may be stuck, so the clients count as fewer than twice the size of the last batch. After a batch of one request, nothing waits.
-- The wait grows with the number of clients and with the contention, up to `max_s`.
-- The wait counts from the last batch, so the first request after a pause leaves at once.
+- Each request that was in flight with the last batch counts as one client, which will probably send again.
+- A batch is sent when most of these clients have sent their next request.
+- Requests may be stuck, so the client count is capped below twice the size of the last batch. After a batch of one
+  request, nothing waits.
+- The wait grows with the number of clients and with the CPU contention, up to `max_s`.
+- The wait is measured from the last batch, so the first request after an idle period is sent immediately.
 """
 
 from __future__ import annotations
@@ -20,13 +21,13 @@ from typing import Final
 CONTENDED: Final = 0.3
 """Below this contention, batches do not wait."""
 CLIENT_S: Final = 0.004
-"""The wait for each other client, times the contention above `CONTENDED`."""
+"""The wait per additional client, which is multiplied by the contention in excess of `CONTENDED`."""
 MOST: Final = 0.6
 """The share of the clients that a batch waits for. The last ones may not return."""
 MEASURE_S: Final = 0.1
 
 ProcessorTimes = Callable[[], tuple[int, int]]
-"""Returns how long this thread has run, and how long it has waited for a processor."""
+"""Returns this thread's CPU time and its run-queue wait time."""
 
 
 class BatchWindow:
@@ -34,9 +35,9 @@ class BatchWindow:
 
     def __init__(self, max_s: float, times: ProcessorTimes) -> None:
         self.enough = 0
-        """With so many requests, the next batch leaves at once."""
+        """The number of requests at which the next batch is sent immediately."""
         self.closes_at = 0.0
-        """When it leaves at the latest."""
+        """The deadline for sending the next batch."""
         self._max_s = max_s
         self._times = times
         self._clients = 0
@@ -45,11 +46,11 @@ class BatchWindow:
         self._measure_at = 0.0
 
     def count(self, under_way: int) -> None:
-        """Note how many requests are under way. The highest number between two batches counts."""
+        """Record the number of requests in flight. The maximum between two batches is used."""
         self._clients = max(self._clients, under_way)
 
     def sent(self, requests: int, now: float) -> None:
-        """A batch of so many requests has left: open the window for the next one."""
+        """Record that a batch of `requests` requests was sent, and open the window for the next batch."""
         clients, self._clients = min(self._clients, 2 * requests - 1), 0
         wait_s = 0.0
         if clients > 1:
@@ -58,7 +59,7 @@ class BatchWindow:
         self.closes_at = now + wait_s
 
     def _measure(self, now: float) -> float:
-        """The contention: of the time in which this thread was ready to run, the share in which it had no processor."""
+        """Return the contention: the fraction of this thread's runnable time that it spent waiting for a CPU."""
         if now >= self._measure_at:
             self._measure_at = now + MEASURE_S
             before, self._measured = self._measured, self._times()

@@ -34,17 +34,17 @@ _SOURCE = int(zmq.SRCFD)
 CLIENT_FRAMES_MAX = 4
 """Identity, REQ's correlation id, empty frame, body. No client needs more."""
 RECEIVED_MAX = 16
-"""Messages of one connection that wait for the node. Each may have `client_frame_max_bytes`. More wait at the client."""
+"""The receive queue length per connection, in messages of up to `client_frame_max_bytes`. More wait at the client."""
 VANISHED_MS = 60_000
-"""The port closes a connection when the client's host has been out of reach for this long, or when the client has taken nothing
-from a full queue for this long. Otherwise the connection would hold its file descriptor for ever."""
+"""The port closes a connection when the client's host has been unreachable for this long, or the client has read
+nothing from a full queue for this long. Otherwise the connection would hold its file descriptor forever."""
 HUNG_UP_MS = 2_500
-"""After a longer pause, clients of release 0.1.0 may have hung up. They have ZeroMQ's heartbeats, and wait 4 s for an answer. Two readings of
-the loop's clock may be 1.5 s apart without a pause."""
+"""After a longer pause, 0.1.0 clients may have disconnected: they use ZeroMQ heartbeats with a 4 s timeout. The margin
+exists because two readings of the loop's clock may be 1.5 s apart without a pause."""
 UNBIND_S = 3.0
 """ZeroMQ closes a port within this time, in another thread. It takes a few milliseconds, unless the machine is overloaded."""
 LINGER_MS = 200
-"""When a node stops, its last answers have this long to leave."""
+"""How long a stopping node waits for its last responses to be sent."""
 
 
 log = logging.getLogger("danube_raft.port")
@@ -53,13 +53,13 @@ log = logging.getLogger("danube_raft.port")
 def read_frames(
     socket: zmq.Socket[bytes], limit: int, *, has_keys: bool = False
 ) -> tuple[list[bytes], str, zmq.Frame] | None:
-    """Receive the frames of the next message, the public key of its connection if the port has keys, and the last frame, which knows more
-    about that connection; None if none waits.
+    """Receive the next message, or return None if none is pending.
 
-    Returns no frames if there are more than `limit`.
+    Returns its frames (an empty list if there are more than `limit`), the connection's public key if `has_keys` is set,
+    and the last frame, which carries further connection metadata.
     """
     try:
-        # A `Frame` knows whether another one follows. To ask the socket would take longer than to receive.
+        # Use `Frame.more`, because querying the socket for RCVMORE would take longer than receiving.
         frame = socket.recv(zmq.NOBLOCK, copy=False)
     except zmq.Again:
         return None
@@ -73,7 +73,7 @@ def read_frames(
 
 
 def local_address(address: str) -> str:
-    """Where programs on this host reach a port that listens at this address: of a wildcard, the loopback address."""
+    """Return the address at which local clients reach a port that listens at `address`: loopback for a wildcard."""
     host, port = split_address("", address)
     if host in WILDCARDS:
         host = "[::1]" if host == "[::]" else "127.0.0.1"
@@ -81,14 +81,14 @@ def local_address(address: str) -> str:
 
 
 def own_address(address: str) -> str:
-    """Where to listen: of a name, the first IPv4 address, or else the first one. The name itself if it cannot be resolved."""
+    """Resolve a listen address, preferring IPv4. A host name that cannot be resolved is returned unchanged."""
     if split_address("", address)[0] in WILDCARDS or is_literal(address):
         return address
     return next(iter(sorted(lookup(address), key=lambda literal: literal[0] == "[")), address)
 
 
 def listen(socket: zmq.Socket[bytes], address: str) -> None:
-    """Bind to a TCP address, which may have a name. Raises PortInUse."""
+    """Bind to a TCP address, which may contain a host name. Raises PortInUse."""
     address = own_address(address)
     trouble = unresolved([address])
     socket.ipv6 = address.startswith("[")
@@ -104,13 +104,13 @@ def listen(socket: zmq.Socket[bytes], address: str) -> None:
 def listen_again(socket: zmq.Socket[bytes]) -> None:
     """Close all connections to a port, and listen at the same address again. Raises PortInUse.
 
-    If an end with ZeroMQ's heartbeats has hung up while more of its messages wait than the port may hold, libzmq 4.3.5 aborts the process
-    that reads them.
+    This avoids a crash in libzmq 4.3.5: if a remote end that uses ZeroMQ heartbeats disconnects while more of its
+    messages are pending than the port's queue can hold, libzmq aborts the process that reads them.
     """
     address = socket.getsockopt_string(zmq.LAST_ENDPOINT)
     if not address:
         return
-    # This also ends the connections that were accepted.
+    # Unbinding also closes the accepted connections.
     socket.unbind(address)
     until = time.monotonic() + UNBIND_S
     while True:
@@ -123,14 +123,18 @@ def listen_again(socket: zmq.Socket[bytes]) -> None:
                 ) from None
             time.sleep(0.001)
         else:
-            log.info("closed all connections to %s after a pause: some clients may have hung up", address)
+            log.info(
+                "closed all connections to %s after a pause, because some clients may have disconnected",
+                address,
+            )
             return
 
 
 class ClientPort:
     """The ROUTER socket for clients. It starts to listen on `OpenPort`, when the node can serve requests.
 
-    `for_etcd` is one more address, for the etcd process. Its connections outlive a pause: etcd's clients do not repeat a write that was lost.
+    `for_etcd` is an additional address for the etcd process. Connections to it survive a pause, because etcd clients do
+    not retry a lost write.
     """
 
     def __init__(
@@ -147,8 +151,8 @@ class ClientPort:
         self.socket.linger = LINGER_MS
         self.socket.setsockopt(zmq.MAXMSGSIZE, config.client_frame_max_bytes)
         self.socket.setsockopt(zmq.ROUTER_MANDATORY, 1)
-        # A client that returns with its own routing id replaces its old connection. With keys, any user could take over the answers to
-        # another one in this way.
+        # A client that reconnects with its own routing ID replaces its old connection. This is disabled with a cluster
+        # key, because it would let any user hijack another user's responses.
         self.socket.setsockopt(zmq.ROUTER_HANDOVER, int(keys is None))
         self.socket.setsockopt(zmq.BACKLOG, 1024)
         keep_alive(self.socket, VANISHED_MS)
@@ -174,7 +178,7 @@ class ClientPort:
         return (FromClient(tuple(frames), body, key, last.get(_SOURCE)),)
 
     def send(self, messages: list[tuple[Envelope, bytes] | OpenPort]) -> list[ClientGone | ClientSlow]:
-        """Send replies. If a client's queue is full, drop the reply and all later ones to that client in this turn.
+        """Send replies. If a client's queue is full, drop that reply and its later ones in this iteration.
 
         Otherwise a later frame of a watch could arrive without an earlier one.
         """
@@ -203,11 +207,11 @@ class ClientPort:
     def _open(self) -> None:
         if self._for_etcd:
             attach(self.socket, self._for_etcd, bind=True)
-        # `listen_again` takes the last address.
+        # Bind this address last, because `listen_again` rebinds the last endpoint.
         listen(self.socket, self._address)
 
     def resume(self, pause_ms: int) -> None:
-        """After a long pause, drop all connections over TCP. Not if the handler has emptied the port while it did something long."""
+        """After a long pause, drop all TCP connections, unless the handler drained the port during a long operation."""
         if min(pause_ms, monotonic_ms() - self._emptied_at) > HUNG_UP_MS:
             listen_again(self.socket)
 
@@ -216,7 +220,7 @@ class ClientPort:
 
 
 class Connections:
-    """Keeps the number of connections to a port in `counters`. An endpoint of the loop that has no messages for its handler."""
+    """Tracks the number of connections to a port in `counters`. As a loop endpoint, it yields no handler messages."""
 
     NAME = "client_connections"
     _EVENT = struct.Struct("=Hi")
@@ -224,7 +228,7 @@ class Connections:
 
     def __init__(self, context: zmq.Context[Any], port: zmq.Socket[bytes], counters: Counter[str]) -> None:
         self.socket: zmq.Socket[bytes] = context.socket(zmq.PULL)
-        # If this queue could be full, the thread that serves the port would wait for it.
+        # Unbounded, because a full queue would block the I/O thread that serves the port.
         self.socket.rcvhwm = 0
         port.monitor("inproc://connections", zmq.EVENT_ACCEPTED | zmq.EVENT_DISCONNECTED | zmq.EVENT_CLOSED)
         self.socket.connect("inproc://connections")
@@ -266,7 +270,7 @@ class OwnPort:
     def __init__(self, client_listen: str) -> None:
         self._address = local_address(client_listen)
         self._literal = ""
-        """Where the port has answered. So a node stays ready while its name server is down."""
+        """The resolved address at which the port last responded. Caching it keeps the node ready while DNS is down."""
         self._context = open_context(io_threads=1)
         self._context.socket(zmq.REQ).close()
 
@@ -289,8 +293,8 @@ class OwnPort:
                 f"cannot send a request to the client port {self._address}: {error.strerror}"
             ) from None
         self._literal = ""
-        raise Timeout(f"the client port {self._address} did not answer within {timeout_ms} ms")
+        raise Timeout(f"the client port {self._address} did not respond within {timeout_ms} ms")
 
     def close(self) -> None:
-        """Close the context; requests that still wait end with NoConnection."""
+        """Close the context. Pending requests fail with NoConnection."""
         self._context.term()

@@ -1,7 +1,7 @@
 """The sockets between the processes of one node: ZeroMQ PAIRs over ipc, or over inproc between threads.
 
-They never drop a message and keep the order. They have no high-water mark; credits bound the messages under way. Each
-message carries the boot epoch, and the receiver drops messages of an earlier boot.
+They preserve order and never drop a message. They have no high-water mark, because credits bound the messages in
+flight. Each message carries the boot epoch, and the receiver discards messages from an earlier boot.
 """
 
 from __future__ import annotations
@@ -24,27 +24,26 @@ LINK_THREADS = 6
 FIRST_THREAD = 1
 """Bit mask of the I/O thread for all other sockets."""
 LOCAL_LINGER_MS = 500
-"""The last message to the supervisor, which may be an error report, has this long to leave."""
+"""How long a process waits to send its last message to the supervisor, which may be an error report."""
 END_S = 1.0
 LOCAL_RECONNECT_MS = 5
-"""A process may connect before the other end is bound. ZeroMQ's default of 100 ms would be most of a start."""
+"""A process may connect before the other end is bound. ZeroMQ's default of 100 ms would dominate the startup time."""
 _DISK_TROUBLE = (errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.EIO)
-"""Errors of the disk when ZeroMQ creates the file of an ipc address. The address itself is right."""
+"""Errors in creating an ipc socket file that indicate a disk problem, not a bad address."""
 
 
 def open_context(io_threads: int = 1 + LINK_THREADS) -> zmq.Context[Any]:
     """Create a ZeroMQ context. All contexts of a node are created here.
 
-    libzmq numbers the connections of a ROUTER from a number that it takes from libc's `rand`, which it never seeds. Without this
-    seed, those numbers would be the same in every process, and known to everybody.
+    libzmq derives a ROUTER's routing IDs from libc's `rand`, which it never seeds. Without the seed set here, the IDs
+    would be the same in every process, and therefore predictable.
     """
     ctypes.CDLL(None).srand(int.from_bytes(os.urandom(4)))
     return zmq.Context(io_threads=io_threads)
 
 
 def end_context(context: zmq.Context[Any]) -> None:
-    """Close what is still open and let the last messages leave. If a thread of the node hangs and keeps the context open, do not wait for
-    it."""
+    """Close the remaining sockets and flush their messages. Waits at most `END_S`, in case a thread is hung."""
     ending = threading.Thread(target=context.destroy, daemon=True)
     ending.start()
     ending.join(END_S)
@@ -89,7 +88,7 @@ class LocalEdge:
         attach(self.socket, address, bind)
 
     def receive(self) -> list[local.Message] | None:
-        """Receive the messages of one frame. Returns none of a frame of another boot epoch."""
+        """Receive the messages of one frame. A frame from another boot epoch yields an empty list."""
         try:
             frame = self.socket.recv(zmq.NOBLOCK)
         except zmq.Again:
@@ -126,7 +125,7 @@ def ipc_address(directory: str, boot_epoch: int) -> Address:
 
 
 def etcd_address(directory: str) -> str:
-    """Where the etcd process reaches the client port. It has no boot epoch, since that process outlives the others."""
+    """Return the etcd process's address for the client port. It has no boot epoch: that process outlives the others."""
     return f"ipc://{directory}/etcd-clients"
 
 

@@ -1,19 +1,20 @@
-"""The event loop of every process: poll, receive, let the handler work, send.
+"""The event loop that drives a handler: poll, receive, call the handler, send.
 
-In each turn the loop receives everything that waits (up to `drain_max_messages` per socket), calls the handler's
-`turn` once, and sends once per edge. So the cost is per turn, not per message, and batches grow with the load.
-Receiving from one socket stops after `drain_max_ms`, so that progress reports and credits leave in time under load.
+In each iteration (a *turn*) the loop receives all pending messages, up to `drain_max_messages` per socket, calls the
+handler's `turn` once, and sends once per edge. The overhead is thus per iteration, not per message, and batches grow
+with the load. Receiving from a socket stops after `drain_max_ms`, so that progress reports and credits are sent on time
+under load.
 
-The loop reads the clock after the poll. After a pause (SIGSTOP, a suspended machine) it first receives everything
-that has queued up, and only then lets the handler check its timers. Otherwise a follower would take its leader for
-silent although heartbeats wait in the queue.
+The loop reads the clock after polling. After a pause (SIGSTOP, a suspended machine) it first receives the backlog, and
+only then lets the handler check its timers. Otherwise a follower would time out on its leader while heartbeats are
+waiting in the queue.
 
-The loop also sends Ready, ProgressReport and StatusReport to the supervisor, if there is one. It ends
+The loop also sends Ready, ProgressReport and StatusReport to the supervisor, if there is one. It returns or raises
 
-- when the node stops and the handler agrees to `leave`; a `Stop` reports that, or a stop file descriptor that becomes
-  readable or is closed (a signal; the parent's end of a pipe),
-- when the handler is `done`,
-- with the handler's error.
+- when the node is stopping and the handler's `leave` returns true. A stop is signalled by a `Stop` message, or by a
+  stop descriptor that becomes readable or is closed (a signal, or the supervisor's end of a pipe);
+- when the handler is `done`;
+- when the handler raises an error.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ from danube_raft.wire.local import ProgressReport, Ready, StatusReport, Stop
 
 POLL_MAX_MS = 60_000
 PAUSE_MS = 1_000
-"""If a turn begins this much too late, the process was paused."""
+"""If an iteration starts more than this late, the process is considered to have been paused."""
 SETTLE_MS = 10
 """After a pause, ZeroMQ's threads deliver what has queued up within this time."""
 SETTLE_MAX_MS = 50
@@ -51,13 +52,13 @@ class Endpoint(Protocol):
     def receive(self) -> Sequence[Any] | None:
         """Receive the next frame without blocking, and return its messages.
 
-        Returns None if no frame waits, and no messages if the frame was refused.
+        Returns None if no frame is pending, and no messages if the frame was rejected.
         """
 
     def send(self, messages: list[Any]) -> list[Any]:
-        """Send all messages of one turn, in order and without blocking.
+        """Send all messages of one iteration, in order and without blocking.
 
-        Returns what the handler must know about messages that could not be sent.
+        Returns notifications for the handler about messages that could not be sent.
         """
 
     def close(self) -> None:
@@ -73,7 +74,7 @@ class Port(Protocol):
 
 
 def drained(endpoint: Endpoint, limit: int = 1_000) -> Iterator[Any]:
-    """Yield the messages that wait, from at most `limit` frames."""
+    """Yield the pending messages from at most `limit` frames."""
     for _ in range(limit):
         messages = endpoint.receive()
         if messages is None:
@@ -82,9 +83,9 @@ def drained(endpoint: Endpoint, limit: int = 1_000) -> Iterator[Any]:
 
 
 def monotonic_ms() -> int:
-    """The clock of the handlers, in ms. It also counts the time while the machine is suspended.
+    """Return the handlers' clock, in ms.
 
-    So after a suspension the last heartbeat is old, as it should be.
+    It keeps running while the machine is suspended, so that the last heartbeat correctly appears old after a resume.
     """
     return time.clock_gettime_ns(_CLOCK) // 1_000_000
 
@@ -115,7 +116,7 @@ class Loop:
         self._troubled = False
         self._edge_of: dict[int, str] = {}
         self._sockets = {edge: [(endpoint.socket, zmq.POLLIN)] for edge, endpoint in endpoints.items()}
-        """What `zmq_poll` takes, for each edge."""
+        """The `zmq_poll` argument for each edge."""
         self._descriptors: dict[str, int] = {}
         self._patient = ""
         """The edge that does not wake this process now."""
@@ -142,7 +143,7 @@ class Loop:
         while not self._left and not self._handler.done:
             wake_at, began = min(self._handler.next_timer(), self._progress_at), self._clock()
             if began - now > PAUSE_MS:
-                # The handler did something long. It may have used sockets meanwhile.
+                # The handler ran a long operation, during which it may have used sockets.
                 self._used.update(self._sockets)
                 self._resume(began - now)
             timeout = 0 if self._troubled else min(max(wake_at - began, 0), POLL_MAX_MS)
@@ -151,8 +152,8 @@ class Loop:
             paused = now - last > timeout + PAUSE_MS
             self._resume(now - began - timeout)
             if self._drain(ready, now) or paused:
-                # Some of the messages may have been sent after `now`. With a time stamp older than the message itself, a
-                # TTL would end too early.
+                # Some messages may have been sent after `now`. A timestamp older than the message itself would make a
+                # TTL expire too early.
                 last, now = now, self._clock()
                 if paused or now - last > PAUSE_MS:
                     self._settle(poller)
@@ -167,11 +168,11 @@ class Loop:
                     endpoint.resume(pause_ms)
 
     def _wait(self, poller: select.epoll, timeout: int) -> list[str]:
-        """Wait until messages arrive. Returns the edges that have some.
+        """Wait until messages arrive, and return the edges that have some.
 
-        The descriptor of a socket reports a message once, and any use of the socket may take the report away. So this first
-        checks the sockets that were used since the last call. To wait with `zmq_poll` costs two system calls for every
-        socket.
+        A ZeroMQ descriptor is edge-triggered, and any use of the socket may consume the notification. This therefore
+        first checks the sockets used since the last call. Waiting with `zmq_poll` instead would cost two system calls
+        per socket.
         """
         patient = self._handler.patient
         if patient != self._patient:
@@ -201,7 +202,7 @@ class Loop:
         self._patient = patient
 
     def _settle(self, poller: select.epoll) -> None:
-        """After a pause, receive until no more messages arrive or `SETTLE_MAX_MS` are over."""
+        """After a pause, receive until no more messages arrive or `SETTLE_MAX_MS` has elapsed."""
         until = self._clock() + SETTLE_MAX_MS
         while not self._stopping and (ready := self._wait(poller, SETTLE_MS)):
             now = self._clock()
@@ -210,18 +211,18 @@ class Loop:
                 return
 
     def _drain(self, edges: list[str], now: int) -> bool:
-        """Receive from each edge, up to `drain_max_messages` frames and for `drain_max_ms`. The rest waits for the next turn.
+        """Receive from each edge, up to `drain_max_messages` frames and `drain_max_ms`; the rest stays queued.
 
-        Each of the edges has a frame that had arrived at `now`. Returns whether it received more than those.
+        Each edge has one frame that had arrived by `now`. Returns whether any further frames were received.
         """
         more = False
         for edge in edges:
             endpoint = self._endpoints[edge]
             receive = self._from_supervisor if edge == SUPERVISOR else self._handler.receive
             for taken in range(self._drain_limit):
-                # A receive without a message ends in an exception and costs three times as much as this check. So check
-                # after the first frame, in case it was the only one. Under load, many frames wait, and no more checks are
-                # needed.
+                # Receiving from an empty socket raises an exception, which costs three times as much as this check. So
+                # check after the first frame, in case it was the only one. Under load many frames are pending, and
+                # further checks would be wasted.
                 if taken == 1 and not zmq.zmq_poll(self._sockets[edge], 0):
                     break
                 if taken and self._clock() - now > self._drain_ms:
@@ -268,5 +269,5 @@ class Loop:
             self._used.add(edge)
             for trouble in self._endpoints[edge].send(messages):
                 handler.receive(edge, trouble, now)
-                # The handler reacts to the failure in the next turn, which begins at once.
+                # The handler reacts to the failure in the next iteration, which starts immediately.
                 self._troubled = True

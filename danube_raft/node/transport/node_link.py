@@ -1,13 +1,15 @@
-"""The connection of the etcd process to the kv-server of its node.
+"""The etcd process's connection to the kv-server of its node.
 
-It sends requests as any client does, but only to this node, and never twice: etcd's clients have their own retries. What is asked in one turn of the
-loop leaves in one frame; on an overloaded host, the frame may wait for more (`batch_window.py`). Each request gets one answer: that of the node, or
-Uncertain if the node was lost or does not answer. A watch gets all of its frames, and after a lost connection `LOST`, so that it can begin again.
+It sends requests like any client, but only to this node, and never retries, because etcd clients have their own retry
+logic. The requests of one event-loop iteration are sent in one frame, which on an overloaded host may wait for more
+(`batch_window.py`). Each request gets exactly one response: the node's, or Uncertain if the connection is lost or the
+node does not respond. A watch gets all of its frames, and `LOST` after a lost connection so that it can restart.
 
-While the node is down or reads nothing, requests wait here and not in ZeroMQ. So the queue has a limit, beyond which requests fail with Overloaded,
-and a request that timed out in the queue is never sent.
+While the node is down or not reading, requests are queued here and not in ZeroMQ. This gives the queue a limit, beyond
+which requests fail with Overloaded, and ensures that a request that timed out in the queue is never sent.
 
-`user` is a frame that names for whom it asks (`on_behalf` in `node/handler.py`). With keys, the node's own key proves that it may say so.
+`user` is a frame that names the user on whose behalf a request is sent (`on_behalf` in `node/handler.py`). With a
+cluster key, the kv-server trusts that frame because the connection is authenticated with the node's own key.
 """
 
 from __future__ import annotations
@@ -37,7 +39,7 @@ from danube_raft.wire.limits import FRAME_BYTES, FRAME_REQUESTS, REQUEST_MS, WAT
 from danube_raft.wire.operations import POLLS
 
 Reply = tuple[Any, ...]
-"""As it comes from the node, see `wire/client.py`."""
+"""A response in the node's wire format; see `wire/client.py`."""
 Done = Callable[[Reply], None]
 
 _MORE, _NOBLOCK = int(zmq.SNDMORE), int(zmq.NOBLOCK)
@@ -50,18 +52,18 @@ WAITING_MAX = 100_000
 QUEUE_BYTES = 128 << 20
 """Requests that were not sent yet."""
 REQUEST_COST = 200
-"""What a request counts in `QUEUE_BYTES` beside its packed size."""
+"""The overhead that each request counts against `QUEUE_BYTES` in addition to its packed size."""
 SOCKET_FRAMES = 32
 """Frames that ZeroMQ holds for a node that is connected but does not read."""
 SWEEP_S = 1.0
-"""How often to look for requests that the node has not answered."""
+"""How often to check for requests whose response is overdue."""
 KEEP_ALIVE_S = WATCH_SILENCE_MS / 3_000
-"""How often the node learns that the watches are still wanted."""
+"""How often keep-alives for the watches are sent to the node."""
 LATE_MS = 1_000
-"""The node answers at the deadline. So long after that, the answer is lost."""
+"""The node responds by the deadline. A response that is this much later is considered lost."""
 RECONNECT_MS = 20
 LOST: Final = (VERSION, 0, Uncertain.code, 0, 0, 0, 0, "the connection to this node was lost", None)
-"""The answer to everything that was under way when the connection was lost."""
+"""The response to every request that was in flight when the connection was lost."""
 FULL: Final = (VERSION, 0, Overloaded.code, 0, 0, 0, 0, "too many requests are waiting for this node", None)
 
 
@@ -69,11 +71,11 @@ log = logging.getLogger("danube_raft.etcd")
 
 
 def _pass_on(done: Done, reply: Reply) -> None:
-    """Call back with an answer. A fault with one client must not cost another its answer."""
+    """Invoke a response callback. A failure for one client must not prevent the responses to others."""
     try:
         done(reply)
     except Exception:
-        log.exception("an answer was lost")
+        log.exception("failed to deliver a response to an etcd client")
 
 
 def _frames(requests: list[bytes]) -> Iterator[list[bytes]]:
@@ -125,17 +127,17 @@ def _replies(body: bytes, watches: Container[int]) -> Iterator[Reply]:
 
 
 class NodeLink:
-    """Sends requests, and calls back with the answers."""
+    """Sends requests and delivers the responses to callbacks."""
 
     def __init__(
         self, config: Config, address: str, keys: NodeKeys | None, first: NodeLink | None = None
     ) -> None:
         self.cluster_id = self.node_id = self.term = self.revision = 0
-        """As of the newest answer; in the first connection, of all."""
+        """Taken from the newest response. Only the first connection keeps these values, on behalf of all."""
         self.config, self._address, self._keys = config, address, keys
         self._first = first or self
         self._next: NodeLink | None = None
-        """One more connection, for the watches that are too many for this one."""
+        """An overflow connection for the watches that exceed this connection's limit."""
         self._loop = asyncio.get_running_loop()
         self._context = open_context(io_threads=1)
         self._socket = self._context.socket(zmq.DEALER)
@@ -152,7 +154,7 @@ class NodeLink:
         self._waiting: dict[int, tuple[Done, float, bytes]] = {}
         """By id: the callback for the response, when the response counts as lost, and the user."""
         self._watches: dict[int, tuple[Done, bytes]] = {}
-        """By id: who gets the frames, and for whom the node serves it."""
+        """By ID: the callback for the watch's frames, and the user."""
         self._keep_alive_at = 0.0
         self._requests: defaultdict[bytes, dict[int, bytes]] = defaultdict(dict)
         """By user and id: the packed requests of the next batch."""
@@ -160,20 +162,20 @@ class NodeLink:
         self._is_blocked = False
         """Whether the socket has not taken all of the last batch."""
         self._held = 0
-        """How many of them get an answer."""
+        """The number of requests in the next batch that expect a response."""
         self._polls = 0
-        """Polls without an answer. No batch waits for their clients."""
+        """The number of pending polls. Batches do not wait for their clients."""
         self._window = BatchWindow(config.etcd_batch_max_ms / 1_000, processor_times)
         self._sending: asyncio.Handle | None = None
         """Sends the next batch."""
         self._is_due = False
-        """Whether it does so in this turn of the loop."""
+        """Whether the next batch is sent in this event-loop iteration."""
         self._readable = [(self._socket, zmq.POLLIN)]
         self._pack = codec.packer()
         self._loop.add_reader(int(self._socket.getsockopt(zmq.FD)), self._receive)
         self._loop.add_reader(int(self._monitor.getsockopt(zmq.FD)), self._look_at_connection)
         self._sweeping = self._loop.call_later(SWEEP_S, self._sweep)
-        # A descriptor of ZeroMQ reports nothing until its socket has been found empty.
+        # A ZeroMQ descriptor signals nothing until its socket has been found empty.
         self._look_at_connection()
 
     # ---------------------------------------------------------------- requests
@@ -187,9 +189,9 @@ class NodeLink:
         consistency: str | None = None,
         timeout_ms: int = 5_000,
     ) -> int:
-        """Send a request for this user. `done` gets the answer. Returns its number."""
+        """Send a request on behalf of `user` and return its ID. `done` is called with the response."""
         number = next(self._numbers)
-        # The process's own few requests name no user. They must get through, or an overload would look like a lost leader.
+        # The process's own few requests have no user. They bypass the limit, or overload would look like leader loss.
         if user and (len(self._waiting) >= WAITING_MAX or self._queued_bytes >= QUEUE_BYTES):
             self._loop.call_soon(_pass_on, done, FULL)
             return number
@@ -218,7 +220,7 @@ class NodeLink:
         return answered
 
     def abandon(self, number: int) -> None:
-        """Wait no longer for the answer to a request. It gets `LOST`."""
+        """Stop waiting for the response to a request. Its callback receives `LOST`."""
         waiting = self._waiting.pop(number, None)
         if waiting is not None:
             done, _, user = waiting
@@ -235,11 +237,11 @@ class NodeLink:
 
     @property
     def watches(self) -> int:
-        """How many watches there are, also on the further connections."""
+        """The number of watches, including those on overflow connections."""
         return len(self._watches) + (0 if self._next is None else self._next.watches)
 
     def with_room(self) -> NodeLink:
-        """A connection for one more watch: the node limits their number on each."""
+        """Return a connection with capacity for another watch. The node limits the watches per connection."""
         link = self
         while len(link._watches) >= self.config.watches_per_connection_max:
             if link._next is None:
@@ -248,7 +250,7 @@ class NodeLink:
         return link
 
     def watch(self, user: bytes, op: str, arguments: tuple[Any, ...], frame: Done) -> int:
-        """Begin a watch. `frame` gets each answer to it, until `forget`. Returns its number."""
+        """Start a watch and return its ID. `frame` is called with each of its responses until `forget` is called."""
         number = next(self._numbers)
         self._watches[number] = frame, user
         if self._queued_bytes >= QUEUE_BYTES:
@@ -262,7 +264,7 @@ class NodeLink:
             _pass_on(self._watches.pop(number)[0], LOST)
 
     def tell(self, user: bytes, op: str, *arguments: Any) -> None:
-        """Send a request whose answer does not matter."""
+        """Send a request and ignore its response."""
         self._post(user, op, next(self._numbers), arguments)
 
     def forget(self, number: int) -> None:
@@ -270,7 +272,7 @@ class NodeLink:
         self._watches.pop(number, None)
 
     def _post(self, user: bytes, op: str, number: int, arguments: tuple[Any, ...]) -> None:
-        """Send a request about a watch. It never waits for others: the watch may need its credit."""
+        """Send a watch request without waiting for the batch window, because the watch may need its credit."""
         packed = self._pack((VERSION, op, number, None, None, None, None, None, None, *arguments))
         self._requests[user][number] = packed
         self._queued_bytes += len(packed) + REQUEST_COST
@@ -294,7 +296,7 @@ class NodeLink:
         self._held, self._sending, self._is_due = 0, None, False
         if not self._is_blocked or self._events() & zmq.POLLOUT:
             self._is_blocked = not all(map(self._send, list(self._requests)))
-        # The descriptor reports a message only once, and sending may have taken that report away.
+        # The descriptor is edge-triggered, and sending may have consumed the notification.
         self._receive()
 
     def _receive(self) -> None:
@@ -306,7 +308,7 @@ class NodeLink:
                 frame = self._socket.recv(zmq.NOBLOCK, copy=False)
             self._take(frame.bytes)
         if self._is_blocked and not self._is_due and self._events():
-            # The socket takes more, or this query has taken the report of a message away. The next batch handles both.
+            # The socket is writable again, or this query consumed a message notification. The next batch handles both.
             self._send_soon()
 
     def _events(self) -> int:
@@ -328,7 +330,7 @@ class NodeLink:
         return True
 
     def _shorten_timeouts(self, user: bytes) -> None:
-        """Deduct the time that requests have spent in the queue, because the node counts from their arrival. Drop those with none left."""
+        """Deduct queueing time from each timeout, because the node counts from arrival. Drop expired requests."""
         queue, now = self._requests[user], monotonic()
         for number in queue.keys() & self._waiting.keys():
             left_ms = int((self._waiting[number][1] - now) * 1_000) - LATE_MS
@@ -341,7 +343,7 @@ class NodeLink:
             queue[number] = packed
 
     def _send_frame(self, user: bytes, body: bytes) -> bool:
-        """Returns whether the socket took the frame. Once ZeroMQ has taken the first part of a message, the others never block."""
+        """Return whether the socket accepted the frame. Only the first part of a message can block."""
         try:
             if user:
                 self._socket.send(user, _MORE | _NOBLOCK)
@@ -363,7 +365,7 @@ class NodeLink:
             if waiting is not None:
                 _pass_on(waiting[0], reply)
 
-    # ---------------------------------------------------------------- a node that does not answer
+    # ---------------------------------------------------------------- an unresponsive node
 
     def _look_at_connection(self) -> None:
         while self._monitor.poll(0):

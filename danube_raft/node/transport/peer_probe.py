@@ -1,6 +1,6 @@
-"""Finds out who listens at an address.
+"""The socket for probes, which identify the node that listens at an address.
 
-Links are for members, whose ids are known (`peers.py`). A question proves no more than that it knows the cluster's key.
+Links are for members, whose IDs are known (`peers.py`). A probe authenticates with only the cluster key.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from danube_raft.wire import peer
 from danube_raft.wire.credentials import PEER_PORT, ClusterKey
 
 QUESTIONS_MAX = 2
-"""Questions to one address that wait for a connection. More would only arrive late."""
+"""The number of probes per address that may wait for a connection. More would only arrive late."""
 ADDRESSES_MAX = 32
 _SEPARATOR = b"+"
 
@@ -32,10 +32,10 @@ _numbers = itertools.count()
 
 
 class Questions:
-    """A ROUTER that connects to each address that it is given a question for, and receives the replies.
+    """A ROUTER that connects on demand to each probed address and receives the replies.
 
-    It keeps the connections to the last `ADDRESSES_MAX` addresses. Each has a number of its own, since an address may lead to
-    another node the next time. The results of searches arrive on the same socket.
+    It keeps connections to the last `ADDRESSES_MAX` addresses. Each connection has a unique number, because an address
+    may lead to a different node next time. Name resolution results arrive on the same socket.
     """
 
     def __init__(
@@ -56,18 +56,18 @@ class Questions:
         reconnect(self.socket)
         self._counters = counters
         self._connected: dict[str, tuple[str, list[bytes]]] = {}
-        """By address: where it led when it was asked the last time, and the names of the connections."""
+        """By address: the literal address that it last resolved to, and the routing IDs of the connections."""
         self._waiting: dict[str, list[bytes]] = {}
-        """Questions to addresses that are being looked up."""
+        """Probes for addresses that are still being resolved."""
 
     def receive(self) -> Sequence[FromPeer | NoNode] | None:
-        """Receive one reply, or the result of a search."""
+        """Receive one reply or name resolution result."""
         received = read_frames(self.socket, PEER_FRAMES_MAX)
         if received is None or not received[0]:
             return None if received is None else ()
         frames, key, last = received
         if frames[0].startswith(b"\0"):
-            # All connections to nodes have names. So this one is from inside.
+            # All connections to nodes have explicit routing IDs, so this message comes from the resolver.
             address, literal = frames[1].decode(), frames[2].decode()
             for frame in self._waiting.pop(address, ()):
                 self._ask(address, literal, frame)
@@ -78,7 +78,7 @@ class Questions:
         )
 
     def send(self, messages: list[Question]) -> list[Any]:
-        """Send questions. Those that cannot be sent are dropped: a reply may be lost as well."""
+        """Send probes. Those that cannot be sent are dropped, since callers must tolerate lost replies anyway."""
         for address, header, message in messages:
             frame = peer.pack(header, message)
             if is_literal(address):
@@ -107,7 +107,7 @@ class Questions:
                 self._connected.pop(address, None)
 
     def _names(self, address: str, literal: str) -> list[bytes]:
-        """The connections to an address. While the cluster's key is replaced there are two, of which one comes about."""
+        """Return the routing IDs for an address. During a cluster key rotation there are two, and only one connects."""
         before, names = self._connected.get(address, ("", []))
         if not literal or before == literal:
             return names
@@ -131,7 +131,7 @@ class Questions:
 
 
 def ask_seeds(config: Config, cluster: tuple[ClusterKey, ...], wait_ms: int) -> dict[str, peer.NodeInfo]:
-    """Ask all seeds at the same time who they are, for a command. Returns the replies that arrive in time, by address."""
+    """Probe all seeds concurrently, for a command-line tool. Returns the replies that arrive in time, by address."""
     context = open_context()
     questions = Questions(context, config, Counter(), cluster)
     found: dict[str, peer.NodeInfo] = {}

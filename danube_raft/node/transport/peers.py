@@ -1,7 +1,7 @@
 """The sockets between nodes: `PeerLinks` sends, `PeerPort` receives.
 
-Raft messages are one-way: each node sends from its links to the ports of the others. Only GetNodeInfo, PrepareInit and
-Invite are answered on the connection that they arrived on. `SeedLink` sends them in the forming phase.
+Raft messages are one-way: each node sends from its links to the other nodes' ports. Only GetNodeInfo, PrepareInit and
+Invite get a reply on the connection on which they arrived. During bootstrapping, `SeedLink` sends these requests.
 """
 
 from __future__ import annotations
@@ -47,15 +47,15 @@ from danube_raft.wire.credentials import PEER_PORT, NodeKeys
 QUEUE_MESSAGES = 96
 """Above the window of unacknowledged AppendEntries, so that the window fills first."""
 RECEIVED_MAX = 64
-"""Messages of one connection that wait for the node. More wait at the sender."""
+"""The receive queue length per connection. Further messages wait at the sender."""
 RECONNECT_MS = 20
 RECONNECT_MAX_MS = 500
 CONNECT_MAX_MS = 2_000
 """If a host does not react for this long, the connection counts as refused."""
 DEAD_MS = 5_000
-"""A link is lost when the peer's host has been out of reach for this long."""
+"""A link is lost when the peer's host has been unreachable for this long."""
 LOOK_S = 10.0
-"""How often a node looks up the names of all peers, also of those that it is connected to."""
+"""How often a node re-resolves the host names of all peers, including connected ones."""
 
 _BULK = frozenset((peer.AppendEntries, peer.SnapshotChunk, peer.ForwardBatch))
 
@@ -67,7 +67,7 @@ log = logging.getLogger("danube_raft.links")
 
 
 class _Dealer:
-    """A DEALER to the port of a node. It can send as soon as `lead_to` has said where that is."""
+    """A DEALER socket to a node's port. It can send once `lead_to` has set the address."""
 
     def __init__(
         self,
@@ -88,7 +88,7 @@ class _Dealer:
         self._ends: list[str] = []
 
     def lead_to(self, literal: str) -> None:
-        """Connect to this address, and no longer to another one."""
+        """Connect to this address, and disconnect from the previous one."""
         for end in self._ends:
             self.socket.disconnect(end)
         self._ends = connect(self.socket, literal, *self._proof)
@@ -104,7 +104,7 @@ class _Dealer:
 
 
 def reconnect(socket: zmq.Socket[bytes]) -> None:
-    """Have ZeroMQ try again and again, at growing intervals, and notice a host that has vanished."""
+    """Configure the socket to reconnect with exponential backoff and to detect a vanished host."""
     socket.setsockopt(zmq.RECONNECT_IVL, RECONNECT_MS)
     socket.setsockopt(zmq.RECONNECT_IVL_MAX, RECONNECT_MAX_MS)
     socket.setsockopt(zmq.CONNECT_TIMEOUT, CONNECT_MAX_MS)
@@ -125,12 +125,12 @@ class _Link:
         self.address = address
         self.thread = thread
         self.literal = ""
-        """Where the link leads; empty: nowhere yet."""
+        """The resolved address; empty until there is one."""
         own = keys and keys.own
         self.control = _Dealer(context, thread, keys, own)
         self.bulk = _Dealer(context, thread, keys, own)
-        # ZeroMQ announces the next attempt whenever a connection was lost or refused. It documents a PAIR socket for
-        # these events, but that would take those of one link only.
+        # ZeroMQ reports a retry whenever a connection is lost or refused. It documents a PAIR socket for these
+        # events, but a PAIR could monitor only one link.
         events = f"inproc://link-{next(_numbers)}"
         self.control.socket.monitor(events, zmq.EVENT_CONNECT_RETRIED)
         monitor.connect(events)
@@ -142,7 +142,7 @@ class _Link:
         return not events & zmq.POLLOUT
 
     def lead_to(self, literal: str) -> None:
-        """Connect to this address, if the link does not lead there already."""
+        """Connect to this address, unless it is already the link's target."""
         if literal != self.literal:
             self.literal = literal
             self.control.lead_to(literal)
@@ -158,18 +158,18 @@ class PeerLinks:
 
     - `control` carries small, urgent messages: votes, heartbeats, acks, read indexes, rejections. `bulk` carries
       entries, snapshot chunks and forwarded batches. Each keeps its order as long as its connection lives.
-    - If a link is down or its queue is full, it refuses the message (`IMMEDIATE`, `DONTWAIT`, a short queue). The
-      handler gets it back as `Unsent` in the same turn, so no message arrives minutes late. When a connection breaks,
-      its queued messages are lost; Raft sends them again.
-    - Each peer has its own I/O thread, so that the encryption of a snapshot for one of them does not delay the others.
-    - A peer may return with another address. So whenever a connection is lost or refused, its name is looked up again. By then, another
-      node may have got the old address and be connected. So every name is also looked up every `LOOK_S`.
-    - When a connection is lost or refused, the handler gets `LinkDown`, again after every attempt that fails. A message
-      that the peer sent before may still arrive later than the first one. One socket receives the events of all links,
-      so that the loop polls no more than that.
-    - The delay between connection attempts grows up to `RECONNECT_MAX_MS`. TCP drops a connection whose far end has
-      been out of reach for `DEAD_MS`. It does not notice that the process at the far end makes no progress; only Raft's
-      replies show that.
+    - A link that is down or whose queue is full rejects the message (`IMMEDIATE`, `DONTWAIT`, a short queue). The
+      handler gets it back as `Unsent` in the same iteration, so no message arrives minutes late. When a connection
+      breaks, its queued messages are lost, and Raft resends them.
+    - Each peer has its own I/O thread, so that encrypting a snapshot for one peer does not delay the others.
+    - A peer may come back with a different IP address, so its host name is re-resolved whenever a connection is lost or
+      refused. By then the link may have connected to another node that took over the old address, so every name is also
+      re-resolved every `LOOK_S`.
+    - The handler receives `LinkDown` when a connection is lost or refused, and again after every failed attempt. A
+      message that the peer sent earlier may still arrive after the first `LinkDown`. One socket receives the events of
+      all links, so the loop has only one to poll.
+    - The delay between connection attempts grows up to `RECONNECT_MAX_MS`. TCP drops a connection whose peer has been
+      unreachable for `DEAD_MS`. It cannot detect a stalled peer process; only Raft's replies reveal that.
     """
 
     def __init__(
@@ -182,13 +182,13 @@ class PeerLinks:
         self._links: dict[int, _Link] = {}
         self._searching: set[str] = set()
         self._logged: set[str] = set()
-        """Addresses without a link, about which the log has said why."""
+        """Addresses whose connection failure has already been logged."""
         self._look_at = 0.0
 
     def receive(self) -> Sequence[LinkDown] | None:
-        """After the event that a connection was lost or refused, return all peers without a connection.
+        """Receive one event. If a connection was lost or refused, return all peers without a connection.
 
-        The other event is the end of a search. If that has found an address, the link connects to it now.
+        The other kind of event is a name resolution result. If it contains an address, the link connects to it.
         """
         received = read_frames(self.socket, 2)
         if received is None:
@@ -257,12 +257,12 @@ class PeerLinks:
         except ValueError as error:
             self._log_once(address, f"{error}; check raft_advertise in the configuration of that node")
         except RuntimeError as error:
-            self._log_once(address, f"{error} (see `ulimit -u`). Trying again.")
+            self._log_once(address, f"{error} (see `ulimit -u`). Retrying.")
         else:
             self._searching.add(address)
 
     def _lead(self, address: str, literal: str) -> Sequence[LinkDown]:
-        """Connect the links to `address` to where it leads now. If that is nowhere, return them, and search again after a pause."""
+        """Connect the links for `address` to `literal`. If it is empty, return those that are down and retry later."""
         links = {node_id: link for node_id, link in self._links.items() if link.address == address}
         if literal:
             self._logged.discard(address)
@@ -277,16 +277,16 @@ class PeerLinks:
         down = [LinkDown(node_id) for node_id, link in links.items() if link.is_down]
         if down:
             if trouble := unresolved([address]):
-                self._log_once(address, f"{trouble}. Trying again.")
+                self._log_once(address, f"{trouble}. Retrying.")
             self._search(address, RECONNECT_MAX_MS)
         return down
 
     def _log_once(self, address: str, why: str) -> None:
-        """Log once why there is no link. The address is another node's setting, so this node keeps running without the link."""
+        """Log a connection failure once. It is not fatal, because the address is another node's setting."""
         if address not in self._logged:
             self._logged.add(address)
             node_id = next((node_id for node_id, link in self._links.items() if link.address == address), 0)
-            log.warning("no link to %s (node %d): %s", address, node_id, why)
+            log.warning("cannot connect to %s (node %d): %s", address, node_id, why)
 
     def _free_thread(self) -> int:
         """Choose the I/O thread with the fewest links.
@@ -299,15 +299,15 @@ class PeerLinks:
 
 PEER_FRAMES_MAX = 3
 PEERS_HUNG_UP_MS = 3_500
-"""After a longer pause, nodes of release 0.1.0 may have hung up. They have ZeroMQ's heartbeats, and wait 5 s for an answer."""
+"""After a longer pause, 0.1.0 nodes may have disconnected: they use ZeroMQ heartbeats with a 5 s timeout."""
 PEER_VANISHED_MS = 10_000
-"""A port closes a connection when the peer's host has been out of reach for this long."""
+"""A port closes a connection when the peer's host has been unreachable for this long."""
 
 
 class PeerPort:
     """The ROUTER socket on which a node receives from all others.
 
-    It replies only to the requests of the forming phase; Raft messages are one-way.
+    It replies only to discovery and bootstrap requests; Raft messages are one-way.
     """
 
     def __init__(
@@ -354,7 +354,7 @@ class PeerPort:
 def unpacked(
     received: tuple[list[bytes], str, zmq.Frame] | None, envelope_min: int, counters: Counter[str]
 ) -> Sequence[FromPeer] | None:
-    """The message in the last frame, after an envelope of at least `envelope_min` frames. Counts what is malformed."""
+    """Decode the last frame, which must follow at least `envelope_min` envelope frames. Counts malformed messages."""
     if received is None:
         return None
     frames, key, last = received
@@ -405,7 +405,10 @@ class SeedLink:
         return unpacked(read_frames(self.socket, 1), 0, self._counters)
 
     def send(self, messages: list[ToPeer]) -> list[Unsent]:
-        """Send requests. Returns those that could not be sent. Meanwhile the seed may get another address, and another node its old one."""
+        """Send requests and return those that could not be sent.
+
+        This also keeps re-resolving the seed's name, because the seed may move and another node may take its address.
+        """
         found = read_frames(self._found, 2)
         if found is not None:
             self._searching = False
@@ -416,7 +419,7 @@ class SeedLink:
         unsent = [Unsent(*message) for message in messages if not self._dealer.sent(message)]
         if not self._searching and not is_literal(self._address):
             held = "" if unsent else self._literal
-            # Without another thread, the next request tries again.
+            # If no resolver thread can be started, the next request retries.
             with suppress(RuntimeError):
                 search(self._context, self._address, self._found, RECONNECT_MAX_MS / 1000, held)
                 self._searching = True
@@ -430,10 +433,10 @@ class SeedLink:
 
 @contextmanager
 def forming_endpoints(config: Config, keys: NodeKeys | None = None) -> Iterator[dict[str, Endpoint]]:
-    """The endpoints of the forming phase by edge: the peer port with its authenticator, and one link per seed.
+    """Yield the endpoints of the bootstrap phase by edge: the peer port, its authenticator, and one link per seed.
 
-    They have a ZeroMQ context of their own. When the `with` block ends, it closes every connection and the port, so
-    that the processes of the node can then listen on the same address. Raises PortInUse or ConfigInvalid.
+    They have their own ZeroMQ context. Leaving the `with` block closes every connection and the port, so that the
+    node's processes can then listen on the same address. Raises PortInUse or ConfigInvalid.
     """
     context = open_context()
     counters: Counter[str] = Counter()

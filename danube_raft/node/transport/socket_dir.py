@@ -1,7 +1,7 @@
-"""Where the sockets between the processes of a node are: in `run/` of the data directory, or else in a temporary directory.
+"""The directory for the Unix sockets between a node's processes: `run/` in the data directory, or a temporary one.
 
-Some file systems have no Unix sockets, such as exFAT, and the folders of Windows in WSL. Then the supervisor creates a private
-directory elsewhere.
+Some file systems do not support Unix sockets, such as exFAT and Windows folders in WSL. The supervisor then creates a
+private directory elsewhere.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from danube_raft.storage.files import disk_failed
 
 
 def clear_run_dir(run_dir: Path) -> None:
-    """Delete the socket files of the last boot epoch, whose processes have all ended. Raises DiskFailed."""
+    """Delete the socket files of the last boot epoch, whose processes have all exited. Raises DiskFailed."""
     try:
         run_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
         for left in run_dir.iterdir():
@@ -33,9 +33,9 @@ def clear_run_dir(run_dir: Path) -> None:
 
 
 def socket_dir(run_dir: Path) -> str:
-    """The directory for the sockets of the node whose `run/` is given. Raises ConfigInvalid if there is no place for them.
+    """Return the socket directory for the node with this `run/`. Raises ConfigInvalid if there is no usable location.
 
-    The path of `run_dir` is relative, and so stays short, as ipc requires. Only the node's user can reach the files.
+    `run_dir` is a relative path, which keeps it within the ipc length limit. Only the node's user can access the files.
     """
     if _takes_sockets(run_dir):
         return str(run_dir)
@@ -43,20 +43,20 @@ def socket_dir(run_dir: Path) -> str:
         return _temporary_dir()
     except OSError as error:
         raise ConfigInvalid(
-            f"the file system of {run_dir.absolute().parent} has no Unix sockets, and no temporary directory can be created for "
-            f"them: {error.strerror or error}. Set TMPDIR to a directory that can be written, or data_dir to one on another disk"
+            f"the file system of {run_dir.absolute().parent} does not support Unix sockets, and no temporary directory can be created for "
+            f"them: {error.strerror or error}. Set TMPDIR to a writable directory, or move data_dir to another file system"
         ) from None
 
 
 def _takes_sockets(directory: Path) -> bool:
-    """Whether Unix sockets can be created there. True if nothing else can either: then the disk is the reason."""
+    """Whether the directory supports Unix sockets. Also true if no file can be created, which is a disk fault."""
     probe = directory / f"probe.{os.getpid()}"
     try:
         with socket.socket(socket.AF_UNIX) as listener:
             listener.bind(str(probe))
     except OSError:
         with contextlib.suppress(OSError):
-            # It may have left a file of another kind.
+            # The failed bind may have left a file of another type.
             probe.unlink(missing_ok=True)
             probe.write_bytes(b"a file")
             return False
@@ -68,7 +68,7 @@ def _takes_sockets(directory: Path) -> bool:
 
 @functools.cache
 def _temporary_dir() -> str:
-    """A private directory, which is deleted when this process ends."""
+    """Create a private directory that is deleted when this process exits."""
     path = tempfile.mkdtemp(prefix="danube-raft-")
     atexit.register(shutil.rmtree, path, ignore_errors=True)
     return path

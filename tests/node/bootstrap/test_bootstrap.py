@@ -1,6 +1,6 @@
-"""Forming a cluster from seeds, in virtual time: every order of starts, crashes at every point, wiped and lost nodes.
+"""Bootstrapping from seeds in virtual time: every start order, crashes at every point, wiped and lost nodes.
 
-The world checks the invariant at every change of a ledger: two completed clusters never share a member.
+The simulated world checks the invariant on every ledger change: two completed clusters never share a member.
 """
 
 import contextlib
@@ -48,7 +48,7 @@ def all_start(world):
         host.start()
 
 
-# ---------------------------------------------------------------- the ordinary way
+# ---------------------------------------------------------------- the normal case
 
 
 @pytest.mark.parametrize("size", [1, 2, 3, 4, 5, 7])
@@ -68,16 +68,16 @@ def test_nodes_that_start_together_form_one_cluster_of_all(size):
 
 
 def test_with_keys_a_silent_seed_may_have_another_cluster_key():
-    """Such a node cannot even be told why it is refused. So the line that an operator reads names this reason."""
+    """Such a node cannot be sent the reason for its rejection, so the operator's log line mentions this possibility."""
     seeds = Seeds(("h1:1", "h2:1"), Member(1, VOTER, "h1:1", "h1:2"), has_keys=True)
-    assert seeds.obstacles(0) == ["waiting for h2:1 to answer, with the same cluster key as this node"]
+    assert seeds.obstacles(0) == ["waiting for h2:1 to respond, with the same cluster key as this node"]
 
 
 def test_a_seed_without_an_address_is_named_with_the_reason():
     seeds = Seeds(("h1:1", "no-such-host:1"), Member(1, VOTER, "h1:1", "h1:2"))
     assert net.find("no-such-host:1") == ""
     (reason,) = seeds.obstacles(0)
-    assert reason.startswith("waiting for no-such-host:1 to answer: cannot resolve 'no-such-host' (")
+    assert reason.startswith("waiting for no-such-host:1 to respond: cannot resolve 'no-such-host' (")
 
 
 @pytest.mark.parametrize("order", list(itertools.permutations(range(3))))
@@ -87,10 +87,10 @@ def test_nodes_that_start_minutes_apart_wait_for_each_other_by_name(order):
     first.start()
     world.run_for(2 * MINUTE_MS)
     absent = [host.address for host in world.hosts if host is not first]
-    assert first.waiting == f"waiting for {absent[0]} and {absent[1]} to answer"
+    assert first.waiting == f"waiting for {absent[0]} and {absent[1]} to respond"
     second.start()
     world.run_for(2 * MINUTE_MS)
-    assert first.waiting == second.waiting == f"waiting for {third.address} to answer"
+    assert first.waiting == second.waiting == f"waiting for {third.address} to respond"
     assert not world.completed
     third.start()
     assert one_cluster(world) == {10, 20, 30}
@@ -105,13 +105,13 @@ def test_a_seed_that_is_down_is_waited_for_and_named_again_and_again(caplog):
     caplog.clear()
     world.run_for(10 * MINUTE_MS)
     said = [record.getMessage() for record in caplog.records]
-    assert set(said) == {"waiting for h2:1 and h3:1 to answer"}
+    assert set(said) == {"waiting for h2:1 and h3:1 to respond"}
     # Every 5 s for a minute, then every 10 s.
     assert 60 <= len(said) <= 70
     caplog.clear()
     two.start()
     world.run_for(SOON_MS)
-    assert "waiting for h3:1 to answer" in [record.getMessage() for record in caplog.records]
+    assert "waiting for h3:1 to respond" in [record.getMessage() for record in caplog.records]
     three.start()
     one_cluster(world)
     assert one.waiting == ""
@@ -129,11 +129,11 @@ def test_a_node_with_another_list_is_named_with_both_lists():
     world.run_for(MINUTE_MS)
     assert not world.completed
     assert (
-        f"h3:1 (node {three.node_id}) has the seed nodes h2:1,h3:1, this node has h1:1,h2:1,h3:1"
+        f"h3:1 (node {three.node_id}) has the seed nodes h2:1,h3:1, but this node has h1:1,h2:1,h3:1"
         in one.waiting
     )
     assert (
-        f"h2:1 (node {two.node_id}) has the seed nodes h1:1,h2:1,h3:1, this node has h2:1,h3:1"
+        f"h2:1 (node {two.node_id}) has the seed nodes h1:1,h2:1,h3:1, but this node has h2:1,h3:1"
         in three.waiting
     )
     three.crash()
@@ -150,7 +150,7 @@ def test_a_node_outside_its_list_never_takes_part():
     assert world.completed[two.cluster_id] == {two.node_id, three.node_id}
     world.run_for(SOON_MS)
     assert not one.cluster_id
-    assert f"cluster {two.cluster_id} of" in one.waiting
+    assert f"cluster {two.cluster_id} is already running at" in one.waiting
     assert "danube-raft members add h1:1 --endpoints" in one.waiting
 
 
@@ -189,7 +189,7 @@ def test_two_seeds_that_are_one_node_are_named():
     world.run_for(MINUTE_MS)
     assert not world.completed
     for host in world.hosts:
-        assert f"the seed nodes name1:1 and h1:1 are one node ({one.node_id})" in host.waiting
+        assert f"the seed nodes name1:1 and h1:1 are the same node ({one.node_id})" in host.waiting
 
 
 def test_two_nodes_that_advertise_one_address_are_named():
@@ -209,7 +209,7 @@ def test_two_nodes_that_advertise_one_address_are_named():
 
 
 def test_two_nodes_with_one_address_for_clients_are_named():
-    """A line that was copied from host to host: once the cluster exists, its addresses cannot be corrected."""
+    """A setting copied from host to host must be caught before the cluster is created with these addresses."""
     world = World(8)
     one, two, three = world.hosts
     two.config = replace(two.config, client_advertise=one.config.client_address)
@@ -236,7 +236,7 @@ SENDS = 8
 )
 @pytest.mark.parametrize("place", [0, 1, 2])
 def test_a_node_may_die_at_every_point_once(point, place, occurrence):
-    """`occurrence` counts how often the point is passed first: sends are many."""
+    """`occurrence` is how often the point is passed before the crash, because there are many sends."""
     world = World(occurrence, node_ids=[10, 20, 30])
     host = world.hosts[place]
     passed = itertools.count()
@@ -259,7 +259,7 @@ def test_a_node_may_die_at_every_point_once(point, place, occurrence):
 
 
 def planning(seed, lost):
-    """Nodes 10, 20 and 30 have started. What node 10 sends to the one at place `lost` is lost from its plan on."""
+    """Nodes 10, 20 and 30 have started. Once node 10 has a plan, its messages to node index `lost` are dropped."""
     world = World(seed, node_ids=[10, 20, 30])
     planner, target = world.hosts[0], world.hosts[lost]
 
@@ -275,7 +275,7 @@ def planning(seed, lost):
 
 
 def mend(world):
-    """Everything arrives again."""
+    """Stop dropping messages."""
     world.hosts[0].dies_at = lambda _change: False
     world.cut.clear()
 
@@ -288,10 +288,10 @@ def test_a_restarted_initialiser_goes_on_with_its_promise():
     assert two.ledger.founding() == founding
     assert three.ledger.founding() is None
     assert not world.completed
-    assert one.waiting == "waiting for h3:1 (node 30) to answer"
+    assert one.waiting == "waiting for h3:1 (node 30) to respond"
     one.crash()
     world.run_for(SOON_MS)
-    assert two.waiting == "waiting for h1:1 (node 10), which initialises the cluster, to answer"
+    assert two.waiting == "waiting for h1:1 (node 10) to bootstrap the cluster; it is not responding"
     one.start()
     world.run_for(SOON_MS)
     assert one.ledger.founding() == founding
@@ -352,9 +352,9 @@ def test_a_member_wiped_after_its_promise_but_before_the_others_is_planned_for_a
     three.wipe(5)
     three.start()
     world.run_for(SOON_MS)
-    # The newcomer has the lowest id; the plan that is under way goes on, once it can.
-    assert three.waiting == "waiting for h1:1 (node 10), which initialises the cluster"
-    assert one.waiting == "waiting for h2:1 to answer"
+    # The newcomer has the lowest ID, but the plan in progress continues once it can.
+    assert three.waiting == "waiting for h1:1 (node 10) to bootstrap the cluster"
+    assert one.waiting == "waiting for h2:1 to respond"
     mend(world)
     assert one_cluster(world) == {5, 10, 20}
     founding = one.ledger.founding()
@@ -371,7 +371,7 @@ def test_a_restarted_initialiser_sees_that_a_member_was_replaced():
     one.start()
     three.start()
     world.run_for(SOON_MS)
-    assert one.waiting == "waiting for h2:1 to answer"
+    assert one.waiting == "waiting for h2:1 to respond"
     mend(world)
     two.start()
     assert one_cluster(world) == {10, 20, 35}
@@ -408,11 +408,11 @@ def test_a_lost_initialiser_holds_those_who_promised_until_they_are_emptied():
     assert not world.completed
     for host in (two, three):
         assert (
-            "waiting for h1:1 (node 10), which initialises the cluster; node 40 answers there now"
+            "waiting for h1:1 (node 10) to bootstrap the cluster; node 40 now responds at that address"
             in host.waiting
         )
-        assert "empty the data directory of this node" in host.waiting
-    assert one.waiting == "waiting for node 10, which initialises the cluster"
+        assert "empty this node's data directory" in host.waiting
+    assert one.waiting == "waiting for node 10 to bootstrap the cluster"
     for host, node_id in ((two, 50), (three, 60)):
         host.crash()
         host.wipe(node_id)
@@ -421,7 +421,7 @@ def test_a_lost_initialiser_holds_those_who_promised_until_they_are_emptied():
 
 
 def bind_to_own_plan(world, host, cluster_id):
-    """As if it had made its plan while the others could not be heard."""
+    """Simulate a host that created its plan while the other hosts were unreachable."""
     members = sorted(
         Member(other.node_id, VOTER, other.address, other.config.client_address) for other in world.hosts
     )
@@ -462,7 +462,7 @@ def test_a_node_that_lost_its_disk_joins_the_cluster_in_which_it_had_a_place():
 
 
 def trouble(world, steps):
-    """Random faults; whether any node had another list for a while."""
+    """Inject random faults. Returns whether any node temporarily had a different seed list."""
     lists = False
     chance = world.random
     for _ in range(steps):
@@ -506,12 +506,12 @@ def test_whatever_happens_no_two_clusters_share_a_member_and_all_come_to_rest(bl
             host.dies_at = lambda change, often=often, dice=world.random: dice.random() < often
         lists = trouble(world, chance.choice([10, 40]))
         come_to_rest(world, seed, lists)
-        # With other lists in between, nodes may have formed clusters apart from each other.
+        # With different seed lists in between, nodes may have bootstrapped separate clusters.
         assert lists or len({host.cluster_id for host in world.hosts if host.cluster_id}) == 1, seed
 
 
 def come_to_rest(world, seed, lists):
-    """The faults end. Who promised to a lost node is emptied by hand, as it asks for."""
+    """End the faults. A node that is bound to a lost node is wiped manually, as its log line advises."""
     world.loss, world.duplication, world.delay_ms = 0, 0, (1, 20)
     world.cut.clear()
     for host in world.hosts:
@@ -528,7 +528,7 @@ def come_to_rest(world, seed, lists):
                 host.wipe(world.new_id())
                 host.start()
     for host in world.hosts:
-        # A node with another list may have gone its own way for good; then the rest can only say so.
+        # A node with a different list may have split off permanently, in which case the others can only report it.
         apart = (
             "danube-raft members add" in host.waiting
             or " already)" in host.waiting
@@ -538,7 +538,7 @@ def come_to_rest(world, seed, lists):
         assert not host.lied
 
 
-# ---------------------------------------------------------------- one node, question by question
+# ---------------------------------------------------------------- one node, request by request
 
 
 CONFIG = Config(raft_listen="h1:1", client_listen="h1:2", seed_nodes=("h1:1", "h2:1"))
@@ -570,29 +570,33 @@ def prepare(node, sender, message):
     ("sender", "configuration", "said"),
     [
         (20, b"\xc1", "cannot be read"),
-        (20, b"x" * 9_000, "request to found a cluster is invalid"),
-        (20, pack_configuration(Configuration((OTHER,))), "lacks h1:1 (node 10)"),
+        (20, b"x" * 9_000, "bootstrap request is invalid"),
+        (20, pack_configuration(Configuration((OTHER,))), "does not include h1:1 (node 10)"),
         (
             20,
             pack_configuration(Configuration((ME._replace(raft_addr="h9:1"), OTHER))),
-            "lacks h1:1 (node 10)",
+            "does not include h1:1 (node 10)",
         ),
         (
             20,
             pack_configuration(Configuration((ME._replace(client_addr="h9:1"), OTHER))),
-            "lacks h1:1 (node 10)",
+            "does not include h1:1 (node 10)",
         ),
         (30, GOOD, "node 30, is not another member"),
         (10, GOOD, "node 10, is not another member"),
-        (20, pack_configuration(Configuration((ME, OTHER._replace(kind=LEARNER)))), "may only have voters"),
-        (20, pack_configuration(Configuration((ME, OTHER, OTHER))), "may only have voters"),
-        (20, pack_configuration(Configuration((ME, OTHER), (10,))), "may only have voters"),
+        (
+            20,
+            pack_configuration(Configuration((ME, OTHER._replace(kind=LEARNER)))),
+            "must contain only voters",
+        ),
+        (20, pack_configuration(Configuration((ME, OTHER, OTHER))), "must contain only voters"),
+        (20, pack_configuration(Configuration((ME, OTHER), (10,))), "must contain only voters"),
         (
             20,
             pack_configuration(
                 Configuration((ME, OTHER, *[Member(n, VOTER, f"h{n}:1", "") for n in range(21, 27)]))
             ),
-            "may only have voters",
+            "must contain only voters",
         ),
     ],
 )
@@ -613,7 +617,7 @@ def test_a_promise_is_given_once_repeated_and_never_to_another():
     for message in (peer.PrepareInit(78, GOOD, 1), peer.PrepareInit(77, GOOD, 2)):
         reply = prepare(node, 20, message)
         assert not reply.promised
-        assert "node 10 has promised to join cluster 77, which node 20 initialises" in reply.reason
+        assert "node 10 has already agreed to join cluster 77, which node 20 is bootstrapping" in reply.reason
     again = forming(ledger)
     assert not prepare(again, 20, peer.PrepareInit(78, GOOD, 1)).promised
     assert prepare(again, 20, peer.PrepareInit(77, GOOD, 1)).promised
@@ -621,7 +625,7 @@ def test_a_promise_is_given_once_repeated_and_never_to_another():
 
 
 def test_an_answer_to_a_question_from_before_the_promise_does_not_release_it():
-    """The initialiser may have been bound to something else then, and to this since."""
+    """The initialiser may have been bound to another cluster at that time, and to this one since."""
     node = Forming(CONFIG, MemoryLedger(10), random.Random(1).randrange, lambda: 5)
     node.turn(0)
     ((edge, asked),) = node.outbox
@@ -644,7 +648,7 @@ def test_an_answer_to_a_question_from_before_the_promise_does_not_release_it():
 
 
 def asks(node, now):
-    """The nonce of the question that it asks now."""
+    """The nonce of the node's current request."""
     node.turn(now)
     ((_, asked),) = node.outbox
     node.outbox.clear()
@@ -684,7 +688,7 @@ def test_an_initialiser_that_is_bound_to_nothing_or_something_else_releases_the_
     if cluster_id:
         assert prepare(node, 20, peer.PrepareInit(78, GOOD, 1)).promised
     else:
-        # All are free, and this one has the lowest id.
+        # No node is bound, and this one has the lowest ID.
         founding = ledger.founding()
         assert founding.initialiser == 10
 
@@ -698,7 +702,7 @@ def test_only_the_promised_cluster_is_joined_and_only_once_it_runs():
     ):
         hears(node, asks(node, 300 * step), cluster_id, initialised=initialised, node_id=node_id)
         assert not node.done
-        assert node.waiting.startswith("waiting for h2:1 (node 20), which initialises the cluster")
+        assert node.waiting.startswith("waiting for h2:1 (node 20) to bootstrap the cluster")
         assert not prepare(node, 20, peer.PrepareInit(78, GOOD, 1)).promised
     hears(node, asks(node, 900), 77, initialised=True, node_id=30)
     assert node.done
@@ -721,9 +725,9 @@ def test_promises_count_for_one_plan_and_one_member():
 
     replies(20, True, plan.cluster_id + 1)
     replies(30, True, plan.cluster_id)
-    assert (node.done, node.waiting) == (False, "waiting for h2:1 (node 20) to promise")
+    assert (node.done, node.waiting) == (False, "waiting for h2:1 (node 20) to agree to join")
     replies(20, False, plan.cluster_id)
-    assert (node.done, node.waiting) == (False, "waiting for h2:1 (node 20) to promise (not today)")
+    assert (node.done, node.waiting) == (False, "waiting for h2:1 (node 20) to agree to join (not today)")
     replies(20, True, plan.cluster_id)
     assert node.done
     assert ledger.identity().cluster_id == plan.cluster_id
@@ -742,4 +746,4 @@ def test_a_node_that_belongs_to_a_cluster_repeats_its_promise_and_gives_no_other
         answer_prepare_init(identity._replace(cluster_id=5), founding, header, message),
     ):
         assert not wrong.promised
-        assert "node 10 belongs to cluster" in wrong.reason
+        assert "node 10 already belongs to cluster" in wrong.reason

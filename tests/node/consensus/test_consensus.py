@@ -1,4 +1,4 @@
-"""Consensus among peers: what it forwards, what it refuses, whom it listens to, how a founded cluster begins."""
+"""The consensus handler and its peers: forwarding, rejection, accepted senders, and the start of a new cluster."""
 
 import logging
 import random
@@ -43,7 +43,7 @@ def test_a_batch_that_its_link_did_not_take_surely_did_not_leave():
 
 
 def test_a_forwarded_batch_is_never_forwarded_again():
-    """Two nodes that take each other for the leader would send it back and forth for ever."""
+    """Two nodes that each consider the other the leader would forward it back and forth forever."""
     node = SteppedConsensus()
     node.follow(1)
     node.hear(3, peer.ForwardBatch((3, 1, 1), b"batch"))
@@ -149,7 +149,7 @@ def test_a_passive_follower_is_no_witness_of_its_reads():
 
 
 def test_status_is_answered_while_the_log_is_recovered():
-    """A log of some hundred thousand entries takes seconds, and somebody may want to know why the node does not serve."""
+    """Recovering a few hundred thousand entries takes seconds, and an operator may check on the node."""
     boot = Boot(Config(), Identity(2, CLUSTER, 4), FOUNDING)
     handler = Consensus(boot, random.Random(1), lambda: 5, Counter())
     handler.receive(KV, local.StatusRequest(7), 1)
@@ -247,7 +247,7 @@ def seen_by(node, field):
 
 
 def test_only_a_reply_shows_the_leader_that_a_member_is_reachable():
-    """A member that receives nothing asks for votes all the time."""
+    """A member that receives nothing constantly sends vote requests."""
     node = SteppedConsensus()
     node.lead()
     node.hear(3, peer.HeartbeatReply(0, 1, 1, True, low_space=True))
@@ -260,7 +260,7 @@ def test_only_a_reply_shows_the_leader_that_a_member_is_reachable():
 
 
 def test_a_member_that_lost_acknowledged_entries_is_named_by_its_address(caplog):
-    """People know hosts, not node ids."""
+    """Operators recognise hosts, not node IDs."""
     node = SteppedConsensus(2)
     node.lead()
     node.hear(3, peer.AppendReply(True, 2, 0, 0, True))
@@ -269,7 +269,7 @@ def test_a_member_that_lost_acknowledged_entries_is_named_by_its_address(caplog)
 
 
 def test_a_node_without_a_leader_says_for_whom_it_waits(caplog):
-    """Not only while a cluster is formed: here is one whose initialiser was lost at once."""
+    """This also applies after bootstrapping: here the initialiser was lost immediately."""
     node = SteppedConsensus(2, recovered=EMPTY)
     with caplog.at_level(logging.INFO, logger="danube_raft.consensus"):
         for _ in range(40):
@@ -278,7 +278,7 @@ def test_a_node_without_a_leader_says_for_whom_it_waits(caplog):
             node.hear(3, peer.PreVoteReply(9, False))
     said = [record.getMessage() for record in caplog.records if "no leader" in record.getMessage()]
     assert said
-    assert set(said) == {"no leader: waiting for 127.0.0.1:1 (node 1) to answer"}
+    assert set(said) == {"no leader: waiting for 127.0.0.1:1 (node 1) to respond"}
     node.follow(1)
     assert node.handler.next_timer() != node.now
 

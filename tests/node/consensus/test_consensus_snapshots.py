@@ -1,6 +1,6 @@
-"""Consensus and snapshots: which one a node begins with, how far it forgets its log, how one gets to another node.
+"""Snapshots in consensus: choosing one at startup, purging the log, and transfer to another node.
 
-The handler alone is stepped; the test plays its kv-server, its log-writer and its peers.
+Only the handler is stepped; the test acts as its kv-server, log-writer and peers.
 """
 
 import logging
@@ -52,7 +52,7 @@ from danube_raft.wire.entry import NO_ORIGIN, Entry
     ids=["none", "newest", "ahead of the log", "of another history", "none of the log"],
 )
 def test_a_node_begins_with_the_newest_snapshot_from_which_its_log_goes_on(points, chosen):
-    """A snapshot that a crash kept from being installed may know what the log does not."""
+    """A snapshot whose installation was prevented by a crash may be ahead of the log."""
     node = SteppedConsensus(recovered=recovered(), points=points, load=False)
     assert node.take(local.LoadSnapshot) == [local.LoadSnapshot(*chosen)]
 
@@ -74,8 +74,8 @@ def test_a_damaged_snapshot_is_passed_over_with_a_warning(caplog):
     with caplog.at_level(logging.WARNING):
         node.receive(KV, local.SnapshotsFound(((4, 1),)))
     assert node.take(local.LoadSnapshot) == [local.LoadSnapshot(4, 1)]
-    assert "snapshot of index 8 cannot be used" in caplog.text
-    assert "older one of index 4" in caplog.text
+    assert "snapshot at index 8 cannot be used" in caplog.text
+    assert "older snapshot at index 4" in caplog.text
     node.receive(KV, done(4, 1))
     node.receive(KV, local.Applied(4))
     node.follow(1)
@@ -88,14 +88,14 @@ def test_a_damaged_snapshot_is_passed_over_with_a_warning(caplog):
 
 @pytest.mark.parametrize("points", [(), ((8, 2),), ((3, 1),)])
 def test_without_a_snapshot_a_purged_log_is_nothing_to_begin_with(points):
-    """It never begins with a gap or an empty state."""
+    """A node never starts with a gap or with an empty state."""
     node = SteppedConsensus(recovered=recovered(purged=4), points=points, load=False)
     assert node.take(local.LoadSnapshot) == []
 
 
 @pytest.mark.parametrize("points", [(), ((8, 2),)])
 def test_what_a_later_version_has_written_is_no_damage(points):
-    """Whoever is told to move the log away loses what that version could go on with."""
+    """Advice to move the log away would lose data that the later version could still use."""
     found = local.SnapshotsFound(points, newer="newer.snap")
     node = SteppedConsensus(recovered=recovered(purged=4), points=((8, 1), (4, 1)), load=False)
     with pytest.raises(
@@ -125,7 +125,7 @@ def test_nothing_is_forgotten_with_one_snapshot():
 
 
 def test_the_log_goes_back_to_the_older_snapshot():
-    """Should the newest one prove damaged, the one before it is loaded, and needs what follows."""
+    """If the newest snapshot turns out to be corrupt, the previous one is loaded and needs the entries after it."""
     node = led()
     assert take_snapshots(node, 10, 15) == [local.Purge(10, 100, FOUNDING.configuration)]
     assert node.handler.report(node.now)["purged_index"] == 10
@@ -152,7 +152,7 @@ def test_a_tail_of_large_entries_is_a_short_one():
 
 
 def test_what_is_not_known_to_be_applied_is_purged_later():
-    """The kv-server returns credit in its own time; a snapshot of it may be told of before."""
+    """The kv-server may report a snapshot before it reports the matching applied index."""
     node = led()
     node.hear(1, peer.AppendEntries(20, 2, 30, 0, entries(21, 30)))
     assert [purge.index for purge in take_snapshots(node, 25, 30)] == [20]
@@ -161,7 +161,7 @@ def test_what_is_not_known_to_be_applied_is_purged_later():
 
 
 def test_the_configuration_of_the_place_is_purged_with_it():
-    """Not the newest one, which may be uncommitted or come after it."""
+    """The newest configuration would be wrong, because it may be uncommitted or follow the purged index."""
     node = led()
     newer = Entry(21, 2, 2, 210, 0, NO_ORIGIN, OTHERS)
     node.hear(1, peer.AppendEntries(20, 2, 25, 0, (newer, *entries(22, 25))))
@@ -213,7 +213,7 @@ def test_chunks_follow_what_the_receiver_wants_within_the_window():
 
 
 def test_a_receiver_that_has_a_part_already_gets_the_rest():
-    """It may have come from another leader."""
+    """The first part may have come from another leader."""
     node = leading()
     assert offsets(node) == [0]
     reply(node, 200)
@@ -232,7 +232,7 @@ def test_silence_means_that_something_was_lost():
 
 
 def test_a_chunk_that_did_not_leave_is_not_repeated_before_the_silence_is_over():
-    """A link that is down takes nothing: it must not keep this leader busy."""
+    """A link that is down rejects every message, which must not put the leader in a busy loop."""
     node = leading()
     (item,) = [ToPeer(peer.Header(7, 2, 3, 2, 4), message) for _, message in read(node, b"x" * 250)]
     node.sent.clear()
@@ -244,7 +244,7 @@ def test_a_chunk_that_did_not_leave_is_not_repeated_before_the_silence_is_over()
 
 @pytest.mark.parametrize("offset", [100, 250])
 def test_a_receiver_that_begins_anew_gets_all_of_it_again(offset, caplog):
-    """It has restarted, be it with the last chunks under way, or with all of them proven."""
+    """The receiver restarted, either with the last chunks in flight or after all of them were verified."""
     node = leading()
     offsets(node)
     reply(node, offset)
@@ -269,7 +269,7 @@ def test_a_whole_snapshot_that_is_not_said_to_be_installed_is_asked_about():
 
 
 def test_a_peer_that_has_installed_it_gets_entries_again():
-    """Also if the log has nothing after the snapshot but later proposals."""
+    """This holds even if the log has only later proposals after the snapshot."""
     node = leading()
     offsets(node)
     reply(node, 250, installed=True)
@@ -293,7 +293,7 @@ def test_a_snapshot_that_is_gone_is_begun_again_with_the_newest():
 
 
 def overtaken(config=TINY):
-    """Two more snapshots were made while one was sent; its receiver has that, and nothing behind it."""
+    """Two more snapshots were taken while one was being sent. The receiver has that snapshot and no later entries."""
     node = leading(snapshots=(5, 10), config=config)
     offsets(node)
     node.sent.clear()
@@ -304,7 +304,7 @@ def overtaken(config=TINY):
 
 
 def test_the_log_behind_a_snapshot_that_was_sent_is_kept_until_its_receiver_has_caught_up():
-    """Else it would need the next one as soon as it has this one, and so on."""
+    """Otherwise the receiver would need the next snapshot as soon as it has this one, indefinitely."""
     node = overtaken()
     node.wait(3 * SILENCE_MS)
     assert [append.prev_index for to, append in node.to_peers(peer.AppendEntries) if to == 3][:1] == [10]
@@ -350,7 +350,7 @@ def test_a_log_is_not_kept_for_ever_for_one_that_never_gets_through():
 
 
 def test_a_log_is_kept_once_for_one_that_is_away_and_again_when_it_is_back():
-    """Each snapshot that overtakes the one for it would else keep the log for as long again."""
+    """Otherwise each newer snapshot for the absent peer would pin the log for another full period."""
     node = leading(config=replace(TINY, snapshot_pin_ms=2_000))
     last = 20
 
@@ -418,7 +418,7 @@ def whole(node, index=30, term=2):
 
 
 def test_a_whole_snapshot_is_installed_between_what_came_before_and_what_comes_after():
-    """The kv-server gets one history, and the leader learns when the snapshot is installed."""
+    """The kv-server sees a single history, and the leader is notified once the snapshot is installed."""
     node = led()
     node.hear(1, peer.AppendEntries(20, 2, 22, 0, entries(21, 22)))
     node.advance(APPLY_MS)
@@ -470,7 +470,7 @@ def test_the_log_begins_anew_only_when_the_kv_server_has_loaded_its_own_snapshot
 
 
 def test_chunks_wait_until_the_kv_server_has_tidied_up():
-    """It removes what a boot before has left unfinished, by name."""
+    """The kv-server deletes the previous boot's unfinished files by name."""
     node = SteppedConsensus(recovered=recovered(), load=False)
     node.handler._snapshots._kv_reported = False
     node.follow(1)
@@ -511,7 +511,7 @@ def test_chunks_of_others_than_the_leader_are_refused():
 
 
 def test_a_chunk_is_no_sign_of_life():
-    """Snapshots travel on a lane of their own, for minutes; what is queued there proves nothing."""
+    """Chunks use a separate connection and may be queued for minutes, so they do not show that the leader is alive."""
     node = led()
     before = node.handler.next_timer()
     node.now += 300
@@ -536,7 +536,7 @@ def test_a_candidate_installs_nothing_and_the_next_leader_goes_on():
 
 
 def test_a_second_snapshot_waits_until_the_first_one_is_in_the_log():
-    """Two snapshots arrive in a short time."""
+    """Two snapshots arrive in quick succession."""
     node = led()
     point = whole(node)
     node.hear(1, chunk(40))
@@ -549,7 +549,7 @@ def test_a_second_snapshot_waits_until_the_first_one_is_in_the_log():
 
 
 def test_snapshots_from_before_an_installation_count_for_nothing():
-    """The log does not reach back to them: they are no second one to fall back on."""
+    """The log does not reach back to them, so they cannot serve as a fallback."""
     node = led()
     node.receive(KV, done(15))
     point = whole(node)
@@ -570,11 +570,11 @@ def test_a_point_that_is_about_to_go_is_not_asked_for():
     assert node.take(local.GetChain) == []
 
 
-# ---------------------------------------------------------------- a disk that was found full
+# ---------------------------------------------------------------- a disk that was full at startup
 
 
 def test_where_the_disk_was_found_full_nothing_is_staged_or_said_to_be_there():
-    """It could not be written, and a reply would be a promise."""
+    """The snapshot cannot be written, and a reply would imply that it is durable."""
     node = SteppedConsensus(recovered=recovered(), read_only=True)
     node.follow(1)
     for each in (chunk(), chunk(offset=50), chunk(index=1)):

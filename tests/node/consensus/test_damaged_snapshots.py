@@ -1,4 +1,4 @@
-"""A snapshot that is damaged while its node runs is read once, and replaced if that proves the damage."""
+"""A snapshot that may have become corrupt while its node runs is verified once, and replaced if it is corrupt."""
 
 from dataclasses import replace
 
@@ -20,14 +20,14 @@ PAUSE_MS = TINY.snapshot_backoff_max_ms
 
 
 def sent(node):
-    """(index, offset) of the chunks that were sent, taken."""
+    """Take the chunks that were sent, as (index, offset) pairs."""
     found = [(message.index, message.offset) for _, message in read(node, b"x" * 250)]
     node.sent.clear()
     return found
 
 
 def reject(node, index):
-    """Node 3 receives the whole snapshot and requests it from its beginning."""
+    """Node 3 receives the whole snapshot and requests it again from the start."""
     assert sent(node)[-1:] == [(index, 0)]
     term = 1 if index == 9 else 2
     node.hear(3, peer.SnapshotChunkReply(index, term, 100, False))
@@ -37,7 +37,7 @@ def reject(node, index):
 
 
 def with_one():
-    """Node 2 leads; its log begins after the only snapshot that it has, and node 3 has nothing."""
+    """Node 2 leads, and its log starts after its only snapshot. Node 3 is empty."""
     node = SteppedConsensus(config=TINY, recovered=recovered(purged=9, last=9), points=((9, 1),), load=False)
     node.receive(KV, done(9, 1))
     node.receive(KV, local.Applied(9))
@@ -54,7 +54,7 @@ def test_a_rejected_snapshot_is_checked_and_nothing_is_sent_meanwhile(caplog):
     node = leading()
     reject(node, 15)
     assert node.take(local.CheckSnapshot) == [local.CheckSnapshot(15, 2)]
-    assert "127.0.0.1:3 (node 3) received the whole snapshot of index 15 and rejects it" in caplog.text
+    assert "127.0.0.1:3 (node 3) rejected the snapshot at index 15 after receiving all of it" in caplog.text
     assert sent(node) == []
 
 
@@ -65,7 +65,7 @@ def test_a_snapshot_that_cannot_be_read_is_checked():
 
 
 def test_a_rejected_snapshot_of_one_chunk_is_checked():
-    """The peer needs its beginning before and after."""
+    """The peer requests offset 0 both before and after receiving the chunk."""
     node = leading(size=90)
     assert sent(node) == [(15, 0)]
     node.hear(3, peer.SnapshotChunkReply(15, 2, 0, False))
@@ -83,7 +83,7 @@ def test_if_the_snapshot_is_deleted_the_other_one_is_sent_at_once():
 
 
 def test_if_the_only_snapshot_is_deleted_its_replacement_is_sent():
-    """Nothing more may be applied for days: the replacement ends with the same entry."""
+    """Nothing more may be applied for days, so the replacement ends with the same entry."""
     node = with_one()
     reject(node, 9)
     node.receive(KV, local.SnapshotUnusable(9, 1))
@@ -102,7 +102,7 @@ def test_a_newer_snapshot_is_sent_at_once_in_place_of_one_that_cannot_be_read():
 
 
 def test_without_any_snapshot_left_nothing_is_sent_and_the_process_sleeps():
-    """Although a transfer was under way, of a snapshot that two newer ones had replaced."""
+    """This holds even though a snapshot that two newer ones had replaced was being transferred."""
     node = leading(snapshots=(5, 10))
     assert sent(node) == [(10, 0)]
     take_snapshots(node, 15, 20)
@@ -114,7 +114,7 @@ def test_without_any_snapshot_left_nothing_is_sent_and_the_process_sleeps():
 
 
 def test_an_undamaged_snapshot_is_sent_again_after_a_pause():
-    """The disk of the peer may be bad: it must not keep this node busy."""
+    """The peer's disk may be faulty, which must not keep this node busy."""
     node = with_one()
     for _ in range(3):
         reject(node, 9)
@@ -126,7 +126,7 @@ def test_an_undamaged_snapshot_is_sent_again_after_a_pause():
 
 
 def test_with_one_snapshot_left_nothing_is_purged():
-    """The log has to reach back to two: the one that is left may be damaged as well."""
+    """The log must reach back to two snapshots, because the remaining one may be corrupt too."""
     node = leading()
     reject(node, 15)
     node.receive(KV, local.SnapshotUnusable(15, 2))
@@ -143,7 +143,7 @@ def test_with_one_snapshot_left_nothing_is_purged():
 
 
 def check(node, index):
-    """Consensus has a snapshot checked."""
+    """Consensus requests verification of a snapshot."""
     node.hear(local.CheckSnapshot(index, 1))
     node.advance(20)
     return node.take(local.SnapshotUnusable)
@@ -181,7 +181,7 @@ def test_an_undamaged_snapshot_stays_whatever_a_peer_reports(tmp_path, caplog):
 
 
 def test_a_snapshot_that_the_disk_cannot_read_stays(tmp_path, monkeypatch, caplog):
-    """The disk may recover, and the log begins after the older one. A newer one is of use at once."""
+    """The disk may recover, and the log starts after the older snapshot. A newer snapshot is useful immediately."""
 
     def fail(_):
         raise DiskFailed("input/output error")
@@ -198,7 +198,7 @@ def test_a_snapshot_that_the_disk_cannot_read_stays(tmp_path, monkeypatch, caplo
 
 
 def test_an_idle_node_replaces_a_snapshot_that_the_disk_cannot_read(tmp_path, monkeypatch):
-    """Nothing was applied since, so the next one has the same name. A member waited for it for ten minutes."""
+    """Nothing was applied since, so the replacement has the same name. Regression: a member waited ten minutes."""
 
     def fail(_):
         raise DiskFailed("input/output error")
@@ -211,7 +211,7 @@ def test_an_idle_node_replaces_a_snapshot_that_the_disk_cannot_read(tmp_path, mo
 
 
 def test_the_older_good_snapshot_stays_until_there_are_two_new_ones(tmp_path):
-    """After a start the node knows only the snapshot that it has loaded. That one rots, and the next one may, too."""
+    """After a start the node tracks only the snapshot that it loaded. It becomes corrupt, and the next may too."""
     grown(tmp_path, 10, 20)
     node = SteppedKv(tmp_path, NEVER_DUE, boot_epoch=2)
     node.hear(local.LoadSnapshot(20, 1))
@@ -232,7 +232,7 @@ def test_a_snapshot_that_was_replaced_counts_as_deleted(tmp_path):
 
 
 def test_while_a_snapshot_is_being_made_none_is_checked(tmp_path):
-    """The process that makes it deletes older ones, by what was known when it began."""
+    """The child that takes a snapshot deletes older ones based on what was known when it started."""
     node = grown(tmp_path, 10, 20)
     node.commit(*puts(21, 25))
     node.kv.snapshots.request(node.now)
@@ -255,7 +255,7 @@ def test_one_that_has_been_cut_short_cannot_be_sent(tmp_path, caplog):
     found = [stage.read(local.ReadChunk(9, 1, offset, 50), 1_000).data for offset in (0, 50, 80)]
     stage.close()
     assert list(map(len, found)) == [50, 30, 0]
-    assert "cannot be sent: it ends before byte 80" in caplog.text
+    assert "cannot be sent: the file ends before byte 80" in caplog.text
 
 
 @pytest.mark.parametrize("memory", [False, True])
@@ -285,7 +285,7 @@ SMALL = replace(
 
 
 def spoilt(node, how):
-    """Something happens to all snapshots of a node that runs."""
+    """Damage all snapshots of a running node."""
     folder = node.left().folder
     assert len(folder.whole) == 2
     for name in folder.whole:

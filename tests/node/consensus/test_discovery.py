@@ -1,4 +1,4 @@
-"""How a node finds out whether it belongs to the cluster."""
+"""How a node determines whether it is a member of the cluster."""
 
 import pytest
 from stepped_consensus import CLUSTER, FIRST, MEMBERS, SteppedConsensus, recovered
@@ -10,7 +10,7 @@ from danube_raft.wire.entry import Change, Configuration, pack_configuration
 
 
 def test_a_removed_node_that_starts_again_ends_although_it_does_not_know_what_is_committed():
-    """Its log has the configuration with this node in it, and no leader sends it the next one."""
+    """Its log has the configuration that includes it, and no leader sends it the next configuration."""
     node = SteppedConsensus(recovered=recovered(last=9))
     one, two, three, _ = MEMBERS
     removed = Change(1, "removed", two.node_id, two.raft_addr, "by an operator")
@@ -21,7 +21,7 @@ def test_a_removed_node_that_starts_again_ends_although_it_does_not_know_what_is
 
 
 def test_a_removed_node_may_belong_to_another_cluster():
-    """It is still a seed of the others. That says nothing against their cluster."""
+    """It is still a seed of the other nodes, which does not indicate a problem with their cluster."""
     *members, gone = MEMBERS
     removed = Change(1, "removed", gone.node_id, gone.raft_addr, "by an operator")
     configuration = pack_configuration(Configuration(tuple(members), (), (removed,)))

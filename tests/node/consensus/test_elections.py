@@ -1,4 +1,4 @@
-"""The line about a lost leadership or an election names its cause, and nothing that only happened shortly before."""
+"""The log line for a lost leadership or an election names the real cause, not an unrelated earlier event."""
 
 import re
 
@@ -12,7 +12,7 @@ HEARTBEAT = peer.Heartbeat(0, 0, 0)
 
 
 def lines(node):
-    """By event, the last line of `diagnostics`, with the addresses and ids of nodes as N1, N2 and N3."""
+    """The last `diagnostics` line for each event, with node names shortened to N1, N2 and N3."""
     node.receive(KV, local.StatusRequest(1, True))
     (reply,) = node.take(local.StatusReply)
     return {
@@ -26,7 +26,7 @@ def cause(node, event):
 
 
 def go_on(node, ms, *heard):
-    """Time passes, and these messages arrive every 100 ms, each with its sender."""
+    """Advance time, delivering these (sender, message) pairs every 100 ms."""
     for _ in range(ms // 100):
         node.advance(100)
         for sender, message in heard:
@@ -34,7 +34,7 @@ def go_on(node, ms, *heard):
 
 
 def replies(node, *senders):
-    """What followers reply to the heartbeats of this leader, all the time."""
+    """The followers' regular replies to this leader's heartbeats."""
     for _, message in node.to_peers(peer.Heartbeat)[-1:]:
         for sender in senders:
             node.hear(sender, peer.HeartbeatReply(message.round, 0, 0, True))
@@ -78,7 +78,7 @@ def test_a_silent_leader(follower, caplog):
 def test_a_leader_that_comes_back_in_time(follower):
     follower.advance(2_500)
     follower.follow(1)
-    assert lines(follower)["kept"].startswith("N1 still leads")
+    assert lines(follower)["kept"].startswith("N1 is still the leader")
     assert follower.handler.report(follower.now)["leader_changes"] == 1
 
 
@@ -87,14 +87,14 @@ def test_a_closed_connection(follower):
     follower.receive(LINKS, LinkDown(1))
     follower.advance(600)
     follower.follow(3, term=3)
-    assert cause(follower, "elected") == "the connection to N1 was closed, as when its process ends"
+    assert cause(follower, "elected") == "the connection to N1 was closed (its process may have exited)"
 
 
 def test_a_paused_follower_has_missed_the_election(follower):
     pause(follower, 5_000)
     follower.handler.receive(LINKS, LinkDown(3), follower.now)
     follower.follow(3, term=3)
-    assert "its process was paused or got no processor for 5.0 s" in cause(follower, "elected")
+    assert "its process was paused or starved of CPU for 5.0 s" in cause(follower, "elected")
 
 
 def test_a_pause_that_a_follower_has_got_over_is_no_cause(follower):
@@ -110,7 +110,7 @@ def test_a_transfer_and_a_late_message_of_it(follower):
     vote = peer.RequestVote(1, 1, transfer=True)
     follower.hear(3, vote, term=3)
     follower.follow(3, term=3)
-    assert cause(follower, "elected") == "N1 handed over"
+    assert cause(follower, "elected") == "N1 handed over leadership"
     follower.hear(3, vote)
     follower.advance(2_100)
     follower.follow(1, term=4)
@@ -122,13 +122,13 @@ def test_a_hanging_sync_also_after_a_harmless_pause(leader):
     leader.receive(KV, local.Propose(1, b"batch"))
     pause(leader, 1_100)
     lead_on(leader, 1_500, 1, 3)
-    assert re.fullmatch(r"a sync of its disk has taken 2\.\d s and is not done", cause(leader, "lost"))
+    assert re.fullmatch(r"an fsync on its disk has been pending for 2\.\d s", cause(leader, "lost"))
 
 
 def test_a_paused_leader(leader):
     pause(leader, 4_000)
     leader.follow(3, term=3)
-    assert cause(leader, "lost") == "its process was paused or got no processor for 4.0 s or more"
+    assert cause(leader, "lost") == "its process was paused or starved of CPU for 4.0 s or more"
 
 
 def test_silent_followers(leader):
@@ -139,13 +139,13 @@ def test_silent_followers(leader):
 def test_followers_that_get_no_messages(leader):
     asking = peer.RequestPreVote(3, 1, 1)
     go_on(leader, 2_500, (1, asking), (3, asking))
-    assert cause(leader, "lost") == "N1 gets no messages from it and N3 gets no messages from it"
+    assert cause(leader, "lost") == "N1 is not receiving its messages and N3 is not receiving its messages"
 
 
 def test_one_node_that_has_been_down_for_long_is_no_cause(leader):
     lead_on(leader, 5_000, 3)
     leader.follow(3, term=3)
-    assert cause(leader, "lost") == "the others have begun a newer term"
+    assert cause(leader, "lost") == "other nodes started a newer term"
 
 
 @pytest.mark.parametrize("succeeds", [True, False])
@@ -157,5 +157,5 @@ def test_a_transfer_is_the_cause_only_if_it_succeeds(leader, succeeds):
         leader.hear(3, peer.RequestVote(2, 2, transfer=True), term=3)
     else:
         leader.advance(2_500)
-    expected = "it handed over, since it was told to stop" if succeeds else "N1 was silent"
+    expected = "it handed over leadership because it is shutting down" if succeeds else "N1 was silent"
     assert cause(leader, "lost").startswith(expected)

@@ -1,4 +1,4 @@
-"""What the leader and a node make of each other when the node joins, has moved, or was removed."""
+"""The interaction between the leader and a node that joins, has moved, or was removed."""
 
 import pytest
 from stepped_consensus import CLUSTER, FIRST, MEMBERS, SteppedConsensus
@@ -31,7 +31,7 @@ def written(node):
 
 
 def test_a_node_that_joins_finds_a_leader_that_has_moved_meanwhile():
-    """Only the leader lets it in, and only the other members know where that is now."""
+    """Only the leader can admit the node, and only the other members have the leader's new address."""
     node = SteppedConsensus(4)
     one, two, three, _ = MEMBERS
     members = pack_configuration(Configuration((one, two, three._replace(raft_addr=ELSEWHERE))))
@@ -68,7 +68,7 @@ def test_a_member_that_has_moved_waits_for_the_first_commit_of_a_term():
 
 @pytest.mark.parametrize("later", [0, 1])
 def test_two_nodes_on_copies_of_one_volume_are_named_by_their_addresses(caplog, later):
-    """The copy was started as often as the original, or once more. Each reports its address whenever the other's counts."""
+    """The copy was started as often as the original, or once more. Each claims the address back in turn."""
     node = SteppedConsensus()
     node.lead()
     node.wait(100, match=2)
@@ -77,9 +77,9 @@ def test_two_nodes_on_copies_of_one_volume_are_named_by_their_addresses(caplog, 
     node.hear(3, peer.Join(VOTER, *MEMBERS[2][2:4], ()), boot_epoch=5)
     (found,) = [record for record in caplog.records if "copies" in record.getMessage()]
     assert found.getMessage().startswith(
-        f"127.0.0.1:3 and {ELSEWHERE} run on copies of one data directory, as node 3"
+        f"127.0.0.1:3 and {ELSEWHERE} both run as node 3, on copies of one data directory"
     )
-    # One of two with the same boot epoch has to take a new id.
+    # Of two copies with the same boot epoch, one must take a new ID.
     refused = [message.boot_epoch for _, message in node.to_peers(peer.LaterBoot)]
     assert refused == [6]
     caplog.clear()
@@ -87,7 +87,7 @@ def test_two_nodes_on_copies_of_one_volume_are_named_by_their_addresses(caplog, 
     node.hear(3, peer.AppendReply(True, last, 0, 0, True), boot_epoch=6)
     node.hear(3, peer.AppendReply(False, last, 1, 1, True), boot_epoch=6)
     assert "lost log entries" in caplog.text
-    assert "run on copies" in caplog.text
+    assert "on copies of one data directory" in caplog.text
     assert "disk" not in caplog.text
 
 
@@ -110,7 +110,7 @@ def without_node_4():
 
 
 def test_a_removed_node_does_not_come_back_by_itself():
-    """It may have learnt that it is no member, and not yet that this is committed."""
+    """The node may have seen its removal without having learned that it is committed."""
     node = SteppedConsensus(recovered=FIRST._replace(configurations=((1, without_node_4()),)))
     node.lead()
     node.hear(4, peer.Join(VOTER, *MEMBERS[3][2:4], ()))
@@ -120,7 +120,7 @@ def test_a_removed_node_does_not_come_back_by_itself():
 
 
 def test_nobody_joins_as_node_0():
-    """That id stands for nobody, as in a vote that is still free."""
+    """ID 0 means no node, as in a vote that has not been cast."""
     node = SteppedConsensus()
     node.lead()
     node.hear(0, peer.Join(VOTER, *MEMBERS[3][2:4], ()))
@@ -129,7 +129,7 @@ def test_nobody_joins_as_node_0():
 
 
 def test_a_node_that_was_removed_while_it_was_down_learns_it_from_others():
-    """After its start it does not know of any entry that it is committed."""
+    """After a start, the node does not know any entry to be committed."""
     everyone = pack_configuration(Configuration(MEMBERS))
     node = SteppedConsensus(4, recovered=FIRST._replace(configurations=((1, everyone),)))
     address = MEMBERS[0].raft_addr.encode()
@@ -156,7 +156,7 @@ def test_a_node_joins_again_if_the_configuration_that_had_it_is_lost():
 
 
 def test_a_leader_that_is_elected_again_at_once_goes_on_with_a_joining_node():
-    """Seed 1798225393: it still listed the node as joining, and never sent it anything."""
+    """Regression (seed 1798225393): the leader still listed the node as joining but never sent it anything."""
     node = SteppedConsensus()
     node.lead()
     join = peer.Join(VOTER, "127.0.0.1:98", "127.0.0.1:99", ())

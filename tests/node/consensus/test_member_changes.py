@@ -1,4 +1,4 @@
-"""The leader's part in changes of the members: which nodes it lets in, and their new addresses."""
+"""The leader's side of membership changes: admitting nodes and updating their addresses."""
 
 from dataclasses import replace
 
@@ -16,7 +16,7 @@ from danube_raft.wire.entry import VOTER, Configuration, pack_configuration
 
 
 def change(node, action, address, *, learner=False):
-    """Request a change, let the others store everything, and return the last answer to the repeated request."""
+    """Request a change, let the other nodes store everything, and return the last reply to the repeated request."""
     for request in (1, 2, 3):
         node.receive(KV, local.LeaderRequest(request, ("change_members", action, address, learner, "", True)))
         for _ in range(2):  # a change of voters takes two entries
@@ -47,7 +47,7 @@ def test_a_voter_that_is_added_as_a_learner_stays_a_voter_and_the_answer_reports
 
 
 def test_a_removed_node_that_still_sends_join_does_not_return():
-    """It joined again before it had learnt that it was removed, ended, and left a majority that could not be reached."""
+    """Regression: it rejoined before learning of its removal, then exited and left the cluster without a quorum."""
     node = SteppedConsensus()
     node.lead()
     node.hear(1, peer.AppendReply(True, 2, 0, 0, True))
@@ -74,7 +74,7 @@ def addresses(node):
 
 
 def test_a_leader_that_returned_under_another_address_writes_it_into_the_configuration():
-    """The others had followed it already, but a node that came back later did not find it."""
+    """Regression: the other nodes already followed it, but a node that came back later could not find it."""
     node = SteppedConsensus(config=replace(Config(), raft_advertise="moved:2"))
     node.lead()
     node.hear(1, peer.AppendReply(True, 2, 0, 0, True))
@@ -96,7 +96,7 @@ def test_a_member_moves_as_soon_as_the_new_leader_can_change_anything():
 
 
 def test_a_question_of_another_version_gets_an_answer():
-    """It once ended the consensus process of the leader."""
+    """Regression: such a request crashed the leader's consensus process."""
     node = SteppedConsensus()
     node.lead()
     questions = {
@@ -128,7 +128,9 @@ def test_the_leader_brings_a_few_nodes_up_to_date_at_a_time():
 
 @pytest.mark.parametrize(("level", "joins"), [(1, False), (2, True)])
 def test_a_node_whose_version_lacks_the_feature_level_does_not_become_a_member(level, joins, caplog):
-    """It became a voter, ended with the first entry that it could not apply, and was missing in the majority."""
+    """Regression: it became a voter, exited at the first entry that it could not apply, and was missing from the
+    quorum.
+    """
     node = SteppedConsensus()
     node.lead()
     node.hear(1, peer.AppendReply(True, 2, 0, 0, True))
@@ -150,7 +152,7 @@ def test_a_node_that_finds_an_empty_one_in_a_members_place_names_the_way_out():
 
 
 def refusal(node, *question):
-    """Why the leader refuses a change."""
+    """The reason why the leader rejects a change."""
     node.receive(KV, local.LeaderRequest(1, ("change_members", *question)))
     (reply,) = node.take(local.LeaderResult)
     code, said = reply.answer
@@ -164,7 +166,7 @@ def test_a_refused_change_names_the_member_that_does_not_answer():
     node.wait(Config().election_min_ms + 1)
     said = refusal(node, "remove", MEMBERS[0].raft_addr, False, "", False)
     assert said.startswith(
-        "2 of the 2 voters that this would leave must answer, and 127.0.0.1:3 (node 3) does not. Start it, or remove it first."
+        "after this change, 2 of 2 voters must be reachable, but 127.0.0.1:3 (node 3) is not. Start it, or remove it first."
     )
 
 
@@ -174,13 +176,15 @@ def test_the_last_voter_is_the_reason_of_a_refusal_with_and_without_force():
     node.lead()
     for force in (False, True):
         said = refusal(node, "remove", MEMBERS[1].raft_addr, False, "", force)
-        assert said.startswith("the last voter cannot be removed or demoted: add another one first")
+        assert said.startswith(
+            "the last voter cannot be removed or demoted: add another voter or promote a learner first"
+        )
 
 
 def test_a_refused_transfer_says_what_a_leader_needs():
     node = SteppedConsensus()
     node.lead()
-    needs = "lead now: a leader must be a voter that answers and is nearly up to date"
+    needs = "become leader now: the target must be a voter that is reachable and nearly caught up"
     assert refusal(node, "transfer", "", False, "", False) == f"no other member can {needs}"
     assert refusal(node, "transfer", "1", False, "", False) == f"1 cannot {needs}"
     node.hear(1, peer.AppendReply(True, 2, 0, 0, True))
@@ -188,4 +192,6 @@ def test_a_refused_transfer_says_what_a_leader_needs():
     node.receive(KV, local.LeaderRequest(1, ("change_members", "transfer", "1", False, "", False)))
     node.take(local.LeaderResult)
     said = refusal(node, "transfer", "3", False, "", False)
-    assert said == "leadership is being handed over to 127.0.0.1:1 (node 1); try again when that is done"
+    assert (
+        said == "a leadership transfer to 127.0.0.1:1 (node 1) is in progress; try again when it has finished"
+    )

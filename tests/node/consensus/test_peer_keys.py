@@ -1,4 +1,4 @@
-"""With keys: who may say what on the peer port. Tried with real sockets, and with every kind of message."""
+"""Authorization on the peer port with a cluster key, tested with real sockets and every kind of message."""
 
 import secrets
 from collections import Counter
@@ -59,7 +59,7 @@ def refused(node):
 
 
 def remove_node_3(node):
-    """Node 1, which leads, has committed that."""
+    """Node 1, the leader, has committed the removal."""
     left = pack_configuration(Configuration(KEYED[:2]))
     node.term = 2
     node.hear(1, peer.AppendEntries(1, 1, 1, 0, (Entry(2, 2, KIND_CONFIGURATION, 0, 0, NO_ORIGIN, left),)))
@@ -80,7 +80,7 @@ class Port:
         self._clients = []
 
     def connect(self, secret, keys=None):
-        """A connection with this key; None: with none."""
+        """Connect with this secret key; None connects without a key."""
         client = self._context.socket(zmq.DEALER)
         self._clients.append(client)
         client.linger = 0
@@ -90,7 +90,7 @@ class Port:
         return client
 
     def send(self, client, sender, message):
-        """Send a message in the name of this node."""
+        """Send a message that claims to come from `sender`."""
         client.send(peer.pack(peer.Header(CLUSTER, sender, 2, 2, 1), message))
 
     def pump(self, until, wait_s=WAIT_S):
@@ -172,7 +172,7 @@ def test_a_member_speaks_for_itself_until_it_is_removed(port):
 
 @pytest.mark.parametrize("message", PEER, ids=lambda message: type(message).__name__)
 def test_nobody_speaks_for_another_member(node, message):
-    """Who may ask without being a member gets the same answer under any name."""
+    """Requests that non-members may send get the same reply whatever sender they claim."""
     node.sent.clear()
     header = peer.Header(CLUSTER, 1, 2, 2, 1)
     node.receive(PEERS, FromPeer((b"p",), header, message, KEYED[2].key))
@@ -182,7 +182,7 @@ def test_nobody_speaks_for_another_member(node, message):
 
 
 def test_a_leap_of_terms_is_refused(node):
-    """A term near the limit is durable, and none follows it."""
+    """A term near the limit would be persisted, and no later term would be available."""
     node.hear(3, peer.RequestVote(9, 2, False), term=1 + TERM_STEP_MAX + 1)
     assert refused(node) == 1
     assert node.handler.report(node.now)["term"] == 1
@@ -205,14 +205,14 @@ def test_a_removed_leader_still_hands_leadership_over(node):
 
 
 def answer(node, node_id, key, address):
-    """What the leader is told when it asks who listens there."""
+    """Deliver the reply to the leader's probe of this address."""
     info = peer.NodeInfo(node_id, CLUSTER, address, "127.0.0.1:99", ("h:1",), False, 1, 1, key=key)
     header = peer.Header(CLUSTER, node_id, 2, 1, 1)
     node.receive(QUESTIONS, FromPeer((address.encode(),), header, info))
 
 
 def joins(node, keys, address, replaces=(3,)):
-    """Node 4 asks to join from this address. Whether the leader connects to it."""
+    """Node 4 requests to join from this address. Returns whether the leader connects to it."""
     join = peer.Join(VOTER, address, "127.0.0.1:99", replaces, KEYED[3].key)
     joining = public(derive(keys.cluster.secret, JOINING))
     node.receive(PEERS, FromPeer((b"p",), peer.Header(CLUSTER, 4, 2, 0, 1), join, joining))
@@ -221,7 +221,7 @@ def joins(node, keys, address, replaces=(3,)):
 
 
 def test_the_clusters_key_alone_makes_no_member(node, keys):
-    """Whoever was removed still has it."""
+    """A removed node still has the cluster key."""
     node.lead()
     assert not joins(node, keys, "127.0.0.1:98")
     answer(node, 4, KEYED[3].key, "127.0.0.1:98")
@@ -240,7 +240,7 @@ def test_a_node_takes_the_place_at_its_own_address(node, keys):
 
 
 def test_a_joining_node_replaces_nobody_elsewhere(node, keys):
-    """It says that it was node 1, which answers, and has the address of node 3, which does not."""
+    """It claims to have been node 1, which responds, and has the address of node 3, which does not."""
     node.lead()
     address = KEYED[2].raft_addr
     answer(node, 4, KEYED[3].key, address)
@@ -281,7 +281,7 @@ def test_a_stranger_does_not_send_the_leader_to_other_addresses(node, keys):
 
 
 def link(node, node_id):
-    """The address that the node is connected to for this member, as it last told its links."""
+    """The address for this member that the node last passed to its links."""
     told = [message for _, message in node.sent if isinstance(message, Peers)]
     return dict(told[-1].addresses)[node_id]
 
@@ -304,7 +304,7 @@ def test_an_address_is_believed_only_until_there_is_a_leader(node):
 
 
 def test_a_member_that_is_back_home_is_not_cut_off_by_a_false_address(node):
-    """It asks for votes, so it is not silent. That says nothing about the address to which this node sends."""
+    """The member requests votes, so it is not silent, but that does not validate the address used for it."""
     home, elsewhere = KEYED[2].raft_addr, "127.0.0.1:98"
     answer(node, 3, KEYED[2].key, elsewhere)
     node.hear(3, peer.RequestPreVote(2, 1, 1))
@@ -323,7 +323,7 @@ def test_a_leader_ends_the_guesses_about_others(node):
 
 
 def test_a_leader_seems_to_have_moved_until_it_answers_at_home(node):
-    """If it has moved, this node gets the entry with its address only by replying to it there."""
+    """If the leader has moved, this node receives the entry with the new address only by replying to that address."""
     home, elsewhere = KEYED[2].raft_addr, "127.0.0.1:98"
     answer(node, 3, KEYED[2].key, elsewhere)
     node.term = 2
@@ -331,7 +331,7 @@ def test_a_leader_seems_to_have_moved_until_it_answers_at_home(node):
     node.take(Question)
     node.advance(200)
     assert link(node, 3) == elsewhere
-    # The first answer is lost. Meanwhile requests of clients go to the wrong address.
+    # The first reply is lost. In the meantime, client requests go to the wrong address.
     for _ in range(2):
         for _ in range(ASK_MS // 200):
             node.hear(3, BEAT)

@@ -1,4 +1,4 @@
-"""What a follower says of a snapshot is true on its disk."""
+"""A follower acknowledges a snapshot only if the data is durable on its disk."""
 
 from stepped_consensus import SteppedConsensus, chunk, entries
 
@@ -7,8 +7,11 @@ from danube_raft.wire import local, peer
 
 
 def test_it_has_what_is_committed_only_when_its_disk_does():
-    """Found by seed 65: a follower whose disk hung knew that its newest entries were committed, and told a leader that
-    asked by snapshot that it had them. Persist, then promise."""
+    """A follower must persist before it acknowledges.
+
+    Regression (seed 65): a follower with a hung disk had learned that its newest entries were committed, and reported
+    them as present when the leader sent a snapshot.
+    """
     node = SteppedConsensus()
     node.follow(1)
     node.hangs = True

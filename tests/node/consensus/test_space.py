@@ -1,4 +1,4 @@
-"""A disk that is nearly full: who notices, who is told, which commands are refused, and to whom leadership goes."""
+"""A nearly full disk: detection, reporting, the commands that are rejected, and leadership transfer."""
 
 from dataclasses import replace
 
@@ -56,7 +56,7 @@ def test_low_begins_at_the_limit_and_ends_an_eighth_above():
 
 
 def test_room_for_two_more_snapshots_is_wanted():
-    """The next one is written before the oldest is deleted."""
+    """The next snapshot is written before the oldest is deleted."""
     seen = space()
     seen.snapshot_bytes = 500
     seen.measured(999)
@@ -109,7 +109,7 @@ def test_the_kv_server_hears_of_each_change_once():
 
 
 def beat(node, times):
-    """So many heartbeats, which nodes 1 (with room) and 3 (without) answer."""
+    """Run `times` heartbeats, to which node 1 (with free space) and node 3 (without) reply."""
     for _ in range(times):
         node.now += 100
         node.turn()
@@ -118,7 +118,7 @@ def beat(node, times):
 
 
 def test_a_leader_hands_over_to_a_member_with_room_and_once_a_minute():
-    """Two nodes that are low must not pass leadership to and fro, with no writes in between."""
+    """Two nodes that are low on space must not pass leadership back and forth with no writes in between."""
     node = leading()
     beat(node, 1)
     node.receive(LOG, LOW)
@@ -132,7 +132,7 @@ def test_a_leader_hands_over_to_a_member_with_room_and_once_a_minute():
 
 
 def test_a_fresh_leader_waits_for_what_the_others_say_of_their_disks():
-    """It has their acks only. What it does not know it does not tell either, or clients would be refused for it."""
+    """It has only their acks so far. Reporting low space on a guess would reject client writes needlessly."""
     node = leading()
     node.receive(LOG, LOW)
     assert handed_to(node) == []
@@ -144,7 +144,7 @@ def test_a_fresh_leader_waits_for_what_the_others_say_of_their_disks():
 
 
 def test_a_leader_that_finds_nobody_keeps_leading_and_says_so_in_its_heartbeats():
-    """Or the others would go on taking what fills its disk."""
+    """Otherwise the other nodes would keep accepting writes that fill the leader's disk."""
     node = leading()
     for other in (1, 3):
         node.hear(other, peer.HeartbeatReply(0, 2, 2, True, low_space=True))
@@ -182,7 +182,7 @@ def test_a_follower_says_in_its_answers_that_it_is_low():
 
 
 def test_a_node_that_is_low_goes_on_acknowledging():
-    """What is written already needs every quorum that it can get."""
+    """Entries that are already in the log still need a quorum."""
     node = SteppedConsensus()
     node.follow(1)
     node.receive(LOG, LOW)
@@ -195,7 +195,7 @@ def test_a_node_that_is_low_goes_on_acknowledging():
 
 @pytest.fixture
 def full():
-    """A node of one with a few records, whose disk is nearly full now."""
+    """A single node with a few records and a nearly full disk."""
     node = SteppedNode()
     node.ask("put", "/old", b"v")
     node.ask("put_with_ttl", "/lease", b"v", 60_000)
@@ -215,7 +215,7 @@ def full():
     ],
 )
 def test_commands_that_grow_the_state_are_refused_before_they_are_proposed(full, op, arguments):
-    """Not when they are applied: replicas would come to different results."""
+    """Rejecting them at apply time would make the replicas diverge."""
     last = full.machine.applied_index
     assert full.ask(op, *arguments)[0] == NoSpace.code
     assert full.machine.applied_index == last
@@ -238,7 +238,7 @@ def test_writes_are_taken_again_when_there_is_room(full):
 
 
 def test_a_read_only_node_serves_what_it_has_and_refuses_every_write():
-    """A node of one knows all of its log to be committed; nobody leads, so linearizable reads get no answer."""
+    """A single node's whole log is known to be committed. There is no leader, so linearizable reads get no response."""
     node = SteppedNode()
     node.ask("put", "/old", b"v")
     last = node.machine.applied_index

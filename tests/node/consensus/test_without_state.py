@@ -1,6 +1,6 @@
-"""A node without a state, and its leader: who requests a snapshot, who sends one, and when it is loaded.
+"""A node without a state, and its leader: requesting, sending and loading a snapshot.
 
-The handler alone is stepped; the test plays its kv-server, its log-writer and its peers.
+Only the handler is stepped; the test acts as its kv-server, log-writer and peers.
 """
 
 import pytest
@@ -37,7 +37,7 @@ def without_state(*, read_only=False):
 
 
 def asked(node):
-    """(whom, up to where), taken."""
+    """Take the snapshot requests, as (receiver, index) pairs."""
     return [(to, message.index) for to, message in node.to_peers(peer.AskSnapshot)]
 
 
@@ -50,11 +50,11 @@ def led_without_state():
     return node
 
 
-# ---------------------------------------------------------------- the one without a state
+# ---------------------------------------------------------------- the node without a state
 
 
 def test_it_requests_a_snapshot_again_and_again():
-    """It must reach the end of what this log has purged."""
+    """The snapshot must reach this log's purged index."""
     node = led_without_state()
     node.now += ASK_MS - 1
     node.turn()
@@ -139,7 +139,7 @@ def test_on_a_full_disk_it_requests_nothing():
 
 
 def test_the_only_voter_has_no_leader_to_ask():
-    """It never begins with a gap or an empty state. The message names the way out."""
+    """A node never starts with a gap or with an empty state. The message names the remedy."""
     alone = pack_configuration(Configuration(MEMBERS[1:2]))
     with pytest.raises(Corrupt, match="danube-raft node recover"):
         SteppedConsensus(recovered=PURGED._replace(configurations=((10, alone),)))

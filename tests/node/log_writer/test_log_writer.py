@@ -1,6 +1,6 @@
-"""The log-writer's handler: what it groups, in which order it works, and that it never confirms what failed.
+"""The log-writer's handler: grouping, ordering, and never acknowledging a failed write.
 
-It runs here over the log in memory, driven as the loop drives it.
+It runs on the in-memory log and is driven in the same way as by the event loop.
 """
 
 import pytest
@@ -40,7 +40,7 @@ MIB = 1 << 20
 
 
 class CountingLog(MemoryLog):
-    """Remembers the writes of each sync; its mark lies beside it."""
+    """Records the writes of each fsync, and holds the log's durable mark."""
 
     def __init__(self):
         super().__init__()
@@ -85,7 +85,7 @@ def started(log, config=None, snapshots=None):
 
 
 def turn(writer, *messages, now=1_001):
-    """What one turn sends to consensus."""
+    """Run one iteration and return the messages sent to consensus."""
     for message in messages:
         writer.receive(CONSENSUS, message, now)
     writer.turn(now)
@@ -146,7 +146,7 @@ def test_a_damaged_log_ends_the_start_before_anything_is_sent(log):
 
 
 def test_damage_that_is_found_later_costs_the_id_too(log):
-    """The next start may find nothing, if only the memory of the machine was bad."""
+    """The next start may find no corruption if the fault was in the machine's memory."""
     writer = started(log)
     turn(writer, FIRST, write(2, entry(2), entry(3)))
     log.database.damage((2).to_bytes(8, "big"), b"\x01garbage")
@@ -164,7 +164,7 @@ def test_all_waiting_writes_share_one_sync_and_one_answer(log):
 
 
 def test_a_commit_index_between_writes_costs_no_sync(log):
-    """One comes with every heartbeat. A disk that takes longer than that for a sync would fall behind for ever."""
+    """One arrives with every heartbeat, so a disk whose fsync takes longer than that would never catch up."""
     writer = started(log)
     jobs = FIRST, CommitIndex(1), write(2, entry(2)), CommitIndex(2), write(3, entry(3))
     assert turn(writer, *jobs) == [Durable(3)]
@@ -181,7 +181,7 @@ def test_nothing_is_written_before_the_turn(log):
 
 
 def test_a_group_is_closed_at_its_byte_bound_and_the_rest_follows_at_once(log):
-    """One group per turn, so that its answer leaves while the next is written."""
+    """One group per iteration, so that its ack is sent while the next group is written."""
     writer = started(log, Config(unacked_write_max_bytes=GROUP_SHARE * MIB))
     half = bytes(MIB // 2)
     writes = [write(1, entry(1, payload=half), hard_state=HardState(1, 5))]
@@ -304,7 +304,7 @@ def marked(log):
 
 
 def test_no_answer_leaves_before_term_and_vote_are_in_the_mark(log):
-    """Else a log that comes back without them would vote twice in one term."""
+    """Otherwise a node whose log lost them could vote twice in one term."""
     writer = started(log)
     writer.receive(CONSENSUS, write(1, hard_state=HardState(3, 2)), 1_001)
     log.mark.fail_next_write()
@@ -315,7 +315,7 @@ def test_no_answer_leaves_before_term_and_vote_are_in_the_mark(log):
 
 
 def test_a_stream_of_puts_pays_one_mark_in_its_interval(log):
-    """Each write of the mark is a sync that a put may have to wait for."""
+    """Each write of the mark is an fsync that a put may have to wait for."""
     writer = started(log, Config(mark_interval_ms=50))
     turn(writer, FIRST)
     marks = {log.mark.read()}
@@ -330,7 +330,7 @@ def test_a_stream_of_puts_pays_one_mark_in_its_interval(log):
 
 
 def test_the_answer_leaves_before_the_mark_is_written(log):
-    """A put that comes alone does not wait for a second sync."""
+    """An isolated put does not wait for a second fsync."""
     writer = started(log)
     turn(writer, FIRST, now=2_000)
     before = log.mark.read()
@@ -362,7 +362,7 @@ def test_a_loss_ends_the_start_and_a_new_id_begins_with_what_is_left(log):
 
 
 def test_on_a_full_disk_the_mark_is_read_and_never_written(log):
-    """The write would fail and end the node again. What is lost is still to be noticed."""
+    """The write would fail and stop the node again. Data loss must still be detected."""
     writer = started(log)
     turn(writer, FIRST, write(2, entry(2)))
     writer.close()
@@ -385,7 +385,7 @@ def test_on_a_full_disk_it_takes_no_changes(log):
 
 
 def test_the_mark_follows_an_install_and_a_purge_at_once(log):
-    """One that points behind what is left could not be compared with anything."""
+    """A mark that points outside the remaining log could not be compared with anything."""
     writer = started(log)
     turn(writer, FIRST, write(2, entry(2), entry(3)))
     turn(writer, Purge(3, 0, b""))
@@ -426,7 +426,7 @@ def test_chunks_of_an_own_snapshot_are_read(log, source):
 
 
 def test_a_snapshot_that_is_gone_has_an_empty_chunk(log, source):
-    """The kv-server deletes old ones while they may still be on their way to somebody."""
+    """The kv-server deletes old snapshots while they may still be being sent."""
     store, meta, _ = source
     writer = started(log, snapshots=store)
     store.delete_before(meta._replace(term=meta.term + 1))
@@ -435,7 +435,7 @@ def test_a_snapshot_that_is_gone_has_an_empty_chunk(log, source):
 
 @pytest.mark.parametrize("memory", [False, True])
 def test_a_snapshot_that_is_being_sent_is_read_to_its_end_though_it_is_deleted(log, source, memory):
-    """A slow receiver would else never get one whole, while newer ones are made; in the end its room is given back."""
+    """Otherwise a slow receiver would never get a whole snapshot. The disk space is released afterwards."""
     store = source[0]
     if memory:
         store = MemorySnapshots(MemoryFolder(), CLUSTER)
@@ -482,7 +482,7 @@ def test_another_log_writer_goes_on_where_the_last_one_has_stopped(log, source, 
 
 
 def test_a_snapshot_that_proves_bad_is_wanted_again_from_its_beginning(log, source, tmp_path):
-    """A node that used it would lose the state behind it."""
+    """A node that used the snapshot would lose the state that it covers."""
     origin, meta, whole = source
     spoil(origin.path(meta))
     bad = origin.path(meta).read_bytes()
@@ -496,7 +496,7 @@ def test_a_snapshot_that_proves_bad_is_wanted_again_from_its_beginning(log, sour
 
 
 def test_of_two_snapshots_the_last_one_announced_is_put_together(log, source, tmp_path):
-    """What nobody will go on with must not take room until the next start."""
+    """An abandoned partial snapshot must not occupy disk space until the next start."""
     origin, meta, whole = source
     newer = add(origin, 12)
     store = opened(tmp_path / "target")
@@ -515,7 +515,7 @@ def test_a_disk_that_fails_under_a_snapshot_ends_the_turn(log, source, tmp_path)
 
 
 def test_proving_a_whole_snapshot_is_progress(log, source, tmp_path):
-    """A log-writer that reads a large file for longer than the watchdog waits must not be taken for a dead one."""
+    """A log-writer that reads a large file for longer than the watchdog timeout must not be considered dead."""
     _, meta, whole = source
     reports = []
     stage_ = SnapshotStage(opened(tmp_path / "target"), CLUSTER, lambda: reports.append(None))

@@ -1,4 +1,4 @@
-"""The child that writes a snapshot: what it takes along, what it leaves behind, how it ends."""
+"""The forked child that writes a snapshot: what it inherits, what it cleans up, and how it exits."""
 
 import hashlib
 import os
@@ -43,7 +43,7 @@ def forked(saved, machine):
 
 
 def outcome(job):
-    """Of a snapshot."""
+    """Wait for the outcome of a snapshot job."""
     found = result(job)
     return found if isinstance(found, Failed) else made_of(found)
 
@@ -61,12 +61,12 @@ def result(job):
 
 
 def descriptors():
-    """How many this process has open."""
+    """The number of descriptors that this process has open."""
     return len(list(Path("/proc/self/fd").iterdir()))
 
 
 def ended(pid):
-    """Gone, or not waited for yet by whoever has inherited it."""
+    """Whether the process is gone, or is a zombie that its new parent has not reaped yet."""
     try:
         return psutil.Process(pid).status() == psutil.STATUS_ZOMBIE
     except psutil.NoSuchProcess:
@@ -90,7 +90,7 @@ def waiting(saved):
 
 
 def settled(job):
-    """The child, when it has done all that it does before it waits."""
+    """The child, once it has finished its setup and is waiting."""
     child = psutil.Process(job.pid)
     until(
         lambda: (
@@ -114,7 +114,7 @@ def test_the_file_is_of_the_moment_of_the_fork(saved):
 
 
 def test_it_deletes_the_old_ones_itself(saved, tmp_path):
-    """The parent would stand still meanwhile."""
+    """Deleting them in the parent would block it."""
     machine = Machine()
     for entry in puts(1, 4):
         machine.apply(entry)
@@ -141,7 +141,7 @@ def test_it_takes_the_place_of_a_damaged_one_of_the_same_entry(saved, tmp_path):
 
 
 def test_it_keeps_two_pipes_and_nothing_else(waiting):
-    """A descriptor of the node's that lives on in the child keeps a port, a lock or a file busy."""
+    """A node descriptor that stays open in the child would keep a port, a lock or a file busy."""
     child = settled(waiting)
     found = {int(path.name): str(path.readlink()) for path in Path(f"/proc/{child.pid}/fd").iterdir()}
     assert [found.pop(number) for number in range(3)] == [os.devnull] * 3
@@ -150,7 +150,7 @@ def test_it_keeps_two_pipes_and_nothing_else(waiting):
 
 
 def test_a_port_is_free_when_the_parent_lets_it_go(saved):
-    """Though the child still runs."""
+    """This holds even while the child is still running."""
     with socket.create_server(("127.0.0.1", 0)) as listener:
         address = listener.getsockname()
         job = forked(saved, Machine())
@@ -165,7 +165,7 @@ def test_a_port_is_free_when_the_parent_lets_it_go(saved):
 
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM])
 def test_it_dies_with_its_parent(tmp_path, number):
-    """Killed in whatever way. An orphan would write into a directory that the next boot has cleaned."""
+    """However the parent is killed. An orphan would write into a directory that the next boot has cleaned."""
     parent = subprocess.Popen(
         [sys.executable, str(SUPPORT / "snapshot_parent.py"), str(tmp_path)],
         stdout=subprocess.PIPE,
@@ -189,15 +189,15 @@ def test_a_signal_for_the_node_ends_the_child_and_does_not_run_the_nodes_handler
         found = outcome(waiting)
     finally:
         signal.signal(signal.SIGTERM, before)
-    assert found == Failed("its process ended with -15")
+    assert found == Failed("the child process exited with status -15")
     assert heard == []
 
 
 def test_a_parent_that_closes_its_pipe_ends_it(waiting):
-    """The second net: the kernel's signal is missed if the parent died before it was asked for."""
+    """This is the fallback: the kernel sends no signal if the parent died before the child requested one."""
     os.close(waiting._to_child)
     waiting._to_child = os.open(os.devnull, os.O_WRONLY)
-    assert outcome(waiting) == Failed("its process ended with 1")
+    assert outcome(waiting) == Failed("the child process exited with status 1")
 
 
 def test_what_the_disk_refuses_is_told(saved, monkeypatch):
@@ -215,7 +215,7 @@ def broken(_):
 
 
 def test_a_fault_in_the_child_never_runs_the_parents_code(saved, monkeypatch):
-    """Not even its `finally`, nor what is registered for its exit."""
+    """This includes the parent's `finally` blocks and exit handlers."""
     monkeypatch.setattr(forked_job, "encode", broken)
     parent = os.getpid()
     job = None
@@ -234,7 +234,7 @@ def test_a_system_without_room_for_a_process_costs_the_snapshot_only(saved, monk
     monkeypatch.setattr(os, "fork", refuse)
     before = descriptors()
     job = forked(saved, Machine())
-    assert job.poll() == Failed("no process can be started: Resource temporarily unavailable")
+    assert job.poll() == Failed("cannot fork a child process: Resource temporarily unavailable")
     stranger, writable = os.pipe()
     try:
         job.give(chain(142))
@@ -251,7 +251,7 @@ def test_a_system_without_room_for_a_process_costs_the_snapshot_only(saved, monk
 
 @pytest.mark.parametrize("left", [0, 1])
 def test_a_process_without_descriptors_left_makes_no_snapshot_and_goes_on(saved, monkeypatch, left):
-    """Clients may have taken all that there are; the kv-server must not end for that."""
+    """Clients may have used up all descriptors, which must not crash the kv-server."""
     pipe, pipes = os.pipe, [True] * left
 
     def refuse():
@@ -264,7 +264,7 @@ def test_a_process_without_descriptors_left_makes_no_snapshot_and_goes_on(saved,
     before = descriptors()
     job = forked(saved, Machine())
     job.give(chain(0))
-    assert job.poll() == Failed("no process can be started: Too many open files")
+    assert job.poll() == Failed("cannot fork a child process: Too many open files")
     job.kill()
     assert descriptors() == before
 
@@ -332,4 +332,4 @@ def test_it_has_a_name_of_its_own_and_can_be_given_up(monkeypatch):
     until(lambda: child.name() == "dr-digest")
     assert job.poll() is None
     job.kill()
-    assert result(job) == Failed(f"its process ended with {-signal.SIGKILL}")
+    assert result(job) == Failed(f"the child process exited with status {-signal.SIGKILL}")

@@ -1,4 +1,4 @@
-"""What a node learns of its host: from the kernel's files, and from the descriptor of a connection."""
+"""Host facts, read from kernel files and from a connection's descriptor."""
 
 import socket
 
@@ -23,7 +23,7 @@ def test_the_tightest_control_group_counts_and_cached_files_are_free(tmp_path):
 
 
 def test_a_file_of_the_kernel_may_have_any_bytes(tmp_path):
-    """The kernel cuts the name of a process off, also in the middle of a character."""
+    """The kernel truncates a process name, even in the middle of a character."""
     (tmp_path / "status").write_bytes(b"Name:\tgr\xc3\nVmRSS:\t  12 kB\n")
     assert host._numbers(tmp_path / "status") == {"VmRSS": 12}
 
@@ -37,6 +37,6 @@ def test_the_address_of_a_client_costs_no_descriptor(tmp_path):
     ):
         before = psutil.Process().num_fds()
         assert host.address_of(connection.fileno()) == client.getsockname()
-        # The connection has ended, and its number is in use again.
+        # The connection is closed, and its descriptor number has been reused.
         assert host.address_of(file.fileno()) == host.address_of(-1) == ("", 0)
         assert psutil.Process().num_fds() == before

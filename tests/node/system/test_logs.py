@@ -1,4 +1,4 @@
-"""Log lines, as text and as JSON: one line per event, whatever is in it."""
+"""Log lines in text and JSON: one line per event, whatever it contains."""
 
 import json
 import logging
@@ -48,7 +48,7 @@ def test_json_is_one_object_per_line_with_the_same_message(capsys):
 
 
 def test_a_traceback_is_part_of_its_json_line(capsys):
-    """A process that dies of a bug says so where whoever collects the lines will find it."""
+    """A crash caused by a bug is reported in a form that log collectors can parse."""
     logs.set_up(Config(log_format="json"), "consensus", 7)
     with pytest.raises(AssertionError) as caught:
         _fail()
@@ -56,7 +56,7 @@ def test_a_traceback_is_part_of_its_json_line(capsys):
     line = capsys.readouterr().err
     assert line.count("\n") == 1
     found = json.loads(line)
-    assert (found["level"], found["message"]) == ("critical", "ended by AssertionError: durable ≤ last")
+    assert (found["level"], found["message"]) == ("critical", "terminated by AssertionError: durable ≤ last")
     assert "test_logs.py" in found["traceback"]
 
 

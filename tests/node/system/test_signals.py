@@ -1,4 +1,4 @@
-"""What tells a node to stop. A small program stands in for the node: it waits for the request, and ends with its exit code."""
+"""Stop requests. A small script plays the node: it waits for a stop request and exits with the resulting code."""
 
 import os
 import signal
@@ -27,7 +27,7 @@ sys.exit(stop.exit_code)
 
 @contextmanager
 def waiting(*arguments, ignored=None):
-    """The program, in a session without a terminal, after it has said that it waits."""
+    """The script, running in a session without a terminal, once it has reported that it is waiting."""
     before = None if ignored is None else signal.signal(ignored, signal.SIG_IGN)
     try:
         process = subprocess.Popen(
@@ -47,7 +47,7 @@ def waiting(*arguments, ignored=None):
 
 
 def end(process):
-    """Its exit code, and why it ended."""
+    """The script's exit code and its reason for stopping."""
     return process.wait(WAIT_S), process.stdout.read().strip()
 
 
@@ -105,7 +105,7 @@ def test_a_node_hears_signals_that_the_program_that_started_it_had_blocked():
 def test_an_embedded_node_stops_when_its_program_closes_the_pipe():
     with waiting("embedded") as process:
         process.stdin.close()
-        assert end(process) == (0, "stopping: the program that started the node has stopped it or ended")
+        assert end(process) == (0, "stopping: the application that started the node has stopped it or exited")
 
 
 EMBEDDING = f"""
@@ -132,7 +132,7 @@ def test_an_embedded_node_ends_with_its_program_even_if_a_fork_of_that_holds_the
         os.close(held)
         assert says.readline() == "ready\n"
         program.stdin.close()
-        assert says.readline() == "stopping: the program that started the node has stopped it or ended\n"
+        assert says.readline() == "stopping: the application that started the node has stopped it or exited\n"
         fork.close()
         assert says.read() == ""
 

@@ -1,4 +1,4 @@
-"""Who gets in at the client port: tried with bare ZeroMQ sockets, as a program in any language would connect."""
+"""Authentication on the client port, tested with plain ZeroMQ sockets as a client in any language would use."""
 
 import errno
 import os
@@ -53,7 +53,7 @@ class GuardedPort:
         self.clients = []
 
     def connect(self, keys=None, secret=b"", routing_id=b""):
-        """A client that has sent a request, if it got in."""
+        """A client that has sent a request, provided that it was admitted."""
         client = self.context.socket(zmq.REQ)
         client.linger = 0
         self.clients.append(client)
@@ -66,7 +66,7 @@ class GuardedPort:
         return client
 
     def received(self, wait_ms=WAIT_MS):
-        """The next request that gets in."""
+        """The next request that is admitted."""
         poller = zmq.Poller()
         for endpoint in (self.authenticator, self.port):
             poller.register(endpoint.socket, zmq.POLLIN)
@@ -147,7 +147,7 @@ def test_the_log_names_what_passes_by_itself(keys, caplog, refusal, passes):
     with closing(GuardedPort(keys, refusal=refusal)) as guarded:
         guarded.connect(keys, secrets.token_bytes(32))
         assert guarded.received(REFUSED_MS) is None
-    assert "this node does not know its key" in caplog.text
+    assert "its public key is unknown to this node" in caplog.text
     assert ("normal while nodes start" in caplog.text) == passes
 
 
@@ -187,7 +187,7 @@ def test_a_library_that_cannot_keep_refusals_out_is_refused(monkeypatch):
 
 
 def test_a_port_without_descriptors_is_full(monkeypatch):
-    """Connections that have not said who they are take descriptors as well, and can take all of them."""
+    """Connections that are still in their handshake also use descriptors, and can use up all of them."""
     places = ConnectionLimit(0)
 
     def fail(_):

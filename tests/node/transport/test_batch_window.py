@@ -1,4 +1,4 @@
-"""When the requests of etcd's clients wait for each other, and that none waits for ever."""
+"""When the requests of etcd clients wait to be batched, and that none waits forever."""
 
 import asyncio
 import itertools
@@ -16,7 +16,7 @@ from danube_raft.wire.client import OP, REQUEST_ID, VERSION
 
 
 def waiting(percent):
-    """The times of a thread that waits so much for a processor."""
+    """The CPU times of a thread that spends this percentage of its time waiting for a CPU."""
     return zip(itertools.count(0, 100 - percent), itertools.count(0, percent)).__next__
 
 
@@ -72,7 +72,7 @@ class Node:
         self._context.destroy(linger=0)
 
     async def ask(self, *ops):
-        """Send each request in a turn of its own."""
+        """Send each request in its own event-loop iteration."""
         for op in ops:
             self.link.ask(b"", op, (), self._answers.put_nowait)
             turned = asyncio.Event()
@@ -80,7 +80,7 @@ class Node:
             await turned.wait()
 
     async def batch(self):
-        """The operations of the next batch. Only gets are answered."""
+        """The operations of the next batch. Only gets receive a response."""
         identity, body = await asyncio.wait_for(self._socket.recv_multipart(), 10)
         requests = list(codec.unpack_stream(body))
         for request in requests:
@@ -91,7 +91,7 @@ class Node:
         return [request[OP] for request in requests]
 
     async def crowd(self, *ops):
-        """Send these at once, so that the link knows so many clients."""
+        """Send these requests together, so that the link counts that many clients."""
         for op in ops:
             self.link.ask(b"", op, (), self._answers.put_nowait)
         assert await self.batch() == list(ops)

@@ -1,4 +1,4 @@
-"""How a node's supervisor asks the node's own client port."""
+"""The supervisor's requests to the client port of its own node."""
 
 import socket
 import subprocess
@@ -32,7 +32,7 @@ def client_port(listen):
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "localhost", "0.0.0.0", "*", "[::1]", "[::]"])
 def test_a_node_reaches_its_own_port_wherever_it_listens(host):
-    """Nobody can connect to a wildcard."""
+    """A wildcard address cannot be connected to."""
     if host.startswith("[") and not has_ipv6():
         pytest.skip("there is no IPv6 here")
     listen = f"{host}:{free_ports(1)[0]}"
@@ -51,7 +51,7 @@ def assert_answered(port, own):
 
 
 def test_a_node_reaches_its_own_port_while_the_name_server_is_down(monkeypatch):
-    """Or else all nodes would report at the same time that they are not ready."""
+    """Otherwise all nodes would report that they are not ready at the same time."""
     names = FakeNames(monkeypatch)
     names.addresses["host1"] = ["127.0.0.1"]
     listen = f"host1:{free_ports(1)[0]}"
@@ -154,7 +154,7 @@ def test_clients_with_heartbeats_that_hung_up_do_not_end_the_node():
 def test_a_port_that_nobody_listens_on_does_not_answer():
     with (
         closing(OwnPort(f"127.0.0.1:{free_ports(1)[0]}")) as own,
-        pytest.raises(Timeout, match="did not answer within 50 ms"),
+        pytest.raises(Timeout, match="did not respond within 50 ms"),
     ):
         own.ask(b"question", 50)
 
@@ -195,6 +195,6 @@ def test_a_question_without_descriptors_is_an_error_and_not_the_end_of_the_super
     done = subprocess.run(
         [sys.executable, "-c", WITHOUT_DESCRIPTORS], capture_output=True, text=True, timeout=60, check=False
     )
-    # Whether the first question finds a descriptor depends on when ZeroMQ gives back those of the last socket.
+    # Whether the first request gets a descriptor depends on when ZeroMQ releases those of the last socket.
     assert done.returncode == 0, done.stderr
     assert done.stdout.split() in ([first, *["Timeout"] * 4] for first in ("NoConnection", "Timeout"))

@@ -1,4 +1,4 @@
-"""The loop and its sockets: drain then work, one send per edge, and what a port does with bad frames."""
+"""The event loop and its sockets: drain before work, one send per edge, and how a port handles bad frames."""
 
 import ctypes
 import errno
@@ -49,7 +49,7 @@ def context():
 
 
 class Recorder(Handler):
-    """A handler that answers each ReadIndex and writes down what it is called with."""
+    """A handler that replies to each ReadIndex and records its calls."""
 
     name = "consensus"
     ready = True
@@ -86,7 +86,7 @@ class Recorder(Handler):
 
 
 class Running:
-    """A loop in a thread, with the far ends of its edges in the test's hands."""
+    """A loop running in a thread. The test holds the far ends of its edges."""
 
     def __init__(self, context, handler, before=0):
         self.kv = LocalEdge(context, f"inproc://{KV}", True, 3)
@@ -184,7 +184,7 @@ def test_a_timer_wakes_the_loop(context):
 
 
 def test_no_message_was_sent_after_the_time_of_its_turn(context):
-    """A stamp older than what it is put on would let a TTL end early. Here messages arrive while others are received."""
+    """A timestamp older than its message would make a TTL expire early. Here messages arrive during the drain."""
     ticks = iter(range(1_000_000))
     sent_at = [next(ticks)]
 
@@ -214,8 +214,10 @@ def test_no_message_was_sent_after_the_time_of_its_turn(context):
 
 @pytest.mark.parametrize(("paused_ms", "at_message"), [(0, 0), (60_000, 0), (60_000, 2)])
 def test_after_a_pause_all_that_waits_comes_before_the_timers(context, paused_ms, at_message):
-    """More waits than one turn takes. Without the pause a timer that is due need not wait for all of it. The process may also
-    be paused while it receives."""
+    """More messages are pending than one iteration receives.
+
+    Without a pause, a due timer need not wait for all of them. The process may also be paused while it is receiving.
+    """
     waiting, now = 50, 0
 
     class Paused(Recorder):
@@ -276,7 +278,7 @@ def test_a_port_learns_of_a_pause_before_it_is_read(context):
 
 
 def test_a_socket_that_was_used_during_a_long_turn_is_looked_at_again(context):
-    """Its descriptor has reported the messages already, and does not do so again."""
+    """Its descriptor has already signalled the messages, and does not signal them again."""
     far, near = (LocalEdge(context, f"inproc://{KV}", binds, 3) for binds in (True, False))
     now = 0
 
@@ -308,8 +310,10 @@ def test_a_socket_that_was_used_during_a_long_turn_is_looked_at_again(context):
 
 
 def test_a_flood_on_one_edge_does_not_keep_another_waiting(context):
-    """The edges take turns in the order in which they were given, whatever the order in which they were used. Each receive
-    takes longer than one edge may take per turn, so the edges after the first get one frame each."""
+    """Edges are served in the order in which they were given, whatever the order in which they were used.
+
+    Each receive exceeds the time budget of an edge, so the edges after the first get one frame each.
+    """
     now = 0
     order = []
 
@@ -333,7 +337,7 @@ def test_a_flood_on_one_edge_does_not_keep_another_waiting(context):
 
 
 def test_a_long_queue_is_taken_in_turns(context):
-    """Or nothing is said of progress, and no credit returned, until it is empty."""
+    """Otherwise no progress would be reported, and no credit returned, until the queue is empty."""
     ticks = iter(range(0, 100_000_000, 30))
 
     class Counting(Recorder):
@@ -372,7 +376,7 @@ def test_a_send_to_a_process_that_is_gone_ends_the_boot(context):
     ("number", "kind"), [(errno.ENOSPC, DiskFull), (errno.EIO, DiskFailed), (errno.EADDRINUSE, Fatal)]
 )
 def test_no_room_for_a_socket_file_is_the_disks_failure(context, monkeypatch, number, kind):
-    """It has an exit code of its own, and starting again and again does not make room."""
+    """A full disk has its own exit code, because restarting does not free any space."""
 
     def refuse(_socket, _address):
         raise zmq.ZMQError(number)
@@ -493,7 +497,7 @@ def test_an_answer_to_a_connection_that_is_gone_is_reported(context):
 
 
 def test_a_full_connection_loses_everything_from_the_first_frame_on_and_is_reported(context):
-    """A later frame of a watch that arrives without an earlier one would be a gap that nobody notices."""
+    """A later watch frame that arrived without an earlier one would leave an undetected gap."""
     address, counters = free_address(), Counter[str]()
     port = ClientPort(context, Config(client_listen=address, client_queue_max_messages=10), counters)
     port.send([OpenPort()])
@@ -523,7 +527,7 @@ def test_a_full_connection_loses_everything_from_the_first_frame_on_and_is_repor
 
 @pytest.mark.parametrize("kind", [ClientPort, PeerPort])
 def test_what_a_node_has_not_received_yet_waits_at_the_sender(context, kind):
-    """A thousand messages of 2 MiB could wait for each connection: 2 GiB."""
+    """Otherwise a thousand messages of 2 MiB (2 GiB) could be queued per connection."""
     address = free_address()
     port = kind(context, Config(client_listen=address, raft_listen=address), Counter())
     if isinstance(port, ClientPort):
@@ -541,7 +545,7 @@ def test_what_a_node_has_not_received_yet_waits_at_the_sender(context, kind):
 
 
 def test_nobody_can_foretell_the_number_of_a_connection():
-    """libzmq takes the first one from `rand`, which it never seeds: it was the same in every process."""
+    """libzmq takes the first routing ID from `rand`, which it never seeds, so it was the same in every process."""
     numbers = []
     for _ in range(2):
         ctypes.CDLL(None).srand(1)
@@ -586,7 +590,7 @@ def test_the_peer_port_takes_peer_messages_and_drops_and_counts_the_rest(context
 
 
 def connect(links, *peers):
-    """Link to these nodes, and wait until each link takes a message."""
+    """Create links to these nodes, and wait until each link accepts a message."""
     links.send([Peers(peers)])
     deadline = time.monotonic() + WAIT_MS / 1_000
     for node_id, _ in peers:

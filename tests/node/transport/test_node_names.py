@@ -1,4 +1,4 @@
-"""Nodes that know each other by name: which address they connect to, and what the log says if there is none."""
+"""Nodes addressed by host name: which address they connect to, and what is logged if the name does not resolve."""
 
 import logging
 import threading
@@ -18,7 +18,7 @@ from danube_raft.node.transport.peers import PeerLinks, PeerPort, SeedLink
 from danube_raft.wire import peer
 
 DEAD = "127.0.0.2"
-"""Nobody listens there."""
+"""Nothing listens at this address."""
 HEADER = peer.Header(1, 2, 7, 4, 5)
 ASKED = peer.GetNodeInfo(1)
 
@@ -45,7 +45,7 @@ def listen(context):
 
 
 def arrives(sender, messages, port):
-    """Send until a message has arrived; the message."""
+    """Send until a message arrives, and return it."""
 
     def arrived():
         sender.receive()
@@ -82,7 +82,7 @@ def test_a_node_is_reached_at_the_address_that_answers(context, names, listen, k
 
 @pytest.mark.parametrize("kind", [PeerLinks, Questions, SeedLink])
 def test_a_node_that_returns_with_another_address_is_found(context, names, listen, kind):
-    """As pods of Kubernetes do."""
+    """Kubernetes pods behave this way."""
     (number,) = free_ports(1)
     address, names.addresses["host1"] = f"host1:{number}", [DEAD]
     message = Question(address, HEADER, ASKED) if kind is Questions else ToPeer(HEADER, ASKED)
@@ -108,18 +108,18 @@ def test_the_log_names_a_host_that_cannot_be_resolved_once(context, names, caplo
         for _ in range(3):
             assert until(links.receive, "the end of a search") == [LinkDown(7)]
     (text,) = caplog.messages
-    assert text.startswith("no link to no-such-host:1 (node 7): cannot resolve 'no-such-host' (")
+    assert text.startswith("cannot connect to no-such-host:1 (node 7): cannot resolve 'no-such-host' (")
 
 
 def test_an_address_that_is_none_is_one_line_in_the_log(context, caplog):
-    """It is another node's setting."""
+    """The address is another node's setting, so it must not stop this node."""
     dead = f"127.0.0.1:{free_ports(1)[0]}"
     with caplog.at_level(logging.WARNING), closing(PeerLinks(context, Counter())) as links:
         links.send([Peers(((6, "no host:1"), (7, dead)))])
         for _ in range(2):
             assert LinkDown(6) in until(links.receive, "a refused attempt")
     (text,) = caplog.messages
-    assert text.startswith("no link to no host:1 (node 6): this is no host name; check raft_advertise")
+    assert text.startswith("cannot connect to no host:1 (node 6): this is no host name; check raft_advertise")
 
 
 def test_a_name_server_that_does_not_answer_cuts_off_nobody_else(context, names, listen):
@@ -144,7 +144,7 @@ def listened(listen, address):
 def test_a_node_is_found_although_another_one_got_its_old_address(
     context, names, listen, monkeypatch, meanwhile, kind
 ):
-    """As when containers restart in another order. The name server may know the old address for a while, or none."""
+    """Containers may restart in a different order. For a while, DNS may return the old address or none."""
     monkeypatch.setattr("danube_raft.node.transport.peers.LOOK_S", 0.05)
     (number,) = free_ports(1)
     names.addresses["host1"] = [DEAD]

@@ -1,4 +1,4 @@
-"""The forming phase over real sockets: links that come late, frames that are none, a port that is free afterwards."""
+"""The bootstrap phase over real sockets: late links, malformed frames, and releasing the port afterwards."""
 
 import socket
 import threading
@@ -66,7 +66,7 @@ def test_the_port_is_free_as_soon_as_the_phase_is_over(tmp_path):
             with pytest.raises(PortInUse), forming_endpoints(one):
                 pass
         with socket.socket() as probe:
-            # As any server does; who still listens is in the way all the same.
+            # Like any server. A socket that is still listening blocks the bind regardless.
             probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             probe.bind((host, int(port)))
             probe.listen()
@@ -118,7 +118,7 @@ def test_a_stop_ends_the_wait_at_once_and_a_promise_binds_the_next_start(tmp_pat
         data_dir.promise(Founding(77, 5, b"\x93\x90\x90\x90", 1))
         alone = replace(one, seed_nodes=())
         with pytest.raises(
-            ConfigInvalid, match="has promised to join cluster 77: start it with its seed_nodes"
+            ConfigInvalid, match="has already agreed to join cluster 77: start it with its seed_nodes"
         ):
             belongs(alone, data_dir, ())
 
@@ -138,7 +138,7 @@ def test_a_node_that_belongs_to_a_cluster_starts_whatever_its_seeds_are(tmp_path
 
 
 def answer_all(endpoints, reply, enough):
-    """Answer every question that arrives at the peer port, as long as the test runs."""
+    """Reply to every probe that arrives at the peer port while the test runs."""
     authenticator, port = endpoints[AUTHENTICATOR], endpoints[PEERS]
     while not enough.is_set():
         zmq.select([authenticator.socket, port.socket], [], [], 0.02)
@@ -149,7 +149,7 @@ def answer_all(endpoints, reply, enough):
 
 @pytest.mark.parametrize("held", [1, 2])
 def test_with_keys_a_seed_answers_whoever_knows_one_of_them(tmp_path, held):
-    """While the cluster's key is replaced, a seed may already prove the next one."""
+    """During a cluster key rotation, a seed may already use the next key."""
     keys = ClusterKeys(tmp_path / "cluster.key")
     after = ClusterKey(bytes(32), keys.cluster.admin)
     ours = (keys.cluster, after)[:held]

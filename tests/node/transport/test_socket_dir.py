@@ -1,4 +1,4 @@
-"""Where the processes of a node meet if the file system of its data directory has no Unix sockets."""
+"""Where a node's sockets are created if the data directory's file system does not support Unix sockets."""
 
 import errno
 import os
@@ -59,5 +59,5 @@ def test_a_disk_that_takes_no_files_either_is_not_blamed_for_its_kind(run_dir, m
 
 def test_the_file_system_is_named_if_there_is_no_other_place_for_sockets(run_dir, monkeypatch):
     (run_dir.parent / "tmp").rmdir()
-    with pytest.raises(ConfigInvalid, match=r"has no Unix sockets.* Set TMPDIR"):
+    with pytest.raises(ConfigInvalid, match=r"does not support Unix sockets.* Set TMPDIR"):
         socket_dir.socket_dir(run_dir)

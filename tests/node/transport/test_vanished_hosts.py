@@ -1,4 +1,4 @@
-"""Both ends of every connection notice that the other host has vanished, by means of TCP and not of ZeroMQ."""
+"""Both ends of every connection detect a vanished host through TCP keepalive, not ZeroMQ heartbeats."""
 
 import os
 import socket
@@ -24,7 +24,7 @@ SECOND_MS = 1_000
 
 
 def connections(port):
-    """Of each TCP connection of this process from or to the port: whether it is kept alive, and its user timeout in ms."""
+    """For each TCP connection of this process to or from the port: its keepalive flag and its user timeout in ms."""
     found = []
     for each in psutil.Process().net_connections("tcp4"):
         if each.raddr and port in (each.laddr.port, each.raddr.port):
@@ -65,7 +65,7 @@ def context():
     [(ClientPort, by_client, 2), (PeerPort, by_peer, 4), (PeerPort, by_question, 2), (PeerPort, by_seed, 2)],
 )
 def test_a_connection_to_a_vanished_host_ends_without_heartbeats_of_zeromq(context, kind, connect, count):
-    """libzmq 4.3.5 aborts a process that reads after a connection with heartbeats was closed by a sender in a hurry."""
+    """libzmq 4.3.5 aborts a process that reads from a connection with heartbeats after a fast sender has closed it."""
     (number,) = free_ports(1)
     address = f"127.0.0.1:{number}"
     with closing(kind(context, Config(client_listen=address, raft_listen=address), Counter())) as port:
