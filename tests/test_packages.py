@@ -1,7 +1,7 @@
-"""Packages work outside the checkout, however they were made, and hold nothing but the product.
+"""Packages work outside the checkout, however they were built, and contain only the product.
 
-They are built without a network: the build tools are those of the tests' environment. `PYTHONPATH` puts an installed package in front of
-the checkout.
+They are built offline, with the build tools of the test environment. `PYTHONPATH` gives an installed package precedence
+over the checkout.
 """
 
 import os
@@ -98,6 +98,10 @@ def test_every_way_gives_the_same_package(checkout, wheels, installed):
     modules |= {f"danube_raft_cli/{path.relative_to(ROOT / 'cli')}" for path in ROOT.glob("cli/**/*.py")}
     for kind in ("html", "css", "js"):
         modules |= {f"danube_raft_cli/ui/{path.name}" for path in ROOT.glob(f"cli/ui/*.{kind}")}
+    for pattern in ("*.proto", "descriptors.binpb"):
+        found = list(ROOT.glob(f"danube_raft/node/etcd/proto/{pattern}"))
+        assert found
+        modules |= {str(path.relative_to(ROOT)) for path in found}
     for wheel in wheels:
         names = {name for name in zipfile.ZipFile(wheel).namelist() if ".dist-info/" not in name}
         assert names == modules | {"danube_raft/py.typed"}
