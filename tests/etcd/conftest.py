@@ -73,7 +73,7 @@ def program():
 
     def find(name):
         if not (CLIENTS / name).exists():
-            pytest.skip(f"no {name}: tests/etcd/install gets it")
+            pytest.skip(f"{name} is not installed; run tests/etcd/install")
         return str(CLIENTS / name)
 
     return find

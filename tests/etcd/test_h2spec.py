@@ -1,0 +1,40 @@
+"""Runs h2spec, the HTTP/2 and HPACK conformance suite, against the etcd port of a real node."""
+
+import subprocess
+from xml.etree import ElementTree as ET
+
+import pytest
+
+pytestmark = pytest.mark.process
+
+CASES = 146
+TIMEOUT_S = 5
+"""How long h2spec waits for a frame. Only a failing case waits that long."""
+KNOWN_FAILURES = {
+    # The port also serves HTTP/1.1. It treats anything but the HTTP/2 preface as an HTTP/1.1 request, and responds with
+    # status 400 before it closes the connection. h2spec cannot parse that response as a frame.
+    ("http2/3.5", "Sends invalid connection preface"),
+    # The server advertises a table size of 0 only as an optimization, and deliberately serves clients that keep a table
+    # (see `danube_raft/grpc/headers.py`). It enforces HPACK's default limit of 4,096 bytes instead.
+    ("hpack/6.3", "Sends a dynamic table size update larger than the value of SETTINGS_HEADER_TABLE_SIZE"),
+}
+
+
+def test_the_port_conforms_to_http2(program, address, tmp_path):
+    host, port = address.split(":")
+    report = tmp_path / "report.xml"
+    # The flow-control cases need a path whose response has a body.
+    options = ["--host", host, "--port", port, "--path", "/version", "--timeout", str(TIMEOUT_S), "--strict"]
+    done = subprocess.run(
+        [program("bin/h2spec"), *options, "--junit-report", report],
+        capture_output=True,
+        text=True,
+        timeout=100,
+        check=False,
+    )
+    assert report.exists(), done.stdout + done.stderr
+    cases = list(ET.parse(report).iter("testcase"))
+    # A case that failed or was skipped has a child element.
+    not_passed = {(case.get("package"), case.get("classname")) for case in cases if len(case)}
+    assert not_passed <= KNOWN_FAILURES, done.stdout.rpartition("Failures:")[2]
+    assert len(cases) == CASES
