@@ -15,7 +15,7 @@ import pytest
 from real_cluster import Guard, quiet_ports
 from real_node import START_S, at_newest_level, own_node, until
 
-import danube_raft_cli
+import danube_raft_cli.migrate
 from danube_raft import MetadataStore
 from danube_raft.errors import LeaseNotFound
 from danube_raft_cli.migrate import live_import
@@ -144,7 +144,7 @@ def transport(request, monkeypatch):
 
 def without_extra(monkeypatch):
     monkeypatch.setitem(sys.modules, "danube_raft_cli.migrate.etcd_grpc", None)
-    monkeypatch.delattr(danube_raft_cli, "etcd_grpc", raising=False)
+    monkeypatch.delattr(danube_raft_cli.migrate, "etcd_grpc", raising=False)
 
 
 @pytest.fixture
