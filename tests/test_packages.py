@@ -33,7 +33,7 @@ def test_fixtures(danube_store):
 
 
 def run(*command, cwd, **variables):
-    """What the command prints."""
+    """Run a command and return its stdout."""
     environment = {name: value for name, value in os.environ.items() if not name.startswith("DANUBE_RAFT_")}
     done = subprocess.run(
         command,
@@ -50,7 +50,7 @@ def run(*command, cwd, **variables):
 
 @pytest.fixture(scope="module")
 def checkout(tmp_path_factory):
-    """A clone with one commit that has the files as they are now, and with what an old build has left behind."""
+    """A repository with the current files in one commit, plus a leftover from an old build."""
     clone = tmp_path_factory.mktemp("packages") / "checkout"
     listed = subprocess.run(
         ("git", "ls-files", "-z", "--cached", "--others", "--exclude-standard"),
@@ -63,7 +63,7 @@ def checkout(tmp_path_factory):
         if (ROOT / name).is_file():
             (clone / name).parent.mkdir(parents=True, exist_ok=True)
             shutil.copy(ROOT / name, clone / name)
-    # Not a clone: git cannot make a partial clone of a clone of a shallow one, and pip wants that.
+    # Not a clone, because pip makes a partial clone, which git cannot do from a clone of a shallow repository.
     run("git", "init", "--quiet", cwd=clone)
     run("git", "add", "--all", "--force", cwd=clone)
     run("git", *AUTHOR, "commit", "--quiet", "--message", "As it is now", cwd=clone)
@@ -75,7 +75,7 @@ def checkout(tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def wheels(checkout):
-    """One made from the checkout, and one from the source archive."""
+    """Two wheels: one built from the checkout, and one from the sdist."""
     run(*PIP, "wheel", *OWN, "--wheel-dir", "direct", ".", cwd=checkout)
     run(sys.executable, "-m", "build", "--no-isolation", "--outdir", "archived", ".", cwd=checkout)
     found = [*checkout.glob("direct/*.whl"), *checkout.glob("archived/*.whl")]
@@ -85,7 +85,7 @@ def wheels(checkout):
 
 @pytest.fixture(scope="module")
 def installed(checkout, wheels):
-    """Where the package is installed, as `pip install git+…` does it."""
+    """The directory into which `pip install git+…` has installed the package."""
     target = checkout.parent / "installed"
     run(*PIP, "install", *OWN, "--target", target, f"git+file://{checkout}", cwd=checkout.parent)
     return target
@@ -118,7 +118,7 @@ def test_the_source_archive_has_neither_tests_nor_pages(checkout, wheels):
 
 
 def test_a_later_commit_makes_a_later_version(checkout, wheels):
-    """So pip replaces the older one."""
+    """pip relies on this to replace an older build."""
     built = Version(wheels[0].name.split("-")[1])
     tomorrow = (datetime.now(UTC) + timedelta(days=1)).isoformat()
     commit = ("git", *AUTHOR, "commit", "--quiet", "--allow-empty", "--message", "Another one")

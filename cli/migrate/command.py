@@ -1,7 +1,7 @@
-"""`danube-raft import`: keys in the format of etcdctl, which `dump_format.py` describes. `live_import.py` imports from a running etcd.
+"""`danube-raft import`: imports keys from an etcdctl dump (`dump_format.py`) or a running etcd (`live_import.py`).
 
-From a file, only key, value and lease are imported: revisions are those of the cluster, and a lease has no TTL there. All keys of a lease share
-a new one.
+From a dump, only keys, values and lease membership are imported. This cluster assigns new revisions. A dump has no
+lease TTLs, so the keys of each original lease share a new lease.
 """
 
 from __future__ import annotations
@@ -35,49 +35,51 @@ def import_(
     settings: Settings,
     file: Annotated[
         str | None,
-        typer.Argument(metavar="[FILE]", help="What `etcdctl` or `export` has written; `-` reads stdin."),
+        typer.Argument(metavar="[FILE]", help="JSON output of `etcdctl get` or `export`; `-` reads stdin."),
     ] = None,
     from_etcd: Annotated[
         str | None,
         plain_option(
             "HOST:PORT,...",
-            "Copy this running etcd instead of a file, with its leases, users and roles.",
+            "Import from this running etcd instead of a file, including its leases, users and roles.",
             "--from-etcd",
         ),
     ] = None,
     follow: Annotated[
-        bool, typer.Option("--follow", help="Then copy what changes in that etcd too, until Ctrl-C.")
+        bool, typer.Option("--follow", help="Keep copying changes from that etcd until Ctrl-C.")
     ] = False,
     lease_ttl: Annotated[
         str | None,
         time_option(
-            "Import keys that had a lease too, and delete them after this time. [default: leave them out]"
+            "Also import keys that had a lease, and expire them after this time. [default: skip them]"
         ),
     ] = None,
     empty_values: Annotated[
         bool, typer.Option("--empty-values", help="Accept a file in which no key has a value.")
     ] = False,
 ) -> None:
-    """Import keys from etcd or another cluster. Overwrites those that exist.
+    """Import keys from etcd or another cluster, overwriting existing keys.
 
     \b
       etcdctl get --prefix "" --write-out json > etcd.json
       danube-raft import etcd.json --lease-ttl 5m
       danube-raft import --from-etcd etcd1:2379 --follow
 
-    Lists what it has left out. Exit code 1 if keys cannot be imported, or are missing from the file.
+    Reports skipped keys. Exits with code 1 if keys cannot be imported or are missing from the file.
 
-    Counters go on: `next-id` gives no id out again that the other cluster has given out.
+    Counters are preserved, so `next-id` never returns an ID that the source cluster has already allocated.
     """
     from . import dump_format
 
     if from_etcd is not None:
         if file is not None or lease_ttl is not None:
-            raise typer.BadParameter("--from-etcd takes no file and no --lease-ttl: leases are copied")
+            raise typer.BadParameter(
+                "--from-etcd takes no file and no --lease-ttl, because it copies keys and leases from etcd"
+            )
         _copy(settings, from_etcd, follow)
     if file is None or follow:
         raise typer.BadParameter(
-            "--follow needs --from-etcd" if follow else "name a file, or --from-etcd HOST:PORT"
+            "--follow requires --from-etcd" if follow else "specify a file or --from-etcd HOST:PORT"
         )
     ttl_ms = None if lease_ttl is None else duration_ms("--lease-ttl", lease_ttl)
     data = read_stdin() if file == "-" else Path(file).read_bytes()
@@ -88,7 +90,7 @@ def import_(
         with settings.store() as store, resumable("import"):
             _write(store, entries, ttl_ms or 0, progress)
         if found.counters:
-            progress.begin("bringing the counters up to date")
+            progress.begin("advancing counters")
             counters.advance(settings, found.counters)
     _report(found, len(entries), settings.format())
     if found.refused or found.missing:
@@ -108,7 +110,7 @@ def _copy(settings: Settings, addresses: str, follow: bool) -> NoReturn:
 
 
 def _report(found: Export, written: int, how: Format) -> None:
-    """Print how many keys were imported, and what was left out."""
+    """Print how many keys were imported and which were skipped."""
     refused = {
         key if isinstance(key, str) else shown_key(key): reason for key, reason in found.refused.items()
     }
@@ -122,9 +124,9 @@ def _report(found: Export, written: int, how: Format) -> None:
     }
     explained = {
         "without_lease_ttl": "left out, because they had a lease: {}; --lease-ttl imports them",
-        "locks": "left out, because they are places in the queue of a lock: {}",
+        "locks": "left out, because they are lock holders or waiters: {}",
         "users": "left out, because they are users: {}; add them with `danube-raft user add`",
-        "missing": "missing from the file: {} of the keys that were found; was it made with --limit?",
+        "missing": "missing from the file: {} of the keys that were found; was it created with --limit?",
     }
     lines = [f"imported: {shown['imported']}"]
     lines += [text.format(shown[name]) for name, text in explained.items() if shown[name]]
@@ -134,7 +136,7 @@ def _report(found: Export, written: int, how: Format) -> None:
 
 
 def _write(store: MetadataStore, entries: list[KeyChange], ttl_ms: int, progress: ProgressBar) -> None:
-    """Put all keys: first those without an order, in bulk. The new leases are renewed until the last key is written."""
+    """Write all keys, starting with the unranked keys in bulk. New leases are renewed until the last key is written."""
     from danube_raft.client.transaction import Key, when
     from danube_raft.wire.byte_key import key_of
     from danube_raft.wire.limits import MAX_EXPIRED_LEASES

@@ -1,11 +1,11 @@
-"""Listings: keys in the form that `danube-raft export` and `etcdctl get --prefix "" --write-out json` print.
+"""The dump format: the output of `danube-raft export` and `etcdctl get --prefix "" --write-out json`.
 
     {"kvs": [{"key": "L2E=", "create_revision": 2, "mod_revision": 5, "version": 3, "value": "MQ==", "lease": 7587}, …], "count": 1}
 
-Keys and values are base64. etcdctl leaves out what is empty or zero. So with --keys-only, all values seem to be empty. With --limit,
-`count` is still the number of all keys.
+Keys and values are base64-encoded. etcdctl omits empty and zero fields, so with --keys-only all values appear to be
+empty. With --limit, `count` is still the total number of keys.
 
-`read` sorts out what `import` can write. What it cannot write gets a reason, or is counted.
+`read` selects the keys that `import` can write. Every other key is either counted or recorded with a reason.
 """
 
 from __future__ import annotations
@@ -22,33 +22,33 @@ from .counters import COUNTER_MAX
 from .revision_order import KeyChange
 
 RECORD_BYTES = 1_500_000
-"""The longest key with its value: a request may have little more."""
+"""Maximum combined size of a key and its value, slightly below the request size limit."""
 
 EXPECTED = "expected the output of `danube-raft export` or `etcdctl get --write-out json`"
 
 _COUNTED = re.compile(rb"[1-9][0-9]*")
 _AROUND = {"header", "kvs", "count", "more"}
-"""What etcdctl prints about a listing. If no key was found, `kvs` is missing."""
+"""The top-level fields of etcdctl's output. `kvs` is absent if no key was found."""
 
 
 @dataclass
 class Export:
-    """What a file holds."""
+    """The classified content of a dump."""
 
     entries: dict[str | bytes, KeyChange] = field(default_factory=dict)
     counters: dict[str, int] = field(default_factory=dict)
-    """By name: the last id that was given out."""
+    """The last allocated ID of each counter."""
     refused: dict[str | bytes, str] = field(default_factory=dict)
-    """By key: why it cannot be imported."""
+    """The keys that cannot be imported, each with the reason."""
     users: int = 0
-    """Users have keys and rights in their own cluster only."""
+    """User records. They are skipped, because access keys and permissions are valid only in their own cluster."""
     locks: int = 0
-    """Places in the queue of a lock. In another cluster, nobody would leave them."""
+    """Lock holders and waiters. They are skipped, because no client would release them in another cluster."""
     missing: int = 0
-    """Keys that were counted, and left out by --limit."""
+    """Keys that are included in `count` but were cut off by --limit."""
 
     def take(self, entry: KeyChange) -> None:
-        """Sort out one key."""
+        """Classify one key."""
         from danube_raft.wire.arguments import COUNTERS, OWN, USER_COPIES
         from danube_raft.wire.byte_key import key_of
 
@@ -65,11 +65,11 @@ class Export:
             self._take_entry(key, entry)
 
     def _take_entry(self, key: str | bytes, entry: KeyChange) -> None:
-        """Sort out one key that is nothing special."""
+        """Accept or reject an ordinary key."""
         if reason := refusal(key, len(entry.key) + len(entry.value or b"")):
             self.refused[key] = reason
         elif self.entries.setdefault(key, entry).value != entry.value:
-            self.refused[key] = "the file has it more than once, with different values"
+            self.refused[key] = "the key appears more than once in the file, with different values"
 
     def _count(self, key: str, value: bytes) -> None:
         from danube_raft.errors import Rejected
@@ -81,15 +81,15 @@ class Export:
         except Rejected as error:
             self.refused[key] = error.message
             return
-        # Python refuses to read very long numbers.
+        # Python's `int` rejects very long digit strings.
         if len(value) > len(str(COUNTER_MAX)) or int(value) > COUNTER_MAX:
-            self.refused[key] = f"the counter is above {COUNTER_MAX}, which takes too long to reach"
+            self.refused[key] = f"the counter is above {COUNTER_MAX}, and advancing it would take too long"
         else:
             self.counters[name] = max(int(value), self.counters.get(name, 0))
 
 
 def read(data: bytes, file: str, empty_values: bool) -> Export:
-    """What `data`, the content of `file`, holds. Raises typer.BadParameter if it is no listing, or none with values."""
+    """Parse `data`, the content of `file`. Raises typer.BadParameter if it is not a dump or has no values."""
     try:
         found = json.loads(data)
     except (ValueError, RecursionError) as error:
@@ -103,8 +103,8 @@ def read(data: bytes, file: str, empty_values: bool) -> Export:
     items = [_decoded(item, number) for number, item in enumerate(kvs)]
     if kvs and not empty_values and not any("value" in item for item in kvs):
         raise typer.BadParameter(
-            f"no key in {file} has a value, as if it was made with --keys-only: make it without. If the values are really empty, use "
-            "--empty-values"
+            f"no key in {file} has a value; create the file without --keys-only, or pass --empty-values if the values "
+            "really are empty"
         )
     listing = Export(missing=_missing(found, len(kvs)))
     for item in items:
@@ -124,7 +124,7 @@ def _decoded(item: Any, number: int) -> KeyChange:
 
 
 def refusal(key: str | bytes, size: int) -> str | None:
-    """Why this key cannot be written."""
+    """Return the reason why this key cannot be written, or None if it can."""
     from danube_raft.errors import Rejected
     from danube_raft.wire import arguments
 
@@ -136,7 +136,7 @@ def refusal(key: str | bytes, size: int) -> str | None:
 
 
 def _missing(found: dict[str, Any], number: int) -> int:
-    """How many keys --limit has left out; at least 1 if there are more."""
+    """The number of keys cut off by --limit; at least 1 if `more` is set."""
     try:
         return max(int(found.get("count", 0)) - number, int(found.get("more", False) is True))
     except (TypeError, ValueError, OverflowError):

@@ -3,7 +3,8 @@
 It uses gRPC if the `etcd` extra is installed and the server speaks it, and the JSON gateway otherwise. Calls are retried, so they must be
 idempotent. Threads may share a client.
 
-etcdctl's variables specify the certificates and the user: ETCDCTL_CACERT, ETCDCTL_CERT, ETCDCTL_KEY, ETCDCTL_USER and ETCDCTL_PASSWORD.
+Certificates and credentials come from etcdctl's environment variables: ETCDCTL_CACERT, ETCDCTL_CERT, ETCDCTL_KEY,
+ETCDCTL_USER and ETCDCTL_PASSWORD.
 """
 
 from __future__ import annotations

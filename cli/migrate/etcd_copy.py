@@ -1,4 +1,4 @@
-"""The keys of an etcd in this cluster: writing them, deleting stale keys, and verifying the result.
+"""Maintains the copy of etcd's keys in this cluster: writes them, deletes stale keys, and verifies the result.
 
 The copy overwrites any key that etcd has. It deletes a key that etcd lacks only if an import wrote it last (see `import_record.py`).
 """
@@ -33,7 +33,7 @@ _RECORDS = RECORDS.encode()
 
 
 class Copy:
-    """What one run of the import has copied."""
+    """The state of one import run."""
 
     def __init__(
         self, source: EtcdSource, store: MetadataStore, leases: LeaseCopy, progress: ProgressBar
@@ -156,7 +156,7 @@ class Copy:
                 (self.keys.discard if change.value is None else self.keys.add)(change.key)
 
     def _writable(self, change: KeyChange) -> KeyChange | None:
-        """What to write for a change. A put that is impossible deletes the older value, which clients would take for the current value."""
+        """The change to write. An unwritable put becomes a delete, so that clients do not read a stale value."""
         key, value, lease, *_ = change
         if key.startswith(_RECORDS):
             self.keys.discard(key)

@@ -79,8 +79,8 @@ class Server(NamedTuple):
                 if self.tls
                 else "if it uses TLS, set ETCDCTL_CACERT"
             )
-            return EtcdFailed(f"{self} does not answer: it closed the connection; {advice}")
-        return EtcdFailed(f"{self} does not answer: {reason}")
+            return EtcdFailed(f"{self} closed the connection without responding; {advice}")
+        return EtcdFailed(f"no response from {self}: {reason}")
 
 
 def server_at(address: str, variables: Mapping[str, str]) -> Server:

@@ -1,4 +1,4 @@
-"""What the import reads from a running etcd: pages of keys, leases and a watch.
+"""Reads from a running etcd for the import: pages of keys, leases and a watch.
 
 Lease ids are signed in etcd and unsigned in the store. This module takes and returns unsigned ids.
 """

@@ -1,4 +1,4 @@
-"""Which keys an import from etcd has written, so that a later run can delete those that etcd no longer has.
+"""Tracks the keys that an import from etcd has written, so that a later run can delete keys that etcd no longer has.
 
 A key belongs to the import if its `mod_revision` is the revision of one of the import's transactions. So a key that a client has created or
 changed in this cluster never does. The revisions are stored as ranges in one JSON record per etcd cluster.

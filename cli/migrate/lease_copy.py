@@ -1,4 +1,4 @@
-"""The leases of an etcd in this cluster, with the same ids and TTLs, so that their owners can keep using them.
+"""Copies etcd's leases into this cluster with the same IDs and TTLs, so that their owners can keep using them.
 
 A thread renews them for as long as the import runs, independently of how long etcd or a write takes. A lease that etcd no longer has is
 revoked, because its owner could otherwise renew it here and assume that it still holds its locks.

@@ -51,7 +51,7 @@ STALLED_S = 10.0
 BUFFER_BYTES = 256 << 20
 """Changes that wait to be written. The watch is not read while the buffer is full."""
 CHANGE_BYTES = 256
-"""What a change counts in the buffer in addition to its key and value."""
+"""The overhead charged per buffered change, in addition to its key and value."""
 ATTEMPTS = 5
 """Attempts to reach a complete copy before the import fails."""
 _TRANSIENT = (Compacted, NoConnection, NoLeader, Overloaded, Timeout, Uncertain)
@@ -134,7 +134,7 @@ class Follower:
             except EtcdFailed as error:
                 if not attempts_left or not (error.code in (COMPACTED, UNAVAILABLE) or needs_token(error)):
                     raise
-                warn(f"{error}; trying again")
+                warn(f"{error}; retrying")
                 continue
             is_intact = copy.is_intact()
             copy.leases.renew()
@@ -237,7 +237,7 @@ def import_from(settings: Settings, addresses: str, follow: bool) -> int:
         LeaseCopy(source, store) as leases,
     ):
         if source.cluster_id() == store.status()["cluster_id"]:
-            raise EtcdFailed("it is this cluster itself, or a copy of it")
+            raise EtcdFailed("cannot import: the source is this cluster itself, or a copy of it")
         progress = ProgressBar("copying")
         copy = Copy(source, store, leases, progress)
         users = UserCopy(source, store)
@@ -248,7 +248,7 @@ def import_from(settings: Settings, addresses: str, follow: bool) -> int:
                 users.synchronize()
             if follow:
                 with _interrupts() as pressed:
-                    report.show("in step with etcd", "Ctrl-C ends this as soon as the last change is here")
+                    report.show("in step with etcd", "press Ctrl-C to copy the remaining changes and exit")
                     _follow(follower, copy, report, pressed)
                     with ProgressBar("copying the last changes"):
                         follower.complete()
@@ -256,7 +256,7 @@ def import_from(settings: Settings, addresses: str, follow: bool) -> int:
         only_here = copy.only_here()
     missing = len(copy.refused)
     state = f"everything is here but {missing} refused keys" if missing else "everything is here"
-    report.show(state, "programs can go on with this cluster", only_here)
+    report.show(state, "clients can switch to this cluster", only_here)
     return FAILED if missing else 0
 
 
@@ -269,7 +269,7 @@ def _follow(follower: Follower, copy: Copy, report: ImportReport, pressed: list[
         except (EtcdFailed, *_TRANSIENT) as error:
             if str(error) != complaint:
                 complaint = str(error)
-                warn(f"{complaint}; trying again")
+                warn(f"{complaint}; retrying")
             time.sleep(POLL_S)
             continue
         if is_complete and copy.revision > reported and time.monotonic() > reported_at + REPORT_S:
@@ -279,7 +279,7 @@ def _follow(follower: Follower, copy: Copy, report: ImportReport, pressed: list[
 
 @contextmanager
 def _interrupts() -> Iterator[list[int]]:
-    """A list that is empty until Ctrl-C. The second one ends the program as usual."""
+    """Yield a list that is empty until the first Ctrl-C. A second Ctrl-C raises KeyboardInterrupt as usual."""
     pressed: list[int] = []
 
     def press(number: int, _: object) -> None:

@@ -2,7 +2,7 @@
 
 - etcd's API reveals no password hashes, so copied users have no password.
 - A user or role that differs from etcd's is changed only if this run wrote it and nothing else has changed it since. Any other is kept and
-  reported. A kept role is granted to no user, because it would permit something else than in etcd.
+  reported. A kept role is not granted to any user, because its permissions differ from those in etcd.
 - Authentication is never enabled here, because no user could log in.
 - A failure does not fail the import of the keys. It is reported.
 """
@@ -58,7 +58,7 @@ class UserCopy:
         except EtcdFailed as error:
             if error.code == PERMISSION_DENIED:
                 is_enabled = True
-                self._not_copied["users and roles"] = "only a user with the role root may read them in etcd"
+                self._not_copied["users and roles"] = "reading them from etcd requires the root role"
             elif error.code != UNIMPLEMENTED:
                 self._not_copied["users and roles"] = f"etcd: {error}"
         except (PermissionDenied, ProtocolVersion) as error:
@@ -103,7 +103,7 @@ class UserCopy:
     def _write(self, roles: Roles, users: Users) -> dict[str, Any]:
         store = self._store
         if not store.whoami()["admin"]:
-            raise PermissionDenied("only admins may add them here: use admin.key")
+            raise PermissionDenied("adding them to this cluster requires admin permission; use admin.key")
         roles_here = {
             name: frozenset(
                 Permission(bytes_of(each["key"]), bytes_of(each["end"] or ""), each["access"])
@@ -119,7 +119,9 @@ class UserCopy:
             # A user who already has the kept role keeps it.
             wanted[name] |= granted & users_here.get(name, frozenset())
             if withheld := ", ".join(sorted(granted - wanted[name])):
-                self._not_copied[f"roles of user {name}"] = f"{withheld} would not permit the same as in etcd"
+                self._not_copied[f"roles of user {name}"] = (
+                    f"{withheld} would grant different permissions than in etcd"
+                )
         copied_users = self._copy("user", wanted, users_here, self._written_users, self._change_user)
         here = store.users()
         return {
@@ -158,7 +160,7 @@ class UserCopy:
                 equal.append(name)
             else:
                 self._not_copied[f"removal of {kind} {name}"] = (
-                    "it stays here without what the import had granted"
+                    "it remains in this cluster, without the grants that the import had added"
                 )
         return equal
 

@@ -4,7 +4,7 @@
     protobuf                               the wire format of the values, so that this package needs no extra
     buckets                                the names of etcd's buckets, and the format of revisions
     revisions, auth                        the history; users and roles
-    supplement                             the bucket with the state that etcd has no place for
+    supplement                             the bucket for state that etcd's format cannot represent
     reader, writer                         whole files
 
 The layout is the same from etcd 3.4 to 3.7.

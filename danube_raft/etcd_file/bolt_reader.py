@@ -4,7 +4,7 @@ Rules:
 - The file is read with `pread` and never mapped, because an I/O error in a mapping kills the process.
 - Each page is visited at most once, and the elements of a page must not overlap. Time and memory are therefore linear in the
   size of the file, whatever it contains.
-- Every fault raises Corrupt. Damage inside a value is detected only if the file ends with a SHA-256.
+- Every structural error raises Corrupt. Corruption inside a value is detected only if the file ends with a SHA-256.
 """
 
 from __future__ import annotations

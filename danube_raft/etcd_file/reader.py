@@ -4,7 +4,7 @@ A file has one of three origins:
 
     etcd                  no supplement. Everything comes from etcd's buckets
     danube-raft           bbolt has never committed to the file. The supplement restores the exact state
-    danube-raft → etcd    etcd's buckets are the truth, and the supplement adds what still agrees with them
+    danube-raft → etcd    etcd's buckets are authoritative, and the supplement adds what is still consistent with them
 
 In the last case, etcd's clients may have changed or deleted reserved keys. One additional revision repairs those: a counter never
 decreases, and the record of a user follows the user's roles in etcd.
@@ -82,7 +82,7 @@ def _check_version(meta: Mapping[bytes, bytes]) -> None:
     if found and (int(found[1]), int(found[2])) > NEWEST_STORAGE_VERSION:
         newest = ".".join(map(str, NEWEST_STORAGE_VERSION))
         raise NewerFormat(
-            f"it has etcd's storage version {found[0].decode()}, this version reads up to {newest}"
+            f"it has etcd storage version {found[0].decode()}, but this release reads only up to {newest}"
         )
 
 

@@ -1,4 +1,4 @@
-"""The bucket `danube-raft`: the state that etcd's buckets have no place for.
+"""The bucket `danube-raft`, which holds the state that etcd's buckets cannot represent.
 
 etcd ignores the bucket, but keeps it through restores, defragmentation and snapshots. The supplement may therefore be much older than
 the rest of the file, and `reader.py` uses each part only where etcd's buckets still agree with it. No etcd client can change it.
@@ -27,7 +27,7 @@ _INTEGERS: Final = 5
 
 
 class LeaseDetails(NamedTuple):
-    """What etcd's record of a lease lacks."""
+    """The lease fields that etcd does not store."""
 
     id: int
     ttl_ms: int
@@ -74,7 +74,7 @@ def read_supplement(items: Iterable[tuple[bytes, bytes]]) -> Supplement:
             section += codec.unpack(value[4:])
             if sections[0][0] > FORMAT:
                 raise NewerFormat(
-                    f"its bucket {BUCKET.decode()} has format {sections[0][0]}, this version reads up to {FORMAT}"
+                    f"its bucket {BUCKET.decode()} has format {sections[0][0]}, but this release reads only up to {FORMAT}"
                 )
         header, created_ms, counters, leases, users, sessions = sections
         _, cluster_id, revision, floor, cluster_ms, next_lease_id = header

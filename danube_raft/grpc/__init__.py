@@ -1,18 +1,18 @@
-"""A server for gRPC and plain HTTP on one port, on asyncio. It knows nothing of what it serves.
+"""An asyncio server for gRPC and plain HTTP on a single port. It is independent of the services that it hosts.
 
-    listener.py     accepts connections, and performs their TLS handshakes
-    port.py         serves the connections, and tells HTTP/2 from HTTP/1.1 by the first bytes
-    http2.py        one connection of HTTP/2: frames and limits                     ─┐ both make an `Exchange`
-    http1.py        one connection of HTTP/1.1, on h11                              ─┘ for each request
-    streams.py      the answers on such a connection, and their flow control
-    headers.py      header blocks
-    frames.py       the frames of RFC 9113, and its errors
-    exchange.py     a request and its answer, whatever the version of HTTP
-    call.py         a gRPC call: messages on an exchange
+    listener.py     accepts connections and performs their TLS handshakes
+    port.py         serves connections, and detects HTTP/2 or HTTP/1.1 from the first bytes
+    http2.py        an HTTP/2 connection: frames and limits                         ─┐ both create an `Exchange`
+    http1.py        an HTTP/1.1 connection, built on h11                            ─┘ for each request
+    streams.py      HTTP/2 responses and their flow control
+    headers.py      HPACK header blocks
+    frames.py       the frames and error codes of RFC 9113
+    exchange.py     a request and its response, independent of the HTTP version
+    call.py         a gRPC call: message framing on top of an exchange
 
-**Why this is ours.** A request through it takes 27 µs of processor time. grpcio takes 500 to 700 µs, and a server on the h2 library 515 µs (each
-answered a read without a store behind it, with 100 clients). The process that serves etcd's clients would need 20 times as many cores. It goes as
-soon as a library for Python takes less than 60 µs.
+**Why not a library.** This server uses 27 µs of CPU time per request, compared with 500 to 700 µs for grpcio and 515 µs
+for a server built on h2 (measured with 100 clients and reads that did not reach a store). With either library, the etcd
+process would need 20 times as many cores. Replace this package once a Python library needs less than 60 µs.
 
-**It stands on an open port**, so every kind of work that a client can cause has a limit, and all limits are in `limits.py`.
+**The port is exposed to untrusted clients**, so all work that a client can cause is bounded. See `limits.py`.
 """

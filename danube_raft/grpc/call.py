@@ -1,4 +1,4 @@
-"""A gRPC call: messages on an exchange, and a status at the end (gRPC over HTTP/2)."""
+"""A gRPC call: length-prefixed messages on an exchange, followed by a status (gRPC over HTTP/2)."""
 
 from __future__ import annotations
 
@@ -22,11 +22,11 @@ _CLOSING: Final = block_of({"grpc-status": "0"})
 _GZIP: Final = 16 + zlib.MAX_WBITS
 """Selects the gzip format in zlib."""
 _READABLE: Final = " !\"#$&'()*+,-./:;<=>?@[\\]^_`{|}~"
-"""What stays as it is in the text of a status."""
+"""The characters that are not percent-encoded in a status message."""
 
 
 class Status(IntEnum):
-    """How a call ends."""
+    """gRPC status codes."""
 
     OK = 0
     CANCELLED = 1
@@ -46,7 +46,7 @@ class Status(IntEnum):
 
 
 class _Undecodable(Exception):
-    """A compressed message cannot be decompressed. The call ends with this status."""
+    """A compressed message cannot be decompressed. The call fails with this status."""
 
     def __init__(self, status: Status, text: str) -> None:
         super().__init__(text)
@@ -76,29 +76,29 @@ def _decompressed(data: bytes, encoding: str) -> bytes:
 
 
 class Rpc(Protocol):
-    """One call, however its messages travel. `on_message` gets each one, `on_end` is called after the last."""
+    """A call over gRPC or JSON. `on_message` receives each request message, and `on_end` is called after the last."""
 
     exchange: Exchange
     on_message: Callable[[Any], None]
     on_end: Callable[[], None]
 
     def open(self) -> None:
-        """Send the headers: some clients wait for them."""
+        """Send the response headers, which some clients wait for."""
 
     def send(self, message: bytes) -> None:
-        """Send one message of several."""
+        """Send one message of a response stream."""
 
     def finish(self, message: bytes | None = None, status: Status = Status.OK, text: str = "") -> None:
-        """End the call, with its only message or without one."""
+        """Complete the call with a status, optionally after a final message."""
 
 
 class GrpcCall:
-    """A call whose messages are packed as gRPC does."""
+    """A call that uses gRPC's message framing."""
 
     __slots__ = ("_data", "_decode", "_is_open", "exchange", "on_end", "on_message")
 
     def __init__(self, exchange: Exchange, decode: Callable[[bytes], Any]) -> None:
-        """`decode` makes of the bytes of a message what `on_message` gets. It raises ValueError if they are none."""
+        """`decode` parses the bytes of a message for `on_message`, and raises ValueError if they are malformed."""
         self.exchange = exchange
         self.on_message: Callable[[Any], None] = ignore
         self.on_end: Callable[[], None] = ignore
@@ -137,11 +137,13 @@ class GrpcCall:
             return
         self._data = b"" if exchange.is_over or exchange.is_working else data[place:]
         if not exchange.hold(len(self._data)) and self._data:
-            self.finish(status=Status.RESOURCE_EXHAUSTED, text="grpc: too many unfinished messages")
+            self.finish(
+                status=Status.RESOURCE_EXHAUSTED, text="grpc: too many incomplete messages on this connection"
+            )
 
     def _end(self) -> None:
         if self._data and not self.exchange.is_over:
-            self.finish(status=Status.INTERNAL, text="grpc: the last message is cut short")
+            self.finish(status=Status.INTERNAL, text="grpc: the last request message is truncated")
         self.on_end()
 
     def open(self) -> None:

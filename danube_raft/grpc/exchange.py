@@ -1,6 +1,6 @@
-"""A request and its answer, whatever the version of HTTP.
+"""A request and its response, independent of the HTTP version.
 
-The server sets the callbacks that it needs, and then answers: `begin`, any number of `write`s, and `finish`.
+A handler sets the callbacks that it needs, then responds with `begin`, any number of `write` calls, and `finish`.
 """
 
 from __future__ import annotations
@@ -20,10 +20,10 @@ def ignore(*_: object) -> None:
 
 
 class Caller(NamedTuple):
-    """Who is at the other end of a connection."""
+    """The identity of a connection's peer."""
 
     user: str | None = None
-    """The user that its certificate names; None: there is no certificate."""
+    """The user named in the client certificate, or None if there is no certificate."""
     host: str = ""
 
 
@@ -31,7 +31,7 @@ UNKNOWN = Caller()
 
 
 class Exchange(ABC):
-    """One request. The subclasses send the answer."""
+    """A single request. Subclasses implement sending the response."""
 
     __slots__ = (
         "caller",
@@ -49,22 +49,22 @@ class Exchange(ABC):
         self.headers = headers
         self.caller = caller
         self.is_over = False
-        """Whether nothing can be sent any more."""
+        """Whether the response is complete or aborted, so that nothing more can be sent."""
         self.is_working = False
-        """Whether work for this request is under way that the client cannot stop. What it sends meanwhile is ignored."""
+        """Whether work that the client cannot cancel is in progress. Request data is ignored in the meantime."""
         self.on_data: Callable[[bytes], None] = ignore
-        """Gets the body of the request, in parts."""
+        """Receives the request body in chunks."""
         self.on_end: Callable[[], None] = ignore
-        """Called when the client has sent all of it."""
+        """Called when the request body is complete."""
         self.on_close: Callable[[], None] = ignore
-        """Called once: when the answer has left, the client has given up, or its connection is lost."""
+        """Called once, when the response has been sent, the client has cancelled, or the connection is lost."""
         self.on_sent: Callable[[], None] = ignore
-        """Called each time when all that was written has left."""
+        """Called whenever all written data has been handed to the transport."""
         self.timer: TimerHandle | None = None
         """Enforces the deadline of the request. It is cancelled when the exchange closes."""
 
     def closed(self) -> None:
-        """Call `on_close`, and drop all callbacks: they refer to this, so only the garbage collector could free a request."""
+        """Call `on_close` and drop all callbacks, whose reference cycles would keep the request alive until a GC run."""
         on_close = self.on_close
         self.on_data = self.on_end = self.on_close = self.on_sent = ignore
         if self.timer is not None:
@@ -72,20 +72,20 @@ class Exchange(ABC):
         on_close()
 
     def hold(self, size: int) -> bool:  # noqa: ARG002
-        """Whether the client may have so many bytes of an unfinished message wait here. They replace those of the last call."""
+        """Set the number of bytes buffered for an incomplete message. Returns whether that is within the limit."""
         return True
 
     @abstractmethod
     def begin(self, status: int, fields: Fields) -> None:
-        """Send the status and the headers of the answer."""
+        """Send the response status and headers."""
 
     @abstractmethod
     def write(self, data: bytes) -> None:
-        """Send a part of the body. It waits here while the client takes nothing."""
+        """Send a chunk of the response body. It is buffered while the client is not reading."""
 
     @abstractmethod
     def finish(self, trailers: Fields | None = None) -> None:
-        """The answer is complete."""
+        """Complete the response."""
 
     def finish_empty(self, head: Fields, trailers: Fields) -> None:
         """End a response with status 200. If it has not started, headers and trailers are sent as one block (gRPC's Trailers-Only)."""
@@ -94,6 +94,6 @@ class Exchange(ABC):
 
 
 class Serve(Protocol):
-    """Takes each request, sets its functions, and answers now or later."""
+    """A request handler. It sets the callbacks of the exchange, and responds immediately or later."""
 
     def __call__(self, exchange: Exchange) -> None: ...

@@ -1,4 +1,4 @@
-"""The frames of HTTP/2 (RFC 9113), and how it reports an error: for one stream, or for the whole connection."""
+"""HTTP/2 frames, stream errors and connection errors (RFC 9113)."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ STREAM_MASK: Final = 0x7FFFFFFF
 
 
 class Kind(IntEnum):
-    """Kinds of frames."""
+    """Frame types."""
 
     DATA = 0
     HEADERS = 1
@@ -39,7 +39,7 @@ PRIORITY: Final = 0x20
 
 
 class Setting(IntEnum):
-    """Names of settings."""
+    """Setting identifiers."""
 
     HEADER_TABLE_SIZE = 1
     ENABLE_PUSH = 2
@@ -50,7 +50,7 @@ class Setting(IntEnum):
 
 
 class Code(IntEnum):
-    """Codes of errors."""
+    """Error codes."""
 
     NO_ERROR = 0
     PROTOCOL_ERROR = 1
@@ -65,7 +65,7 @@ class Code(IntEnum):
 
 
 class ConnectionFault(Exception):
-    """The connection cannot go on."""
+    """A connection error: the connection must be closed."""
 
     def __init__(self, code: Code, text: str) -> None:
         super().__init__(text)
@@ -74,7 +74,7 @@ class ConnectionFault(Exception):
 
 
 class StreamFault(Exception):
-    """One stream ends with this error."""
+    """A stream error: the stream is reset with this code."""
 
     def __init__(self, number: int, code: Code) -> None:
         super().__init__(number, code)

@@ -1,8 +1,9 @@
-"""Header blocks of HTTP/2 (HPACK, RFC 7541).
+"""HTTP/2 header blocks (HPACK, RFC 7541).
 
-The server asks for no dynamic table. Once a client has given its own up, equal blocks mean equal headers, and clients send the same ones again and
-again. So a dictionary decodes nearly all of them. Only the deadline changes with each request: it is cut out before, and decoded by itself.
-A client that keeps its table costs more time, but is served.
+The server advertises a dynamic table size of 0. Once a client has dropped its table, identical blocks decode to
+identical headers. Clients repeat the same blocks, so nearly all of them are served from a cache. Only the deadline
+varies between requests, so it is removed before the lookup and decoded separately. A client that keeps its table is
+still served, at a higher CPU cost.
 """
 
 from __future__ import annotations
@@ -18,16 +19,17 @@ from danube_raft.grpc.limits import HEADER_BYTES
 
 KNOWN_MAX = 4_096
 KNOWN_BYTES = 1_024
-"""A longer block is not kept."""
+"""Longer blocks are not cached."""
 TABLE_UPDATE = 0x20
-"""The first byte of a block that changes the size of the table, without its low bits."""
+"""The high bits of the first byte of a dynamic table size update."""
 NO_TABLE: Final = bytes((TABLE_UPDATE,))
-"""Begins each block of an answer: a client that has lowered the size of its table refuses blocks until one confirms that (RFC 7541, 4.2)."""
+"""Starts each response block. A client that has lowered its table size rejects blocks until the server confirms the
+change (RFC 7541, 4.2)."""
 TIMEOUT = "grpc-timeout"
 _UNITS_MS: Final = {"H": 3_600_000, "M": 60_000, "S": 1_000, "m": 1, "u": 0.001, "n": 0.000_001}
 _STATIC: Final = {(":status", "200"): b"\x88"}
 _STATIC_NAMES: Final = {"content-type": b"\x0f\x10"}
-"""The codes of what every answer has, from the static table (RFC 7541, appendix A)."""
+"""Static table encodings of the headers that every response has (RFC 7541, appendix A)."""
 _PSEUDO = (":method", ":path", ":scheme", ":authority")
 _OF_HTTP_1 = ("connection", "proxy-connection", "keep-alive", "transfer-encoding", "upgrade")
 
@@ -37,15 +39,15 @@ class Headers(NamedTuple):
 
     fields: Mapping[str, str]
     is_valid: bool = True
-    """Whether a request may have them."""
+    """Whether the headers are valid for a request."""
     timeout_ms: int | None = None
-    """How long the client waits for the answer; None: it does not say."""
+    """The client's timeout, or None if it sent none."""
 
 
 def _coded(text: str) -> bytes:
-    """A name as clients write it in a block: with the Huffman code."""
+    """A header name in the Huffman encoding that clients use."""
     block = hpack.Encoder().encode([(text, "")], huffman=True)
-    # Byte 0 says what follows; the last one is the empty value.
+    # The first byte is the representation type, and the last byte is the empty value.
     return bytes(block[1:-1])
 
 
@@ -53,7 +55,7 @@ _TIMEOUT_NAME: Final = _coded(TIMEOUT)
 
 
 class HeaderDecoder:
-    """Decodes the blocks of one connection, in their order."""
+    """Decodes the header blocks of one connection, which must be passed in order."""
 
     _known: ClassVar[dict[bytes, Headers]] = {}
 
@@ -91,10 +93,11 @@ class HeaderDecoder:
 
 
 def _without_timeout(block: bytes) -> tuple[bytes, int | None]:
-    """The block without the deadline, and the deadline."""
+    """Split a block into its other headers and its timeout in milliseconds."""
     place = block.find(_TIMEOUT_NAME)
     start = place + len(_TIMEOUT_NAME)
-    # Before the name is a byte that says "a literal with a new name", after it the size of a short value with the Huffman code or without.
+    # The name must follow a "literal with a new name" byte, and precede the length of a short value, which may be
+    # Huffman-coded.
     if (
         place < 1
         or block[place - 1] not in (0x00, 0x10, 0x40)
@@ -113,7 +116,7 @@ def _without_timeout(block: bytes) -> tuple[bytes, int | None]:
 
 
 def timeout_of(text: str) -> int | None:
-    """The ms of a deadline such as `5S`; None if it is none."""
+    """Convert a `grpc-timeout` value such as `5S` to milliseconds. Returns None if it is invalid."""
     number, unit = text[:-1], text[-1:]
     if unit not in _UNITS_MS or not number.isascii() or not number.isdigit() or len(number) > 8:
         return None
@@ -121,7 +124,7 @@ def timeout_of(text: str) -> int | None:
 
 
 def _are_valid(fields: Iterable[tuple[str, str]]) -> bool:
-    """Whether a request may have these headers (RFC 9113, 8.2 and 8.3)."""
+    """Whether these headers are valid for a request (RFC 9113, 8.2 and 8.3)."""
     seen: set[str] = set()
     is_regular = False
     for name, value in fields:
@@ -137,7 +140,7 @@ def _are_valid(fields: Iterable[tuple[str, str]]) -> bool:
 
 
 def literal(name: str, value: str) -> bytes:
-    """One header of an answer, which needs no dynamic table. The value must be Latin-1."""
+    """Encode a response header without using the dynamic table. The value must be Latin-1."""
     return _STATIC.get((name, value)) or _STATIC_NAMES.get(name, b"\x00" + _text(name)) + _text(value)
 
 

@@ -1,4 +1,4 @@
-"""One connection of HTTP/1.1, on h11: one request after the other."""
+"""An HTTP/1.1 connection, built on h11. Requests are served sequentially."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ REASONS: Final = {status.value: status.phrase for status in HTTPStatus}
 
 
 class Exchange1(Exchange):
-    """A request over HTTP/1.1. Its answer is sent in chunks unless the headers tell its length."""
+    """An HTTP/1.1 request. The response uses chunked encoding unless it has a Content-Length header."""
 
     __slots__ = ("_connection", "_has_begun")
 
@@ -46,7 +46,7 @@ class Exchange1(Exchange):
         else:
             self.on_sent()
 
-    def finish(self, trailers: Fields | None = None) -> None:  # noqa: ARG002 -- clients of HTTP/1.1 read none
+    def finish(self, trailers: Fields | None = None) -> None:  # noqa: ARG002 -- HTTP/1.1 clients ignore trailers
         if not self.is_over:
             self.is_over = True
             self._connection.send(h11.EndOfMessage())
@@ -54,21 +54,21 @@ class Exchange1(Exchange):
             self._connection.next_request()
 
     def lose(self) -> None:
-        """The connection is closed."""
+        """Abort the exchange because the connection is closed."""
         if not self.is_over:
             self.is_over = True
             self.closed()
 
 
 class Http1:
-    """The server's end of a connection."""
+    """The server side of an HTTP/1.1 connection."""
 
     def __init__(
         self, write: Callable[[bytes], None], serve: Serve, caller: Caller, close: Callable[[], None]
     ) -> None:
         self.is_paused = False
         self.unsent = 0
-        """Bytes that were written since the transport has paused."""
+        """Bytes written since the transport paused."""
         self.has_spoken = False
         """Whether the head of a request has arrived."""
         self._write = write
@@ -79,16 +79,16 @@ class Http1:
         self._exchange: Exchange1 | None = None
         self._received = 0
         self._unread = 0
-        """Bytes that have arrived since the parser last needed more: requests that wait for an earlier answer."""
+        """Bytes received since the parser last needed data: pipelined requests that wait for an earlier response."""
         self._is_reading = False
 
     @property
     def is_idle(self) -> bool:
-        """Whether no request is under way."""
+        """Whether no request is in flight."""
         return self._exchange is None
 
     def receive(self, data: bytes) -> None:
-        """Process bytes of the client."""
+        """Process bytes received from the client."""
         self._unread += len(data)
         if self._unread > limits.HEADER_BYTES + limits.MESSAGE_BYTES:
             self.close()
@@ -105,7 +105,7 @@ class Http1:
 
     def _read(self) -> None:
         if self._is_reading:
-            return  # an answer that was ready at once: the loop below goes on with the next request
+            return  # Re-entered by a synchronous response. The outer call continues with the next request.
         self._is_reading = True
         try:
             self._take_events()
@@ -117,7 +117,7 @@ class Http1:
             self._is_reading = False
 
     def _take_events(self) -> None:
-        # A client that takes no answers gets no new ones.
+        # Start no new request while the client is not reading responses.
         while self._exchange is not None or not self.is_paused:
             event = self._parser.next_event()
             if isinstance(event, h11.Request):
@@ -125,7 +125,7 @@ class Http1:
             elif isinstance(event, h11.Data):
                 self._received += len(event.data)
                 if self._received > limits.MESSAGE_BYTES:
-                    raise h11.RemoteProtocolError("the body is too large", error_status_hint=413)
+                    raise h11.RemoteProtocolError("the request body is too large", error_status_hint=413)
                 if self._exchange is not None:
                     self._exchange.on_data(bytes(event.data))
             elif isinstance(event, h11.EndOfMessage):
@@ -137,7 +137,7 @@ class Http1:
                 self.close()
                 return
             else:
-                # More data is needed, or the answer to this request comes first.
+                # The parser needs more data, or is paused until the current response is complete.
                 if event is h11.NEED_DATA:
                     self._unread = 0
                 if self._parser.they_are_waiting_for_100_continue:
@@ -155,7 +155,7 @@ class Http1:
         self._serve(self._exchange)
 
     def next_request(self) -> None:
-        """The answer is complete."""
+        """Continue with the next request after a response is complete."""
         self._exchange = None
         if self._parser.our_state is h11.DONE and self._parser.their_state is h11.DONE:
             self._parser.start_next_cycle()
@@ -164,11 +164,11 @@ class Http1:
             self.close()
 
     def send(self, event: h11.Event) -> None:
-        """Send a part of an answer."""
+        """Send part of a response."""
         self._write(self._parser.send(event) or b"")
 
     def resume(self) -> None:
-        """The transport takes more."""
+        """Resume after the transport's write buffer has drained."""
         self.unsent = 0
         if self._exchange is not None:
             self._exchange.on_sent()
@@ -176,6 +176,6 @@ class Http1:
             self._read()
 
     def lost(self) -> None:
-        """The connection is closed."""
+        """Abort the current request because the connection is closed."""
         if self._exchange is not None:
             self._exchange.lose()

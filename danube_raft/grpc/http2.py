@@ -1,4 +1,4 @@
-"""One connection of HTTP/2 (RFC 9113), without I/O: what each frame of a client means. `streams.py` sends the answers."""
+"""An HTTP/2 connection (RFC 9113) without I/O. This module handles incoming frames; `streams.py` sends responses."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ _SETTINGS = b"".join(
 
 
 class Http2(Streams):
-    """The server's end of a connection."""
+    """The server side of an HTTP/2 connection."""
 
     def __init__(
         self,
@@ -47,48 +47,48 @@ class Http2(Streams):
         caller: Caller = UNKNOWN,
         write_later: Callable[[bytes], None] | None = None,
     ) -> None:
-        """`write_later` is like `write`, but its bytes may wait a moment for the next write."""
+        """`write_later` is like `write`, but may briefly delay its bytes to coalesce them with the next write."""
         super().__init__(write, caller)
         self._write_later = write_later or write
         self._control_frames = 0
-        """Since the last check."""
+        """Control frames received since the last check."""
         self._resets_left = limits.RESET_BURST
         self._is_stalled = False
-        """Whether answers waited at the last check, and the client had taken nothing since the one before."""
+        """Whether responses were queued at the last check, and the client had read nothing since the check before."""
         self._serve = serve
         self._headers = HeaderDecoder()
         self._data = b""
         self.has_spoken = False
         """Whether the preface has arrived."""
         self._last = 0
-        """Number of the last stream that the client has opened."""
+        """The highest stream ID that the client has opened."""
         self._credit = 0
-        """Bytes that were received since the client got its window back."""
+        """Bytes received since the last WINDOW_UPDATE for the connection."""
         self._block: tuple[int, int, list[bytes]] | None = None
-        """Stream, flags and parts of headers that go on in the next frame."""
+        """The stream ID, flags and fragments of a header block that awaits a CONTINUATION frame."""
         self._leaving = False
 
     def check(self) -> None:
-        """Begin the next second, for the limits that depend on time."""
+        """Advance the time-based limits. Called once per second."""
         self._control_frames = 0
         self._resets_left = min(self._resets_left + limits.RESETS, limits.RESET_BURST)
         self._is_stalled = self.unsent > 0 and not self.has_moved
         self.has_moved = False
 
     def _is_full(self) -> bool:
-        """Whether too many answers wait for the client."""
+        """Whether too much response data is queued for the client."""
         return self.unsent > (limits.STALLED_BYTES if self._is_stalled else limits.UNSENT_BYTES)
 
     # ---------------------------------------------------------------- sending
 
     def leave(self) -> None:
-        """Tell the client to send new requests elsewhere."""
+        """Send GOAWAY, so that the client sends new requests elsewhere."""
         if not self._leaving:
             self._leaving = True
             self.write(frame(Kind.GOAWAY, 0, 0, NUMBER.pack(self._last) + NUMBER.pack(Code.NO_ERROR)))
 
     def fail(self, fault: ConnectionFault) -> None:
-        """Tell the client why the connection ends."""
+        """Send GOAWAY with the reason for a connection error."""
         payload = NUMBER.pack(self._last) + NUMBER.pack(fault.code) + fault.text.encode()
         self.write(frame(Kind.GOAWAY, 0, 0, payload))
 
@@ -100,7 +100,7 @@ class Http2(Streams):
     # ---------------------------------------------------------------- receiving
 
     def receive(self, data: bytes) -> None:
-        """Process bytes of the client. Raises ConnectionFault; then the connection must end."""
+        """Process bytes from the client. Raises ConnectionFault, after which the connection must be closed."""
         data = self._data + data
         place = 0
         if not self.has_spoken:
@@ -108,7 +108,7 @@ class Http2(Streams):
                 self._data = data
                 return
             if not data.startswith(PREFACE):
-                raise ConnectionFault(Code.PROTOCOL_ERROR, "this is no HTTP/2")
+                raise ConnectionFault(Code.PROTOCOL_ERROR, "invalid HTTP/2 connection preface")
             self.has_spoken = True
             place = len(PREFACE)
             self.write(frame(Kind.SETTINGS, 0, 0, _SETTINGS))
@@ -116,7 +116,7 @@ class Http2(Streams):
         self._data = data[self._take_frames(data, place) :]
 
     def _take_frames(self, data: bytes, place: int) -> int:
-        """Process the whole frames from this place on. Returns where the rest begins."""
+        """Process all complete frames from offset `place`. Returns the offset of the remaining bytes."""
         total, handlers = len(data), self._HANDLERS
         while (start := place + HEAD_BYTES) <= total:
             head, flags, number = HEAD.unpack_from(data, place)
@@ -128,7 +128,7 @@ class Http2(Streams):
             place = start + size
             number &= frames.STREAM_MASK
             if self._block is not None and (kind != Kind.CONTINUATION or number != self._block[0]):
-                raise ConnectionFault(Code.PROTOCOL_ERROR, "the headers of a request are incomplete")
+                raise ConnectionFault(Code.PROTOCOL_ERROR, "expected a CONTINUATION frame")
             if kind not in handlers:
                 self._count_control()
                 continue
@@ -141,7 +141,7 @@ class Http2(Streams):
     def _count_control(self) -> None:
         self._control_frames += 1
         if self._control_frames > limits.CONTROL_FRAMES:
-            raise ConnectionFault(Code.ENHANCE_YOUR_CALM, "too many frames without a request")
+            raise ConnectionFault(Code.ENHANCE_YOUR_CALM, "too many control frames")
 
     def _find(self, number: int) -> Stream | None:
         """The stream; None if it is closed. Raises ConnectionFault if it was never opened."""
@@ -192,7 +192,7 @@ class Http2(Streams):
                 raise ConnectionFault(Code.PROTOCOL_ERROR, "a stream cannot depend on itself")
             payload = payload[5:]
         if not number & 1:
-            raise ConnectionFault(Code.PROTOCOL_ERROR, "clients open streams with odd numbers")
+            raise ConnectionFault(Code.PROTOCOL_ERROR, "client stream IDs must be odd")
         if flags & END_HEADERS:
             self._whole_headers(number, flags, payload)
         else:
@@ -200,7 +200,7 @@ class Http2(Streams):
 
     def _continuation_frame(self, flags: int, number: int, payload: bytes) -> None:
         if self._block is None:
-            raise ConnectionFault(Code.PROTOCOL_ERROR, "there are no headers to go on with")
+            raise ConnectionFault(Code.PROTOCOL_ERROR, "unexpected CONTINUATION frame")
         _, first_flags, parts = self._block
         parts.append(payload)
         if len(parts) > limits.HEADER_FRAMES or sum(map(len, parts)) > limits.HEADER_BYTES:
@@ -210,7 +210,7 @@ class Http2(Streams):
             self._whole_headers(number, first_flags, b"".join(parts))
 
     def _whole_headers(self, number: int, flags: int, block: bytes) -> None:
-        # Also headers that are of no use have to be decoded: the table of the client may depend on them.
+        # Decode even a block that will be discarded, because it may update the dynamic table.
         headers = self._headers.decode(block)
         if number <= self._last:
             self._trailers(number, flags)
@@ -223,7 +223,7 @@ class Http2(Streams):
             or len(self.streams) + self._abandoned >= limits.CALLS
             or (self.unsent and self._is_full())
         ):
-            # The client knows that nothing was done, and may try again.
+            # REFUSED_STREAM guarantees that the request was not processed, so the client may retry it.
             raise StreamFault(number, Code.REFUSED_STREAM)
         stream = self.streams[number] = Stream(self, number, headers)
         self._serve(stream)
@@ -245,7 +245,7 @@ class Http2(Streams):
     def _priority_frame(self, flags: int, number: int, payload: bytes) -> None:  # noqa: ARG002
         self._count_control()
         if not number:
-            raise ConnectionFault(Code.PROTOCOL_ERROR, "a priority needs a stream")
+            raise ConnectionFault(Code.PROTOCOL_ERROR, "PRIORITY frame on stream 0")
         if len(payload) != 5:
             raise StreamFault(number, Code.FRAME_SIZE_ERROR)
         if NUMBER.unpack_from(payload)[0] & frames.STREAM_MASK == number:
@@ -256,7 +256,7 @@ class Http2(Streams):
         if self._resets_left < 0:
             raise ConnectionFault(Code.ENHANCE_YOUR_CALM, "too many streams were reset")
         if len(payload) != NUMBER.size:
-            raise ConnectionFault(Code.FRAME_SIZE_ERROR, "a reset has four bytes")
+            raise ConnectionFault(Code.FRAME_SIZE_ERROR, "RST_STREAM payload must be 4 bytes")
         stream = self._find(number)
         if stream is not None:
             self._give_up(stream)
@@ -264,20 +264,20 @@ class Http2(Streams):
     def _settings_frame(self, flags: int, number: int, payload: bytes) -> None:
         self._count_control()
         if number:
-            raise ConnectionFault(Code.PROTOCOL_ERROR, "settings belong to the connection")
+            raise ConnectionFault(Code.PROTOCOL_ERROR, "SETTINGS must be sent on stream 0")
         if len(payload) % frames.SETTING.size or (flags & ACK and payload):
-            raise ConnectionFault(Code.FRAME_SIZE_ERROR, "the settings have a wrong size")
+            raise ConnectionFault(Code.FRAME_SIZE_ERROR, "invalid SETTINGS payload length")
         if flags & ACK:
             return
         for name, value in frames.SETTING.iter_unpack(payload):
             self._set(name, value)
         self.write(frame(Kind.SETTINGS, ACK, 0))
-        # A client may count on its old windows until it has the acknowledgement.
+        # A client may assume its old window sizes until it receives the acknowledgement.
         self.resume()
 
     def _set(self, name: int, value: int) -> None:
         if name == Setting.ENABLE_PUSH and value > 1:
-            raise ConnectionFault(Code.PROTOCOL_ERROR, "ENABLE_PUSH is 0 or 1")
+            raise ConnectionFault(Code.PROTOCOL_ERROR, "ENABLE_PUSH must be 0 or 1")
         if name == Setting.MAX_FRAME_SIZE:
             if not limits.FRAME_BYTES <= value < 1 << 24:
                 raise ConnectionFault(Code.PROTOCOL_ERROR, "MAX_FRAME_SIZE is out of range")
@@ -290,29 +290,29 @@ class Http2(Streams):
                 stream.window += change
 
     def _push_frame(self, flags: int, number: int, payload: bytes) -> None:  # noqa: ARG002
-        raise ConnectionFault(Code.PROTOCOL_ERROR, "clients do not push")
+        raise ConnectionFault(Code.PROTOCOL_ERROR, "clients must not send PUSH_PROMISE")
 
     def _ping_frame(self, flags: int, number: int, payload: bytes) -> None:
-        # To choose their windows, gRPC's clients send a ping after nearly every response. The ack of that ping leaves with the next
-        # response, because a packet of its own would cost both ends as much as the response.
+        # gRPC clients send a ping after nearly every response to size their windows. The ack is sent with the next
+        # response, because a separate packet would cost both sides as much as a response does.
         follows_response, self.has_sent = self.has_sent, False
         if not follows_response:
             self._count_control()
         if number:
-            raise ConnectionFault(Code.PROTOCOL_ERROR, "a ping belongs to the connection")
+            raise ConnectionFault(Code.PROTOCOL_ERROR, "PING must be sent on stream 0")
         if len(payload) != 8:
-            raise ConnectionFault(Code.FRAME_SIZE_ERROR, "a ping has eight bytes")
+            raise ConnectionFault(Code.FRAME_SIZE_ERROR, "PING payload must be 8 bytes")
         if not flags & ACK:
             write = self._write_later if follows_response else self.write
             write(frame(Kind.PING, ACK, 0, payload))
 
     def _goaway_frame(self, flags: int, number: int, payload: bytes) -> None:  # noqa: ARG002
         if number:
-            raise ConnectionFault(Code.PROTOCOL_ERROR, "GOAWAY belongs to the connection")
+            raise ConnectionFault(Code.PROTOCOL_ERROR, "GOAWAY must be sent on stream 0")
 
     def _window_frame(self, flags: int, number: int, payload: bytes) -> None:  # noqa: ARG002
         if len(payload) != NUMBER.size:
-            raise ConnectionFault(Code.FRAME_SIZE_ERROR, "a window update has four bytes")
+            raise ConnectionFault(Code.FRAME_SIZE_ERROR, "WINDOW_UPDATE payload must be 4 bytes")
         size = NUMBER.unpack(payload)[0] & frames.STREAM_MASK
         if number:
             stream = self._find(number)

@@ -1,28 +1,28 @@
-"""What one connection may cause. A client that goes beyond a limit loses the request or the connection, and no other client notices."""
+"""Resource limits for client connections. Exceeding a limit fails only the offending request or connection."""
 
 from __future__ import annotations
 
 FRAME_BYTES = 16_384
-"""The largest frame that a client may send: the smallest limit that HTTP/2 allows."""
+"""Maximum size of an incoming frame. This is the lowest limit that HTTP/2 allows."""
 HEADER_BYTES = 32 << 10
-"""All headers of a request, before and after they are unpacked."""
+"""Maximum total size of a request's headers, both before and after decompression."""
 HEADER_FRAMES = 16
-"""Frames that the headers of a request may come in."""
+"""Maximum number of frames in a request's header block."""
 CALLS = 10_000
-"""Requests under way on one connection. One that the client has given up counts until its work is done: otherwise a client that opens and resets
-requests could cause any amount of work."""
+"""Maximum requests in flight per connection. A cancelled request counts until its work is done, because a client could
+otherwise cause unbounded work by opening and resetting streams."""
 MESSAGE_BYTES = 2 << 20
-"""The largest message of a call, also after decompression, and the largest body of a plain request."""
+"""Maximum size of a gRPC message, also after decompression, and of a plain HTTP request body."""
 UNFINISHED_BYTES = 64 << 20
-"""Parts of messages that wait for the rest, on one connection."""
+"""Maximum bytes buffered for incomplete messages per connection."""
 WINDOW_BYTES = 16 << 20
-"""How much a client may send before it hears from us, on the connection and in each request."""
+"""The receive window of the connection and of each stream."""
 UNSENT_BYTES = 256 << 20
-"""Answers that the client has not taken yet. While there are more, new requests are refused, and a request whose answer would make
-more than a frame wait is reset. A single answer may be larger."""
+"""Maximum queued response data per connection. Above it, new requests are rejected, and a stream is reset if a write
+would leave more than one frame queued. A single response may exceed the limit."""
 STALLED_BYTES = 32 << 20
-"""The same limit for a client that has taken nothing for a second. Beyond it, a request is reset if the client sends more while its answer
-waits."""
+"""The equivalent limit for a client that has read nothing for a second. Above it, a stream is reset if the client sends
+more data while its response is blocked."""
 PORT_BYTES = 288 << 20
 """Limit on responses and partial messages across all connections. Once a second, the port closes connections until the total fits."""
 CONTROL_FRAMES = 2_000
@@ -32,8 +32,8 @@ RESET_BURST = 2 * CALLS
 RESETS = 5_000
 """Resets per second by which that allowance recovers. A client that exhausts it loses the connection (rapid reset, CVE-2023-44487)."""
 PREFACE_S = 10.0
-"""Time for the TLS handshake, and then for the preface of HTTP/2 or the head of the first request of HTTP/1.1."""
+"""Timeout for the TLS handshake, and again for the HTTP/2 preface or the head of the first HTTP/1.1 request."""
 SILENT_S = 60.0
-"""A client whose host does not answer for this long is gone."""
+"""A connection is closed if the client's host is unreachable for this long."""
 SLOW_S = 60.0
-"""A client that takes nothing of a waiting answer for this long is gone, too."""
+"""A connection is closed if its client reads none of a pending response for this long."""

@@ -16,7 +16,7 @@ from collections.abc import Callable
 from danube_raft.grpc import limits
 
 BACKLOG = 1_024
-"""Connections that the system accepts before the port does."""
+"""Connections that the kernel queues until they are accepted."""
 ACCEPT_PAUSE_S = 1.0
 """Pause after `accept` has failed, for example without free file descriptors."""
 FAILURE_LINES = 5
@@ -91,7 +91,7 @@ class Listener:
         except ConnectionAbortedError:
             self._failed(peer, f"timed out after {limits.PREFACE_S:g} s")
         except OSError as error:
-            # The TCP probes of load balancers end like this.
+            # This is normal for the TCP health checks of load balancers.
             log.debug("%s closed its connection during the TLS handshake: %r", peer, error)
         finally:
             self._opening.discard(asyncio.current_task())

@@ -1,4 +1,4 @@
-"""The port: serves connections, and tells HTTP/2 from HTTP/1.1 by what the client sends first."""
+"""Serves the connections of a port, and detects HTTP/2 or HTTP/1.1 from the first bytes of each."""
 
 from __future__ import annotations
 
@@ -17,22 +17,22 @@ from danube_raft.grpc.http2 import Http2
 from danube_raft.grpc.listener import Listener
 
 CHECK_S = 1.0
-"""How often the port looks at its connections."""
+"""Interval between checks of the connection limits."""
 TURN_BYTES = 1 << 20
-"""More than this leaves before the end of the turn, so that the transport can tell when it has enough."""
+"""Larger output is flushed before the event-loop iteration ends, so that the transport can apply backpressure."""
 INPUT_S = 0.003
 """After processing the input of one connection for this long, the port leaves the rest to the next event-loop iteration. One read can
 hold thousands of requests, and other clients would wait for all of them."""
 CHUNK_BYTES = 16 << 10
 """Input that is processed between two checks of that time."""
 LATER_S = 0.1
-"""The longest time that the ack of a ping waits for a response to leave with. Keepalive timeouts of clients are seconds."""
+"""Maximum delay of a ping ack that waits to be sent with a response. Client keepalive timeouts are in seconds."""
 
 log = logging.getLogger("danube_raft.etcd")
 
 
 class HttpConnection(asyncio.Protocol):
-    """One connection. What is sent in one turn of the loop leaves in one write."""
+    """A client connection. The output of one event-loop iteration is coalesced into one write."""
 
     def __init__(self, port: GrpcPort) -> None:
         self._port = port
@@ -40,7 +40,7 @@ class HttpConnection(asyncio.Protocol):
         self._out: list[bytes] = []
         self._out_bytes = 0
         self._is_due = False
-        """Whether `_out` leaves at the end of this turn."""
+        """Whether a flush of `_out` is scheduled for the end of this iteration."""
         self._first = b""
         self._backlog = b""
         """Input that waits for the next iteration. The transport reads nothing while there is any."""
@@ -48,7 +48,7 @@ class HttpConnection(asyncio.Protocol):
         self._began_at = self._moved_at = self._loop.time()
         self._is_paused = False
 
-    # ---------------------------------------------------------------- what asyncio calls
+    # ---------------------------------------------------------------- called by asyncio
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         assert isinstance(transport, asyncio.Transport)
@@ -126,10 +126,10 @@ class HttpConnection(asyncio.Protocol):
             self._speaks.is_paused = False
             self._speaks.resume()
 
-    # ---------------------------------------------------------------- what the protocols call
+    # ---------------------------------------------------------------- called by Http1 and Http2
 
     def write(self, data: bytes) -> None:
-        """Send bytes at the end of this turn."""
+        """Send bytes at the end of this event-loop iteration."""
         if not self._is_due:
             self._is_due = True
             self._port.flush_soon(self)
@@ -144,27 +144,27 @@ class HttpConnection(asyncio.Protocol):
         self._port.flush_later(self)
 
     def flush(self) -> None:
-        """Send what was written."""
+        """Hand the buffered output to the transport."""
         out, self._out, self._out_bytes, self._is_due = self._out, [], 0, False
         if out and not self._transport.is_closing():
             self._transport.write(b"".join(out))
 
     def close(self) -> None:
-        """Send what waits, and close the connection."""
+        """Flush the output and close the connection."""
         self.flush()
         self._transport.close()
 
-    # ---------------------------------------------------------------- what the port calls
+    # ---------------------------------------------------------------- called by the port
 
     def burden(self) -> tuple[bool, int]:
-        """Whether its client has stopped reading, and the bytes that are kept for it: answers, and unfinished messages."""
+        """Whether the client has stopped reading, and the bytes buffered for its responses and incomplete messages."""
         size = self._transport.get_write_buffer_size()
         if isinstance(self._speaks, Http2):
             return not self._speaks.has_moved, size + self._speaks.unsent + self._speaks.held
         return self._is_paused, size
 
     def abort(self) -> None:
-        """Close the connection, and drop what waits."""
+        """Close the connection and discard buffered output."""
         self._transport.abort()
 
     def check(self, now: float) -> None:
@@ -177,7 +177,7 @@ class HttpConnection(asyncio.Protocol):
             self._transport.abort()
 
     def leave(self) -> bool:
-        """Tell the client to go elsewhere. Returns whether the connection may be closed."""
+        """Start draining the connection. Returns whether it is idle and can be closed."""
         if isinstance(self._speaks, Http2):
             self._speaks.leave()
             return not self._speaks.streams
@@ -185,10 +185,10 @@ class HttpConnection(asyncio.Protocol):
 
 
 def _prepare(connection: socket.socket) -> None:
-    """Let the system send each answer at once, and close the connection of a client whose host has vanished."""
+    """Disable Nagle's algorithm, and enable TCP keepalive to detect unreachable clients."""
     if connection.family not in (socket.AF_INET, socket.AF_INET6):
         return
-    # asyncio does this only if the listening socket names its protocol. Without it, an answer may take 40 ms.
+    # asyncio sets this only if the listening socket specifies its protocol. Without it, a response may take 40 ms.
     connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     silent_s = int(limits.SILENT_S)
     connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
@@ -206,7 +206,7 @@ class GrpcPort:
         connections_max: int,
         user_of: Callable[[ssl.SSLObject | None], str | None] = lambda _: None,
     ) -> None:
-        """`user_of` finds the name of the user in the certificate of a client."""
+        """`user_of` extracts the user name from a client certificate."""
         self.serve = serve
         self.user_of = user_of
         self.connections: set[HttpConnection] = set()
@@ -230,7 +230,7 @@ class GrpcPort:
         return has_room
 
     def flush_soon(self, connection: HttpConnection) -> None:
-        """Let a connection send at the end of this turn. One callback serves all of them."""
+        """Flush a connection at the end of this event-loop iteration. One callback serves all connections."""
         if not self._written:
             asyncio.get_running_loop().call_soon(self._flush)
         self._written.append(connection)
@@ -241,7 +241,7 @@ class GrpcPort:
             connection.flush()
 
     def flush_later(self, connection: HttpConnection) -> None:
-        """Let a connection send within `LATER_S`. One timer serves all connections."""
+        """Flush a connection within `LATER_S`. One timer serves all connections."""
         if not self._postponed:
             asyncio.get_running_loop().call_later(LATER_S, self._flush_postponed)
         self._postponed.add(connection)
@@ -254,7 +254,11 @@ class GrpcPort:
     def _check(self) -> None:
         loop = asyncio.get_running_loop()
         if self._refused:
-            log.warning("refused %d connections: there are %d already", self._refused, self._connections_max)
+            log.warning(
+                "rejected %d connections on the etcd port: the limit of %d is reached",
+                self._refused,
+                self._connections_max,
+            )
             self._refused = 0
         self._shed()
         for connection in tuple(self.connections):
@@ -262,7 +266,7 @@ class GrpcPort:
         self._checks = loop.call_later(CHECK_S, self._check)
 
     def _shed(self) -> None:
-        """Close connections while all together keep too much: first those whose clients do not read, and of them the largest."""
+        """Close connections until total buffering fits `PORT_BYTES`: stalled clients first, then by buffer size."""
         burdens = {connection: connection.burden() for connection in self.connections}
         excess = sum(size for _, size in burdens.values()) - limits.PORT_BYTES
         if excess <= 0:
@@ -274,11 +278,13 @@ class GrpcPort:
                 excess -= size
                 closed += 1
         log.warning(
-            "closed %d connections: more than %d MiB waited for clients", closed, limits.PORT_BYTES >> 20
+            "closed %d connections on the etcd port: client buffers exceeded %d MiB",
+            closed,
+            limits.PORT_BYTES >> 20,
         )
 
     async def leave(self, wait_s: float) -> None:
-        """Stop to listen, and close each connection as soon as its requests are answered, or after this time."""
+        """Stop listening, and close each connection once its requests are complete, or after `wait_s` seconds."""
         if self._server is None:
             return
         self._server.close()

@@ -1,9 +1,9 @@
-"""The requests under way on one connection of HTTP/2, and the flow control of their answers (RFC 9113, 5.2).
+"""The streams of an HTTP/2 connection, and flow control for their responses (RFC 9113, 5.2).
 
 Invariants:
-- `unsent` is the size of all that waits in the queues of the streams. It leaves as far as both windows and the transport allow.
-- A stream is in `_blocked` while it has something to send that cannot leave.
-- `_abandoned` counts the requests whose client has given up while work for them goes on. With the open streams, they are no more than `CALLS`.
+- `unsent` is the total size of the streams' queues. Data is sent as far as both windows and the transport allow.
+- A stream is in `_blocked` while it has queued data that cannot be sent.
+- `_abandoned` counts cancelled requests whose work is still in progress: `len(streams) + _abandoned ≤ CALLS`.
 """
 
 from __future__ import annotations
@@ -18,9 +18,9 @@ from danube_raft.grpc.frames import END_HEADERS, END_STREAM, HEAD, NUMBER, Code,
 from danube_raft.grpc.headers import NO_TABLE, Headers, literal
 
 FIRST_WINDOW = 65_535
-"""Of both ends, until they say something else."""
+"""The initial flow-control window of both sides."""
 _HEADERS, _DATA = int(Kind.HEADERS), int(Kind.DATA)
-"""Plain numbers for the hot path: looking up a member of an enum is slow."""
+"""Plain integers for the hot path, because enum member lookup is slow."""
 
 
 @lru_cache(512)
@@ -29,12 +29,12 @@ def _block(fields: tuple[tuple[str, str], ...]) -> bytes:
 
 
 def block_of(fields: Fields) -> bytes:
-    """The header block of an answer. Most answers have the same few."""
+    """The header block of a response. Blocks are cached, because most responses share a few of them."""
     return _block(tuple(fields.items()))
 
 
 class Stream(Exchange):
-    """One request on a connection of HTTP/2."""
+    """A request on an HTTP/2 connection."""
 
     __slots__ = (
         "_connection",
@@ -54,22 +54,22 @@ class Stream(Exchange):
         Exchange.__init__(self, headers, connection.caller)
         self.number = number
         self.window = connection.first_window
-        """How much the client still takes."""
+        """The remaining send window of this stream."""
         self.received = 0
         self.has_ended = False
-        """Whether the client has sent everything."""
+        """Whether the client has sent END_STREAM."""
         self.is_closed = False
         self._connection = connection
         self._queue: deque[bytes | memoryview] | None = None
-        """Most answers leave at once, and need none."""
+        """Allocated on demand, because most responses are sent immediately."""
         self._waiting = 0
         self._ending: bytes | None = None
-        """The last frames, once the answer is complete."""
+        """The final frame, set once the response is complete."""
         self._has_begun = False
         self._held = 0
 
     def is_long(self) -> bool:
-        """Whether more than a frame waits."""
+        """Whether more than one frame of data is queued."""
         return self._waiting > limits.FRAME_BYTES
 
     def hold(self, size: int) -> bool:
@@ -116,7 +116,7 @@ class Stream(Exchange):
             self.send()
 
     def answer(self, head: bytes, body: bytes, trailers: bytes) -> None:
-        """Send a whole answer, whose headers are packed already: the usual case, and the fastest."""
+        """Send a complete response with pre-encoded headers. This is the fast path for the common case."""
         connection, size = self._connection, len(body)
         if (
             self._has_begun
@@ -146,7 +146,7 @@ class Stream(Exchange):
         connection.remove(self)
 
     def send(self) -> None:
-        """Send what the windows allow, and the end after everything else."""
+        """Send as much queued data as the windows allow, and the final frame once the queue is empty."""
         connection, queue = self._connection, self._queue
         while queue:
             if connection.window <= 0 or self.window <= 0 or connection.is_paused:
@@ -156,7 +156,7 @@ class Stream(Exchange):
             size = len(data)
             if size > connection.window or size > self.window or size > connection.frame_bytes:
                 size = min(connection.window, self.window, connection.frame_bytes)
-                # A copy of the rest for each frame would take seconds for a large answer.
+                # Copying the remainder for each frame would take seconds for a large response.
                 data = memoryview(data)
                 queue.appendleft(data[size:])
                 data = data[:size]
@@ -173,7 +173,7 @@ class Stream(Exchange):
             self.on_sent()
 
     def drop(self) -> None:
-        """Forget what was not sent: the stream is closed."""
+        """Mark the stream as closed and discard its unsent data."""
         self.is_over = self.is_closed = True
         self.hold(0)
         self._connection.unsent -= self._waiting
@@ -182,35 +182,35 @@ class Stream(Exchange):
 
 
 class Streams:
-    """The streams of one connection, and what they share."""
+    """The streams of one connection, and their shared state."""
 
     def __init__(self, write: Callable[[bytes], None], caller: Caller) -> None:
         self.write = write
-        """Sends bytes. They may wait, but are never lost while the connection lives."""
+        """Sends bytes. They may be buffered, but are never dropped while the connection is open."""
         self.caller = caller
         self.window = self.first_window = FIRST_WINDOW
-        """How much the client still takes, on the connection and in a new stream."""
+        """The remaining send window of the connection, and the initial send window of a new stream."""
         self.frame_bytes = limits.FRAME_BYTES
-        """The largest frame that the client takes."""
+        """The largest frame that the client accepts."""
         self.unsent = 0
         self.held = 0
-        """Bytes of unfinished messages."""
+        """Bytes buffered for incomplete messages."""
         self.is_paused = False
-        """Whether the transport has enough to do."""
+        """Whether the transport's write buffer is full."""
         self.has_sent = False
-        """Whether a part of an answer has left since the last ping."""
+        """Whether response data has been sent since the last ping."""
         self.has_moved = False
-        """Whether the client has taken something that waited, since the last check."""
+        """Whether queued data has been sent since the last check."""
         self.streams: dict[int, Stream] = {}
         self._blocked: dict[int, Stream] = {}
         self._abandoned = 0
 
     def block(self, stream: Stream) -> None:
-        """The stream has more to send than it may."""
+        """Record that a stream is blocked by flow control or by the transport."""
         self._blocked[stream.number] = stream
 
     def remove(self, stream: Stream) -> None:
-        """The answer has left."""
+        """Close a stream whose response has been sent."""
         stream.is_over = stream.is_closed = True
         if self.held:
             stream.hold(0)
@@ -218,30 +218,31 @@ class Streams:
         if self._blocked:
             self._blocked.pop(stream.number, None)
         if not stream.has_ended:
-            # The client need not send the rest.
+            # The client can stop sending the rest of its request.
             self.write(frame(Kind.RST_STREAM, 0, stream.number, NUMBER.pack(Code.NO_ERROR)))
         stream.closed()
 
     def work_done(self, stream: Stream) -> None:
-        """The work for a request is done. If its client has given up, this makes room for another one."""
+        """Record that the work for a request is done. For a cancelled request, this frees its slot in `CALLS`."""
         self._abandoned -= stream.is_closed
 
     def resume(self) -> None:
-        """Send what waits: the transport or the client takes more."""
+        """Retry the blocked streams after the transport has drained or a window has grown."""
         if not self._blocked:
             return
         blocked, self._blocked = self._blocked, {}
-        # Short messages, such as events and renewals of leases, overtake long answers.
+        # Short messages, such as watch events and lease renewals, go ahead of long responses.
         for stream in sorted(blocked.values(), key=Stream.is_long):
             stream.send()
 
     def shed(self, stream: Stream) -> None:
-        """Reset a request because too much waits for its client. After this code, unlike others, etcd's Go client resumes its watches."""
+        """Reset a stream because too much data is queued. Unlike other codes, INTERNAL_ERROR lets etcd's Go client
+        resume its watches."""
         self.write(frame(Kind.RST_STREAM, 0, stream.number, NUMBER.pack(Code.INTERNAL_ERROR)))
         self._give_up(stream)
 
     def lost(self) -> None:
-        """The connection is closed."""
+        """Abort all streams because the connection is closed."""
         for stream in list(self.streams.values()):
             self._give_up(stream)
 

@@ -104,7 +104,7 @@ class GrpcCall:
 
 
 class JsonCall:
-    """The same through the gateway, with a single request. A failure also has the HTTP status."""
+    """A call through the JSON gateway, with a single request. A failure also has the HTTP status."""
 
     def __init__(self, address, method, metadata=None):
         self._connection = http.client.HTTPConnection(address, timeout=START_S)

@@ -1,4 +1,4 @@
-"""Three nodes that serve etcd's clients, and the programs that `install` has put beside the project."""
+"""Fixtures: nodes that serve etcd clients, and the programs that `install` has installed."""
 
 import os
 from pathlib import Path
@@ -15,22 +15,22 @@ NODES = 3
 
 
 class EtcdCluster(Cluster):
-    """The same as `danube_cluster`, with ports for etcd's clients."""
+    """A cluster like `danube_cluster` whose nodes also have an etcd port."""
 
     def __init__(self, nodes):
         super().__init__(nodes)
         self.addresses = [node.config.etcd_listen for node in nodes]
 
     def await_ports(self):
-        """Wait until each running node serves etcd's clients, and knows the leader."""
+        """Wait until each running node serves etcd clients and reports a leader."""
         until(lambda: all(map(leader_of, self.addresses)), "all ports to answer", START_S)
 
     def kill_leader(self):
-        """Kill the node that leads, and wait until another one does. Returns it."""
+        """Kill the leader and wait for the failover. Returns the killed node."""
         return self.kill_node(self.leader().config.etcd_listen)
 
     def kill_node(self, address):
-        """Kill the node at this address, and wait until the others have a leader. Returns it."""
+        """Kill the node at this address and wait until the others have a leader. Returns the killed node."""
         node = self.nodes[self.addresses.index(address)]
         own_id = ask(address, "maintenance/status")["header"]["member_id"]
         self.kill(node)
@@ -44,7 +44,7 @@ class EtcdCluster(Cluster):
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):
-    """Three nodes for all tests of a file. A test that kills one starts it again."""
+    """Three nodes shared by all tests of a module. A test that kills a node must restart it."""
     directory = tmp_path_factory.mktemp("cluster")
     with (
         held_ports(4 * NODES) as base,
@@ -60,7 +60,7 @@ def cluster(tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def address(tmp_path_factory):
-    """One node that serves etcd's clients."""
+    """The etcd address of a single-node cluster."""
     (port,) = free_ports(1)
     with RealNode(tmp_path_factory.mktemp("node") / "data", etcd_listen=f"127.0.0.1:{port}"):
         until(lambda: leader_of(f"127.0.0.1:{port}"), "the port")

@@ -1,4 +1,4 @@
-"""The differences from etcd that the comparisons tolerate. Each name is that of a row of "What differs" in docs/etcd.md."""
+"""The differences from etcd that the comparisons tolerate. Each is named after its row in the table in docs/etcd.md."""
 
 from copy import deepcopy
 
@@ -50,7 +50,8 @@ REJECTIONS = {
     "Unknown comparisons": ("invalid comparison", _has_unknown_comparison),
     "Duplicate keys": ("duplicate key", _has_hidden_duplicate),
 }
-"""Writes that only the port rejects: a part of its error, and a test of the request. etcd must not get them, or the stores would diverge."""
+"""Writes that only the port rejects, as (part of the error, predicate on the request). They must not be sent to etcd,
+or the stores would diverge."""
 
 
 def is_rejected_only_here(method, request, ours):
@@ -87,7 +88,7 @@ def _lease_of_key(request, response):
 
 
 RANGES = {"Keys only": _lease_of_key, "Ties": _ties, "Limit without an order": _limit_without_order}
-"""Each removes from the response to a range what may differ."""
+"""Functions that remove the tolerated differences from a range response."""
 
 
 def _ranges(request, response):
@@ -156,7 +157,7 @@ NO_QUORUM = {
         name == "/readyz" and str(ours) == str(theirs).replace("request timed out", "no leader")
     ),
 }
-"""Each tests the name of a call and its two responses."""
+"""Predicates on the name of a call and its two responses."""
 COMMANDS = {
     "endpoint status": "Version and sizes",
     "member update": "Membership",

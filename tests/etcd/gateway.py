@@ -1,4 +1,4 @@
-"""The JSON gateway, as a test asks it. Real etcd has the same."""
+"""A minimal client for the JSON gateway of a node or a real etcd."""
 
 import http.client
 import json
@@ -11,7 +11,7 @@ ANSWER_S = 5.0
 
 
 def ask(address, path, **fields):
-    """The answer to a request, also to one that fails, or the first line of several; empty: nobody answers."""
+    """The response or error for a request, or the first line of a stream. Empty if the server does not respond."""
     request = urllib.request.Request(f"http://{address}/v3/{path}", json.dumps(fields).encode())
     try:
         with urllib.request.urlopen(request, timeout=ANSWER_S) as answer:
@@ -24,17 +24,17 @@ def ask(address, path, **fields):
 
 
 def leader_of(address):
-    """The member id of the leader that this node names; None if it does not answer or knows none."""
+    """The member ID of the leader that this node reports, or None if it does not respond or has no leader."""
     return ask(address, "maintenance/status").get("leader")
 
 
 def leaders(addresses):
-    """The leaders that these nodes name."""
+    """The leaders that these nodes report."""
     return {leader_of(address) for address in addresses} - {None}
 
 
 def await_another_leader(addresses, former):
-    """Wait until all nodes that answer have found another leader than that one."""
+    """Wait until all responding nodes report a leader other than the given member."""
     until(
         lambda: (found := leaders(addresses)) and former not in found and len(found) == 1,
         "another leader",

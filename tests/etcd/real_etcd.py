@@ -44,7 +44,7 @@ class RealEtcd:
         self._guard.close()
 
     def kill_leader(self):
-        """Kill the node that leads, for good, and wait until another one does."""
+        """Kill the leader permanently and wait for the failover."""
         (leader,) = leaders(self.addresses)
         for node, address in zip(self._nodes, self.addresses, strict=True):
             if ask(address, "maintenance/status")["header"]["member_id"] == leader:

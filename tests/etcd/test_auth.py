@@ -1,4 +1,5 @@
-"""Authentication on a real node: every call is checked, tokens end with the password, and etcd's own past holes stay closed."""
+"""Authentication on a real node: every call is checked, a password change invalidates tokens, and etcd's past
+vulnerabilities are absent."""
 
 from base64 import b64encode
 from contextlib import closing

@@ -1,4 +1,4 @@
-"""Clients of other people, on three nodes. Each prints `kill` when it is in the middle of its work, and loses the leader, or the node that it names."""
+"""Third-party clients on three nodes. Each prints `kill` midway, and the test kills the leader or the node it names."""
 
 import os
 import subprocess
@@ -19,7 +19,7 @@ CLIENTS = {
 }
 CLIENT_S = 60
 OLD_MESSAGES = {"PROTOCOL_BUFFERS_PYTHON_IMPLEMENTATION": "python"}
-"""The classes of python-etcd3 are too old for the faster way."""
+"""python-etcd3's generated classes are too old for protobuf's native implementation."""
 
 
 @pytest.mark.parametrize("name", CLIENTS)

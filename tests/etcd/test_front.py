@@ -1,4 +1,4 @@
-"""The routes of the etcd port beside the key-value calls: probes, health, metrics, alarms, RangeStream, and the calls that it rejects."""
+"""Routes other than the key-value calls: probes, health, metrics, alarms, RangeStream and unsupported calls."""
 
 import asyncio
 import base64

@@ -1,4 +1,4 @@
-"""What one client of the port must not do to another: take its lock, act in its name, or fill the memory."""
+"""Isolation between clients: no client can take another's lock, impersonate it, or exhaust the port's memory."""
 
 import http.client
 import json
@@ -22,7 +22,7 @@ def failure(error):
 
 
 def play(call, *replies):
-    """Answer the requests of a call in turn."""
+    """Reply to the requests of a call in order."""
     for each in replies:
         call.link.asked[-1][2](each)
 
@@ -50,7 +50,7 @@ def test_a_call_that_gives_up_leaves_the_place_to_another_call_with_its_lease(ad
             call.request("POST", f"/v3/{path}", json.dumps({"name": "Tg==", "lease": shared}))
             until(lambda number=number: versions() == 2 + number, "the call to wait", 5)
         calls[leaving].close()
-        # The port sees the closed connection before it answers this.
+        # The port sees the closed connection before it responds to this request.
         ask(address, "kv/range", key="Tg==")
         ask(address, "lease/revoke", ID=holder)
         assert calls[1 - leaving].getresponse().status == 200
@@ -160,7 +160,7 @@ def test_a_transaction_with_an_unknown_choice_is_invalid(fields):
 
 
 async def test_an_observer_learns_the_leader_from_one_read():
-    """A second read could fail, and would need another right."""
+    """A second read could fail, and would need another permission."""
     call = Call("/v3electionpb.Election/Observe")
     call.send(name=b"e")
     play(call, reply((record("e/1", 9),), None, 9, 1))

@@ -1,4 +1,4 @@
-"""What clients of the port notice when the rest of its node is interrupted. Some of them never begin a watch again."""
+"""How interruptions of the node's other processes affect etcd clients. Some clients never reopen a watch."""
 
 import http.client
 import json
@@ -25,7 +25,7 @@ ANSWER_S = 20
 
 @pytest.fixture(params=[False, True], ids=["without keys", "with keys"])
 def served(tmp_path, request):
-    """A node, and the address of its port for etcd's clients."""
+    """A node, and the address of its etcd port."""
     address = f"127.0.0.1:{free_ports(1)[0]}"
     keys = {"cluster_key_file": tmp_path / "cluster.key"} if request.param else {}
     node = RealNode(tmp_path / "data", etcd_listen=address, **keys)
@@ -49,7 +49,7 @@ def is_silent(connection, wait_ms):
 
 @contextmanager
 def watched(address):
-    """Gives a function that returns the revisions of the next events."""
+    """Provides a function that returns the revisions of the next events."""
     with sent(address, "watch", create_request={"key": KEY}) as connection:
         answers = connection.getresponse()
         assert json.loads(answers.readline())["result"]["created"]
@@ -76,7 +76,7 @@ def test_a_watch_and_a_request_outlive_a_pause_that_ends_all_other_connections(s
 
 
 async def test_a_poll_that_fails_does_not_mean_that_there_is_no_leader():
-    """After a long pause it is overdue, and the clients that connect again just then would lose their watches."""
+    """After a long pause the poll is overdue, and clients that reconnect at that moment would lose their watches."""
     link, told = FakeLink(), []
     LeaderPoll(link, told.append).check()
     for answer in (reply(7, 2, ""), LOST, reply(7, 2, ""), LOST, LOST):
@@ -126,7 +126,7 @@ def test_a_pause_of_the_whole_node_does_not_count_against_the_etcd_process(tmp_p
         port, (supervisor, *children) = node.child("etcd"), node.family()
         try:
             with watched(address) as revisions:
-                # The supervisor takes the last report of the port, and misses the next ones.
+                # The supervisor receives the port's last report, and then no further reports.
                 port.suspend()
                 with sent(address, "kv/put", key=KEY) as put:
                     assert is_silent(put, 1_500)

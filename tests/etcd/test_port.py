@@ -1,4 +1,4 @@
-"""The port for etcd's clients, without a client of other people: what it does when somebody gives up, sends too much, or needs a leader."""
+"""The etcd port without third-party clients: cancellation, oversized input, and calls that require a leader."""
 
 import asyncio
 import base64
@@ -18,7 +18,7 @@ from danube_raft.node.transport.node_link import NodeLink
 from tests.etcd.gateway import ask
 
 CHANGES = 400
-"""With the values of this test, four times as much as a watch may have without credit."""
+"""With this test's values, four times the data that a watch may receive without returning credit."""
 
 
 def count(address):
@@ -36,7 +36,7 @@ def test_maintenance_answers_have_the_fields_that_scripts_expect(address):
 
 @pytest.mark.process
 def test_who_gives_up_waiting_for_a_lock_leaves_the_queue(address):
-    """Others would wait for it until its lease ends."""
+    """Otherwise other waiters would be blocked until its lease expires."""
     first = ask(address, "lock/lock", name="Tg==")
     waiting = http.client.HTTPConnection(address)
     waiting.request("POST", "/v3/lock/lock", json.dumps({"name": "Tg=="}))
@@ -58,7 +58,7 @@ def test_a_call_with_one_answer_takes_one_message(address):
 
 @pytest.mark.process
 def test_a_key_that_is_no_base64_is_refused(address):
-    """Whoever forgets to encode it would write another one."""
+    """Otherwise a client that forgets to encode the key would write a different key."""
     for key in ("a b", "foo!", 7):
         connection = http.client.HTTPConnection(address)
         connection.request("POST", "/v3/kv/put", json.dumps({"key": key}))
@@ -103,7 +103,7 @@ def test_a_health_check_may_ask_for_the_headers_only(address):
 
 @pytest.mark.process
 def test_a_watch_with_the_records_before_gets_any_number_of_changes(address):
-    """The node charges for them, so its credit has to come back."""
+    """The node charges credit for these events, so the credit must be returned."""
     text64 = base64.b64encode(bytes(5_000)).decode()
     watching = http.client.HTTPConnection(address, timeout=20)
     first, *_ = [ask(address, "kv/put", key="L3c=", value=text64) for _ in range(CHANGES)]
@@ -116,7 +116,7 @@ def test_a_watch_with_the_records_before_gets_any_number_of_changes(address):
 
 
 class FakeLink:
-    """A node at which a watch begins and ends."""
+    """A fake node at which a watch is opened and closed."""
 
     watches = cluster_id = node_id = term = revision = 1
     config = Config(etcd_listen="127.0.0.1:2379")
@@ -187,7 +187,7 @@ def record(key, revision, value=b""):
 
 
 class Call:
-    """One call of gRPC to a port whose node the test plays."""
+    """A gRPC call to a port whose node is simulated by the test."""
 
     def __init__(self, path):
         self.link = FakeLink()
@@ -203,7 +203,7 @@ class Call:
         self.client.step()
 
     def answers(self):
-        """Those since the last call."""
+        """The responses since the previous call of this method."""
         self.client.step()
         body, found = self.client.answer(self.number)[1], []
         while self._taken < len(body):
@@ -243,7 +243,7 @@ async def test_a_lock_is_not_granted_while_an_older_place_is_on_a_later_page():
 async def test_a_node_that_lags_catches_up_before_it_calls_a_compaction_too_early():
     call = Call("/etcdserverpb.KV/Compact")
     call.send(revision=9, end=True)
-    # Any answer before the read has the old revision.
+    # Any response before the read has the old revision.
     revision = 8
     while not call.client.answer(call.number)[3]:
         op, _, done = call.link.asked[-1]
@@ -260,19 +260,19 @@ async def test_a_node_that_lags_catches_up_before_it_calls_a_compaction_too_earl
 
 
 async def test_a_request_leaves_no_garbage():
-    """Otherwise the collector would go through all requests under way, again and again."""
+    """Otherwise the garbage collector would repeatedly scan all in-flight requests."""
     call = Call("/etcdserverpb.KV/Put")
     call.send(key=b"a", end=True)
     (stream,) = call.client.server.streams.values()
     with collector_paused():
         call.link.asked.pop()[2](reply(2, 1, None))
         assert len(call.answers()) == 1
-        # This name, and the argument.
+        # The only references are this variable and the call's argument.
         assert sys.getrefcount(stream) == 2
 
 
 async def test_silent_watches_are_kept_alive(monkeypatch):
-    """The node ends them after 30 seconds. By the time they began again, their revision could be compacted."""
+    """The node closes them after 30 seconds. By the time they restarted, their revision could be compacted."""
     link = NodeLink(Config(), f"tcp://127.0.0.1:{free_ports(1)[0]}", None)
     try:
         number = link.watch(b"", "watch", ("a",), print)

@@ -1,6 +1,6 @@
 """Random requests, and requests at the limits, get the same responses from a node as from a real etcd.
 
-DIFFERENTIAL_SEED and DIFFERENTIAL_REQUESTS choose another or a longer run. `differences.py` has what may differ.
+DIFFERENTIAL_SEED and DIFFERENTIAL_REQUESTS set the seed and run length. `differences.py` lists tolerated differences.
 """
 
 import os
@@ -101,7 +101,7 @@ class Pair:
         return ours
 
     def served(self, method, request, transport="grpc"):
-        """The same for a request that must succeed."""
+        """Compare the responses to a request that must succeed."""
         response = self.same(method, request, transport)
         assert "code" not in response
         return response

@@ -1,4 +1,5 @@
-"""Requests as JSON, and every command of etcdctl, on three nodes and on a real etcd. Both must answer the same, also after the loss of their leaders."""
+"""JSON requests and every etcdctl command get the same responses from three nodes as from a real etcd, before and after
+a leader failover."""
 
 import json
 import re
@@ -173,15 +174,15 @@ role delete readers
 user delete app
 downgrade validate 3.6
 """
-"""One a line. Behind `<` is what the command reads, with `|` for the end of a line."""
+"""One command per line. The text after `<` is its stdin, with `|` standing for a newline."""
 ENDLESS = {"watch": 1, "elect": 2}
-"""Commands that go on for ever, and how many lines of their answer are enough."""
+"""Commands that never exit, and the number of output lines to read from each."""
 TIMEOUT_S = 20
 NODES = 3
 
 
 def run(etcdctl, addresses, directory, command):
-    """What a command prints, and its exit code."""
+    """The output and exit code of a command."""
     line, _, typed = command.replace("FIRST", addresses[0]).partition(" < ")
     words = shlex.split(line)
     everywhere = () if "--endpoints" in words else (f"--endpoints={','.join(addresses)}",)
@@ -197,7 +198,7 @@ def run(etcdctl, addresses, directory, command):
 
 
 def plain(output):
-    """Without what differs between any two clusters: ids, addresses, hashes and times."""
+    """Mask the values that differ between any two clusters: IDs, addresses, hashes and times."""
     output = re.sub(r'\{"level":.*\n', "", output)
     output = re.sub(r"127\.0\.0\.1:\d+", "ADDRESS", output)
     output = re.sub(r"\b[0-9a-f]{11,20}\b", "ID", output)
@@ -208,7 +209,7 @@ def plain(output):
 
 
 def outputs(etcdctl, directory, cluster):
-    """What every command prints."""
+    """The output of every command."""
     found, lease = [], ""
     for command in COMMANDS.strip().splitlines():
         if command == "KILL THE LEADER":
@@ -235,7 +236,7 @@ def encoded(value):
 
 
 def answers(cluster):
-    """The answer to each request. An error also has the field `error` here, for clients of older releases of etcd."""
+    """The response to each request. The port's errors also have an `error` field for clients of older etcd releases."""
     found = []
     for line in REQUESTS.strip().splitlines():
         path, _, message = line.partition(" ")

@@ -1,4 +1,4 @@
-"""How the etcd process fetches metrics from a supervisor that the test plays."""
+"""How the etcd process fetches metrics from a simulated supervisor."""
 
 import asyncio
 from types import SimpleNamespace

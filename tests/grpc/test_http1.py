@@ -1,4 +1,4 @@
-"""HTTP/1.1: requests that follow one another on a connection."""
+"""HTTP/1.1: sequential requests on one connection."""
 
 import pytest
 
@@ -9,7 +9,7 @@ from danube_raft.grpc.http1 import Http1
 
 
 def test_what_is_no_request_behind_one_ends_the_connection_after_its_answer():
-    """The answer may come from a callback, where nobody expects an error of this client."""
+    """The response may be sent from a callback, which does not expect an error caused by this client."""
     sent, exchanges, closed = [], [], []
     server = Http1(sent.append, exchanges.append, UNKNOWN, lambda: closed.append(True))
     server.receive(b"GET /a HTTP/1.1\r\nhost: a\r\n\r\n{}POST /b HTTP/1.1\r\nhost: a\r\n\r\n")
@@ -24,7 +24,7 @@ def test_what_is_no_request_behind_one_ends_the_connection_after_its_answer():
 
 
 def test_an_answer_begins_once():
-    """gRPC needs HTTP/2. Whoever sends it over HTTP/1.1 gets some answer, and harms nobody."""
+    """gRPC requires HTTP/2. A client that sends it over HTTP/1.1 gets a response and affects no other client."""
     sent, exchanges = [], []
     server = Http1(sent.append, exchanges.append, UNKNOWN, lambda: None)
     server.receive(b"POST /etcdserverpb.KV/Range HTTP/1.1\r\nhost: a\r\ncontent-length: 5\r\n\r\n\0\0\0\0\0")

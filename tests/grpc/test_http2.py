@@ -1,4 +1,4 @@
-"""HTTP/2: what goes through, what waits, and what one client can cause."""
+"""HTTP/2: requests, flow control and per-connection limits."""
 
 import random
 import struct
@@ -15,7 +15,7 @@ from danube_raft.grpc.http2 import Http2
 
 
 def answered(exchange, body=b"fine"):
-    """Answer at once."""
+    """Respond immediately."""
     exchange.on_end = lambda: (
         exchange.begin(200, {"x": "1"}),
         exchange.write(body),
@@ -43,7 +43,7 @@ def test_a_large_answer_leaves_as_the_client_takes_it():
     body = random.Random(1).randbytes(300_000)
     client = Client(lambda exchange: answered(exchange, body))
     number = client.request()
-    # The usual window has 65,535 bytes.
+    # The default window is 65,535 bytes.
     assert len(client.answer(number)[1]) == 65_535
     assert client.server.unsent == len(body) - 65_535
     while not client.answer(number)[3]:
@@ -89,7 +89,7 @@ def test_a_paused_transport_gets_nothing_more():
 
 
 def test_a_client_that_gives_up_frees_what_waits_and_its_place_when_the_work_is_done(monkeypatch):
-    """Otherwise it could open and reset any number of requests, and each would cost the node as much as one with an answer."""
+    """Otherwise a client could open and reset unlimited requests, each as costly as a completed request."""
     monkeypatch.setattr(limits, "CALLS", 2)
     client = Client()
     cancelled = []
@@ -161,7 +161,7 @@ def test_a_ping_after_each_answer_is_no_flood(monkeypatch):
 
 
 def test_a_client_may_keep_its_table_of_headers():
-    """Some clients ignore what the server has said about it. Their second request refers to the headers of the first."""
+    """Some clients ignore the advertised table size. Their second request refers to the headers of the first."""
     encoder, exchanges = hpack.Encoder(), []
     server = Http2(lambda _: None, exchanges.append)
     server.receive(PREFACE + frame(Kind.SETTINGS, 0, 0) + frame(Kind.SETTINGS, ACK, 0))
@@ -173,7 +173,7 @@ def test_a_client_may_keep_its_table_of_headers():
 
 
 def raw(*frames):
-    """A server that gets these frames of a client."""
+    """A server that has received these frames from a client."""
     server = Http2(lambda _: None, lambda exchange: None)
     server.receive(PREFACE + frame(Kind.SETTINGS, 0, 0) + b"".join(frames))
     return server
@@ -217,7 +217,7 @@ def test_what_no_client_does_ends_the_connection(frames, code):
 
 @pytest.mark.parametrize("seed", range(200))
 def test_any_bytes_end_in_a_fault_or_in_silence(seed):
-    """A client cannot end the process."""
+    """A client cannot crash the process."""
     source = random.Random(seed)
     frames = []
     for _ in range(source.randrange(1, 30)):

@@ -1,29 +1,33 @@
-"""The etcd process: serves the etcd v3 API in front of the kv-server of this node. On only with `etcd_listen`.
+"""The etcd process: serves the etcd v3 API in front of this node's kv-server. It runs only if `etcd_listen` is set.
 
     clients ── gRPC or JSON ──► `danube_raft/grpc/` ──► services ── ZeroMQ ──► kv-server
 
-    messages.py   all messages
-    service.py    what a service is, and how it runs
+    proto/, messages.py   the API definition, and the message classes built from it
+    service.py    the service abstraction and its driver
     kv.py, lease.py, cluster.py, maintenance.py, locks.py, election.py     the services
     auth/         the Auth service, logins, and the credentials of each request
     txn.py        transactions
     watches/      the Watch service
     range_stream.py   a range, sent page by page
+    snapshot.py   snapshots in etcd's file format
     health.py, probes.py, metrics.py     gRPC's health service; `/health`, `/livez` and `/readyz`; `/metrics`
-    unsupported.py    why a call is not served, and what to use instead
-    records.py    what they share: headers, records, spans and errors
-    pages.py      the limit for what reads keep
-    gateway.py    the same calls as JSON
-    front.py      takes each request, and finds what serves it; tracks whether there is a leader
+    unsupported.py    errors for unsupported calls, with alternatives
+    records.py    shared conversions: headers, records, key ranges and errors
+    pages.py      the memory limit for paginated reads
+    gateway.py    the JSON gateway
+    front.py      routes requests, and tracks whether there is a leader
     tls.py        loads and reloads the certificates
     scrapes.py    fetches the node's metrics from the supervisor
-    process.py    the life of the process
+    process.py    process lifecycle
 
-A service is a generator. It yields requests for the node, gets the answers, and returns the answer to its client. So it reads like a plain function,
-and costs next to nothing more than callbacks.
+A service is a generator that yields requests to the node, receives their replies, and returns the response for its
+client. It reads like sequential code, and costs little more than callbacks.
 
 Rules:
-- The process has no state but caches, rate limits and what belongs to open connections. It may end at any time, and takes no other process with it.
-- It talks to its own node only, and repeats nothing that has an effect: etcd's clients have their own retries.
-- A watch and a keep-alive outlive everything but this process. Brokers of Danube up to 0.7.3 never begin them again.
+- The only state is caches, rate limits and per-connection state. The process may exit at any time without affecting the
+  node's other processes.
+- It communicates only with its own node, and does not retry requests with side effects, because etcd clients have their
+  own retry logic.
+- Watches and keep-alives survive the failure of anything but this process, because Danube brokers up to 0.7.3 never
+  reopen them.
 """

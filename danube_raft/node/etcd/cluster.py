@@ -1,4 +1,4 @@
-"""Cluster: the members. Their ids are the node ids, their names the addresses at which the nodes reach each other."""
+"""The Cluster service. A member's ID is its node ID, and its name is its Raft address."""
 
 from __future__ import annotations
 
@@ -19,13 +19,14 @@ ATTEMPTS = 30
 PAUSE_MS = 100
 """With `ATTEMPTS`, this covers an election."""
 START_S = 2.0
-"""How long a change waits for a new node to respond or a learner to catch up. etcdctl gives up after 5 s, and must get the reason before."""
+"""How long a change waits for a new node to respond or a learner to catch up. The error must reach etcdctl before its
+5 s timeout."""
 CHANGE_S = 60.0
-"""How long one call follows a change. The limit also ends the calls whose clients have gone."""
+"""How long one call waits for a change. The limit also stops calls whose clients have disconnected."""
 
 
 def _of_leader(ask: Ask) -> Plan:
-    """Send a request to the leader. Retry during an election, which removing the leader causes. These requests are safe to repeat."""
+    """Send an idempotent request to the leader. Retry during an election, which removing the leader causes."""
     for _ in range(ATTEMPTS - 1):
         try:
             return (yield ask)
@@ -38,7 +39,7 @@ def _of_leader(ask: Ask) -> Plan:
 
 
 def _listed(answer: Any, reply: Reply) -> Any:
-    """The answer with all members. As with etcd, its header has no revision."""
+    """Add all members to a response. As in etcd, its header has no revision."""
     for member in reply[R_RESULT]:
         answer.members.add(
             ID=member["node_id"],
@@ -59,7 +60,7 @@ def members(request: Any) -> Plan:
 
 
 def add(request: Any) -> Plan:
-    """Serve MemberAdd. The new node must run already, without a cluster."""
+    """Serve MemberAdd. The new node must already be running, and must not belong to a cluster."""
     address = _address(request.peerURLs)
     answer = messages.MemberAddResponse()
     try:
@@ -79,7 +80,9 @@ def add(request: Any) -> Plan:
 def _address(urls: Sequence[str]) -> str:
     """The Raft address in the peer URLs of a new member. Raises EtcdError."""
     if len(urls) > 1:
-        raise refused(Status.INVALID_ARGUMENT, "a member has one peer URL; give the node's raft_advertise")
+        raise refused(
+            Status.INVALID_ARGUMENT, "a member must have exactly one peer URL; use the node's raft_advertise"
+        )
     try:
         return urlsplit(urls[0]).netloc or urls[0]
     except (IndexError, ValueError):
@@ -102,7 +105,7 @@ def _changed(action: str, member: int, answer: Any) -> Plan:
 
 
 def _change(action: str, member: str, learner: bool) -> Plan:
-    """Repeat the request until the change is done. The node answers as soon as it knows more."""
+    """Poll until the membership change is complete. The node replies whenever the change makes progress."""
     started_at = monotonic()
     while True:
         reply = yield from _of_leader(Ask("change_members", (action, member, learner)))
@@ -126,7 +129,7 @@ def _check_progress(action: str, member: str, state: dict[str, Any], waited_s: f
     if waited_s >= CHANGE_S:
         raise refused(
             Status.DEADLINE_EXCEEDED,
-            f"the membership change ({action} {member}) is still in progress: {state['waiting']}; repeat the request to keep waiting",
+            f"the membership change ({action} {member}) is still in progress: {state['waiting']}; retry to keep waiting",
         )
 
 

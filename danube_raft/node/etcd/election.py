@@ -1,4 +1,4 @@
-"""Election: campaigns for leadership, and tells who leads. The first place in the queue leads, and its value is what the leader proclaims."""
+"""The Election service. The first candidate in the queue is the leader, and its value is the proclaimed value."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def campaign(request: Any) -> Plan:
 
 
 def proclaim(request: Any) -> Plan:
-    """Serve Proclaim: the leader announces another value."""
+    """Serve Proclaim: update the leader's value."""
     return (
         yield from _as_leader(
             request.leader,
@@ -46,7 +46,7 @@ def resign(request: Any) -> Plan:
 
 
 def _as_leader(leader: Any, step: str, answer: Any, *arguments: Any) -> Plan:
-    """Do something with the key of a leader, as long as it is that of this leader."""
+    """Apply a transaction step to a leader's key, provided that the key still has that leader's create revision."""
     if not leader.key:
         raise EtcdError(Status.INVALID_ARGUMENT, '"leader" field must be provided')
     reply = yield Ask(
@@ -68,7 +68,7 @@ def leader(request: Any) -> Plan:
 
 
 def observe(call: Rpc, client: Client) -> None:
-    """Serve Observe: every leader, and everything that it proclaims."""
+    """Serve Observe: stream each new leader and each value that it proclaims."""
 
     def take(request: Any) -> None:
         call.on_message = ignore
@@ -86,14 +86,14 @@ class Observer:
         self._client = client
         self._name = name
         self._told = 0
-        """Revision of the last change that the client knows."""
+        """The revision of the last change sent to the client."""
         self._key: bytes | None = None
-        """The place of the leader; None: not known."""
+        """The leader's key, or None if it is unknown."""
         self._revision = 0
-        """Up to this revision, all changes of that place were sent."""
+        """All changes to that key up to this revision have been sent."""
 
     def look(self) -> None:
-        """Look who leads, and tell the client what is new."""
+        """Find the leader or wait for its next change, and send any update to the client."""
         if not self._call.exchange.is_over:
             plan = self._find_leader() if self._key is None else self._follow(self._key)
             self._call.exchange.on_close = self._client.run(plan, lambda _: self.look(), self._fail).give_up
@@ -108,7 +108,7 @@ class Observer:
             yield from await_change(self._name + b"/", self._revision)
 
     def _follow(self, key: bytes) -> Plan:
-        """Send what the leader proclaims next. The queue may be long, so it is read again only when the leader has gone."""
+        """Send the leader's next proclamations. The queue may be long, so it is reread only on a leader change."""
         reply = yield from await_change(key, self._revision)
         if reply is None:
             self._key = None
@@ -134,6 +134,6 @@ class Observer:
         if refusal.status in FINAL:
             self._call.finish(status=refusal.status, text=refusal.text)
             return
-        # A queue that is too large for the memory stays so.
+        # A queue that exceeds the memory limit is unlikely to shrink soon.
         pause = LOOK_MS / 1_000 if refusal.status == Status.RESOURCE_EXHAUSTED else AGAIN_S
         asyncio.get_running_loop().call_later(pause, self.look)

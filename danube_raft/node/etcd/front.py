@@ -1,6 +1,6 @@
-"""Takes each request that arrives at the port, and finds out what serves it: the methods of the etcd API are in two tables.
+"""Routes each request on the etcd port to its handler. `ONCE` lists the unary methods, `STREAMS` the streaming methods.
 
-It also tracks whether the node has a leader, and ends the calls that need one.
+This module also tracks whether the node has a leader, and fails the calls that require a leader when it has none.
 """
 
 from __future__ import annotations
@@ -37,10 +37,10 @@ from danube_raft.node.transport.node_link import NodeLink, Reply
 from danube_raft.wire.client import R_RESULT, R_STATUS
 
 NEEDS_LEADER = "hasleader"
-"""Metadata of a call that must end when the node has lost the leader."""
+"""The metadata key that marks a call which must fail when the node has no leader."""
 JSON_NEEDS_LEADER = f"grpc-metadata-{NEEDS_LEADER}"
 LEADERLESS_S: Final = 3.0
-"""Calls that are open go on without a leader for this time, as with etcd: an election is much shorter."""
+"""As in etcd, open calls survive this long without a leader. An election takes much less time."""
 POLL_MS: Final = 10_000
 CHECK_MS: Final = 1_000
 AGAIN_S: Final = 0.1
@@ -74,7 +74,7 @@ ONCE: Final[Mapping[str, Service]] = {
     "/v3electionpb.Election/Leader": election.leader,
     "/v3electionpb.Election/Resign": election.resign,
 }
-"""One message, one answer."""
+"""Unary methods: one request, one response."""
 STREAMS: Final[Mapping[str, Callable[[Rpc, Client], None]]] = {
     "/etcdserverpb.KV/RangeStream": range_stream.serve,
     "/etcdserverpb.Watch/Watch": watch_stream.serve,
@@ -111,9 +111,9 @@ class Front:
         """Runs the health checks, which reveal no data and so need no permission of the caller."""
         self.has_leader = True
         self._needing: set[Rpc] = set()
-        """Calls that need a leader, and some that are over."""
+        """Calls that require a leader, including completed calls that have not been swept yet."""
         self._sweep_at = SWEEP_MIN
-        """The size at which those that are over are removed."""
+        """The size of `_needing` at which completed calls are swept."""
         self._ending: asyncio.TimerHandle | None = None
 
     def serve(self, exchange: Exchange) -> None:
@@ -121,9 +121,10 @@ class Front:
         fields = exchange.headers.fields
         path = fields[":path"].partition("?")[0]
         if "origin" in fields:
-            # Any web page can make a browser send a POST, from loopback or with the certificate of its user. Browsers add this header to each.
+            # Any web page can make a browser send a POST, from loopback or with the user's certificate. Browsers add
+            # this header to every such request.
             exchange.on_end = partial(
-                refuse, exchange, 403, Status.PERMISSION_DENIED, "requests from web pages are refused"
+                refuse, exchange, 403, Status.PERMISSION_DENIED, "requests from web pages are not allowed"
             )
         elif path in METHODS:
             method = METHODS[path]
@@ -136,7 +137,7 @@ class Front:
     def _serve_other(self, exchange: Exchange, path: str) -> None:
         fields = exchange.headers.fields
         if fields.get("content-type", "").startswith("application/grpc"):
-            # At once, because the client of a streaming method waits for a response before it ends its request.
+            # Respond immediately, because the client of a streaming method waits for a response before it half-closes.
             GrpcCall(exchange, bytes).finish(status=Status.UNIMPLEMENTED, text=unsupported.of_method(path))
             return
         if path.startswith("/v3beta/"):
@@ -144,7 +145,7 @@ class Front:
         if path in PATHS and fields[":method"] == "POST":
             self._serve_json(exchange, PATHS[path])
         else:
-            # An earlier answer would reset the stream, and a client that is still sending may report that instead of the answer.
+            # An earlier response would reset the stream, and a client that is still sending may report only the reset.
             exchange.on_end = lambda: self._serve_plain(exchange, path)
 
     def _serve_json(self, exchange: Exchange, path: str) -> None:
@@ -171,7 +172,7 @@ class Front:
             refuse(exchange, 404, Status.NOT_FOUND, "Not Found")
 
     def _admit_needing(self, call: Rpc, method: Method) -> bool:
-        """Whether a call that needs a leader may go on. If there is no leader, this ends the call."""
+        """Admit a call that requires a leader. If there is no leader, fail the call and return False."""
         if not self.has_leader:
             _end_leaderless(call)
             return False
@@ -183,7 +184,7 @@ class Front:
         return True
 
     def leader_changed(self, has_leader: bool) -> None:
-        """The node has found a leader, or lost it."""
+        """Record whether the node has a leader."""
         self.has_leader = has_leader
         self._health.set_serving(has_leader)
         if has_leader and self._ending is not None:
@@ -193,7 +194,7 @@ class Front:
             self._ending = asyncio.get_running_loop().call_later(LEADERLESS_S, self._end_needing)
 
     def _end_needing(self) -> None:
-        """End the calls that need a leader, so that their clients try another node."""
+        """Fail the calls that require a leader, so that their clients try another node."""
         self._ending = None
         calls, self._needing = self._needing, set()
         for call in calls:
@@ -204,8 +205,8 @@ class Front:
 class LeaderPoll:
     """Calls `changed` with whether there is a leader, whenever that may have changed.
 
-    A failed poll proves nothing: this process may have been paused past its deadline. So a short check follows. If that fails too, the node
-    is not serving, and the port reports no leader.
+    A failed poll is inconclusive, because this process may have been paused past its deadline, so a short check
+    follows. If that also fails, the node is not serving, and the port reports no leader.
     """
 
     def __init__(self, link: NodeLink, changed: Callable[[bool], None]) -> None:
@@ -213,7 +214,7 @@ class LeaderPoll:
         self._changed = changed
 
     def check(self) -> None:
-        """Ask the node for its leader now, and follow its changes from then on."""
+        """Query the node's current leader, then follow leader changes."""
         self._link.ask(b"", "leadership_poll", (0, 0, 0), self._checked, timeout_ms=CHECK_MS)
 
     def _checked(self, reply: Reply) -> None:

@@ -1,7 +1,7 @@
-"""The same API as JSON, over HTTP/1.1 or HTTP/2: `POST /v3/kv/range {"key": "L2E="}`.
+"""The JSON gateway: the etcd API over HTTP/1.1 or HTTP/2, for example `POST /v3/kv/range {"key": "L2E="}`.
 
-Bytes are in base64, 64-bit numbers are strings, and zeros are left out. Each answer of a stream is a line of its own. An error has `error`, `message`
-and `code`: APISIX reads the first, others the second.
+Bytes are base64-encoded, 64-bit integers are strings, and zero values are omitted. Each response in a stream is one
+line. An error has the fields `error`, `message` and `code`: APISIX reads `error`, and other clients read `message`.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ PATHS: Final = {
         for name in ("campaign", "proclaim", "leader", "observe", "resign")
     },
 }
-"""By path: the method of gRPC."""
+"""The gRPC method for each gateway path."""
 HTTP_STATUS: Final = {
     Status.INVALID_ARGUMENT: 400, Status.DEADLINE_EXCEEDED: 504, Status.NOT_FOUND: 404, Status.PERMISSION_DENIED: 403,
     Status.RESOURCE_EXHAUSTED: 429, Status.FAILED_PRECONDITION: 400, Status.OUT_OF_RANGE: 400, Status.UNIMPLEMENTED: 501,
@@ -74,17 +74,17 @@ def respond(exchange: Exchange, status: int, body: bytes, fields: Fields) -> Non
 
 
 def answer(exchange: Exchange, status: int, value: Any) -> None:
-    """Answer with one JSON value."""
+    """Respond with a JSON value."""
     respond(exchange, status, _packed(value), _JSON)
 
 
 def refuse(exchange: Exchange, http: int, status: Status, text: str) -> None:
-    """Answer with an error."""
+    """Respond with an error."""
     answer(exchange, http, {"error": text, "code": int(status), "message": text})
 
 
 def _check_base64(descriptor: Any, message: dict[str, Any]) -> None:
-    """Raise ParseError if bytes are no base64: protobuf would leave out what it does not know, and use another key."""
+    """Raise ParseError if a bytes field is not base64. protobuf would drop invalid characters and so change the key."""
     for name, value in message.items():
         field = descriptor.fields_by_name.get(name) or descriptor.fields_by_camelcase_name.get(name)
         for each in value if isinstance(value, list) else [value]:
@@ -122,7 +122,7 @@ class JsonCall:
             self._body.append(data)
 
     def _end(self) -> None:
-        """Take all messages of the request: several may stand one after the other."""
+        """Process the request body, which may contain several concatenated JSON messages."""
         decoder, place = json.JSONDecoder(), 0
         try:
             text = b"".join(self._body).decode().strip() or "{}"
@@ -137,7 +137,7 @@ class JsonCall:
 
     def _message(self, value: Any) -> Any:
         if not isinstance(value, dict):
-            raise json_format.ParseError("a request is a JSON object")
+            raise json_format.ParseError("the request must be a JSON object")
         _check_base64(self._method.request.DESCRIPTOR, value)
         return json_format.ParseDict(value, self._method.request(), ignore_unknown_fields=True)
 

@@ -30,7 +30,7 @@ from danube_raft.wire.limits import MAX_INTEGER, MAX_KEY_BYTES
 
 RESULT: Final = R_RESULT
 TARGETS: Final = ("key", "version", "create_revision", "mod_revision", "value")
-"""What a range is sorted by."""
+"""The field name of each sort target."""
 _PLACES: Final = (0, 4, 2, 3, 1)
 """The index of each sort target within a record."""
 DESCEND: Final = 2
@@ -70,7 +70,7 @@ def positive(number: int) -> int | None:
 
 
 def _is_chosen(request: Any, record: tuple[Any, ...]) -> bool:
-    """Whether the revisions of a record are those that the client wants."""
+    """Whether a record passes the request's revision filters."""
     created, changed = record[2:4]
     return bool(
         request.min_mod_revision <= changed
@@ -88,7 +88,7 @@ def _add(answer: Any, record: tuple[Any, ...], keys_only: bool) -> None:
 
 
 def _find_all(request: Any, level: str, pages: Pages) -> Generator[Ask, Reply, ChunkedRange]:
-    """Read a range, page by page. Sorted by anything but the key, all of it has to be read."""
+    """Read a range page by page. Sorting by anything but the key requires reading the whole range."""
     sorts = bool(
         request.sort_target or request.min_mod_revision or request.max_mod_revision
         or request.min_create_revision or request.max_create_revision
@@ -120,7 +120,7 @@ def _find_all(request: Any, level: str, pages: Pages) -> Generator[Ask, Reply, C
         if token is None or taken == limit:
             break
         pages.keep(page)
-        # The next pages show the same revision, which this node has.
+        # Later pages are read at the same revision, which this node has already applied.
         level = STALE
     summary = answered(response.summary, first)
     summary.more = token is not None
@@ -192,7 +192,7 @@ def put_step(request: Any) -> tuple[Any, ...]:
 
 
 def delete(request: Any) -> Plan:
-    """Serve DeleteRange. A whole prefix may have millions of keys, which the node deletes in several revisions."""
+    """Serve DeleteRange. A prefix may have millions of keys, which the node deletes in several revisions."""
     check_key(request.key)
     answer = messages.DeleteRangeResponse()
     if is_one_key(request):
@@ -200,7 +200,7 @@ def delete(request: Any) -> Plan:
         answer.deleted, previous = reply[RESULT:]
         records = [] if previous is None else [previous]
     elif not request.prev_kv and _is_prefix(request):
-        # The read fails in time without a quorum. The delete itself may take minutes.
+        # Without a quorum, this read fails promptly. The delete itself may take minutes.
         yield Ask(*READ_NOTHING, LINEARIZABLE)
         reply = yield Ask("delete_prefix", (request.key,), None, PATIENT)
         answer.deleted, records = reply[RESULT], []
@@ -218,7 +218,8 @@ def _is_prefix(request: Any) -> bool:
 
 
 def compact(request: Any) -> Plan:
-    """Serve Compact. etcd still reads and watches the revision itself. Here a watch starts after it, so the node keeps one more."""
+    """Serve Compact. etcd can still read and watch the compaction revision itself, whereas a native watch starts after
+    it. The node therefore keeps one more revision."""
     # The status comes from this node, which may lag. After a linearizable read, it has every revision that the client has seen.
     yield Ask(*READ_NOTHING, LINEARIZABLE)
     yield from require_admin()
@@ -232,6 +233,6 @@ def compact(request: Any) -> Plan:
     if request.revision > reply[R_REVISION]:
         raise refused(Status.OUT_OF_RANGE, "mvcc: required revision is a future revision")
     if request.revision > 1:
-        # Of concurrent compactions to one revision, only the first succeeds.
+        # If several compactions to the same revision are concurrent, only the first succeeds.
         reply = yield Ask("compact", (request.revision - 1, status["feature_level"] >= 3))
     return answered(messages.CompactionResponse(), reply)

@@ -1,4 +1,4 @@
-"""LeaseGrant, LeaseRevoke, LeaseKeepAlive, LeaseTimeToLive and LeaseLeases. etcd counts in seconds."""
+"""LeaseGrant, LeaseRevoke, LeaseKeepAlive, LeaseTimeToLive and LeaseLeases. TTLs in the etcd API are in seconds."""
 
 from __future__ import annotations
 
@@ -22,19 +22,19 @@ from danube_raft.wire.client import R_RESULT
 from danube_raft.wire.limits import MAX_INTEGER
 
 TTL_MIN_S: Final = 2
-"""As with etcd: a shorter lease could end during an election."""
+"""As in etcd, because a shorter lease could expire during an election."""
 TTL_MAX_S: Final = 9_000_000_000
 AGAIN_S: Final = 0.1
-"""Pause before a keep-alive is repeated."""
+"""Delay before a keep-alive is retried."""
 ELECTION_MS: Final = 1_000
 """How long an overdue keep-alive still waits for a leader."""
 _TRANSIENT: Final = (NoLeader.code, Timeout.code, Overloaded.code, Uncertain.code)
 NONE: Final = -1
 """The time to live of a lease that does not exist."""
 RENEWALS_MAX: Final = 100_000
-"""Messages of one call that wait for their renewal."""
+"""Maximum pending keep-alive requests per call."""
 _HEADER: Final = Ask("status")
-"""A request for nothing but the header of its answer. It needs no right."""
+"""A request that is sent only for its response header. It needs no permission."""
 
 
 def grant(request: Any) -> Plan:
@@ -47,7 +47,7 @@ def grant(request: Any) -> Plan:
 
 
 def new_lease(ttl_ms: int, wanted: int = 0) -> Generator[Ask, Reply, Reply]:
-    """Grant a lease with the wanted ID, or with a random one.
+    """Grant a lease with the requested ID, or with a random ID.
 
     etcd's clients do not notice when the cluster is replaced or restored. If a new lease got the ID of an old one, the old owner would
     renew it and share its locks. The random IDs are below 2^53, so every native client can use them.
@@ -89,7 +89,7 @@ def time_to_live(request: Any) -> Plan:
 
 
 def leases(request: Any) -> Plan:  # noqa: ARG001 -- it is empty
-    """Serve LeaseLeases: all of them, the one that ends first at the beginning."""
+    """Serve LeaseLeases: list all leases, earliest expiry first."""
     found: list[tuple[int, ...]] = []
     while True:
         # The last ID is requested again, because its successor may need a higher feature level.
@@ -121,13 +121,13 @@ class KeepAlive:
         self._call = call
         self._client = client
         self._waiting: dict[int, int] = {}
-        """By lease: how many messages wait for its renewal."""
+        """The number of pending requests for each lease."""
         self._unanswered = 0
-        """Their sum."""
+        """The total number of pending requests."""
         self._has_ended = False
 
     def take(self, request: Any) -> None:
-        """Renew a lease. A client that asks again meanwhile gets the same answer once more."""
+        """Renew a lease. Requests that arrive while its renewal is in flight each get a copy of the same response."""
         if self._unanswered >= RENEWALS_MAX:
             self._call.finish(status=Status.RESOURCE_EXHAUSTED, text="etcdserver: too many requests")
             return
@@ -138,7 +138,7 @@ class KeepAlive:
             self._renew(lease, monotonic())
 
     def end(self) -> None:
-        """The client sends no more."""
+        """Handle the end of the client's request stream."""
         self._has_ended = True
         self._finish_if_done()
 
@@ -180,7 +180,8 @@ def _renewed(lease: int, since: float) -> Plan:
 
 
 def _require_leader() -> Generator[Ask, Reply, None]:
-    """Raise a final error if the node has no leader for `ELECTION_MS`. Elapsed time alone proves nothing, because the node may have been paused."""
+    """Raise a final error if the node has no leader for `ELECTION_MS`. Elapsed time alone is inconclusive, because the
+    node may have been paused."""
     leader, term, _ = (yield Ask("leadership_poll"))[R_RESULT:]
     if not leader and not (yield Ask("leadership_poll", (term, 0, ELECTION_MS)))[R_RESULT]:
         raise refused(Status.UNAVAILABLE, "no leader")

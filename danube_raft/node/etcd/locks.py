@@ -1,10 +1,12 @@
-"""Lock, and the queue behind locks and elections: keys below a name, as etcd's clients make them. The key NAME/LEASE (in hexadecimal digits) is a place, and the oldest one comes first.
+"""The Lock service, and the waiter queue that locks and elections share.
 
-So the clients of the Lock and Election services share a lock with those that use the recipes of the Go client. The locks of `danube-raft lock` have
-other keys: never use one name with both.
+Each waiter is a key NAME/LEASE, with the lease ID in hexadecimal, and the oldest key is first in the queue. etcd
+clients use the same layout, so the Lock and Election services interoperate with the Go client's recipes.
+`danube-raft lock` uses different keys: never use the same name with both.
 
-Calls with the same lease share a place, also if they arrive at different nodes. Each of them writes its key. A call that fails deletes the key only if
-it has created it and nobody has written it since: otherwise another call may hold the lock with it.
+Calls with the same lease share a queue position, even if they arrive at different nodes, and each call writes the key.
+A failed call deletes the key only if it created the key and no other call has written it since, because another call
+may otherwise hold the lock through it.
 """
 
 from __future__ import annotations
@@ -25,22 +27,22 @@ from danube_raft.wire.byte_key import bytes_of
 from danube_raft.wire.client import LINEARIZABLE, R_RESULT, R_REVISION, STALE
 
 TTL_MS = 60_000
-"""Of a lease for a client that brings none."""
+"""The TTL of the lease that is granted when the client supplies none."""
 LOOK_MS = 10_000
-"""How long one request waits for the place before."""
+"""How long one poll waits for a change to the preceding waiter."""
 
 Steps = Generator[Ask, Reply, Any]
 Record = tuple[Any, ...]
 
 
 class FirstPlace(NamedTuple):
-    """A place that has become the first one."""
+    """A waiter that has reached the head of the queue."""
 
     key: bytes
     lease: int
     create_revision: int
     reply: Reply
-    """For the header of the answer."""
+    """Supplies the response header."""
 
 
 def place_of(name: bytes, lease: int) -> bytes:
@@ -49,7 +51,7 @@ def place_of(name: bytes, lease: int) -> bytes:
 
 
 def places(name: bytes) -> Generator[Ask, Reply, tuple[list[Record], Reply]]:
-    """The places in the queue, the first one first, and an answer of the node whose header has their revision."""
+    """Return the waiters in queue order, and a reply whose header has the revision at which they were read."""
     found: list[Record] = []
     token = None
     with Pages() as pages:
@@ -63,7 +65,7 @@ def places(name: bytes) -> Generator[Ask, Reply, tuple[list[Record], Reply]]:
 
 
 def await_turn(name: bytes, lease: int, value: bytes | None) -> Generator[Ask, Reply, FirstPlace]:
-    """Take the place of this lease, and wait until it is the first one. With the `value` None, a place keeps the value that it has."""
+    """Join the queue with this lease and wait to reach its head. With `value=None`, an existing key keeps its value."""
     if not lease:
         lease = (yield from new_lease(TTL_MS))[R_RESULT]
     key = place_of(name, lease)
@@ -88,7 +90,7 @@ def _first_of(name: bytes, key: bytes) -> Generator[Ask, Reply, tuple[Record, Re
         ahead = keys.index(key)
         if not ahead:
             return queue[0], reply
-        # Many may wait, and each would keep the whole queue meanwhile.
+        # Release the queue, because each of many waiters would otherwise hold a full copy while it waits.
         before, queue, keys = queue[ahead - 1], [], []
         while True:
             yield from await_change(bytes_of(before[0]), reply[R_REVISION])
@@ -98,9 +100,9 @@ def _first_of(name: bytes, key: bytes) -> Generator[Ask, Reply, tuple[Record, Re
 
 
 def await_change(prefix: bytes, revision: int) -> Generator[Ask, Reply, Reply | None]:
-    """Wait until a key with this prefix may have changed after this revision, for `LOOK_MS` at most.
+    """Wait for at most `LOOK_MS` until a key with this prefix may have changed after this revision.
 
-    Returns the answer with the events; None if they are compacted.
+    Returns the reply with the events, or None if they have been compacted.
     """
     try:
         return (yield Ask(WAIT, (prefix, revision, LOOK_MS), None, 2 * LOOK_MS))
@@ -111,7 +113,7 @@ def await_change(prefix: bytes, revision: int) -> Generator[Ask, Reply, Reply | 
 
 
 def _is_same_place(record: Record | None, known: Record) -> bool:
-    """Whether a place is still there. If so, nobody has overtaken it, and the queue need not be read again."""
+    """Whether a waiter is still queued. If it is, it is still ahead, and the queue need not be reread."""
     return record is not None and bool(record[2] == known[2])
 
 

@@ -17,14 +17,14 @@ from danube_raft.wire.byte_key import bytes_of
 from danube_raft.wire.client import R_NODE_ID, R_RESULT, R_TERM, STALE
 
 VERSION: Final = "3.6.0"
-"""The version of etcd whose API this is. Clients choose by it what they use."""
+"""The etcd version whose API this port implements. Clients use it for feature detection."""
 ALARMS: Final = {1: "nospace", 2: "corrupt"}
 """The node's name for each of etcd's alarm types."""
 _ALARM_TYPES: Final = {kind: number for number, kind in ALARMS.items()}
 GET, ACTIVATE, DEACTIVATE = range(3)
 SMALLEST: Final = 4_096
 EMPTY_HASH: Final = 1
-"""Of a store without keys. JSON would leave out a 0."""
+"""The hash of an empty store. It is not 0, because JSON responses omit zero values."""
 
 
 def _full_status() -> Generator[Ask, Reply, Reply]:
@@ -34,7 +34,8 @@ def _full_status() -> Generator[Ask, Reply, Reply]:
 
 
 def _require_root() -> Generator[Ask, Reply, None]:
-    """Raise EtcdError if authentication is enabled and the client is no admin. While it is disabled, any user passes, as in release 0.2.0."""
+    """Raise EtcdError if authentication is enabled and the client is not an admin. While it is disabled, any user
+    passes, as in release 0.2.0."""
     if (yield Ask("status"))[R_RESULT]["auth_enabled"]:
         yield from require_admin()
 
@@ -93,7 +94,7 @@ def alarm(request: Any) -> Plan:
 
 
 def defragment(request: Any) -> Plan:  # noqa: ARG001
-    """Serve Defragment: there is nothing to do. As with etcd, the answer has no header."""
+    """Serve Defragment as a no-op. As in etcd, the response has no header."""
     yield from _require_root()
     return messages.DefragmentResponse()
 

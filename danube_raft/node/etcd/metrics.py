@@ -55,5 +55,5 @@ def serve_metrics(exchange: Exchange, client: Client, metrics: Metrics) -> None:
 
 
 def _authenticated() -> Plan:
-    """Raises EtcdError unless the node knows the user."""
+    """Raises EtcdError unless the node authenticates the user."""
     yield Ask("whoami")

@@ -1,4 +1,4 @@
-"""One limit for the memory of all reads that need several pages. A plan that waits for anything else keeps no page."""
+"""A shared memory limit for all paginated reads. A plan must not hold pages while it waits for anything else."""
 
 from __future__ import annotations
 
@@ -9,13 +9,14 @@ from danube_raft.grpc.call import Status
 from danube_raft.node.etcd.records import refused
 
 ANSWER_BYTES: Final = 256 << 20
-"""The records of all reads that wait for their next page, and so about the largest answer. Most clients take far less."""
+"""Total size of the records held by reads that await their next page, and therefore roughly the maximum response size.
+Most clients accept far less."""
 RECORD_COST: Final = 250
-"""What a record counts beside its key and value."""
+"""The overhead charged per record, in addition to its key and value."""
 
 
 class Pages:
-    """The share of one read in `ANSWER_BYTES`, for as long as its block lasts."""
+    """One read's share of `ANSWER_BYTES`, released at the end of the `with` block."""
 
     __slots__ = ("_own",)
     _all: ClassVar[int] = 0
@@ -24,7 +25,7 @@ class Pages:
         self._own = 0
 
     def keep(self, page: Iterable[tuple[Any, ...]]) -> None:
-        """Count a page that waits for the next one. Raises EtcdError if there is no room."""
+        """Charge a page that is held until the next page arrives. Raises EtcdError if the limit is exceeded."""
         size = sum([RECORD_COST + len(record[0]) + len(record[1] or b"") for record in page])
         self._own += size
         Pages._all += size

@@ -1,4 +1,4 @@
-"""The life of the etcd process."""
+"""Lifecycle of the etcd process: startup, background tasks and shutdown."""
 
 from __future__ import annotations
 
@@ -35,13 +35,13 @@ AGAIN_S = 0.1
 FOLLOW_S = 0.5
 """How often a port with a client CA checks whether authentication is enabled."""
 YOUNG_OBJECTS = 50_000
-"""A garbage collection begins after so many new objects. Requests leave no garbage, but each one under way holds twenty objects."""
+"""Allocations that trigger a garbage collection. Requests leave no cycles, but each holds twenty objects in flight."""
 LEAVE_S = 0.5
-"""How long the last requests may take when the node stops."""
+"""The grace period for in-flight requests when the node stops."""
 
 
 def serve(boot: Boot) -> int:
-    """Serve etcd's clients until the node stops. Returns the exit code."""
+    """Serve etcd clients until the node stops. Returns the exit code."""
     context = open_context(io_threads=1)
     address = ipc_address(boot.sockets, boot.identity.boot_epoch)
     edge = LocalEdge(context, address(SUPERVISOR, ETCD), False, boot.identity.boot_epoch)
@@ -63,7 +63,7 @@ async def _run(boot: Boot, edge: LocalEdge) -> None:
 
 
 class _Process:
-    """Everything that the process does beside answering."""
+    """Owns the port, the link to the node, and the background tasks."""
 
     def __init__(self, boot: Boot, edge: LocalEdge) -> None:
         self._boot = boot
@@ -103,11 +103,11 @@ class _Process:
             await self._port.listen(bound_to(config.etcd_listen), self._certificates.for_connection)
         except OSError as error:
             raise PortInUse(
-                f"cannot listen on {config.etcd_listen} for etcd's clients: {error.strerror}; free the port"
+                f"cannot listen on {config.etcd_listen} for etcd clients: {error.strerror}; free the port"
             ) from None
 
     async def _wait_for_level(self) -> bool:
-        """Wait until the cluster has the feature level that this needs. Returns False if the node stops before."""
+        """Wait until the cluster reaches the required feature level. Returns False if the node stops first."""
         while not self._stopped.is_set():
             if (await self._status()).get("feature_level", 1) >= ETCD_LEVEL:
                 return True
@@ -130,13 +130,13 @@ class _Process:
             await asyncio.sleep(FOLLOW_S)
 
     async def _reload(self) -> None:
-        """Follow the certificate files, in a thread because their file system may be slow."""
+        """Reload changed certificate files, in a thread because their file system may be slow."""
         while self._certificates.context is not None:
             await asyncio.sleep(self._config.progress_ms / 1_000)
             await asyncio.to_thread(self._certificates.refresh)
 
     async def _report(self) -> None:
-        """Tell the supervisor that the process is alive, and its figures."""
+        """Periodically report liveness and statistics to the supervisor."""
         while True:
             self._turns += 1
             status: dict[str, Any] = {
@@ -148,7 +148,7 @@ class _Process:
 
 
 def bound_to(address: str) -> socket.socket:
-    """A socket at this address, which may have a name. Raises OSError."""
+    """Return a socket bound to this address, which may contain a host name. Raises OSError."""
     family, end = bindable(*split_address("etcd_listen", address))
     opened = socket.socket(family)
     opened.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)

@@ -1,7 +1,7 @@
 """RangeStream: a range at one revision, sent page by page. Merged, its responses equal the response of Range.
 
 Rules:
-- The next page is read only after the client has taken the previous page. So a call holds one page, however large the range is.
+- The next page is read only after the previous page has been sent, so a call holds one page regardless of range size.
 - Only the last response has the header, `more` and `count`.
 - As in etcd, sort orders other than by ascending key and revision filters are rejected. A sort target without an order is served in one response.
 """
@@ -58,7 +58,7 @@ class RangeStream:
         """Records in the responses so far."""
         self._reading: Execution | None = None
         self._is_waiting = False
-        """Whether the client has yet to take the last response. No plan runs in the meantime."""
+        """Whether the last response is still waiting to be sent. No plan runs in the meantime."""
 
     def start(self) -> None:
         """Read the first page."""
@@ -117,7 +117,7 @@ class RangeStream:
         self._call.finish(status=refusal.status, text=refusal.text)
 
     def _closed(self) -> None:
-        """The call is over. It counts against the limit of its connection until `finish`."""
+        """Handle the closing of the call, which counts against its connection's limit until `finish`."""
         if self._is_waiting:
             self._call.finish()
         elif self._reading is not None:

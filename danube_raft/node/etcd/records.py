@@ -1,6 +1,7 @@
-"""What the services share: headers, records, spans of keys, and errors as etcd's clients know them.
+"""Conversions that the services share: headers, records, key ranges, and errors in the form that etcd clients expect.
 
-These clients compare whole texts. And the status tells them what to do: UNIMPLEMENTED is final, with UNAVAILABLE they try another node.
+etcd clients match the full error text, and act on the status code: UNIMPLEMENTED is final, whereas UNAVAILABLE makes
+them try another node.
 """
 
 from __future__ import annotations
@@ -26,19 +27,19 @@ _HEADER: Final = _HEADER_ONLY.header
 
 
 class EtcdError(Exception):
-    """A call ends with this status and text."""
+    """Fails a call with this status and message."""
 
     def __init__(self, status: Status, text: str, code: int = 0, details: Any = None) -> None:
         super().__init__(text)
         self.status = status
         self.text = text
         self.code = code
-        """That of the node's error."""
+        """The code of the underlying node error, or 0."""
         self.details = details
 
 
 def refused(status: Status, text: str) -> EtcdError:
-    """A refusal with the beginning that all of etcd's texts have."""
+    """Create an error with etcd's standard `etcdserver:` prefix."""
     return EtcdError(status, f"etcdserver: {text}")
 
 
@@ -77,7 +78,7 @@ _KNOWN: Final[dict[int, tuple[Status, str]]] = {
         "can only promote a learner member which is in sync with leader",
     ),
     errors.PermissionDenied.code: (Status.PERMISSION_DENIED, "permission denied"),
-    # Somebody has removed the user that the certificate names. With UNAUTHENTICATED, clients would ask for another token again and again.
+    # The user named in the certificate was removed. With UNAUTHENTICATED, clients would request new tokens in a loop.
     errors.Unauthenticated.code: (Status.PERMISSION_DENIED, "permission denied"),
     errors.NoSpace.code: (Status.RESOURCE_EXHAUSTED, "mvcc: database space exceeded"),
     errors.ProtocolVersion.code: (Status.UNAVAILABLE, "not capable"),
@@ -110,7 +111,7 @@ _INVALID: Final = {
 
 
 def refusal_of(reply: Reply) -> EtcdError:
-    """The refusal for a client whose request the node has answered with an error."""
+    """Translate an error reply from the node into the error for an etcd client."""
     code, (message, details, *_) = reply[R_STATUS], (*reply[R_RESULT:], None, None)
     known = _KNOWN.get(code)
     if code == errors.InvalidArgument.code and isinstance(details, str):
@@ -126,7 +127,7 @@ def refusal_of(reply: Reply) -> EtcdError:
 
 
 def answered(answer: M, reply: Reply) -> M:
-    """The answer with the header that an answer of the node belongs to."""
+    """Fill the response header from a node reply, and return the response."""
     header: Any = answer.header  # type: ignore[attr-defined]
     header.cluster_id, header.member_id = reply[R_CLUSTER_ID], reply[R_NODE_ID]
     header.raft_term, header.revision = reply[R_TERM], reply[R_REVISION]
@@ -134,7 +135,7 @@ def answered(answer: M, reply: Reply) -> M:
 
 
 def header_only(reply: Reply) -> Any:
-    """The answer to a put without a previous record. All puts share this one message to save time, so serialize it at once."""
+    """The response to a put without a previous record. All puts share this message for speed: serialize it at once."""
     _HEADER.cluster_id, _HEADER.member_id, _HEADER.raft_term, _HEADER.revision = reply[R_CLUSTER_ID:R_RESULT]
     return _HEADER_ONLY
 
@@ -208,11 +209,11 @@ def unsigned(lease: int) -> int:
 
 
 def signed(lease: int) -> int:
-    """The ID under which etcd's clients know a lease of the node."""
+    """The etcd client's ID for a lease ID of the node."""
     return lease if lease < NEGATIVE_LEASES else lease - MAX_LEASE - 1
 
 
 def check_key(key: bytes) -> None:
-    """Raise EtcdError if there is no key."""
+    """Raise EtcdError if the key is empty."""
     if not key:
         raise refused(Status.INVALID_ARGUMENT, "key is not provided")

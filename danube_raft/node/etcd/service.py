@@ -1,11 +1,15 @@
-"""What a service is, and how it runs: a generator that yields requests for the node, gets the answers, and returns the answer for its client.
+"""Services, and the driver that runs them.
 
-def compact(request):
-    reply = yield Ask("compact", (request.revision,))
-    return answered(messages.CompactionResponse(), reply)
+A service returns a *plan*: a generator that yields requests to the node, receives their replies, and returns the
+response for its client.
 
-A lagging node may not know a new token or permission yet. So after a denial, the port waits until the node has caught up (`BARRIER`) and
-sends the request once more. A denied request was not applied: a delete that is denied halfway fails as Uncertain instead.
+    def compact(request):
+        reply = yield Ask("compact", (request.revision,))
+        return answered(messages.CompactionResponse(), reply)
+
+A lagging node may not have applied a new token or permission yet. After a denial, the port therefore waits until the
+node has caught up (`BARRIER`) and retries the request once. This is safe because a denied request was not applied: a
+delete that is denied halfway fails as Uncertain instead.
 """
 
 from __future__ import annotations
@@ -28,10 +32,10 @@ from danube_raft.wire.limits import REQUEST_MS
 TIMEOUT_MS = 7_000
 """The longest wait for one request to the node, as in etcd. After it the call fails with UNAVAILABLE, so that its client tries another node."""
 PATIENT = -1
-"""In place of a timeout: wait until the client's deadline. For work that may take long although the cluster has a quorum."""
+"""A timeout value that waits until the client's deadline, for work that may be slow even with a quorum."""
 
 WAIT = "watch_poll"
-"""The operation with which a plan waits for others."""
+"""The operation with which a plan waits for changes by other clients."""
 
 log = logging.getLogger("danube_raft.etcd")
 
@@ -45,30 +49,30 @@ class Ask(NamedTuple):
     timeout_ms: int | None = None
     """None: until the client's deadline, but no longer than `TIMEOUT_MS`."""
     user: bytes | None = None
-    """For whom the node serves it; None: for the client."""
+    """The user on whose behalf the node serves the request. None means the client."""
 
 
 NODE = on_behalf(EVERYBODY)
-"""The user of the port's own requests, which may do everything."""
+"""The user for the port's own requests. It has unrestricted access."""
 BARRIER = Ask(*READ_NOTHING, LINEARIZABLE, user=NODE)
 """After its response, the node has applied every change that was acknowledged before."""
 
 Plan: TypeAlias = Generator[Ask, Reply, Any]
 Service: TypeAlias = Callable[[Any], Plan]
-"""Takes the message of a client. The plan returns the message for it. Raises EtcdError."""
+"""Takes a client's request and returns a plan, whose result is the response. Raises EtcdError."""
 
 
 class Client(NamedTuple):
-    """Who makes a call, and the node that answers."""
+    """The caller's identity, and the link to the node that serves it."""
 
     link: NodeLink
     user: bytes
-    """For whom the node serves the requests, see `NodeLink`."""
+    """The user on whose behalf the node serves the requests; see `NodeLink`."""
     credentials: Credentials = Credentials(is_open=False)
-    """Those in `user`."""
+    """The credentials that are packed into `user`."""
     host: str = ""
     is_token_ignored: bool = False
-    """Whether it has sent a token over plain HTTP to a port that does not accept that."""
+    """Whether the client sent a token without TLS to a port that does not accept plaintext tokens."""
 
     def refusal(self, reply: Reply) -> EtcdError:
         """The error for this client when the node has rejected its request."""
@@ -90,14 +94,14 @@ class Client(NamedTuple):
         done: Callable[[Any], None],
         failed: Callable[[EtcdError], None],
     ) -> Execution:
-        """Run a plan to its end. `done` gets what it returns."""
+        """Run a plan to completion. `done` receives its result, and `failed` its error."""
         run = Execution(self, plan, done, failed, TIMEOUT_MS)
         run.step(None)
         return run
 
 
 class Execution:
-    """A plan on its way. Each answer of the node takes it one step further."""
+    """A running plan. Each reply from the node advances it by one step."""
 
     __slots__ = ("_ask", "_client", "_done", "_failed", "_is_alone", "_number", "_op", "_plan", "_timeout_ms")
 
@@ -115,22 +119,22 @@ class Execution:
         self._failed = failed
         self._timeout_ms = timeout_ms
         self._is_alone = False
-        """Whether its client has gone."""
+        """Whether the client has cancelled or disconnected."""
         self._op, self._number = "", 0
         """The operation and the number of its last request."""
         self._ask: Ask | None = None
-        """That request, as long as it may be sent once more after a denial."""
+        """The last request, while it is still eligible for one retry after a denial."""
 
     def give_up(self) -> None:
-        """The client has gone. The plan finishes what it has begun, but waits for nobody and reads no more pages: such a request fails at once."""
+        """Handle the loss of the client. The plan runs to completion, but its waits and page reads fail immediately."""
         self._is_alone = True
         if self._op == WAIT:
             self._client.link.abandon(self._number)
 
     def step(self, reply: Reply | None) -> None:
-        """Continue with an answer; None: begin."""
+        """Resume the plan with a reply, or start it if `reply` is None."""
         if self._is_alone and self._op == "range":
-            # Drop the page. Otherwise the plan could take a lock for a client that has gone.
+            # Drop the page. Otherwise the plan could acquire a lock for a client that is gone.
             reply = LOST
         denied, self._ask = self._ask, None
         if reply is not None and reply[R_STATUS] in DENIALS and denied is not None:
@@ -150,7 +154,7 @@ class Execution:
             self._op = ""
             self._failed(refusal.with_traceback(None))
         except Exception:
-            log.exception("a request of an etcd client failed")
+            log.exception("internal error while serving an etcd request")
             self._failed(EtcdError(Status.INTERNAL, "etcdserver: internal error"))
         else:
             self._ask = ask
@@ -184,10 +188,10 @@ def require_admin() -> Generator[Ask, Reply, None]:
 
 
 def serve_once(service: Service, call: Rpc, client: Client) -> None:
-    """Serve a call with one message and one answer."""
+    """Serve a unary call."""
 
     def take(request: Any) -> None:
-        # Such a call has one message. Once work has begun, nothing that follows may cause more work, or a refusal.
+        # A unary call has one message. Once work has started, later input must cause neither more work nor an error.
         call.on_message = call.on_end = ignore
         exchange = call.exchange
         exchange.is_working = True
@@ -212,7 +216,7 @@ def serve_once(service: Service, call: Rpc, client: Client) -> None:
 
 
 def serve_coroutine(service: Callable[[Any, Client], Awaitable[Any]], call: Rpc, client: Client) -> None:
-    """As `serve_once`, for a service that also waits for something other than the node. It is cancelled when its client has gone."""
+    """Like `serve_once`, for a service that awaits more than node replies. It is cancelled if the client goes away."""
 
     def take(request: Any) -> None:
         call.on_message = call.on_end = ignore
@@ -229,7 +233,7 @@ def serve_coroutine(service: Callable[[Any, Client], Awaitable[Any]], call: Rpc,
         elif isinstance(error, EtcdError):
             call.finish(status=error.status, text=error.text)
         else:
-            log.error("a request of an etcd client failed", exc_info=error)
+            log.error("internal error while serving an etcd request", exc_info=error)
             call.finish(status=Status.INTERNAL, text="etcdserver: internal error")
 
     call.on_message = take

@@ -2,9 +2,9 @@
 
 1. A linearizable read makes the node apply every write that was acknowledged before the call.
 2. The node takes a snapshot in its own format, which only admins may request.
-3. A child process converts that file (`node/conversion.py`). Its output is read only as fast as the client takes it.
+3. A child process converts that file (`node/conversion.py`). Its output is read only as fast as the client reads it.
 
-The child holds a copy of the state, so one conversion runs at a time. A client that stops reading loses its turn.
+The child holds a copy of the state, so one conversion runs at a time. The call of a client that stops reading fails.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from danube_raft.storage.snapshot_file import SnapshotMeta
 from danube_raft.wire.client import R_RESULT
 
 CALLS_MAX: Final = 8
-"""Calls that are being served or waiting for their turn."""
+"""Maximum number of running and queued calls."""
 BLOB_BYTES: Final = 32 << 10
 """As in etcd."""
 POLL_S: Final = 0.05
@@ -81,7 +81,9 @@ async def _taken(client: Client, index: int) -> Path:
                     name = SnapshotMeta(found[0], found[1], 0).name
                     return Path(client.link.config.data_dir, SNAPSHOTS_DIR, name)
                 await asyncio.sleep(POLL_S)
-    raise refused(Status.UNAVAILABLE, f"the node took no snapshot within {TAKE_S} s; see its log")
+    raise refused(
+        Status.UNAVAILABLE, f"timed out after {TAKE_S} s waiting for a snapshot; see the node's log"
+    )
 
 
 async def _convert(file: Path, call: Rpc) -> bytes:
@@ -99,7 +101,7 @@ async def _convert(file: Path, call: Rpc) -> bytes:
         _, said = await child.communicate()
         reason = said.decode(errors="replace").strip() or f"exit code {child.returncode}"
         log.warning("cannot convert snapshot %s to etcd's format: %s", file.name, reason)
-        raise refused(Status.UNAVAILABLE, "cannot convert the snapshot; see the log of the node") from None
+        raise refused(Status.UNAVAILABLE, "cannot convert the snapshot; see the node's log") from None
     finally:
         with suppress(ProcessLookupError):
             child.kill()

@@ -27,7 +27,7 @@ from danube_raft.wire.limits import MAX_INTEGER, MAX_STEPS
 from danube_raft.wire.transactions import TXN, Step, flattened
 
 FIELDS: Final = ("version", "create_revision", "mod_revision", "value", "lease")
-"""What a condition compares."""
+"""The field name of each comparison target."""
 RELATIONS: Final = ("=", ">", "<", "!=")
 _REVISION: Final = 6
 """The index of the revision in a range step."""

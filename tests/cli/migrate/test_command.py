@@ -1,4 +1,4 @@
-"""import and export: what etcdctl prints goes in, comes out again, and nothing is left out in silence."""
+"""`import` and `export` round-trip etcdctl's output, and never skip a key silently."""
 
 import base64
 import io
@@ -17,11 +17,11 @@ RECORDED = json.loads("""
 {"key":"L2ZlL8O8","create_revision":6,"mod_revision":6,"version":1,"value":"w7w="},
 {"key":"L2ZlL/8=","create_revision":5,"mod_revision":5,"version":1,"value":"YmFk"}],"count":5}
 """)
-"""What `etcdctl get --prefix "" --write-out json` has printed, with line ends for readers."""
+"""Real output of `etcdctl get --prefix "" --write-out json`, with line breaks added for readability."""
 
 
 def kv(key, value):
-    """One more key of that kind."""
+    """A key in the dump format."""
     return {"key": base64.b64encode(key).decode(), "value": base64.b64encode(value).decode()}
 
 
@@ -51,7 +51,7 @@ def test_what_etcdctl_prints_is_imported_or_named(live, tell, tmp_path):
 
 
 def listing(*kvs, **fields):
-    """What etcdctl or `export` prints for these keys."""
+    """The output of etcdctl or `export` for these keys."""
     return json.dumps({"kvs": kvs, "count": len(kvs), **fields})
 
 
@@ -60,7 +60,7 @@ def test_a_file_that_does_not_exist_is_named(run):
 
 
 def test_a_counter_goes_on_after_an_import_and_never_back(live, tell, tmp_path):
-    """No id that the old cluster has given out comes again."""
+    """No ID that the old cluster allocated is allocated again."""
     far = 5_000_000_000  # a cluster that was recovered from a backup continues 2^32 higher
     file = tmp_path / "export.json"
     file.write_text(listing(kv(b"/counters/fe-far", b"%d" % far), kv(b"/counters/fe/near", b"7")))
@@ -81,7 +81,7 @@ def test_a_counter_that_cannot_be_reached_is_refused(tell, tmp_path):
 
 
 def test_an_export_of_a_whole_cluster_is_imported_without_its_users_and_locks(live, tell, tmp_path):
-    """They belong to the old cluster: nobody would leave the queue of a lock in the new one."""
+    """They belong to the old cluster. In the new cluster, no client would release a lock's queue position."""
     with MetadataStore(live.endpoint, raw=True) as store, store.lock("/whole/lock"):
         store.set_user("fe", ["/fe"])
         store.put("/whole/key", b"\xff")
@@ -101,7 +101,7 @@ def test_an_export_of_a_whole_cluster_is_imported_without_its_users_and_locks(li
         0,
         [
             "imported: 3",
-            "left out, because they are places in the queue of a lock: 1",
+            "left out, because they are lock holders or waiters: 1",
             "left out, because they are users: 1; add them with `danube-raft user add`",
         ],
     )
@@ -141,7 +141,8 @@ def test_a_key_that_a_file_has_twice_is_imported_if_its_values_agree(tell, tmp_p
     done = tell("import", str(file))
     assert done.code == 1
     assert (
-        done.out == "imported: 1\nrefused /twice/b: the file has it more than once, with different values\n"
+        done.out
+        == "imported: 1\nrefused /twice/b: the key appears more than once in the file, with different values\n"
     )
 
 

@@ -1,4 +1,4 @@
-"""import --from-etcd: a running etcd is copied, and followed until Ctrl-C. Its part is played by a node with a port for etcd's clients."""
+"""`import --from-etcd` copies a running etcd and follows it until Ctrl-C. The source is a node's etcd port."""
 
 import json
 import signal
@@ -19,7 +19,7 @@ from danube_raft_cli.progress import ProgressBar
 
 @pytest.fixture(scope="module")
 def etcd(tmp_path_factory):
-    """Where a cluster speaks etcd, and a store for its keys."""
+    """The etcd address of a cluster, and a store for its keys."""
     (port,) = free_ports(1)
     with (
         own_node(
@@ -123,8 +123,8 @@ def test_a_key_that_a_client_deletes_here_fails_the_import_and_stays_deleted(par
         (["--from-etcd", "a b:1"], "expected HOST:PORT"),
         (["--from-etcd", "host:port"], "expected HOST:PORT"),
         (["--from-etcd", "127.0.0.1:1", "keys.json"], "takes no file"),
-        (["keys.json", "--follow"], "--follow needs --from-etcd"),
-        ([], "name a file, or --from-etcd HOST:PORT"),
+        (["keys.json", "--follow"], "--follow requires --from-etcd"),
+        ([], "specify a file or --from-etcd HOST:PORT"),
     ],
 )
 def test_wrong_usage_is_explained(tell, arguments, what):
@@ -137,7 +137,7 @@ def test_what_is_no_etcd_is_named(tell, live):
     done = tell("import", "--from-etcd", f"127.0.0.1:{port}")
     assert (done.code, done.err) == (
         1,
-        f"error: etcd: 127.0.0.1:{port} does not answer: Connection refused\n",
+        f"error: etcd: no response from 127.0.0.1:{port}: Connection refused\n",
     )
 
 

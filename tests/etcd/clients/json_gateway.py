@@ -1,4 +1,4 @@
-"""etcd3gw, which speaks JSON, with one node that is not the leader: the same as in `python_etcd3.py`."""
+"""Runs the scenario of `python_etcd3.py` with etcd3gw, a JSON client, connected to a follower."""
 
 import sys
 

@@ -1,6 +1,6 @@
-"""Two members of a PostgreSQL cluster, by Patroni's own class for etcd: who leads, who takes over, and the configuration.
+"""Two PostgreSQL cluster members using Patroni's etcd backend: leader election, failover and configuration.
 
-The node that the leader talks to is killed. Patroni goes on with another one, and its lease must not have ended.
+The node that Patroni's leader is connected to is killed. Patroni must switch to another node without losing its lease.
 The optional second and third arguments are a user name and its password.
 """
 
@@ -12,14 +12,14 @@ from patroni.dcs import get_dcs
 
 
 def member(name):
-    """What Patroni makes of its settings."""
+    """Create Patroni's etcd backend from its settings."""
     common = {"scope": "orders", "namespace": "/service", "loop_wait": 2, "ttl": 20, "retry_timeout": 10}
     login = dict(zip(("username", "password"), sys.argv[2:], strict=False))
     return get_dcs({"etcd3": {"hosts": sys.argv[1].split(","), **login}, "name": name, **common})
 
 
 def settled(condition):
-    """Wait until a condition holds: each member has a copy of the keys, which a watch brings up to date."""
+    """Wait until a condition holds. Each member caches the keys, and a watch updates that cache."""
     while not condition():
         Event().wait(0.02)
 
@@ -45,7 +45,7 @@ version = cluster.config.version
 assert second.set_config_value(json.dumps({"ttl": 30}), version)
 assert not first.set_config_value(json.dumps({"ttl": 40}), version)
 
-# The second one is told at once that nobody leads any more.
+# The second member is notified immediately that there is no leader.
 second.event.clear()
 assert first.delete_leader(first.get_cluster().leader, 200)
 assert second.watch(None, 10)

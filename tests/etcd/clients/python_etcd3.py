@@ -1,4 +1,4 @@
-"""python-etcd3, with one node that is not the leader: keys, transactions, a watch, a lease and a lock go on when the leader is lost."""
+"""python-etcd3, connected to a follower: keys, transactions, a watch, a lease and a lock survive a leader failover."""
 
 import sys
 

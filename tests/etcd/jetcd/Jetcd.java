@@ -1,5 +1,5 @@
-// jetcd, with one node that is not the leader: keys, a transaction, a watch, a lease, a lock and an election go on when the leader is lost.
-// Prints "kill" when the leader may die, and "done" at the end. Any error ends it.
+// jetcd, connected to a follower: keys, a transaction, a watch, a lease, a lock and an election survive a failover.
+// Prints "kill" when the leader may be killed, and "done" at the end. Exits on any error.
 
 import static java.nio.charset.StandardCharsets.UTF_8;
 import static java.util.concurrent.TimeUnit.SECONDS;

@@ -1,5 +1,5 @@
-// The recipes of etcd's Go client on a cluster that loses its leader: locks, elections, transactions and a watch.
-// Prints "kill" when the leader may die, and "done" at the end. Any error ends it.
+// Runs the recipes of etcd's Go client through a leader failover: locks, elections, transactions and a watch.
+// Prints "kill" when the leader may be killed, and "done" at the end. Exits on any error.
 package main
 
 import (
@@ -27,7 +27,8 @@ func must(err error) {
 	}
 }
 
-// repeat calls work until it succeeds. A request that was under way when the leader died may fail, and this client repeats no write by itself.
+// repeat calls work until it succeeds. A request in flight during the failover may fail, and this client does not
+// retry writes.
 func repeat(ctx context.Context, work func() error) {
 	for {
 		err := work()
@@ -55,7 +56,7 @@ func count(ctx context.Context, client *clientv3.Client, key string) {
 	}
 }
 
-// countLocked does the same with a lock instead of a transaction, so two holders at once would lose a number.
+// countLocked is count with a lock instead of a transaction, so two concurrent holders would lose an increment.
 func countLocked(ctx context.Context, client *clientv3.Client, session *concurrency.Session, key string) {
 	mutex := concurrency.NewMutex(session, "/lock")
 	for range rounds {
@@ -120,7 +121,7 @@ func main() {
 	inParallel(round)
 	fmt.Println("kill")
 	inParallel(round)
-	// A request whose answer was lost is repeated, and may count twice.
+	// A request whose response was lost is retried, and may count twice.
 	check(ctx, client, "/counted", 2*workers*rounds)
 	check(ctx, client, "/locked", 2*workers*rounds)
 

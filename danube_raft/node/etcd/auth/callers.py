@@ -1,9 +1,10 @@
 """The credentials of a request: the name in the client's certificate, its token, and whether it needs either.
 
-While authentication is disabled, these callers are *open*, which means that they may do everything:
+While authentication is disabled, the following callers are *open*, which means that they have unrestricted access:
 
     without a cluster key    all
-    with a cluster key       those of a loopback port without a client CA, and with `etcd_certificates_admin` those with a certificate
+    with a cluster key       all callers of a loopback port without a client CA; with `etcd_certificates_admin`, also
+                             callers that present a certificate
 
 A port that other hosts reach without TLS ignores tokens, unless `etcd_plaintext_passwords` is set.
 """
@@ -33,7 +34,7 @@ def _token_of(header: str | None) -> bytes:
 
 
 class Callers:
-    """Finds the `Client` of each request."""
+    """Maps each request to its `Client`."""
 
     def __init__(self, link: NodeLink, has_keys: bool) -> None:
         config = link.config

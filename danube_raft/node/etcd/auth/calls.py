@@ -31,7 +31,8 @@ from danube_raft.wire.passwords import PASSWORD_BYTES
 Call: TypeAlias = Callable[[Any, Client], Awaitable[Any]]
 
 LEVEL_S: Final = 4.0
-"""How long a change waits for feature level 3, which a new cluster reaches shortly after its start. etcdctl gives up after 5 s."""
+"""How long a change waits for feature level 3, which a new cluster reaches shortly after it starts. etcdctl times out
+after 5 s."""
 AGAIN_S: Final = 0.1
 LOGIN_BYTES: Final = 16 << 10
 """A larger Authenticate request fails at once, because it would occupy memory while it waits."""

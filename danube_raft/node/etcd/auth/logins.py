@@ -79,7 +79,7 @@ class _Queues:
 
 
 class Logins:
-    """The password work of one port."""
+    """Hashes and verifies passwords for one port."""
 
     def __init__(self) -> None:
         self._threads = ThreadPoolExecutor(THREADS, "bcrypt")

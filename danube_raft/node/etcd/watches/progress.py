@@ -1,4 +1,4 @@
-"""Progress responses of a Watch call: on request for all its watches, and periodically for each idle watch that has asked for them.
+"""Progress responses of a Watch call: on request for all its watches, and periodically for idle watches that opted in.
 
 A client resumes after the revision R of a progress response. So a response is sent only if, for each watch that it covers:
 

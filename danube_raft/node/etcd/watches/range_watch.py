@@ -104,13 +104,13 @@ class RangeWatch:
         self._events: list[Any] = []
         """Events that have arrived and were not sent yet."""
         self._owed = 0
-        """Credit that the node has not got back yet."""
+        """Credit that has not been returned to the node yet."""
         self._retry: asyncio.TimerHandle | None = None
 
     # ---------------------------------------------------------------- requests to the node
 
     def start(self) -> None:
-        """Start the watch at the node, or restart it, when its turn comes."""
+        """Queue the start or restart of the watch at the node."""
         self.is_starting = True
         self._stream.starts.add(self._stream, self)
 
@@ -129,7 +129,7 @@ class RangeWatch:
         self.number = self.link.watch(client.user, op, arguments, self._receive)
 
     def _catch_up(self) -> None:
-        """Start again when the node has caught up, because it may not have known a new token or permission."""
+        """Restart once the node has caught up, because it may not have applied a new token or permission."""
 
         def passed(reply: Reply) -> None:
             if reply[R_STATUS]:
@@ -156,7 +156,8 @@ class RangeWatch:
         self.number = 0
 
     def return_credit(self) -> None:
-        """The client has read all events. Credit returns in large parts, because a request per frame would cost as much as the frame."""
+        """Return credit after the client has read all events. It is batched, because a request per frame would cost as
+        much as the frame."""
         if self._owed >= CREDIT_BYTES:
             owed, self._owed = self._owed, 0
             self._tell("watch_credit", owed)

@@ -16,7 +16,7 @@ WINDOW: Final = 100
 
 
 class Startable(Protocol):
-    """A watch that waits for its turn."""
+    """A watch whose start can be queued."""
 
     def send_start(self) -> None:
         """Send the request that starts the watch."""
@@ -33,7 +33,7 @@ class WatchStarts:
         """The number of watches in all queues."""
 
     def add(self, call: object, watch: Startable) -> None:
-        """Start a watch now, or when its turn comes."""
+        """Start a watch now, or queue it if the window is full."""
         if len(self._in_flight) < WINDOW:
             self._send(watch)
             return

@@ -21,7 +21,7 @@ from danube_raft.node.etcd.watches.range_watch import NO_WATCH, RangeWatch, refu
 from danube_raft.node.etcd.watches.starts import starts_of
 
 WATCHES_MAX: Final = 20_000
-"""Watches on one call. The Go client has all its watches on one."""
+"""Maximum watches per call. The Go client multiplexes all its watches on one call."""
 ALL_WATCHES_MAX: Final = 200_000
 """Watches of all clients of this port."""
 QUEUED_MAX: Final = 2 * WATCHES_MAX
@@ -50,7 +50,7 @@ class WatchStream:
         self.owing: set[RangeWatch] = set()
         """The watches whose events the client has not read yet."""
         self.is_behind = False
-        """Whether responses wait for the client."""
+        """Whether responses are queued because the client has not read them."""
         self.was_accepted = False
         """Whether the node has accepted the credentials of this call for a watch."""
         self._next_id = 0
@@ -148,7 +148,7 @@ class WatchStream:
         self.call.finish(status=Status.UNAVAILABLE, text=text)
 
     def drained(self) -> None:
-        """All responses have left."""
+        """Called when all responses have been sent."""
         self.is_behind = False
         while self.owing:
             self.owing.pop().return_credit()
