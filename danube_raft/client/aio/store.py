@@ -52,7 +52,7 @@ class AsyncMetadataStore(AsyncBulk, AsyncAdministration):
     writes are deduplicated, so no write is applied twice.
 
     Keys are strings or bytes. Values are encoded as JSON unless `codec` or `raw` is given. Methods with a `consistency`
-    argument use it in place of the client's default. Methods with a `revision` argument read the store as of that
+    argument use it in place of the client's default. Reads with a `revision` argument see the store as of that
     revision, and raise `Compacted` if it has been compacted or `FutureRevision` if it does not exist yet.
 
     Any request can raise `Rejected` (it was not applied), `Uncertain` (a write may have been applied) or `Fatal` (a
