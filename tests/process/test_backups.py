@@ -1,4 +1,4 @@
-"""Backups by schedule, with real nodes: who writes them, what is deleted, what they hold, and what a failure looks like."""
+"""Scheduled backups on real nodes: which node takes them, retention, contents and failure reporting."""
 
 import os
 import stat
@@ -49,7 +49,7 @@ def test_nodes_share_a_directory_and_a_backup_begins_a_new_cluster(tmp_path):
             )
 
         for _, path in cluster.until(only_later_ones, "two more backups to replace the earlier ones"):
-            assert sum(node.logged(f"{path.name} is written") for node in cluster.nodes) == 1
+            assert sum(node.logged(f"{path.name} written") for node in cluster.nodes) == 1
         for node in cluster.nodes:
             assert not cluster.status(node)["request_errors"].keys() & {"LeaseExists", "ProtocolVersion"}
         cluster.kill_everything()
@@ -72,7 +72,7 @@ def test_a_node_with_keys_reports_a_directory_that_it_cannot_use_until_it_can(tm
     settings = {"backup_dir": directory, "backup_ms": 2_000, "health_listen": f"127.0.0.1:{port}"}
     with RealNode(tmp_path / "data", cluster_key_file=keys.path, progress_ms=100, **settings) as node:
         until(lambda: metrics(port)["backups_failed_total"], "a backup to fail")
-        assert node.logged(f"no backup: cannot use backup_dir {directory}")
+        assert node.logged(f"backup failed: cannot use backup_dir {directory}")
         assert metrics(port)["backup_bytes"] == 0
         directory.unlink()
         directory.mkdir()

@@ -88,7 +88,7 @@ def test_crash_loops_of_the_etcd_process_are_reported_with_their_cause(tmp_path)
         hidden.rename(tmp_path / "host1-key.pem")
         until(lambda: not unready(node), "the etcd port")
         until(lambda: "nodes" not in dict(doctor(node.endpoint)), "doctor to find the node ready")
-        assert samples(node)["restarts_total",] == node.logged("starting it again")
+        assert samples(node)["restarts_total",] == node.logged("restarting it in")
 
         node.kill_child("consensus")
         until(lambda: ("last_restart_info", "SIGKILL", "consensus") in samples(node), "the cause")

@@ -1,4 +1,4 @@
-"""/health, /ready and /metrics of a real node: while it serves, while its processes are dead, and without a majority."""
+"""/health, /ready and /metrics of a real node: while serving, while its processes are dead, and without a quorum."""
 
 import json
 import shutil
@@ -58,7 +58,7 @@ def metrics(node):
 
 @pytest.fixture(scope="module")
 def sound(tmp_path_factory):
-    """Each test leaves it as it was."""
+    """A shared node. Each test must leave it in its original state."""
     with observed(tmp_path_factory.mktemp("sound") / "data") as node:
         yield node
 
@@ -110,7 +110,7 @@ def test_the_health_of_a_node_is_served_to_curl(sound):
 
 
 def test_a_stopped_process_is_killed_and_the_node_is_neither_healthy_nor_ready_meanwhile(tmp_path):
-    """After SIGSTOP it still exists and does nothing, and without consensus no read is served."""
+    """After SIGSTOP the process exists but makes no progress, and no read can be served without consensus."""
     limits = {"kv_stuck_ms": 3_000, "log_stuck_ms": 3_000, "consensus_stuck_ms": 3_000}
     with observed(tmp_path / "data", **limits) as node:
         until(lambda: ask(node, "/ready")[0] == 200, "the node to be ready")
@@ -121,15 +121,15 @@ def test_a_stopped_process_is_killed_and_the_node_is_neither_healthy_nor_ready_m
         until(lambda: "made no progress" in reasons(node, "/health")[1], "health to say what was wrong")
         until(lambda: ask(node, "/ready")[0] == 200, "the node to be ready again")
         assert ask(node, "/health")[0] == 200
-        assert metrics(node)["restarts_total"] == node.logged("restarting all three") > 0
+        assert metrics(node)["restarts_total"] == node.logged("restarting the core processes") > 0
 
 
 KILLS_MAX = 8
-"""Fewer in a row than make a crash loop."""
+"""Fewer than the number of consecutive failures that counts as a crash loop."""
 
 
 def test_the_port_answers_while_a_process_is_dead(tmp_path):
-    """The processes are back within a moment. If the test misses it, it kills another one."""
+    """The processes restart quickly. If the test misses the outage, it kills another process."""
     with observed(tmp_path / "data") as node:
         until(lambda: ask(node, "/ready")[0] == 200, "the node to be ready")
         killed = []
@@ -151,7 +151,9 @@ def test_the_port_answers_while_a_process_is_dead(tmp_path):
                 until(fails_or_is_back, f"{path} to fail")
                 until(is_back, "the node to be ready again")
             if path == "/health":
-                assert any(f"consensus (pid {pid}) ended: killed by SIGKILL" in said[0] for pid in killed)
+                assert any(
+                    f"consensus (pid {pid}) terminated: killed by SIGKILL" in said[0] for pid in killed
+                )
 
 
 def test_a_node_without_a_majority_is_healthy_but_not_ready_and_names_the_missing_members(tmp_path):
@@ -189,5 +191,5 @@ def test_log_lines_are_json_if_configured_also_after_a_restart_of_the_processes(
     assert len({line["node_id"] for line in lines}) == 1
     assert all(set(line) >= {"time", "level", "process", "node_id", "message"} for line in lines)
     assert any(line.get("role") == "leader" and line["term"] > 0 for line in lines)
-    (again,) = [line for line in lines if "restarting all three" in line["message"]]
+    (again,) = [line for line in lines if "restarting the core processes" in line["message"]]
     assert "kv-server" in again["reason"]

@@ -1,13 +1,14 @@
-"""Backups by schedule: a thread of the supervisor copies a snapshot of this node into `backup_dir`.
+"""Scheduled backups: a supervisor thread copies a snapshot of this node into `backup_dir`.
 
-- A backup is due when the newest one in the directory is `backup_ms` old. So the schedule outlives restarts, and nodes that share a directory
-  share the work. The time is in the name of the file.
-- One node at a time makes a backup: the one that has the lease `LEASE`. If the store grants no lease, because it is full or has feature
-  level 1, a node makes its backup without one.
-- A backup has every write that was acknowledged before it began.
-- A file gets its name only when it is durable, and was read back and proven. Only then are old ones deleted, and only those of this cluster.
-- Only the node's user can read a backup: it has all values.
-- The thread is a client of its own node. If the directory hangs, as a network drive may, the node does not notice.
+- A backup is due when the latest backup in the directory is `backup_ms` old, according to its file name. The schedule
+  therefore survives restarts, and nodes that share a directory share the work.
+- Only the node that holds the lease `LEASE` takes a backup. If the store cannot grant the lease, because it is full or
+  at feature level 1, a node takes its backup without the lease.
+- A backup contains every write that was acknowledged before the backup started.
+- A file gets its final name only after it is durable and has been read back and verified. Only then are old backups
+  deleted, and only backups of this cluster.
+- A backup is readable only by the node's user, because it contains all values.
+- The thread is a client of its own node, so a hung directory, such as a network mount, does not affect the node.
 """
 
 from __future__ import annotations
@@ -36,30 +37,30 @@ from danube_raft.wire import client
 from danube_raft.wire.limits import MAX_INTEGER
 
 LEASE = MAX_INTEGER
-"""Clients of 0.1.0 do not see a lease with this id, and the store never gives it to another one."""
+"""The ID of the backup lease. 0.1.0 clients do not see it, and the store never assigns it to another lease."""
 LEASE_MS = 60_000
-"""If a node dies in the middle of a backup, the others wait for this long."""
+"""The TTL of the backup lease: how long the other nodes wait if a node dies during a backup."""
 REQUEST_MS = 5_000
 LOOK_S = 5.0
-"""Time between two looks at the directory, unless backups are due more often."""
+"""The interval between checks of the directory, unless backups are due more often."""
 AGAIN_S = 60.0
-"""Pause after a backup has failed, unless they are due more often."""
+"""The delay before retrying a failed backup, unless backups are due more often."""
 POLL_S = 0.2
-"""Time between two questions whether the snapshot is made."""
+"""The polling interval while waiting for the snapshot."""
 ABANDONED_S = 86_400
-"""An unfinished file that nobody has written for this long is from a node that has crashed and is gone."""
+"""An unfinished file that has not been modified for this long was left by a node that crashed and never returned."""
 _TIME = "%Y%m%dT%H%M%SZ"
 
 log = logging.getLogger("danube_raft.backups")
 
 
 def name_of(cluster_id: int, at: float) -> str:
-    """The name of a backup that was begun at this time."""
+    """Return the file name of a backup that started at the Unix time `at`."""
     return f"danube-raft-{cluster_id}-{time.strftime(_TIME, time.gmtime(at))}.snap"
 
 
 def backups_in(directory: Path, cluster_id: int) -> list[tuple[float, Path]]:
-    """Time and path of each backup of this cluster, the oldest first. Raises OSError."""
+    """Return the time and path of each backup of this cluster, oldest first. Raises OSError."""
     found = []
     for path in directory.iterdir():
         if named := re.fullmatch(rf"danube-raft-{cluster_id}-(\d{{8}}T\d{{6}}Z)\.snap", path.name):
@@ -69,11 +70,11 @@ def backups_in(directory: Path, cluster_id: int) -> list[tuple[float, Path]]:
 
 
 class _Stopped(Exception):
-    """The node stops."""
+    """The node is shutting down."""
 
 
 class Backups:
-    """Makes the backups of one node from now until `close`, and keeps `view.backup` up to date."""
+    """Takes one node's scheduled backups until `close` is called, and keeps `view.backup` up to date."""
 
     def __init__(self, config: Config, view: NodeView) -> None:
         self._config = config
@@ -82,7 +83,7 @@ class Backups:
         self._port = OwnPort(config.client_listen)
         self._closing = threading.Event()
         self._renew_at: float | None = None
-        """When to renew the lease; None: this node does not have it."""
+        """When to renew the lease; None if this node does not hold it."""
         self._tell(
             backup_ms=config.backup_ms, backup_at_ms=0, backup_bytes=0, backups_failed=0, backup_error=""
         )
@@ -90,7 +91,7 @@ class Backups:
         self._thread.start()
 
     def close(self) -> None:
-        """Give up a backup that is being made."""
+        """Stop the thread, aborting any backup in progress."""
         self._closing.set()
         self._thread.join(1.0)
         if not self._thread.is_alive():
@@ -106,17 +107,17 @@ class Backups:
                 pause_s = self._look() if self._view.report(KV).get("serves") else POLL_S
 
     def _look(self) -> float:
-        """Make a backup if one is due. Returns how long to wait until the next look."""
+        """Take a backup if one is due. Returns the delay in seconds until the next check."""
         try:
             if self._is_due():
                 with self._turn():
-                    # Another node may have made it a moment ago.
+                    # Another node may have just taken the backup.
                     if self._is_due():
                         self._make()
         except errors.LeaseExists:
             pass
         except errors.DanubeRaftError as error:
-            log.warning("no backup: %s", error.message)
+            log.warning("backup failed: %s", error.message)
             self._tell(backups_failed=self._view.backup["backups_failed"] + 1, backup_error=error.message)
             return AGAIN_S
         return LOOK_S
@@ -124,12 +125,12 @@ class Backups:
     def _is_due(self) -> bool:
         now, interval_s = time.time(), self._config.backup_ms / 1_000
         with guarded(self._directory, "use backup_dir"):
-            # It is not created: its drive may not be mounted.
+            # Do not create the directory, because its volume may not be mounted.
             if not self._directory.is_dir():
                 raise errors.DanubeRaftError(
-                    f"cannot use backup_dir {self._directory}: there is no such directory; create it, or mount its drive"
+                    f"cannot use backup_dir {self._directory}: no such directory; create it or mount its volume"
                 )
-            # A clock that once was far ahead must not keep backups from being made.
+            # Ignore files dated far in the future, so that an earlier clock error cannot block backups.
             found = [
                 each
                 for each in backups_in(self._directory, self._view.identity.cluster_id)
@@ -144,7 +145,7 @@ class Backups:
     # ---------------------------------------------------------------- the node
 
     def _ask(self, op: str, *arguments: Any, consistency: str | None = None) -> tuple[Any, ...]:
-        """The result of a request to this node. Raises its error."""
+        """Send a request to this node and return the result, or raise the error in the response."""
         body = client.pack_request(op, 1, *arguments, timeout_ms=REQUEST_MS, consistency=consistency)
         (reply,) = client.unpack_replies(self._port.ask(body, 2 * REQUEST_MS, self._view.keys, as_admin=True))
         if reply[client.R_STATUS]:
@@ -153,7 +154,7 @@ class Backups:
 
     @contextmanager
     def _turn(self) -> Iterator[None]:
-        """No other node makes a backup during this block. Raises LeaseExists."""
+        """Hold the backup lease for the duration of the block. Raises LeaseExists if another node holds it."""
         # Feature level 1 rejects a lease with a chosen ID, and the rejection would count as a request error.
         if self._ask("status")[0]["feature_level"] > 1:
             with suppress(errors.NoSpace):
@@ -164,12 +165,12 @@ class Backups:
         finally:
             if self._renew_at is not None:
                 self._renew_at = None
-                # Otherwise it expires.
+                # If the revoke fails, the lease expires.
                 with suppress(errors.DanubeRaftError):
                     self._ask("lease_revoke", LEASE)
 
     def _go_on(self) -> None:
-        """Call this all the time during a backup."""
+        """Renew the lease when due, and raise _Stopped on shutdown. Must be called frequently during a backup."""
         if self._closing.is_set():
             raise _Stopped
         if self._renew_at is not None and time.monotonic() >= self._renew_at:
@@ -178,14 +179,14 @@ class Backups:
                 self._ask("lease_keep_alive", (LEASE,))
 
     def _snapshot(self) -> SnapshotMeta:
-        """A snapshot of this node with everything that is acknowledged now."""
+        """Return a snapshot of this node that contains every write acknowledged so far."""
         op, arguments = client.READ_NOTHING
         self._ask(op, *arguments, consistency=client.LINEARIZABLE)
         until = time.monotonic() + self._config.snapshot_max_ms / 1_000
         index, found = self._ask("snapshot_take")
         while found is None:
             if time.monotonic() > until:
-                raise errors.Timeout("the node has made no snapshot in time: see the lines before this one")
+                raise errors.Timeout("timed out waiting for a snapshot; see the node's log for the cause")
             self._closing.wait(POLL_S)
             self._go_on()
             _, found = self._ask("snapshot_take", index)
@@ -199,7 +200,7 @@ class Backups:
         began, identity = time.time(), self._view.identity
         meta = self._snapshot()
         path = self._directory / name_of(identity.cluster_id, began)
-        # What a crash of this node leaves behind is overwritten the next time.
+        # The name is fixed per node, so the next backup overwrites a file left by a crash.
         unfinished = (
             self._directory / f"danube-raft-{identity.cluster_id}-node-{identity.node_id}{UNFINISHED_SUFFIX}"
         )
@@ -208,14 +209,14 @@ class Backups:
                 self._copy(Path(self._config.data_dir) / SNAPSHOTS_DIR / meta.name, unfinished)
                 if verify(unfinished, identity.cluster_id, self._go_on).sha256 != meta.sha256:
                     raise errors.Corrupt(
-                        f"{unfinished} is another snapshot than the one that was copied: check that disk"
+                        f"checksum mismatch: {unfinished} differs from the source snapshot; check the backup disk"
                     )
                 DISK.rename(unfinished, path)
         finally:
             with suppress(OSError):
                 unfinished.unlink()
         log.info(
-            "backup %s is written and proven: %.1f MiB in %.1f s", path, meta.size / MIB, time.time() - began,
+            "backup %s written and verified: %.1f MiB in %.1f s", path, meta.size / MIB, time.time() - began,
             extra={"fields": {"file": str(path), "index": meta.index, "size_bytes": meta.size}},
         )  # fmt: skip
         self._tell(backup_at_ms=int(began) * 1_000, backup_bytes=meta.size, backup_error="")
@@ -236,7 +237,7 @@ class Backups:
                     each.unlink()
 
     def _copy(self, source: Path, target: Path) -> None:
-        # A new file: one that is there may have another mode, or be a link.
+        # Always create a new file, because an existing file may have other permissions or be a link.
         target.unlink(missing_ok=True)
         with (
             closing(Chunks(source)) as original,
@@ -246,7 +247,7 @@ class Backups:
                 self._go_on()
                 copy.write(part)
                 copy.flush()
-                # In parts, so that the log does not wait for long if it is on the same disk.
+                # Fsync each chunk, so that log writes on the same disk are not stalled for long.
                 os.fsync(copy.fileno())
-            # The proof is to read the disk, not the cache.
+            # Evict the file from the page cache, so that verification reads the disk.
             os.posix_fadvise(copy.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)

@@ -1,11 +1,11 @@
-"""One of a node's three processes as their parent sees it, and which of them made the others end.
+"""The supervisor's handle on a child process, and the search for the process whose failure stopped the others.
 
-When one process ends, the others lose their connection to it. They report that as their error and end as well, perhaps
-before the first one, which may have files to close. The supervisor needs the cause, since it decides about the restart: a
-disk that failed must not pass for a lost connection.
+When one process exits, the others lose their connection to it, report that error and exit too. They may exit before
+the first process, which may still have files to close. The supervisor needs the root cause because the restart policy
+depends on it: a disk failure must not be mistaken for a lost connection.
 
-The end of a process closes its standard input, and the supervisor polls the other end of that pipe. This works on every
-kernel and in every sandbox.
+To detect an exit, the supervisor polls its end of the child's stdin pipe, which closes when the child exits. This works
+on every kernel and in every sandbox.
 """
 
 from __future__ import annotations
@@ -20,13 +20,13 @@ from danube_raft.node.supervisor.view import ProcessView
 from danube_raft.node.transport.local_edge import LocalEdge
 
 ENDING_S = 0.5
-"""A process closes its standard input a moment before the system knows its exit code. The supervisor waits this long for it."""
+"""How long to wait for the exit code, which becomes available shortly after the child's stdin closes."""
 CAUSE_MS = 500
 """How long to wait for the error report that explains why a process exited."""
 
 
 class Child:
-    """One child process, with its connection to the parent."""
+    """One child process and its connection to the supervisor."""
 
     def __init__(self, process: subprocess.Popen[bytes], edge: LocalEdge, view: ProcessView) -> None:
         self.name = view.name
@@ -34,27 +34,27 @@ class Child:
         self.edge = edge
         self.view = view
         self.error: DanubeRaftError | None = None
-        """What the process reported before it ended."""
-        assert process.stdin is not None, "the setup goes through standard input"
+        """The error that the process reported before it exited."""
+        assert process.stdin is not None, "the boot parameters are sent through stdin"
         self.stdin = process.stdin
-        """The parent's end of the pipe: POLLERR reports that the process has closed the other one."""
+        """The supervisor's end of the pipe. POLLERR indicates that the child has closed its end."""
 
     def await_exit_code(self) -> None:
-        """Wait until the system knows how the process ended, which has closed its standard input."""
+        """Wait briefly for the exit code of a process whose stdin has closed."""
         with contextlib.suppress(subprocess.TimeoutExpired):
             self.process.wait(ENDING_S)
 
     def ended(self) -> str | None:
-        """How the process ended, in words; None while it runs."""
+        """Describe how the process exited, or return None if it is still running."""
         code = self.process.poll()
         if code is None:
             return None
         how = f"killed by {signal.Signals(-code).name}" if code < 0 else f"exit code {code}"
         why = "" if self.error is None else f": {self.error.message}"
-        return f"{self.name} (pid {self.process.pid}) ended: {how}{why}"
+        return f"{self.name} (pid {self.process.pid}) terminated: {how}{why}"
 
     def failure(self) -> str:
-        """The cause for `Restart`, of a process that has exited or makes no progress."""
+        """Return `Restart.cause` for a process that has exited or is stuck."""
         code = self.process.returncode
         if code is None:
             return "stuck"
@@ -63,28 +63,28 @@ class Child:
         return signal.Signals(-code).name if code < 0 else "crash" if code else "exit"
 
     def stop(self) -> None:
-        """Let the process end in order."""
-        # If the process ended before it read its setup, `close` tries to write the rest of it once more.
+        """Request a graceful shutdown."""
+        # If the process exited before reading its boot parameters, `close` tries to flush the remainder.
         with contextlib.suppress(BrokenPipeError):
             self.stdin.close()
-        # The signal ends an interpreter that is still starting. After that, the process ignores it.
+        # SIGTERM stops an interpreter that is still starting. A started process ignores the signal.
         self.process.terminate()
 
     def close(self) -> None:
-        """Close the connection to a process that has ended."""
+        """Close the connection to a process that has exited."""
         self.stop()
         self.edge.close()
 
 
 def is_cause(error: DanubeRaftError | None) -> bool:
-    """Whether a process ended with this error for a reason of its own. A lost connection is a plain Fatal."""
+    """Whether the error is a root cause. A lost connection, which is only a consequence, is a plain Fatal."""
     return error is not None and type(error) is not Fatal
 
 
 def cause(children: Sequence[Child]) -> Child | None:
-    """The process that made the others end: it reported an error of its own, was killed, or was told to end.
+    """Return the process that caused the others to exit: it reported a root cause, was killed, or exited on request.
 
-    None if no such process has ended yet, or its error has not arrived.
+    Returns None if no such process has exited yet, or its error report has not arrived.
     """
     ended = [child for child in children if child.ended()]
     failed = (child for child in ended if is_cause(child.error))
@@ -92,5 +92,5 @@ def cause(children: Sequence[Child]) -> Child | None:
 
 
 def crashed(children: Sequence[Child]) -> Child | None:
-    """A process that ended without an error report: a bug does that."""
+    """Return a process that exited without an error report, which indicates a bug."""
     return next((child for child in children if child.ended() and child.error is None), None)

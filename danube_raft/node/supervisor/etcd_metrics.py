@@ -1,7 +1,7 @@
-"""The metrics that etcd's own dashboard and alerts use, under etcd's names: so these show this store as they are.
+"""Exports metrics under etcd's names, so that etcd's standard dashboard and alerts work unmodified.
 
-Each is a metric of this node under a second name. The `grpc_server_*` ones cover the requests of all clients, also of those that do not speak
-gRPC. Leases are renewed by single requests here, so there are no streams for them.
+Each metric is derived from a native metric. The `grpc_server_*` metrics cover all clients, including those that do not
+use gRPC. Lease renewals are counted as unary requests, so the lease stream counters are always zero.
 """
 
 from __future__ import annotations
@@ -35,22 +35,22 @@ ALIASES: tuple[tuple[str, str, Mapping[str, str]], ...] = (
     ("etcd_network_peer_round_trip_time_seconds", "peer_round_trip_seconds", {}),
     ("grpc_server_handling_seconds", "write_seconds", UNARY | {"grpc_method": "Put"}),
 )
-"""etcd's name, ours without its prefix, and the labels that etcd's has beside ours."""
+"""Each row has etcd's name, the native name without its prefix, and the extra labels that etcd's metric carries."""
 
 CODES = {
     "NoLeader": "Unavailable", "Timeout": "Unavailable", "Uncertain": "Unavailable", "Overloaded": "ResourceExhausted",
     "NoSpace": "ResourceExhausted", "PermissionDenied": "PermissionDenied", "Unauthenticated": "Unauthenticated",
     "Compacted": "OutOfRange", "FutureRevision": "OutOfRange",
 }  # fmt: skip
-"""By error: the status of gRPC. All others are InvalidArgument."""
+"""The gRPC status code for each error class. All other errors map to InvalidArgument."""
 
 
 def aliases(own: Mapping[str, Metric]) -> Iterator[Metric]:
-    """etcd's metrics, from ours by their names without the prefix."""
+    """Derive etcd's metrics from the native metrics in `own`, which is keyed by name without the prefix."""
     for name, ours, labels in ALIASES:
         if ours in own:
             original = own[ours]
-            alias = Metric(name, f"{original.name}, under etcd's name.", original.type)
+            alias = Metric(name, f"etcd-compatible alias of {original.name}.", original.type)
             for sample in original.samples:
                 alias.add_sample(
                     name + sample.name.removeprefix(original.name), sample.labels | dict(labels), sample.value
@@ -64,19 +64,24 @@ def aliases(own: Mapping[str, Metric]) -> Iterator[Metric]:
             else {}
         )
 
-    yield _one("etcd_server_quota_backend_bytes", "gauge", "Limit of the state.", MAX_STATE_BYTES)
+    yield _one(
+        "etcd_server_quota_backend_bytes", "gauge", "Size quota of the store, in bytes.", MAX_STATE_BYTES
+    )
     unsent = values("refused", "kind").get("peer_messages_unsent", 0)
     yield _one(
         "etcd_network_peer_sent_failures",
         "counter",
-        "Messages to other nodes that could not be sent.",
+        "Number of messages that could not be sent to peers.",
         unsent,
     )
     memory = values("process_resident_memory_bytes", "process")
-    # These two share most of their memory with the kv-server.
+    # The forked snapshot and digest processes share most of their memory with the kv-server.
     resident = sum(size for process, size in memory.items() if process not in ("snapshot", "digest"))
     yield _one(
-        "process_resident_memory_bytes", "gauge", "Resident memory of all processes of the node.", resident
+        "process_resident_memory_bytes",
+        "gauge",
+        "Resident memory of the node's processes, excluding forked snapshot and digest jobs, in bytes.",
+        resident,
     )
     if "requests" in own:
         requests, answers, opened, ended = (
@@ -94,14 +99,22 @@ def _one(name: str, kind: str, what: str, value: float) -> Metric:
 def _calls(
     requests: float, answers: float, errors: Mapping[str, float], opened: float, ended: float
 ) -> Iterator[Metric]:
-    started = Metric("grpc_server_started", "Requests and watches of all clients.", "counter")
+    started = Metric(
+        "grpc_server_started",
+        "Number of requests received and watches opened, over all client protocols.",
+        "counter",
+    )
     for labels, count in ((UNARY, requests), (WATCH, opened), (LEASE, 0)):
         started.add_sample("grpc_server_started_total", labels, count)
     by_code = {"OK": answers, "Unavailable": 0.0}
     for error, count in errors.items():
         code = CODES.get(error, "InvalidArgument")
         by_code[code] = by_code.get(code, 0) + count
-    handled = Metric("grpc_server_handled", "Answers to all clients, and watches that have ended.", "counter")
+    handled = Metric(
+        "grpc_server_handled",
+        "Number of requests completed and watches closed, over all client protocols, by gRPC status code.",
+        "counter",
+    )
     for code, count in by_code.items():
         handled.add_sample("grpc_server_handled_total", UNARY | {"grpc_code": code}, count)
     for labels, count in ((WATCH, ended), (LEASE, 0)):

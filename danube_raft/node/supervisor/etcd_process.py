@@ -1,9 +1,11 @@
-"""The process for etcd's clients. It is watched like the three others, but may end without them: then it starts again alone.
+"""Supervises the process that serves the etcd API.
 
-It also outlives a restart of the others, because some of its clients never begin a watch again.
+The process is monitored like the three core processes, but if it fails, it is restarted alone. It also survives a
+restart of the core processes, because some etcd clients never reopen a closed watch.
 
-The node is ready only when the port listens. The exception is a cluster below ETCD_LEVEL: a rolling upgrade waits for each node to be ready,
-and the level rises only after the last node. A new cluster raises its level at once, so the node first waits LEVEL_WAIT_MS for that.
+The node is ready only when the etcd port is listening. The exception is a cluster below ETCD_LEVEL, because a rolling
+upgrade waits for each node to be ready and the level rises only after the last node. A new cluster raises its level
+immediately, so the node first waits up to LEVEL_WAIT_MS for that.
 """
 
 from __future__ import annotations
@@ -31,7 +33,7 @@ from danube_raft.wire.local import (
 
 PAUSE_MIN_MS = 200
 PAUSE_MAX_MS = 10_000
-"""Between its end and its next start. The pause doubles each time, until the process was ready for PAUSE_MAX_MS."""
+"""The maximum restart delay. The delay doubles after each failure, and resets once the process was ready this long."""
 STUCK_MS = 10_000
 LEVEL_WAIT_MS = 5_000
 
@@ -39,7 +41,7 @@ log = logging.getLogger("danube_raft.supervisor")
 
 
 class EtcdProcess:
-    """Starts, watches and stops the process."""
+    """Starts, monitors and stops the etcd process."""
 
     def __init__(self, url: str, metrics: Callable[[], bytes]) -> None:
         self._metrics = metrics
@@ -51,11 +53,11 @@ class EtcdProcess:
         self._pause_ms = PAUSE_MIN_MS
         self._ready_at = 0
         self.boot: Boot | None = None
-        """What the process gets when it starts; None: not yet."""
+        """The boot parameters for the process; None until the core processes have been started."""
 
     @property
     def view(self) -> tuple[ProcessView, ...]:
-        """The process, if it runs."""
+        """The view of the process, or an empty tuple if it is not running."""
         return () if self._child is None else (self._child.view,)
 
     @property
@@ -70,16 +72,19 @@ class EtcdProcess:
         # Below ETCD_LEVEL the port does not listen anyway, so a process that runs again has recovered.
         has_recovered = feature_level < ETCD_LEVEL and any(view.report for view in self.view)
         if self.failure and not has_recovered:
-            return f"the etcd port does not listen: {self.failure}"
+            return f"the etcd port is not listening: {self.failure}"
         if feature_level >= ETCD_LEVEL:
-            return "the etcd port does not listen yet"
-        return f"the etcd port waits for feature level {ETCD_LEVEL}" if serving_ms < LEVEL_WAIT_MS else ""
+            return "the etcd port is not listening yet"
+        return (
+            f"the etcd port is waiting for feature level {ETCD_LEVEL}" if serving_ms < LEVEL_WAIT_MS else ""
+        )
 
     def watch(self, now: int, start: Callable[[str, Boot, int], Child]) -> Restart | None:
-        """Start the process if it does not run, and find out whether it still does. The supervisor calls this about once a second.
+        """Start the process if it is not running, and check it for failure. Called about once a second.
 
-        `start` starts a process: its name, what it gets, and after how many ms without progress it counts as stuck.
-        Returns the restart that follows if the process has failed."""
+        `start` spawns a process, given its name, its boot parameters and its watchdog timeout in ms.
+        Returns the scheduled restart if the process has failed.
+        """
         if not self._url or self.boot is None:
             return None
         child = self._child
@@ -105,7 +110,7 @@ class EtcdProcess:
     def _end(self, child: Child, why: str, now: int) -> None:
         if self._ready_at and now - self._ready_at > PAUSE_MAX_MS:
             self._pause_ms = PAUSE_MIN_MS
-        log.warning("%s; starting it again in %d ms", why, self._pause_ms)
+        log.warning("%s; restarting it in %d ms", why, self._pause_ms)
         self.failure = why
         self._start_at, self._ready_at = now + self._pause_ms, 0
         self._pause_ms = min(2 * self._pause_ms, PAUSE_MAX_MS)
@@ -120,16 +125,16 @@ class EtcdProcess:
             elif isinstance(message, Ready):
                 self._ready_at, child.view.ready = now, True
                 self.failure = ""
-                log.info("etcd's clients are served at %s", self._url)
+                log.info("serving the etcd API at %s", self._url)
             elif isinstance(message, MetricsRequest):
-                # If the process has exited, `watch` finds out why.
+                # If the process has exited, `watch` determines the cause.
                 with contextlib.suppress(errors.Fatal):
                     child.edge.send([MetricsReply(self._metrics())])
             elif isinstance(message, FailureReport):
                 child.error = errors.from_wire(message.code, message.message)
 
     def stop(self, wait_ms: int) -> None:
-        """Let the process answer its last requests, and end it."""
+        """Give the process up to `wait_ms` to finish in-flight requests, then kill it."""
         if self._child is not None:
             self._child.stop()
             with contextlib.suppress(subprocess.TimeoutExpired):
@@ -137,7 +142,7 @@ class EtcdProcess:
             self.kill()
 
     def kill(self) -> None:
-        """End the process at once."""
+        """Kill the process immediately."""
         if self._child is not None:
             self._close(self._child)
 

@@ -1,14 +1,15 @@
-"""Whether a node is healthy, and whether it is ready: two questions with different consequences.
+"""The liveness (/health) and readiness (/ready) checks.
 
-Healthy: the three processes run and make progress. If they do not, the supervisor restarts them by itself, and a node
-that stays unhealthy needs a look at its log. A node that waits for its seed nodes is healthy: a restart would not help.
+A node is healthy if its three core processes are running and making progress. Otherwise the supervisor restarts them
+automatically; if the node stays unhealthy, an operator should check its log. A node that is waiting for its seed nodes
+is healthy, because a restart would not help.
 
-Ready: this node serves clients now. The supervisor finds out as a client does, with one linearizable read on the node's
-own client port: that takes a leader, a majority, and a state machine that keeps up. A node that is not probed reads
-nothing. Each probe costs one read; `http_port.py` limits how many probes run at a time. The etcd port, if there is one, must
-listen too (`etcd_process.py`).
+A node is ready if it can serve clients now. The supervisor tests this as a client would, with one linearizable read on
+the node's own client port, which requires a leader, a quorum and an up-to-date state machine. The read is issued only
+when the node is probed, and `http_port.py` limits concurrent probes. The etcd port, if configured, must also be
+listening (`etcd_process.py`).
 
-Both answer with reasons for people: what is wrong, which node is missing, what to do. No reason means yes.
+Both checks return human-readable reasons, such as a missing node, with advice. An empty list means success.
 """
 
 from __future__ import annotations
@@ -24,10 +25,10 @@ from danube_raft.wire import client
 from danube_raft.wire.credentials import NodeKeys
 
 READ_MS = 800
-"""Deadline of the read. It is below the default of `slow_request_ms`, so that probes of a node without a leader do not fill
-its log with slow requests."""
+"""The deadline of the readiness read. It is below the default `slow_request_ms`, so that probing a leaderless node
+does not flood its log with slow requests."""
 ANSWER_MS = 1_500
-"""The node answers a read at its deadline at the latest. Without an answer for this long, it serves no clients."""
+"""How long to wait for the response. A working node responds by the read's deadline at the latest."""
 
 
 def unhealthy(view: NodeView, now: int) -> list[str]:
@@ -35,14 +36,14 @@ def unhealthy(view: NodeView, now: int) -> list[str]:
     if view.phase == FORMING:
         return []
     if view.phase == STOPPING:
-        return ["the node was told to stop"]
+        return ["the node is shutting down"]
     if view.phase == DOWN or not view.processes:
-        return [f"{view.trouble}; the node is about to restart all three processes"]
+        return [f"{view.trouble}; the node is about to restart its core processes"]
     restarting = view.trouble and not any(process.ready for process in view.processes)
-    reasons = [f"{view.trouble}; the node is restarting all three processes"] if restarting else []
+    reasons = [f"{view.trouble}; the node is restarting its core processes"] if restarting else []
     reasons += [
         f"{process.name} (pid {process.pid}) has made no progress for {now - process.progress_at} ms (limit: "
-        f"{process.allowed_ms} ms); the node is about to restart all three processes"
+        f"{process.allowed_ms} ms); the node is about to restart its core processes"
         for process in view.processes
         if process.is_stuck(now)
     ]
@@ -54,7 +55,7 @@ def unready(view: NodeView, now: int, port: OwnPort) -> list[str]:
     if view.phase == FORMING:
         return [view.waits_for() or "the node is starting"]
     reasons = unhealthy(view, now) or _starting(view) or _refused_read(port, view.keys)
-    # What consensus reported may be a second old: a read that was served proves that there is a leader.
+    # The consensus report may be a second old. A successful read shows that there is a leader, so it takes precedence.
     status = view.report(CONSENSUS) | view.report(KV)
     if reasons:
         reasons += missing(status)
@@ -64,7 +65,7 @@ def unready(view: NodeView, now: int, port: OwnPort) -> list[str]:
 
 
 def _starting(view: NodeView) -> list[str]:
-    """The processes that do not serve yet, and one that loads a snapshot of the leader while the node runs."""
+    """Describe the processes that are still starting, or are loading a snapshot from the leader."""
     doing = view.long_work()
     return [
         f"{process.name} is {doing.get(process.name, 'still starting')}"
@@ -74,7 +75,7 @@ def _starting(view: NodeView) -> list[str]:
 
 
 def _refused_read(port: OwnPort, keys: NodeKeys | None) -> list[str]:
-    """Why the client port did not serve a read. An overloaded node counts as ready: it serves as many clients as it can."""
+    """Return why the readiness read failed. An overloaded node counts as ready, because it is serving at capacity."""
     op, arguments = client.READ_NOTHING
     read = client.pack_request(op, 1, *arguments, timeout_ms=READ_MS, consistency=client.LINEARIZABLE)
     try:

@@ -1,14 +1,14 @@
-"""/health, /ready and /metrics over HTTP, answered by threads of the supervisor.
+"""The HTTP endpoints /health, /ready and /metrics, served by supervisor threads.
 
-They answer in every state of the three processes, from what those last reported. No client can block the supervisor or
-fill its memory:
-- A client must send the head of its request within `HEAD_S` and `HEAD_MAX_BYTES`, and read the answer within `HEAD_S`.
-  The port reads no body and closes the connection after each answer.
-- The port serves at most `CONNECTIONS_MAX` connections at a time, which `socketserver` cannot limit. A new one takes the place of the
-  oldest one whose request has not arrived. So nobody can keep probes out by holding connections open.
-- It serves GET and HEAD of three paths.
-- Other hosts see whether the node is healthy and ready. They see reasons and metrics, which name hosts and show the load, only with
-  `health_open`.
+The endpoints respond in every state of the child processes, using their latest reports. No client can block the
+supervisor or exhaust its memory:
+
+- A client must send its request line and headers within `HEAD_S` and `HEAD_MAX_BYTES`, and read the response within
+  `HEAD_S`. The server reads no request body and closes the connection after each response.
+- At most `CONNECTIONS_MAX` connections are served at a time; `socketserver` has no such limit. A new connection evicts
+  the oldest connection whose request has not arrived, so idle connections cannot lock out probes.
+- Only GET and HEAD on the three paths are supported.
+- Remote hosts see only the status. Reasons and metrics reveal hostnames and load, so they require `health_open`.
 """
 
 from __future__ import annotations
@@ -39,12 +39,12 @@ HEAD_S = 2.0
 HEAD_MAX_BYTES = 8_192
 CONNECTIONS_MAX = 8
 PLACE_S = 0.5
-"""A connection that has lost its place is gone after this time."""
+"""How long to wait for an evicted connection to release its slot."""
 ACCEPT_PAUSE_S = 0.1
 
 
 class HealthPort(ThreadingMixIn, TCPServer):
-    """Listens as soon as it is made. One thread accepts connections, and each connection has a thread that answers."""
+    """The HTTP server. It listens from construction, with one accept thread and one thread per connection."""
 
     daemon_threads = True
     allow_reuse_address = True
@@ -55,7 +55,7 @@ class HealthPort(ThreadingMixIn, TCPServer):
         self.view = view
         self._places = threading.BoundedSemaphore(CONNECTIONS_MAX)
         self._silent: OrderedDict[socket.socket, None] = OrderedDict()
-        """Connections whose requests have not arrived, the oldest first. Several threads change it, each in single steps."""
+        """Connections whose requests have not arrived, oldest first. Several threads modify it, always atomically."""
         self._closing = threading.Event()
         address = config.health_listen
         host, port = split_address("health_listen", address)
@@ -65,8 +65,8 @@ class HealthPort(ThreadingMixIn, TCPServer):
             super().__init__(end, _Request)
         except OSError as error:
             raise PortInUse(
-                f"cannot listen on {address} (health_listen): {error.strerror or error}; if another node of this machine "
-                "uses that address, give each its own, or an empty one for no HTTP port"
+                f"cannot listen on {address} (health_listen): {error.strerror or error}; give each node on this host "
+                'its own address, or set health_listen to "" to disable the HTTP port'
             ) from None
         self.own_port = OwnPort(config.client_listen)
         self._thread = threading.Thread(target=self._accept, name="danube-raft-health", daemon=True)
@@ -80,12 +80,12 @@ class HealthPort(ThreadingMixIn, TCPServer):
         try:
             return super().get_request()
         except OSError:
-            # Mostly the process is out of descriptors. The connection still waits, so an immediate retry would spin.
+            # Usually the process is out of file descriptors. The connection is still queued, so retrying at once would spin.
             self._closing.wait(ACCEPT_PAUSE_S)
             raise
 
     def verify_request(self, request: Any, client_address: Any) -> bool:  # noqa: ARG002 -- the signature of the base class
-        """Whether the port may serve one more connection. If it has no place left, it ends the oldest silent one."""
+        """Acquire a slot for a new connection, evicting the oldest idle connection if none is free."""
         if not self._places.acquire(blocking=False):
             with contextlib.suppress(KeyError, OSError):
                 self._silent.popitem(last=False)[0].shutdown(socket.SHUT_RDWR)
@@ -95,7 +95,7 @@ class HealthPort(ThreadingMixIn, TCPServer):
         return True
 
     def has_spoken(self, request: socket.socket) -> None:
-        """The connection has sent its request, or ended: it keeps its place until it is served."""
+        """Protect a connection from eviction, because it has sent its request or closed."""
         self._silent.pop(request, None)
 
     def process_request(self, request: Any, client_address: Any) -> None:
@@ -115,13 +115,13 @@ class HealthPort(ThreadingMixIn, TCPServer):
             self._places.release()
 
     def handle_error(self, request: Any, client_address: Any) -> None:
-        """Ignore clients that left or were too slow. Anything else is a bug."""
+        """Ignore clients that disconnected or timed out. Any other error is a bug."""
         if not isinstance(sys.exception(), OSError):
             super().handle_error(request, client_address)
 
     def close(self) -> None:
         self._closing.set()
-        # This wakes the thread that waits for a connection. The error says only that the socket is not connected.
+        # This wakes the accept thread. The only expected error is that the socket is not connected.
         with contextlib.suppress(OSError):
             self.socket.shutdown(socket.SHUT_RDWR)
         self._thread.join(HEAD_S)
@@ -140,7 +140,7 @@ class _Request(BaseHTTPRequestHandler):
 
     def setup(self) -> None:
         super().setup()
-        # The base class allows `timeout` for each read, so a client that sends single bytes could stay for ever.
+        # The base class applies `timeout` to each read, so a client that trickles bytes could stay connected forever.
         self.rfile.close()
         self.rfile = BytesIO(self._head())
 
@@ -168,10 +168,10 @@ class _Request(BaseHTTPRequestHandler):
             found = readiness(view, monotonic_ms(), self.server.own_port)
             self._answer_json(found, ("ready",))
         elif path == "/metrics" and not self.server.tells_all:
-            body = b'{"status": "forbidden", "reasons": ["other hosts see metrics only with health_open: true"]}\n'
+            body = b'{"status": "forbidden", "reasons": ["remote access to metrics requires health_open: true"]}\n'
             self._answer(HTTPStatus.FORBIDDEN, "application/json", body)
         elif path == "/metrics":
-            # Imported here, since it takes long to load and a node should start fast.
+            # Imported lazily, because loading it would slow down node startup.
             from danube_raft.node.supervisor import metrics  # noqa: PLC0415
 
             self._answer(HTTPStatus.OK, metrics.CONTENT_TYPE, metrics.text(view, os.getpid()))
@@ -207,4 +207,4 @@ class _Request(BaseHTTPRequestHandler):
             self.wfile.write(body)
 
     def log_message(self, format: str, *args: Any) -> None:  # noqa: A002 -- the name in the base class
-        """Log no requests: monitors send one every few seconds."""
+        """Do not log requests, because monitoring sends one every few seconds."""

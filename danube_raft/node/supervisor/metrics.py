@@ -1,8 +1,8 @@
-"""/metrics: the newest reports of the processes in Prometheus' text format, under the names that people know from etcd.
+"""/metrics: the latest process reports in the Prometheus text format, with names modelled on etcd's.
 
-This module counts nothing. The counters of a process start again with the process, as Prometheus expects. While a process
-is down, its metrics are missing; `has_leader` and `is_leader` are always there. Memory and processor time come from the
-operating system at the moment of the request.
+This module counts nothing itself. A process's counters reset when it restarts, as Prometheus expects. While a process
+is down, its metrics are absent, except for `has_leader` and `is_leader`. Memory use and CPU time are read from the
+operating system at scrape time.
 """
 
 from __future__ import annotations
@@ -34,86 +34,90 @@ CONTENT_TYPE = CONTENT_TYPE_LATEST
 
 _GAUGES = {
     CONSENSUS: {
-        "term": "Raft term of this node.",
+        "term": "Current Raft term of this node.",
         "last_index": "Index of the last entry in this node's log.",
-        "durable_index": "Index of the last entry that is durable on this node's disk.",
-        "commit_index": "Index of the last entry that this node knows to be committed.",
-        "low_space": "Whether this node's disk is nearly full.",
-        "disk_free_bytes": "Free space on the disk of the data directory.",
+        "durable_index": "Index of the last log entry that is durable on this node's disk.",
+        "commit_index": "Index of the last log entry that this node knows to be committed.",
+        "low_space": "1 if the disk that holds the data directory is nearly full, otherwise 0.",
+        "disk_free_bytes": "Free space on the disk that holds the data directory, in bytes.",
     },
     KV: {
-        "applied_index": "Index of the last entry that the state machine has applied.",
-        "feature_level": "Feature level of the cluster.",
-        "revision": "Revision of the store.",
-        "compaction_revision": "Revision up to which the history is compacted.",
-        "proposals_pending": "Commands of this node's clients that are not applied yet.",
-        "reads_pending": "Reads of this node's clients that are not answered yet.",
-        "watchers": "Watches that this node serves.",
-        "keys": "Keys in the store.",
-        "leases": "Leases in the store.",
-        "sessions": "Client sessions in the store.",
-        "history_events": "Events kept for watches and reads in the past.",
-        "state_bytes": "Size of the state, as counted against its limit.",
-        "snapshot_index": "Index of the last entry in this node's newest snapshot.",
-        "snapshot_bytes": "Size of this node's newest snapshot file.",
-        "digest_index": "Index of the last digest that this node has compared.",
+        "applied_index": "Index of the last log entry applied to this node's state machine.",
+        "feature_level": "Current feature level of the cluster.",
+        "revision": "Current revision of the store on this node.",
+        "compaction_revision": "Revision up to which the history has been compacted.",
+        "proposals_pending": "Number of writes from this node's clients that are waiting to be applied.",
+        "reads_pending": "Number of reads from this node's clients that are waiting for a response.",
+        "watchers": "Number of open watches on this node.",
+        "keys": "Number of keys in the store.",
+        "leases": "Number of leases in the store.",
+        "sessions": "Number of client sessions in the store.",
+        "history_events": "Number of events retained for watches and for reads at past revisions.",
+        "state_bytes": "Size of the store as counted against its quota, in bytes.",
+        "snapshot_index": "Index of the last log entry included in this node's latest snapshot.",
+        "snapshot_bytes": "Size of this node's latest snapshot file, in bytes.",
+        "digest_index": "Log index of the last state digest that this node compared with its peers.",
     },
     ETCD: {
-        "etcd_connections": "Open connections of etcd's clients.",
-        "etcd_certificate_expiry_seconds": "Unix time at which the first certificate loaded from etcd_cert_file expires.",
-        "etcd_client_ca_expiry_seconds": "Unix time at which the first certificate loaded from etcd_client_ca_file expires.",
+        "etcd_connections": "Number of open client connections to the etcd port.",
+        "etcd_certificate_expiry_seconds": "Earliest expiry of the certificates loaded from etcd_cert_file, as Unix time in seconds.",
+        "etcd_client_ca_expiry_seconds": "Earliest expiry of the certificates loaded from etcd_client_ca_file, as Unix time in seconds.",
     },
     SUPERVISOR: {
-        "backup_age_seconds": "Age of the newest backup in backup_dir; without one, the time since the node started.",
-        "backup_interval_seconds": "Time between two backups, as backup_ms says.",
-        "backup_bytes": "Size of the newest backup in backup_dir.",
+        "backup_age_seconds": "Age of the latest backup in backup_dir, or the node's uptime if there is no backup, in seconds.",
+        "backup_interval_seconds": "Configured interval between backups (backup_ms), in seconds.",
+        "backup_bytes": "Size of the latest backup in backup_dir, in bytes.",
     },
 }
-"""By process: name of the metric, which is also the field of the report, and its help text."""
+"""For each process, the help text by metric name. The name is also the field in the process's report."""
 
 _HELPERS = {"snapshot": "snapshot_pid", "digest": "digest_pid"}
-"""Child processes of the kv-server, with the field of its report that has the pid. They share most of its memory."""
+"""The kv-server's forked processes, and the report field with each PID. They share most of the kv-server's memory."""
 
 _COUNTERS = {
     CONSENSUS: {
-        "leader_changes": "Changes of leader that this node has seen.",
-        "proposals_committed": "Entries that this node has seen committed since its start, replayed ones included.",
-        "peer_sent_bytes": "Bytes that this node has sent to other nodes.",
-        "peer_received_bytes": "Bytes that this node has received from other nodes.",
+        "leader_changes": "Number of leader changes seen by this node.",
+        "proposals_committed": "Number of log entries that this node has seen committed since it started, including replayed entries.",
+        "peer_sent_bytes": "Bytes sent to peers.",
+        "peer_received_bytes": "Bytes received from peers.",
     },
-    SUPERVISOR: {"backups_failed": "Backups that this node failed to make. It tries again by itself."},
+    SUPERVISOR: {
+        "backups_failed": "Number of scheduled backups that failed on this node. Failed backups are retried automatically."
+    },
     KV: {
-        "requests": "Requests of this node's clients.",
-        "answers": "Answers to this node's clients, without errors and events.",
-        "watches_opened": "Watches that clients have opened at this node.",
-        "watches_ended": "Watches that have ended at this node.",
-        "client_received_bytes": "Bytes that this node has received from clients.",
-        "client_sent_bytes": "Bytes that this node has sent to clients.",
-        "proposals_applied": "Entries that this node has applied since its start, replayed ones included.",
-        "proposals_failed": "Commands of this node's clients that were not applied before their deadline.",
-        "snapshots_taken": "Snapshots that this node has written.",
-        "snapshots_failed": "Snapshots that this node failed to write. It tries again by itself.",
-        "digests": "Digests of its state that this node has computed.",
-        "digests_failed": "Digests of its state that this node failed to compute.",
-        "slow_requests": "Requests that took longer than slow_request_ms.",
+        "requests": "Number of client requests received by this node.",
+        "answers": "Number of successful responses sent to clients, excluding watch events.",
+        "watches_opened": "Number of watches opened on this node.",
+        "watches_ended": "Number of watches closed on this node.",
+        "client_received_bytes": "Bytes received from clients.",
+        "client_sent_bytes": "Bytes sent to clients.",
+        "proposals_applied": "Number of log entries that this node has applied since it started, including replayed entries.",
+        "proposals_failed": "Number of writes from this node's clients that were not applied before their deadline.",
+        "snapshots_taken": "Number of snapshots written by this node.",
+        "snapshots_failed": "Number of snapshots that this node failed to write. Failed snapshots are retried automatically.",
+        "digests": "Number of state digests computed by this node.",
+        "digests_failed": "Number of state digests that this node failed to compute.",
+        "slow_requests": "Number of requests that took longer than slow_request_ms.",
     },
 }
 
 _HISTOGRAMS = {
-    LOG: {"log_fsync_seconds": "Time of one synced write to the log. Many entries may share a write."},
+    LOG: {
+        "log_fsync_seconds": "Duration of one log write including its fsync, in seconds. A write may contain many entries."
+    },
     CONSENSUS: {
-        "peer_round_trip_seconds": "Time from a heartbeat to its reply, in whole ms. Only the leader measures it."
+        "peer_round_trip_seconds": "Heartbeat round-trip time to peers, in seconds with 1 ms resolution. Measured only on the leader."
     },
     KV: {
-        "write_seconds": "Time from the arrival of a write to its answer, in whole ms.",
-        "apply_seconds": "Time to apply the entries that arrived together.",
-        "snapshot_seconds": "Time from the start of a snapshot until its file is durable.",
+        "write_seconds": "Write latency from receiving the request to sending the response, in seconds with 1 ms resolution.",
+        "apply_seconds": "Time to apply one batch of committed entries, in seconds.",
+        "snapshot_seconds": "Time from the start of a snapshot until its file is durable, in seconds.",
     },
 }
 
 
 class NodeCollector(Collector):
-    """Turns what the supervisor knows of the node into metrics."""
+    """Converts the supervisor's view of the node into metrics."""
 
     def __init__(self, view: NodeView, supervisor_pid: int) -> None:
         self._view = view
@@ -134,11 +138,11 @@ class NodeCollector(Collector):
         }
 
     def _own(self) -> Iterator[Metric]:
-        # Read the processes once, so that a restart meanwhile does not mix two boot epochs.
+        # Read the process list once, so that a concurrent restart cannot mix two boot epochs.
         reports = {process.name: process.report for process in (*self._view.processes, *self._view.etcd)}
         reports[SUPERVISOR] = self._backups()
         yield from self._leadership(reports.get(CONSENSUS, {}))
-        differs = "Whether the nodes had different states at the last digest."
+        differs = "1 if the last digest comparison found that replicas have diverged, otherwise 0."
         difference = reports.get(KV, {}).get("digest_difference")
         yield GaugeMetricFamily(PREFIX + "digest_differs", differs, value=int(bool(difference)))
         yield _alarms(reports.get(KV, {}))
@@ -150,7 +154,9 @@ class NodeCollector(Collector):
                         yield make(name, what, report[name])
         yield from _counted(reports)
         errors = CounterMetricFamily(
-            PREFIX + "request_errors", "Requests that ended with an error.", labels=["error"]
+            PREFIX + "request_errors",
+            "Number of client requests that failed, by error class.",
+            labels=["error"],
         )
         for name, count in reports.get(KV, {}).get("request_errors", {}).items():
             errors.add_metric([name], count)
@@ -159,17 +165,25 @@ class NodeCollector(Collector):
 
     def _leadership(self, report: dict[str, Any]) -> Iterator[Metric]:
         identity = self._view.identity
-        node = InfoMetricFamily(PREFIX + "node", "Which node of which cluster this is, and its boot epoch.")
+        node = InfoMetricFamily(
+            PREFIX + "node", "Node ID, cluster ID and boot epoch of this node, as labels."
+        )
         node.add_metric([], {name: str(value) for name, value in identity._asdict().items()})
         yield node
-        yield InfoMetricFamily(PREFIX + "build", "The version of this node.", {"version": __version__})
+        yield InfoMetricFamily(
+            PREFIX + "build", "Software version of this node, as a label.", {"version": __version__}
+        )
         has_leader = int(bool(report.get("leader_id")))
-        yield GaugeMetricFamily(PREFIX + "has_leader", "Whether this node knows a leader.", value=has_leader)
+        yield GaugeMetricFamily(
+            PREFIX + "has_leader", "1 if this node has a leader, otherwise 0.", value=has_leader
+        )
         is_leader = int(report.get("role") == "leader")
-        yield GaugeMetricFamily(PREFIX + "is_leader", "Whether this node leads.", value=is_leader)
+        yield GaugeMetricFamily(
+            PREFIX + "is_leader", "1 if this node is the leader, otherwise 0.", value=is_leader
+        )
         lag = GaugeMetricFamily(
             PREFIX + "peer_lag_entries",
-            "Entries that a member lags behind the leader. Only the leader has this metric.",
+            "Number of log entries by which a peer lags the leader. Exported only by the leader.",
             labels=["peer"],
         )
         for member in report.get("members", ()):
@@ -178,20 +192,28 @@ class NodeCollector(Collector):
         yield lag
 
     def _processes(self) -> Iterator[Metric]:
-        restarts = "Restarts of the three processes, and of the etcd process."
+        restarts = (
+            "Number of restarts of the node's core processes (counted together) or of its etcd process."
+        )
         yield CounterMetricFamily(PREFIX + "restarts", restarts, value=self._view.restarts)
         last = self._view.last_restart
         yield InfoMetricFamily(
             PREFIX + "last_restart",
-            "The process whose failure caused the last restart, and the cause: an error, a signal, stuck or crash.",
+            "Process that caused the last restart, and the cause (error class, signal, stuck, crash or exit), as labels.",
             {"process": last.process, "cause": last.cause},
         )
-        up = GaugeMetricFamily(PREFIX + "process_up", "Whether the process is ready.", labels=["process"])
+        up = GaugeMetricFamily(
+            PREFIX + "process_up", "1 if the process is running and ready, otherwise 0.", labels=["process"]
+        )
         memory = GaugeMetricFamily(
-            PREFIX + "process_resident_memory_bytes", "Resident memory of the process.", labels=["process"]
+            PREFIX + "process_resident_memory_bytes",
+            "Resident memory of each process, in bytes.",
+            labels=["process"],
         )
         seconds = CounterMetricFamily(
-            PREFIX + "process_cpu_seconds", "Processor time of the process.", labels=["process"]
+            PREFIX + "process_cpu_seconds",
+            "User and system CPU time of each process, in seconds.",
+            labels=["process"],
         )
         known = {process.name: process for process in (*self._view.processes, *self._view.etcd)}
         for name in (LOG, CONSENSUS, KV, ETCD) if self._view.has_etcd_port else (LOG, CONSENSUS, KV):
@@ -213,7 +235,7 @@ class NodeCollector(Collector):
 def _alarms(report: dict[str, Any]) -> Metric:
     family = GaugeMetricFamily(
         PREFIX + "alarm_active",
-        "Whether this alarm is active. Writes fail until it is disarmed.",
+        "1 if the alarm is active, otherwise 0. Writes fail until the alarm is disarmed.",
         labels=["alarm"],
     )
     active = {alarm for _, alarm in report.get("alarms", ())}
@@ -241,14 +263,14 @@ def _histogram(name: str, what: str, found: dict[str, Any]) -> Metric:
 def _counted(reports: dict[str, dict[str, Any]]) -> Iterator[Metric]:
     family = CounterMetricFamily(
         PREFIX + "refused",
-        "Messages that this node refused or dropped. `node status` shows the same counters.",
+        "Number of messages that this node rejected or dropped, by kind. `danube-raft node status` shows the same counters.",
         labels=["kind"],
     )
     for report in reports.values():
         for kind, count in report.get("counters", {}).items():
             if kind == Connections.NAME:
                 yield GaugeMetricFamily(
-                    PREFIX + kind, "Open connections to this node's client port.", value=count
+                    PREFIX + kind, "Number of open connections to this node's client port.", value=count
                 )
             else:
                 family.add_metric([kind], count)
@@ -256,7 +278,7 @@ def _counted(reports: dict[str, dict[str, Any]]) -> Iterator[Metric]:
 
 
 def text(view: NodeView, supervisor_pid: int) -> bytes:
-    """The page, without the client library's own metrics: they would describe the supervisor's interpreter."""
+    """Render /metrics. prometheus_client's default metrics are omitted, because they describe only the supervisor."""
     registry = CollectorRegistry()
     registry.register(NodeCollector(view, supervisor_pid))
     return generate_latest(registry)

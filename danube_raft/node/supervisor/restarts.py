@@ -1,19 +1,20 @@
-"""What follows when the three processes have ended: how soon they start again, or why the node stays down.
+"""The restart policy: how soon the core processes are restarted after they exit, or why the node stays down.
 
-- If data is damaged or of a newer version, a setting is bad, or the node was removed, a restart cannot help: the node ends. Before it has served for
-  the first time, it also ends if a port is taken or the supervisor cannot start a process, so that the user sees the error.
-- A failure is followed by a restart: the first one at once, each further one after twice the pause, from
+- The node exits if a restart cannot help: its data is corrupt or has a newer format, a setting is invalid, or it was
+  removed from the cluster. Until it has served once, it also exits if a port is in use or a process cannot be started,
+  so that the user sees the error.
+- Other failures cause a restart. The first restart is immediate; later restarts back off exponentially from
   `RESTART_PAUSE_MS` to `RESTART_PAUSE_MAX_MS`.
-- A boot that lasted starts the count again. It was ready for `LASTED_MS`, or ran for `UNREADY_LASTED_MS` without being
-  ready, as the node of a cluster without a majority does.
-- More than `UNREADY_MAX` failures in a row without being ready, or more than `FAILURES_MAX` in all, are a crash loop: the
-  node gives up. The second limit is higher, because a node that serves for a while each time is of some use.
+- A stable boot resets the failure count. A boot is stable if it was ready for `LASTED_MS`, or ran for
+  `UNREADY_LASTED_MS` without becoming ready, as happens during quorum loss.
+- More than `UNREADY_MAX` consecutive failures before becoming ready, or more than `FAILURES_MAX` in total, are a crash
+  loop, and the node exits. The second limit is higher because a node that serves between failures is still useful.
 - An I/O error gets one restart, which verifies the whole log. If the disk fails again within `disk_stable_ms`, the node
-  stays down, however well it served in between: such a disk loses data sooner or later, and the other nodes have copies.
-- Two restarts follow no failure: after the node got a new id because its disk had lost promises, and after the disk was found
-  full or has room again (`FullDisk`). A full disk never ends a node.
+  stays down even if it served in between, because such a disk eventually loses data and the other nodes have replicas.
+- Two kinds of restart do not count as failures: rejoining with a new node ID after the disk lost a vote or acknowledged
+  entries, and entering or leaving read-only mode (`FullDisk`). A full disk never makes a node exit.
 
-Times are arguments. Nothing here starts or ends a process.
+Times are passed as arguments. This module does not start or stop processes.
 """
 
 from __future__ import annotations
@@ -29,21 +30,21 @@ from danube_raft.storage.disk_space import Ballast, free_bytes
 RESTART_PAUSE_MS = 50
 RESTART_PAUSE_MAX_MS = 5_000
 LASTED_MS = 60_000
-"""A boot that was ready for longer ends a row of failures."""
+"""A boot that was ready for longer than this resets the failure count."""
 UNREADY_LASTED_MS = 3_600_000
-"""So does a boot that ran for longer without being ready."""
+"""A boot that ran for longer than this without becoming ready also resets the failure count."""
 UNREADY_MAX = 10
-"""Boots that fail at once reach this within 20 s, most of it pauses."""
+"""Boots that fail immediately reach this limit within 20 s, most of which is backoff."""
 FAILURES_MAX = 50
-"""The pauses between them add up to four minutes."""
+"""The backoff delays up to this limit total four minutes."""
 
-ROOM_AGAIN = "there is room on the disk again"
-"""Why the supervisor ends a node that is read-only and could write again."""
+ROOM_AGAIN = "disk space is available again"
+"""The reason for restarting a read-only node that can accept writes again."""
 SOON_MS = 60_000
 HOLD_MS = 1_000
 HOLD_MAX_MS = 300_000
 NO_ROOM_MS = 5_000
-"""The pause between two starts while the disk has no room even for a read-only node."""
+"""The delay between starts while the disk is too full even for a read-only node."""
 
 _NO_RESTART = (errors.Corrupt, errors.NewerFormat, errors.ConfigInvalid, errors.RemovedFromCluster)
 
@@ -56,10 +57,10 @@ class Ending:
 
     reason: str
     error: errors.DanubeRaftError | None
-    """What a process reported before it ended, or what kept the supervisor from starting it."""
+    """The error that a process reported before it exited, or that prevented the supervisor from starting it."""
     began_at: int
     ready_at: int
-    """0: it was never ready."""
+    """When the node became ready; 0 if it never did."""
     ended_at: int
     started: bool = True
     """Whether the supervisor could start all processes."""
@@ -68,22 +69,22 @@ class Ending:
 
     @property
     def lasted(self) -> bool:
-        """Whether the boot ran long enough for earlier failures to count no longer."""
+        """Whether the boot ran long enough to reset the failure count."""
         if self.ready_at:
             return self.ended_at - self.ready_at > LASTED_MS
         return self.ended_at - self.began_at > UNREADY_LASTED_MS
 
 
 class FullDisk:
-    """Whether the disk of the data directory is full, and what the node does about it.
+    """Tracks whether the data directory's disk is full, and switches the node to and from read-only mode.
 
-    When the disk refuses a write for lack of space, the node deletes its ballast file and restarts read-only. It restarts
-    normally as soon as there is room for writes and a new ballast file. Even a read-only node writes a little when it starts.
-    If another program has taken the room of the ballast, the node tries again every `NO_ROOM_MS`.
+    When a write fails for lack of space, the node deletes its ballast file and restarts read-only. It restarts normally
+    as soon as there is space for writes and a new ballast file. Even a read-only node writes a little at startup, so if
+    another program has used the space of the ballast file, the node retries every `NO_ROOM_MS`.
 
-    The free space that a file system reports may be of no use: it has no inodes left, the user is over a quota, or one file
-    needs more than there is. So if the disk is full again within `SOON_MS`, the node stays read-only for a while, whatever
-    the file system reports: for `HOLD_MS` at first, then twice as long each time, up to `HOLD_MAX_MS`.
+    The free space that a file system reports may be unusable: inodes may be exhausted, the user may be over quota, or a
+    single file may need more than is free. If the disk is full again within `SOON_MS`, the node therefore stays
+    read-only regardless of the reported space: for `HOLD_MS` at first, doubling each time up to `HOLD_MAX_MS`.
     """
 
     def __init__(self, config: Config, data_dir: Path) -> None:
@@ -96,12 +97,12 @@ class FullDisk:
         self._over_at: int | None = None
 
     def prepare(self) -> None:
-        """Before a start: make sure that a node that may write has its ballast file."""
+        """Create the ballast file before a start, unless the node is read-only."""
         if not self.read_only:
             self._ballast.take(self._config.low_space_bytes)
 
     def found(self, now: int) -> int:
-        """The disk refused a write for lack of space. Returns the pause in ms before the next start, which is read-only."""
+        """Handle a write that failed for lack of space. Returns the delay in ms before the read-only restart."""
         if self.read_only:
             return NO_ROOM_MS
         self.read_only = True
@@ -111,7 +112,7 @@ class FullDisk:
         self._held_until = now + self._hold_ms
         at_least = f" (for at least {self._hold_ms // 1_000} s)" if self._hold_ms else ""
         log.warning(
-            "the disk of %s is full: make room on it. Until then the node is read-only%s",
+            "the disk that holds %s is full; the node is read-only%s until you free up space",
             self._path,
             at_least,
         )
@@ -124,13 +125,13 @@ class FullDisk:
         return free_bytes(self._path) >= self._config.low_space_bytes + 2 * self._config.ballast_bytes
 
     def over(self, now: int) -> None:
-        """There is room again: the next start is normal."""
+        """Leave read-only mode at the next start, because space is available again."""
         self._over_at = now
         self.read_only = False
 
 
 class Restarts:
-    """Counts the failures of one node and decides what follows each of them."""
+    """Counts one node's failures and applies the restart policy."""
 
     def __init__(self, config: Config, full_disk: FullDisk) -> None:
         self._disk_stable_ms = config.disk_stable_ms
@@ -140,7 +141,7 @@ class Restarts:
         self._unready = 0
 
     def after(self, ending: Ending) -> int:
-        """The pause in ms before the next start. Raises Fatal if the node stays down."""
+        """Return the delay in ms before the next start. Raises Fatal if the node must stay down."""
         error = ending.error
         if ending.reason == ROOM_AGAIN:
             self._full_disk.over(ending.ended_at)
@@ -163,9 +164,9 @@ class Restarts:
 
     def _end_crash_loop(self, reason: str) -> None:
         if self._unready > UNREADY_MAX:
-            how = f"{self._unready} times in a row before it was ready"
+            how = f"{self._unready} times in a row before becoming ready"
         elif self.failures > FAILURES_MAX:
-            how = f"{self.failures} times in a row and was never ready for {LASTED_MS // 1_000} s"
+            how = f"{self.failures} times in a row without staying ready for {LASTED_MS // 1_000} s"
         else:
             return
         raise errors.CrashLoop(f"{reason}; the node failed {how}, giving up")
@@ -174,7 +175,7 @@ class Restarts:
         before, self._disk_failed_at = self._disk_failed_at, now
         if before is not None and now - before < self._disk_stable_ms:
             raise type(error)(
-                f"{error.message}; the disk had failed {(now - before) // 1_000} s before, so the node stays down"
+                f"{error.message}; the disk also failed {(now - before) // 1_000} s earlier, so the node stays down"
             )
 
 

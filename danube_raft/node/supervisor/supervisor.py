@@ -1,13 +1,14 @@
-"""The parent of a node's three processes: it starts, watches and stops them, and does none of their work.
+"""The supervisor: starts, monitors and stops a node's three core processes, and does none of their work.
 
-The three live and end together. When one ends or makes no progress, the supervisor ends the others and starts all three
-again under a new boot epoch. `restarts.py` decides how soon, or that the node stays down. If the disk has lost promises of
-the node, it gets a new node id before that (`rejoin.py`).
+The core processes (log-writer, consensus and kv-server) run and fail as a unit. When one exits or stops making
+progress, the supervisor kills the others and restarts all three in a new boot epoch. `restarts.py` decides the delay,
+or that the node stays down. If the disk has lost a vote or acknowledged entries, the node first gets a new node ID
+(`rejoin.py`).
 
 The supervisor holds the lock on the data directory. Its children inherit the lock, so no other node can start on the
-directory while one of them still runs, perhaps stuck in a disk operation.
+directory while a child is still running, for example stuck in disk I/O.
 
-`signals.py` tells when the node has to stop.
+`signals.py` delivers shutdown requests.
 """
 
 from __future__ import annotations
@@ -43,13 +44,13 @@ from danube_raft.wire.credentials import ClusterKey
 from danube_raft.wire.local import FailureReport, ProgressReport, Ready, StatusReport, SupervisorReport
 
 OWN_PAUSE_MS = 1_000
-"""If a turn of the supervisor's loop comes this much too late, the supervisor itself did not run."""
+"""If an event-loop iteration is this late, the supervisor itself was paused."""
 STACK_DUMP_MS = 200
 """Time for a stuck process to print its stacks before it is killed."""
 LONG_WORK_LOG_MS = 5_000
-"""While a process does something long, the node logs this often how far it is."""
+"""The interval between progress log lines during a long operation."""
 LONG_WORK_MS = 2_000
-"""Work that takes less is not logged."""
+"""Operations shorter than this are not logged."""
 
 log = logging.getLogger("danube_raft.supervisor")
 
@@ -59,14 +60,14 @@ def _wall_ms() -> int:
 
 
 def _print_line(line: str) -> None:
-    """Print a line on standard output, where a user, a script or the embedding program waits for it."""
-    # The node goes on if the reader has gone.
+    """Print a line to stdout, where a user, a script or the embedding application is waiting for it."""
+    # The node keeps running if the reader has closed the pipe.
     with contextlib.suppress(OSError):
         print(line, flush=True)  # noqa: T201
 
 
 class Supervisor:
-    """Runs one node until it is told to stop, and keeps `view` up to date for /health, /ready and /metrics."""
+    """Runs one node until shutdown, and keeps `view` up to date for /health, /ready and /metrics."""
 
     def __init__(
         self,
@@ -78,12 +79,12 @@ class Supervisor:
         embedded: bool = False,
         systemd: Systemd | None = None,
     ) -> None:
-        """`embedded`: standard output leads to the program that has started the node (`embed/launcher.py`)."""
+        """`embedded` means that stdout is a pipe to the application that started the node (`embed/launcher.py`)."""
         self._config = config
         self._embedded = embedded
         self._systemd = systemd or Systemd()
         self._told: dict[str, Any] = {}
-        """What the kv-server knows of `view.diagnostics`."""
+        """The `view.diagnostics` last sent to the kv-server."""
         self._cluster = cluster
         self._view = view
         self._data_dir = data_dir
@@ -94,9 +95,9 @@ class Supervisor:
         self._culprit = ("", "")
         """The process that ended this boot epoch, and the cause, as in `Restart`."""
         self._lost = ""
-        """Which promises the disk has lost: the next start gives the node a new id."""
+        """Describes the vote or entries that the disk has lost. If set, the next start assigns a new node ID."""
         self._first_ready_at = 0
-        """When the three processes first served; 0: never."""
+        """When the core processes first served; 0 if they never have."""
         self._printed_ready = self._notified_ready = False
         self._ready_at = 0
         self._log_at = 0
@@ -111,7 +112,7 @@ class Supervisor:
         }
 
     def run(self) -> int:
-        """Run one boot epoch after the other until the node is told to stop. Returns the exit code; raises Fatal."""
+        """Run successive boot epochs until shutdown. Returns the exit code; raises Fatal."""
         try:
             while (ending := self._boot()) is not None:
                 self._view.ended(ending.reason, _wall_ms(), *self._culprit)
@@ -122,9 +123,12 @@ class Supervisor:
                 pause = self._restarts.after(ending)
                 fields = {"reason": ending.reason, "pause_ms": pause, "failures": self._restarts.failures}
                 log.warning(
-                    "%s; restarting all three in %d ms", ending.reason, pause, extra={"fields": fields}
+                    "%s; restarting the core processes in %d ms",
+                    ending.reason,
+                    pause,
+                    extra={"fields": fields},
                 )
-                # All children have ended, so only a request to stop ends this pause early.
+                # All children have exited, so only a shutdown request can interrupt this delay.
                 if self._await_event(pause, self._stop_descriptors):
                     return 0
             self._view.stopping()
@@ -135,13 +139,13 @@ class Supervisor:
         finally:
             self._etcd.kill()
             self._kill()
-            # An error may have left a socket open, and `term` would wait for it for ever.
+            # An error may have left a socket open, which would block `term` forever.
             self._context.destroy(linger=0)
 
     # ---------------------------------------------------------------- start
 
     def _boot(self) -> Ending | None:
-        """Start the processes and watch them, until the node is told to stop (None) or something goes wrong."""
+        """Start and monitor the processes. Returns how the boot failed, or None on a shutdown request."""
         began, started = monotonic_ms(), False
         self._failed = None
         self._culprit = ("", "")
@@ -184,7 +188,7 @@ class Supervisor:
             edge.close()
             raise errors.Fatal(f"cannot start the {name}: {error.strerror or error}") from None
         child = Child(process, edge, ProcessView(name, process.pid, stuck_ms, monotonic_ms()))
-        # A broken pipe means that the child has ended already: `_watch` finds out why.
+        # A broken pipe means that the child has already exited. `_watch` determines the cause.
         with contextlib.suppress(BrokenPipeError):
             child.stdin.write(boot.to_line())
             child.stdin.flush()
@@ -203,7 +207,7 @@ class Supervisor:
     # ---------------------------------------------------------------- watch
 
     def _watch(self) -> str | None:
-        """Wait until the node is told to stop (None) or something goes wrong: what it was."""
+        """Monitor the processes. Returns the reason for a restart, or None on a shutdown request."""
         last = monotonic_ms()
         while True:
             stopped = self._await_event(self._config.progress_ms, self._stop_descriptors, self._etcd.edges)
@@ -215,7 +219,7 @@ class Supervisor:
             if stopped:
                 return None
             if now - last > OWN_PAUSE_MS + self._config.progress_ms:
-                # The supervisor itself did not run, so it cannot know what progress the others made.
+                # The supervisor itself was paused, so missing progress reports do not show that a child is stuck.
                 for view in (*(child.view for child in self._children), *self._etcd.view):
                     view.progress_at = now
             last = now
@@ -234,8 +238,10 @@ class Supervisor:
                 return self._dump_stacks(stuck, now)
 
     def _why_ended(self, dead: Child) -> str:
-        """Which process made the others end, and how. Its error report, which decides about the restart, may arrive later
-        than those of the others."""
+        """Describe the exit that caused the others.
+
+        Waits briefly, because the error report of that process determines the restart policy and may arrive last.
+        """
         deadline = monotonic_ms() + CAUSE_MS
         while True:
             for child in self._children:
@@ -254,14 +260,14 @@ class Supervisor:
         stop_descriptors: tuple[int, ...] = (),
         edges: tuple[LocalEdge, ...] = (),
     ) -> bool:
-        """Wait until a message arrives, one more process ends, or one of `stop_descriptors` is readable (True)."""
+        """Wait until a message arrives, a process exits, or one of `stop_descriptors` is readable (returns True)."""
         self._systemd.alive(monotonic_ms())
         poller = zmq.Poller()
         for child in self._children:
             poller.register(child.edge.socket, zmq.POLLIN)
         for source in (*stop_descriptors, *(edge.socket for edge in edges)):
             poller.register(source, zmq.POLLIN)
-        # Not `ended()`: the caller has yet to see one that ended since it last looked.
+        # Do not call `ended()`, which would reap a process whose exit the caller has not seen yet.
         running = {
             child.stdin.fileno(): child for child in self._children if child.process.returncode is None
         }
@@ -288,21 +294,21 @@ class Supervisor:
                 self._failed = self._failed if is_cause(self._failed) else child.error
 
     def _tell(self) -> None:
-        """Tell systemd and the kv-server what has changed."""
+        """Send status changes to systemd and the kv-server."""
         view = self._view
         status = view.report(CONSENSUS) | view.report(KV)
         work = [f"{name} is {doing}" for name, doing in view.long_work().items()]
         reasons = work + missing(status) + unsound(status)
         self._systemd.status("; ".join(reasons) or view.etcd_unready or status.get("role", "starting"))
-        # This end of the edge can send once it has received.
+        # This end of the edge can send only after it has received a message.
         if view.report(KV) and self._told != (news := view.diagnostics()):
             self._told = news
-            # If the process has ended, `_watch` finds out why.
+            # If the process has exited, `_watch` determines the cause.
             with contextlib.suppress(errors.Fatal):
                 self._children[PROCESSES.index(KV)].edge.send([SupervisorReport(news)])
 
     def _log_long_work(self, now: int) -> None:
-        """Log what takes long, such as loading a large state."""
+        """Log the progress of long operations, such as loading a large state."""
         work = self._view.long_work()
         if not work:
             self._log_at = max(self._log_at, now + LONG_WORK_MS)
@@ -326,7 +332,7 @@ class Supervisor:
         log.info("ready %s", text, extra={"fields": {"pids": pids}})
 
     def _announce(self, now: int) -> None:
-        """Report the node as ready, once, when its three processes serve and its etcd port listens."""
+        """Announce readiness once, when the core processes are serving and the etcd port is listening."""
         level = self._view.report(KV).get("feature_level", 1)
         waits = self._view.etcd_unready = self._etcd.unready(level, now - (self._first_ready_at or now))
         if not self._ready_at:
@@ -344,7 +350,9 @@ class Supervisor:
             )
 
     def _dump_stacks(self, child: Child, now: int) -> str:
-        log.warning("%s (pid %d) makes no progress; its stacks:", child.name, child.process.pid)
+        log.warning(
+            "%s (pid %d) is not making progress; dumping its stack traces", child.name, child.process.pid
+        )
         child.process.send_signal(signal.SIGUSR1)
         with contextlib.suppress(subprocess.TimeoutExpired):
             child.process.wait(STACK_DUMP_MS / 1000)
@@ -355,24 +363,28 @@ class Supervisor:
     # ---------------------------------------------------------------- stop
 
     def _stop_in_order(self) -> None:
-        """Stop the kv-server first, which needs the others to answer its clients and to hand leadership over."""
+        """Stop the kv-server first, because it needs the other processes to finish requests and transfer leadership."""
         deadline = monotonic_ms() + self._config.stop_timeout_ms
         for child in reversed(self._children):
             child.stop()
             try:
                 child.process.wait(max(deadline - monotonic_ms(), 0) / 1000)
             except subprocess.TimeoutExpired:
-                log.warning("%s (pid %d) did not stop in time: killing it", child.name, child.process.pid)
+                log.warning(
+                    "%s (pid %d) did not stop within stop_timeout_ms; killing it",
+                    child.name,
+                    child.process.pid,
+                )
         self._kill()
 
     def _kill(self) -> None:
         for child in self._children:
             child.process.kill()
         for child in self._children:
-            # The kernel ends a process that is stuck in a disk operation only after that; no other may start before.
+            # A process in uninterruptible disk I/O dies only when the I/O completes. Its successor must wait.
             child.process.wait()
             child.close()
         self._children.clear()
-        # The error that ended the node matters more than this one. The next start clears the directory again.
+        # The error that stopped the node is more important than a cleanup error. The next start clears the directory.
         with contextlib.suppress(errors.DiskFailed):
             clear_run_dir(self._data_dir.path / RUN_DIR)

@@ -1,6 +1,7 @@
-"""Tells systemd how the node is, if systemd has started it with `Type=notify`: the protocol of sd_notify(3).
+"""Reports the node's state to systemd with the sd_notify(3) protocol, for units with `Type=notify`.
 
-The node is ready when it serves for the first time, on its etcd port too. The watchdog covers the supervisor, which covers the other processes.
+The node reports readiness when it first serves clients, including on its etcd port. The systemd watchdog monitors the
+supervisor, which monitors the other processes.
 """
 
 from __future__ import annotations
@@ -11,9 +12,10 @@ from contextlib import suppress
 
 
 class Systemd:
-    """Takes systemd's variables out of the environment, so that no child speaks for the node. Without them it does nothing.
+    """Sends notifications to systemd, or does nothing if systemd's environment variables are not set.
 
-    `embedded`: a program has started the node. That program is the service, and the node must not report it as ready or stopping.
+    The constructor removes those variables, so that child processes cannot send notifications. With `embedded`, nothing
+    is sent, because the service is the application that started the node.
     """
 
     def __init__(self, *, embedded: bool = False) -> None:
@@ -25,18 +27,18 @@ class Systemd:
         self._status = ""
         self._alive_at = 0
         self._owes_ready = False
-        """systemd's queue was full. Without the message it would wait for ever."""
+        """Whether READY=1 must be retried because systemd's queue was full. systemd would otherwise wait forever."""
 
     def ready(self) -> None:
-        """The node serves."""
+        """Report that the node is serving."""
         self._owes_ready = not self._send("READY=1")
 
     def stopping(self) -> None:
-        """The node was told to stop."""
+        """Report that the node is shutting down."""
         self._send("STOPPING=1")
 
     def alive(self, now: int) -> None:
-        """The supervisor runs. Call this once a second or more often."""
+        """Send a watchdog keep-alive. Must be called at least once a second."""
         if self._owes_ready:
             self.ready()
         if self._is_watched and now >= self._alive_at:
@@ -44,12 +46,12 @@ class Systemd:
             self._send("WATCHDOG=1")
 
     def status(self, text: str) -> None:
-        """One line for `systemctl status`."""
+        """Set the status line that `systemctl status` shows."""
         if text != self._status and self._send(f"STATUS={' '.join(text.split())}"):
             self._status = text
 
     def _send(self, message: str) -> bool:
-        """Whether nothing is left to send. The node must not wait for systemd, nor end with it."""
+        """Send a message without blocking or raising. Returns False if it must be retried."""
         if not self._address:
             return True
         with suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sender:

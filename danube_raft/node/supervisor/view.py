@@ -1,7 +1,7 @@
-"""What the supervisor knows of the node and its processes: the source of /health, /ready and /metrics.
+"""The supervisor's view of the node and its processes, from which /health, /ready and /metrics are computed.
 
-The supervisor's loop writes here, and the threads of the HTTP port read. There is no lock: a field is replaced as a whole
-and its value never changes, so a reader always gets a consistent one.
+The supervisor's loop writes the view, and the HTTP threads read it. No lock is needed, because a field is always
+replaced as a whole and its value is never mutated, so a reader always sees a consistent value.
 """
 
 from __future__ import annotations
@@ -14,10 +14,10 @@ from danube_raft.node.handler import CONSENSUS, KV
 from danube_raft.wire.credentials import NodeKeys
 
 FORMING = "forming"
-"""The node does not belong to a cluster yet and has no processes."""
+"""The node is bootstrapping: it does not belong to a cluster yet and has no child processes."""
 RUNNING = "running"
 DOWN = "down"
-"""The processes have ended, and the supervisor is about to start them again."""
+"""The core processes have exited, and the supervisor is about to restart them."""
 STOPPING = "stopping"
 
 CERTIFICATE_FIELDS = ("etcd_certificate_expiry_seconds", "etcd_client_ca_expiry_seconds", "etcd_reload_error")
@@ -27,20 +27,20 @@ FORKED_JOBS = ("snapshots", "digests")
 """The work that the kv-server does in forked processes. Its report counts the failures of each as `<job>_failed`."""
 
 LOADING_MS = 20_000
-"""A process reports no progress while it loads its modules. That takes 0.25 s of processor time; on two cores with a load
-of 15 it took more than 5 s."""
+"""The watchdog timeout while a process imports its modules and cannot report progress. The imports need about 0.25 s
+of CPU time, but can take more than 5 s on an overloaded host."""
 
 
 class Restart(NamedTuple):
-    """Why the supervisor restarted the three processes, or the etcd process."""
+    """Why the supervisor restarted the core processes or the etcd process."""
 
     reason: str = ""
-    """The full description, for people."""
+    """The full, human-readable description."""
     wall_ms: int = 0
     process: str = ""
     """The process that failed; empty if none did."""
     cause: str = ""
-    """One word from a small set, for a metric label: an error class, a signal, "stuck" or "crash"."""
+    """One word from a small set, for a metric label: an error class, a signal, "stuck", "crash" or "exit"."""
 
 
 class ProcessView:
@@ -50,17 +50,17 @@ class ProcessView:
         self.name = name
         self.pid = pid
         self.allowed_ms = max(stuck_ms, LOADING_MS)
-        """The watchdog ends the process after this time without progress."""
+        """The watchdog kills the process after this long without progress."""
         self._stuck_ms = stuck_ms
         self.ready = False
         self.progress_at = now
         self.report: dict[str, Any] = {}
-        """The newest status that the process sent."""
+        """The latest status report from the process."""
         self.doing = ""
-        """What takes the process long at the moment, and how far it is, as text for people."""
+        """A human-readable description of the current long operation and its progress, if any."""
 
     def progressed(self, now: int, doing: str = "") -> None:
-        """The process reported progress, so it has loaded its modules."""
+        """Record a progress report. The first report shows that the process has imported its modules."""
         self.progress_at = now
         self.doing = doing
         self.allowed_ms = self._stuck_ms
@@ -77,23 +77,23 @@ class NodeView:
         self.phase = FORMING
         self.identity = Identity(0, 0, 0)
         self.keys: NodeKeys | None = None
-        """With these the supervisor connects to the client port of the node."""
+        """The credentials that the supervisor uses on the node's client port."""
         self.processes: tuple[ProcessView, ...] = ()
         self.etcd: tuple[ProcessView, ...] = ()
-        """The process for etcd's clients, where it runs. The node is healthy without it."""
+        """The etcd process, if it is running. It does not affect /health."""
         self.etcd_unready = ""
         """Why the etcd port keeps the node from being ready; empty if it does not."""
         self.has_etcd_port = False
         self.restarts = 0
-        """Counts the restarts of the three processes and of the etcd process."""
+        """The number of restarts of the core processes and of the etcd process."""
         self.last_restart = Restart()
         self.trouble = ""
-        """Why the three processes last exited."""
+        """Why the core processes last exited."""
         self._jobs_failed_at: dict[str, int] = {}
         self.backup: dict[str, Any] = {}
-        """The figures of the backups; empty: the node makes none."""
+        """Backup statistics; empty if scheduled backups are disabled."""
         self.waits_for: Callable[[], str] = str
-        """What a node that belongs to no cluster yet waits for, as text for people."""
+        """Returns a human-readable description of what a bootstrapping node is waiting for."""
 
     def started(
         self, identity: Identity, processes: tuple[ProcessView, ...], keys: NodeKeys | None = None
@@ -104,7 +104,7 @@ class NodeView:
         self.phase = RUNNING
 
     def ended(self, why: str, wall_ms: int = 0, process: str = "", cause: str = "") -> None:
-        """The processes have ended, and the supervisor will start them again."""
+        """Record that the core processes have exited and will be restarted."""
         self.trouble = why
         self.count_restart(Restart(why, wall_ms, process, cause))
         self.phase = DOWN
@@ -125,12 +125,12 @@ class NodeView:
         self.phase = STOPPING
 
     def long_work(self) -> dict[str, str]:
-        """By process: what keeps it from serving at the moment, and how far it is, as text for people."""
+        """For each process, describe the long operation that keeps it from serving, with its progress."""
         found = {process.name: process.doing or self._replay(process) for process in self.processes}
         return {name: doing for name, doing in found.items() if doing}
 
     def _replay(self, process: ProcessView) -> str:
-        """How far a kv-server that starts has applied the log."""
+        """Describe the log replay progress of a starting kv-server."""
         applied = self.report(KV).get("applied_index", 0)
         committed = self.report(CONSENSUS).get("commit_index", 0)
         if process.name != KV or process.ready or applied >= committed:
@@ -138,7 +138,7 @@ class NodeView:
         return f"applying the log: entry {applied} of {committed}"
 
     def diagnostics(self) -> dict[str, Any]:
-        """The part of `diagnostics` that only the supervisor knows."""
+        """The supervisor's part of the `diagnostics` response."""
         return {
             "restarts": self.restarts,
             "restart_reason": self.last_restart.reason,
@@ -155,5 +155,5 @@ class NodeView:
         }
 
     def report(self, process: str) -> dict[str, Any]:
-        """The newest status of a process; empty if it sent none in this boot epoch."""
+        """The latest status report of a process; empty if it has sent none in this boot epoch."""
         return next((view.report for view in self.processes if view.name == process), {})

@@ -1,4 +1,4 @@
-"""Which of a node's processes made the others end: its error decides what the node does next."""
+"""Finding the process whose failure stopped the others. Its error determines whether and when the node restarts."""
 
 import os
 import subprocess
@@ -73,7 +73,7 @@ def supervisor(tmp_path):
 
 @pytest.mark.parametrize("error", [BROKEN, DiskFull("no room for the log")], ids=["failed", "full"])
 def test_a_disk_failure_is_not_taken_for_a_lost_connection(family, supervisor, error):
-    """Under load the others end before the log-writer does. The restart depends on the error of the disk."""
+    """Under load, the other processes exit before the log-writer, but the restart policy needs the disk error."""
     family.add("log-writer", WITH_DISK, error)
     first = family.add("consensus", WITH_FATAL, GONE)
     family.add("kv-server", WITH_FATAL, GONE)
@@ -81,7 +81,7 @@ def test_a_disk_failure_is_not_taken_for_a_lost_connection(family, supervisor, e
     supervisor._children += family.children
     said = supervisor._why_ended(first)
     assert said.startswith("log-writer")
-    assert said.endswith(f"ended: exit code 12: {error.message}")
+    assert said.endswith(f"terminated: exit code 12: {error.message}")
     assert type(supervisor._failed) is type(error)
     supervisor._children.clear()
 
@@ -91,19 +91,21 @@ def test_the_process_that_was_killed_is_named_and_not_those_that_lost_it(family,
     killed = family.add("kv-server", KILLED, None)
     first.process.wait()
     supervisor._children += family.children
-    assert supervisor._why_ended(first) == (f"kv-server (pid {killed.process.pid}) ended: killed by SIGKILL")
+    assert supervisor._why_ended(first) == (
+        f"kv-server (pid {killed.process.pid}) terminated: killed by SIGKILL"
+    )
     supervisor._children.clear()
 
 
 def test_a_process_that_crashed_is_named_though_it_reported_no_error(family, supervisor):
-    """Its traceback is in the log. The wait for an error report that never comes has an end."""
+    """A crashed process logs a traceback but sends no error report, so the wait for the report must time out."""
     family.add("log-writer", RUNS, None)
     follower = family.add("consensus", WITH_FATAL, GONE)
     crashed = family.add("kv-server", WITH_FATAL, None)
     crashed.process.wait()
     follower.process.wait()
     supervisor._children += family.children
-    assert supervisor._why_ended(follower) == f"kv-server (pid {crashed.process.pid}) ended: exit code 1"
+    assert supervisor._why_ended(follower) == f"kv-server (pid {crashed.process.pid}) terminated: exit code 1"
     supervisor._children.clear()
 
 
@@ -111,7 +113,7 @@ def test_a_process_that_crashed_is_named_though_it_reported_no_error(family, sup
 @pytest.mark.parametrize("script", [CLEAN, KILLED])
 @pytest.mark.parametrize("before", [False, True], ids=["during the wait", "before it"])
 def test_the_end_of_a_process_ends_the_wait_at_once(family, supervisor, script, before):
-    """It needs no call that some kernels, sandboxes or builds of Python lack."""
+    """Exit detection uses no system call that some kernels, sandboxes or Python builds lack."""
     family.add("log-writer", RUNS, None)
     child = family.add("kv-server", f"read line; {script}", None)
     supervisor._children += family.children

@@ -10,7 +10,7 @@ CONFIG = replace(Config(), low_space_bytes=0, ballast_bytes=MIB)
 
 
 def read_only_ms(disk, now):
-    """How long the node stays read-only if the disk refuses a write at `now` and still reports free space."""
+    """How long the node stays read-only if a write fails at `now` while the disk still reports free space."""
     assert disk.found(now) == 0
     waits = (0, *(HOLD_MS << n for n in range(20)), HOLD_MAX_MS)
     lasted = min(wait for wait in waits if disk.has_room_again(now + wait))
@@ -30,7 +30,7 @@ def test_the_ballast_is_there_only_while_the_node_may_write(tmp_path):
 
 
 def test_a_node_that_cannot_even_start_read_only_tries_again_until_there_is_room(tmp_path):
-    """Another program has taken the room of the ballast."""
+    """Another program has used the space freed by the ballast file."""
     disk = FullDisk(CONFIG, tmp_path)
     assert disk.found(10) == 0
     assert [disk.found(now) for now in range(20, 1_000)] == [NO_ROOM_MS] * 980
@@ -45,7 +45,7 @@ def test_a_disk_without_room_for_the_ballast_is_still_full(tmp_path):
 
 
 def test_a_disk_that_reports_space_and_refuses_writes_is_tried_less_and_less_often(tmp_path):
-    """As one without inodes or over a quota. Else the node would restart for ever and never serve."""
+    """This happens when inodes or a quota are exhausted. Without the delay, the node would restart forever."""
     disk = FullDisk(CONFIG, tmp_path)
     now = 10
     lasted = []

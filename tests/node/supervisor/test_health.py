@@ -1,4 +1,4 @@
-"""Health and readiness as the supervisor judges them, and the HTTP port that tells them."""
+"""The supervisor's health and readiness checks, and the HTTP port that exposes them."""
 
 import json
 import socket
@@ -27,7 +27,7 @@ LEADING = {"term": 3, "leader_id": 1, "role": "leader", "missing": ""}
 
 
 class Seen:
-    """What the supervisor knows of a node that leads, and a client port that answers as the test wants it to."""
+    """The supervisor's view of a leader, and a fake client port whose responses the test controls."""
 
     def __init__(self, node, own_port, now=10_000):
         self.node = node
@@ -68,7 +68,7 @@ def seen(node, own_port):
 
 
 def test_a_node_that_waits_for_its_seeds_is_healthy_and_not_ready(own_port):
-    """Whatever restarts unhealthy nodes would only keep the cluster from forming."""
+    """A liveness probe that restarted such a node would only delay bootstrapping."""
     view = NodeView()
     view.waits_for = lambda: "waiting for host2:7650 to answer"
     assert health(view, 0) == {"status": "forming", "reasons": []}
@@ -86,7 +86,7 @@ def test_three_processes_are_healthy_until_one_makes_no_progress_for_too_long(se
 
 
 def test_a_process_that_still_loads_its_modules_is_not_stuck(seen):
-    """On an overloaded machine that takes long. Each new start would add to the load, and the node would give up."""
+    """Imports are slow on an overloaded host. Each restart would add load, until the node gave up."""
     process = ProcessView(KV, 104, STUCK_MS, seen.now)
     assert not process.is_stuck(seen.now + LOADING_MS)
     assert process.is_stuck(seen.now + LOADING_MS + 1)
@@ -96,7 +96,7 @@ def test_a_process_that_still_loads_its_modules_is_not_stuck(seen):
 
 def test_a_node_whose_processes_ended_is_neither_until_they_are_back(seen):
     assert seen.reasons() == []
-    seen.view.ended("kv-server (pid 103) ended: killed by SIGKILL")
+    seen.view.ended("kv-server (pid 103) terminated: killed by SIGKILL")
     assert health(seen.view, seen.now)["status"] == "failing"
     assert all("killed by SIGKILL" in reason for reason in seen.reasons())
     fresh = tuple(ProcessView(name, 200, STUCK_MS, seen.now) for name in (LOG, CONSENSUS, KV))
@@ -133,11 +133,11 @@ def test_a_node_that_loads_much_data_says_how_far_it_is(seen):
 
 def test_a_node_that_stops_is_not_ready(seen):
     seen.view.stopping()
-    assert seen.reasons() == ["the node was told to stop"]
+    assert seen.reasons() == ["the node is shutting down"]
 
 
 def test_each_probe_is_one_linearizable_read_and_nothing_else_is_sent(seen):
-    """A node that nobody probes stays idle."""
+    """A node that is not probed stays idle."""
     assert health(seen.view, seen.now)["status"] == "ok"
     assert seen.node.requests == []
     assert seen.reasons() == []
@@ -146,7 +146,7 @@ def test_each_probe_is_one_linearizable_read_and_nothing_else_is_sent(seen):
 
 
 def test_an_overloaded_node_is_ready(seen):
-    """It serves as many clients as it can. Without it the others would have to serve them too."""
+    """An overloaded node is serving at capacity. Removing it would shift its clients to the other nodes."""
     seen.node.script.append(Overloaded("10000 reads wait already"))
     assert seen.reasons() == []
 
@@ -292,7 +292,7 @@ def test_a_client_that_sends_a_byte_now_and_then_is_dropped(asked, monkeypatch, 
 
 
 def test_nobody_keeps_probes_out_by_holding_connections_open(asked, monkeypatch):
-    """Eight connections that said nothing made a healthy node look dead."""
+    """Eight idle connections must not make a healthy node look dead."""
     monkeypatch.setattr(port_module, "HEAD_S", 30.0)
     crowd = [asked.connect() for _ in range(2 * CONNECTIONS_MAX)]
     for _ in range(3):
@@ -318,7 +318,9 @@ def test_other_hosts_see_whether_a_node_is_well_but_not_why(node, own_port, open
 
 
 def test_a_port_that_is_taken_is_an_error_that_says_what_to_do(asked):
-    with pytest.raises(PortInUse, match=f"127.0.0.1:{asked.number} .health_listen.: .*give each its own"):
+    with pytest.raises(
+        PortInUse, match=f"127.0.0.1:{asked.number} .health_listen.: .*give each node on this host its own"
+    ):
         HealthPort(asked.config, NodeView())
 
 

@@ -181,7 +181,7 @@ def test_a_histogram_counts_into_the_bucket_below_a_bound():
 
 
 def test_the_child_that_writes_a_snapshot_has_its_own_memory_metric(watched):
-    """It shares most of that memory with its parent, and ends when the snapshot is done."""
+    """The forked process shares most of that memory with the kv-server, and exits when the snapshot is done."""
     resident = "process_resident_memory_bytes"
     watched.tell()
     before = {labels["process"] for name, labels, _ in watched.labelled() if name == resident}

@@ -1,4 +1,4 @@
-"""What a real node tells systemd, whose socket the test plays."""
+"""The systemd notifications of a real node. The test provides the notification socket."""
 
 import socket
 import tempfile
@@ -25,7 +25,7 @@ def systemd(monkeypatch):
 
 
 def told(systemd, *wanted):
-    """Receive messages until one has begun with each of these."""
+    """Receive messages until each of these prefixes has been seen."""
     found, deadline = [], time.monotonic() + 3 * WAIT_S
     while not all(any(message.startswith(each) for message in found) for each in wanted):
         found.append(systemd.recv(4_096).decode())
@@ -51,7 +51,7 @@ def test_ready_waits_for_the_etcd_port(tmp_path, systemd):
     with socket.create_server(("127.0.0.1", 0)) as occupant:
         address = occupant.getsockname()
         with RealNode(tmp_path / "data", progress_ms=100, etcd_listen=f"127.0.0.1:{address[1]}"):
-            assert "READY=1" not in told(systemd, "STATUS=the etcd port does not listen: ")
+            assert "READY=1" not in told(systemd, "STATUS=the etcd port is not listening: ")
             occupant.close()
             told(systemd, "READY=1")
             socket.create_connection(address).close()

@@ -1,4 +1,4 @@
-"""What follows when the processes have ended: a restart after the right pause, or the right exit code."""
+"""The restart policy: the delay before a restart, or the error with which the node exits."""
 
 from dataclasses import replace
 from pathlib import Path
@@ -32,7 +32,7 @@ from danube_raft.node.supervisor.restarts import (
     Restarts,
 )
 
-KILLED = "kv-server (pid 7) ended: killed by SIGKILL"
+KILLED = "kv-server (pid 7) terminated: killed by SIGKILL"
 STABLE = Config().disk_stable_ms
 DAY_MS = 86_400_000
 
@@ -60,7 +60,7 @@ def test_a_taken_port_ends_only_a_node_that_never_served():
 
 
 def test_a_process_that_cannot_be_started_ends_only_a_node_that_never_served():
-    """Whoever starts a node wants to see the error. Later the machine may be short of processes for a moment."""
+    """The user who starts a node should see the error. Later, the cause may be a transient process limit."""
     error = Fatal("cannot start the log-writer")
     with pytest.raises(Fatal, match="cannot start the log-writer"):
         restarts_of(Config()).after(ending(1_000, error, started=False, served_before=False))
@@ -75,7 +75,7 @@ def test_the_pauses_double_up_to_a_limit_and_the_node_gives_up_in_the_end():
     assert pauses[-1] == RESTART_PAUSE_MAX_MS
     assert sum(pauses) < 20_000
     with pytest.raises(
-        CrashLoop, match=r"killed by SIGKILL.*11 times in a row before it was ready, giving up"
+        CrashLoop, match=r"killed by SIGKILL.*11 times in a row before becoming ready, giving up"
     ) as caught:
         restarts.after(ending(12_000))
     assert caught.value.exit_code == 13
@@ -91,7 +91,7 @@ class Loop:
         self.now = 0
 
     def pauses(self, deaths):
-        """The pauses after so many deaths."""
+        """The restart delays after this many failures."""
         found = []
         for _ in range(deaths):
             began = self.now
@@ -105,22 +105,22 @@ class Loop:
 @pytest.mark.parametrize("life_ms", [1, 2_000, 20_000, LASTED_MS])
 @pytest.mark.parametrize("start_ms", [1_000, 2 * LASTED_MS])
 def test_a_node_that_dies_soon_after_it_was_ready_is_a_crash_loop_too(life_ms, start_ms):
-    """However long it took to get ready: a long start does not prove that the node works."""
+    """Startup time does not count, because a long start does not show that the node works."""
     loop = Loop(life_ms, start_ms)
     pauses = loop.pauses(FAILURES_MAX)
     assert pauses[:4] == [0, 50, 100, 200]
     assert pauses[-1] == RESTART_PAUSE_MAX_MS
-    with pytest.raises(CrashLoop, match="51 times in a row and was never ready for 60 s, giving up"):
+    with pytest.raises(CrashLoop, match="51 times in a row without staying ready for 60 s, giving up"):
         loop.pauses(1)
 
 
 @pytest.mark.parametrize("life_ms", [LASTED_MS + 1, 10 * LASTED_MS])
 def test_boots_that_take_minutes_to_fail_and_are_never_ready_are_a_crash_loop_too(life_ms):
-    """As on a slow file system that ends each start with an error."""
+    """This happens on a slow file system where every start fails."""
     restarts = restarts_of(Config())
     for n in range(UNREADY_MAX):
         restarts.after(ending((n + 1) * life_ms, began=n * life_ms))
-    with pytest.raises(CrashLoop, match="11 times in a row before it was ready"):
+    with pytest.raises(CrashLoop, match="11 times in a row before becoming ready"):
         restarts.after(ending((UNREADY_MAX + 1) * life_ms, began=UNREADY_MAX * life_ms))
 
 
@@ -141,7 +141,7 @@ def test_kills_minutes_apart_are_answered_at_once_for_ever():
 
 
 def test_a_boot_that_was_ready_ends_the_row_of_unready_ones():
-    """The count of all failures goes on, up to the crash loop."""
+    """The total failure count keeps growing until it reaches the crash loop limit."""
     restarts = restarts_of(Config())
     for n in range(1, FAILURES_MAX + 1):
         restarts.after(ending(1_000 * n, ready=1_000 * n - 1 if n % UNREADY_MAX == 0 else 0))
@@ -155,7 +155,7 @@ def test_a_boot_that_was_ready_ends_the_row_of_unready_ones():
     ids=["ready", "never ready"],
 )
 def test_a_boot_that_lasted_starts_the_count_again(lasting):
-    """A node without a majority is never ready, and its failures are hours apart."""
+    """A node without a quorum is never ready, and its failures may be hours apart."""
     restarts = restarts_of(Config())
     for n in range(1, UNREADY_MAX + 1):
         restarts.after(ending(1_000 * n))
@@ -166,11 +166,11 @@ def test_a_boot_that_lasted_starts_the_count_again(lasting):
 
 
 def test_a_disk_that_failed_gets_one_more_chance():
-    """The next start verifies the whole log. If the disk soon fails again, the node would only lose more."""
+    """The next start verifies the whole log. If the disk soon fails again, continuing would only lose more data."""
     restarts = restarts_of(Config())
     assert restarts.after(ending(10_000, DiskFailed("EIO"))) == 0
     with pytest.raises(
-        DiskFailed, match="EIO; the disk had failed 250 s before, so the node stays down"
+        DiskFailed, match="EIO; the disk also failed 250 s earlier, so the node stays down"
     ) as caught:
         restarts.after(ending(260_000, DiskFailed("EIO"), ready=11_000))
     assert caught.value.exit_code == 12
@@ -198,7 +198,7 @@ def test_a_node_without_its_state_starts_again_at_once():
 
 
 def test_a_node_with_a_new_id_has_not_failed():
-    """However soon after a start and however often it happens: the data directory limits that."""
+    """This holds at any time and frequency, because the data directory enforces its own limit."""
     restarts = restarts_of(Config())
     for number in range(UNREADY_MAX * 2):
         assert restarts.after(ending(10_000 + number, PromisesLost("the log is gone"))) == 0
@@ -226,7 +226,7 @@ def test_a_full_disk_and_room_on_it_again_are_no_failures():
 
 @pytest.mark.parametrize("before", [False, True], ids=["never served", "served"])
 def test_a_disk_that_is_too_full_for_a_read_only_node_never_ends_it(before):
-    """However long another program takes all room: the node goes on as soon as there is some."""
+    """However long another program keeps the disk full, the node resumes as soon as space is available."""
     restarts = restarts_of(Config())
     pauses = {
         restarts.after(ending(now, DiskFull("no room"), started=False, served_before=before))

@@ -1,4 +1,4 @@
-"""The supervisor without a real node: processes that cannot start or end at once, and a disk that fails the supervisor."""
+"""The supervisor without a real node: processes that fail to start or exit immediately, and its own disk errors."""
 
 import errno
 import os
@@ -27,7 +27,7 @@ from danube_raft.wire.local import ProgressReport
 
 @pytest.mark.timeout(20)
 def test_a_child_that_cannot_be_started_is_one_error_and_no_hang(tmp_path, monkeypatch):
-    """The socket for that child must not keep the context from ending."""
+    """The socket created for that child must not block termination of the ZeroMQ context."""
 
     def refuse(_supervisor, _name):
         raise OSError(11, "Resource temporarily unavailable")
@@ -41,17 +41,19 @@ def test_a_child_that_cannot_be_started_is_one_error_and_no_hang(tmp_path, monke
             Supervisor(config, data_dir, (), NodeView()).run()
 
 
-KILLED = "kv-server (pid 7) ended: killed by SIGKILL"
+KILLED = "kv-server (pid 7) terminated: killed by SIGKILL"
 
 
 class Restarted:
-    """Restarts a node that has served after a kill of its kv-server. Small scripts stand in for its processes. The system
-    refuses to start the n-th of them (from 1) if `refused` has n."""
+    """Restarts a node that has served, after its kv-server is killed. Small scripts replace the real processes.
+
+    Spawning the n-th process (counting from 1) fails if n is in `refused`.
+    """
 
     def __init__(self, tmp_path, monkeypatch):
         self.refused = ()
         self.error = None
-        """What the kv-server reports before it ends."""
+        """The error that the kv-server reports before it exits."""
         self.made = []
         self.pauses = []
         self._tried = 0
@@ -60,7 +62,7 @@ class Restarted:
         self._monkeypatch = monkeypatch
 
     def run(self):
-        """Run until the node is back and told to stop; the exit code and the view. Raises Fatal."""
+        """Run until the node has recovered and is shut down. Returns the exit code and the view; raises Fatal."""
         with held_data_dir(self._config, inheritable=False) as data_dir:
             self._monkeypatch.chdir(self._config.data_dir)
             assert belongs(self._config, data_dir, ())
@@ -140,7 +142,7 @@ def test_a_disk_that_fails_the_supervisor_at_a_restart_gets_one_more_chance(fail
 
 
 def test_a_disk_that_is_too_full_for_a_new_id_deletes_the_ballast(restarted, monkeypatch):
-    """Once this ended the node for good, although a node that keeps its id survives a full disk."""
+    """A node that gets a new ID must survive a full disk, just like a node that keeps its ID."""
     tried = []
 
     def renew(_config, _data_dir, lost):
@@ -157,7 +159,7 @@ def test_a_disk_that_is_too_full_for_a_new_id_deletes_the_ballast(restarted, mon
 
 @pytest.mark.parametrize("refused", [1, 2])
 def test_a_start_on_a_full_disk_deletes_the_ballast_once(refused, tmp_path, monkeypatch):
-    """The boot epoch is the first file that needs space. If the space of the ballast is not enough, the node waits for more."""
+    """The boot epoch file is the first write. If freeing the ballast is not enough, the node waits for more space."""
     ballast = tmp_path / "data" / "ballast"
     had_ballast = []
     count = DataDir.next_boot_epoch
@@ -186,7 +188,7 @@ def test_a_start_on_a_full_disk_deletes_the_ballast_once(refused, tmp_path, monk
 
 
 def test_a_child_that_ended_before_it_read_its_setup_is_closed_without_an_error(tmp_path):
-    """The setup is still in the buffer of the pipe, and `close` cannot write it either."""
+    """The boot parameters are still in the write buffer, and `close` cannot flush them either."""
     with zmq.Context() as context:
         process = subprocess.Popen(["true"], stdin=subprocess.PIPE)
         edge = LocalEdge(context, f"ipc://{tmp_path}/edge", True, 1)
@@ -201,7 +203,7 @@ def test_a_child_that_ended_before_it_read_its_setup_is_closed_without_an_error(
 
 
 def test_a_failed_cleanup_does_not_hide_why_the_node_ended(tmp_path, monkeypatch):
-    """As on a file system that has become read-only."""
+    """This happens on a file system that has become read-only."""
     config = replace(Config(), data_dir=str(tmp_path / "data"))
     cleared = []
 
@@ -236,7 +238,7 @@ def test_a_run_directory_that_cannot_be_made_is_a_disk_failure(tmp_path, monkeyp
 
 
 def test_a_disk_without_room_for_the_sockets_deletes_the_ballast_once(tmp_path, monkeypatch):
-    """A file system may have no room for new files only. Without the ballast file it has."""
+    """A file system may be unable to create new files only. Deleting the ballast file fixes that."""
     ballast = tmp_path / "data" / "ballast"
     had_ballast = []
 
@@ -245,7 +247,7 @@ def test_a_disk_without_room_for_the_sockets_deletes_the_ballast_once(tmp_path, 
         raise DiskFull("no room for a socket")
 
     monkeypatch.setattr("danube_raft.node.supervisor.supervisor.LocalEdge", refuse)
-    # The user stops the node while it waits for room.
+    # The user stops the node while it waits for disk space.
     monkeypatch.setattr(Supervisor, "_await_event", lambda _supervisor, pause, _: pause == NO_ROOM_MS)
     config = replace(Config(), data_dir=str(tmp_path / "data"), ballast_bytes=1 << 20, low_space_bytes=0)
     with held_data_dir(config, inheritable=False) as data_dir:
@@ -266,7 +268,7 @@ class Said:
 
 
 def test_long_work_is_logged_every_few_seconds_with_how_far_it_is(tmp_path, caplog, capsys):
-    """A program that has started the node gets the same lines, so that it does not give up."""
+    """An application that embeds the node receives the same lines, so that it does not time out."""
     caplog.set_level("INFO", "danube_raft")
     view, kv = NodeView(), ProcessView("kv-server", 7, 1_000, 0)
     view.started(Identity(1, 2, 3), (kv,))
