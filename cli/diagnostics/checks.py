@@ -1,9 +1,9 @@
-"""What `danube-raft doctor` and the page say about a survey of the nodes: for each check what is wrong and what to do, or that all is well.
+"""The checks that `danube-raft doctor` and the web UI run on a survey. Each check returns findings with advice.
 
-A *problem* costs clients something now. A *warning* may do so soon, or did a moment ago. A *note* is advice.
+A *problem* affects clients now. A *warning* may affect them soon, or did recently. A *note* is a recommendation.
 
-Advice never includes a step that discards data, unless the survey shows that the step is needed. The checks of nodes and quorum are in
-`availability.py`.
+Advice never includes a step that discards data, unless the survey shows that the step is needed. The node and quorum
+checks are in `availability.py`.
 """
 
 from __future__ import annotations
@@ -24,11 +24,11 @@ from .survey import SeenNode, Survey
 __all__ = ["HANGS_MS", "LEVELS", "NOTE", "OK", "PROBLEM", "WARNING", "Result", "run_all"]
 
 NOW_MS = 30_000
-"""Latencies are judged by this last time, if anything was measured in it."""
+"""Latency checks use the samples from this most recent period, if it has any."""
 RECENT_MS = 900_000
-"""Elections and restarts are worth a warning for this long."""
+"""How long an election or a restart is reported as a warning."""
 SYNC_MS = (25, 100)
-"""A mean sync above these is a warning, a problem."""
+"""The warning and problem thresholds for mean fsync latency."""
 WRITE_MS = (100, 500)
 ROUND_TRIP_MS = (50, 250)
 HANGS_MS = 1_000
@@ -38,7 +38,7 @@ FORGOTTEN_MS = 3_600_000
 EXPIRY_DAYS = 14
 """A certificate that expires within this time is a warning."""
 MEMORY_BYTES = 100 * MIB
-"""Less memory than this is a problem. For a snapshot, a node should have this and as much again as its state."""
+"""Less available memory than this is a problem. A snapshot may need this much plus the node's current memory use."""
 
 
 class Result(NamedTuple):
@@ -62,7 +62,7 @@ def _diagnosed(survey: Survey) -> list[SeenNode]:
 
 
 def learners(survey: Survey) -> list[Remark]:
-    """A node that was added as a learner, and never promoted or removed."""
+    """Report learners that were never promoted or removed."""
     found = []
     for node in survey.nodes:
         if node.member.get("kind") == "learner":
@@ -74,36 +74,36 @@ def learners(survey: Survey) -> list[Remark]:
             address = node.member["raft_addr"]
             found.append(Remark(
                 NOTE if age_ms is not None and age_ms < FORGOTTEN_MS else WARNING,
-                f"{node.name} has been a learner{since}, and has no vote",
-                f"unless it is meant to stay one: `danube-raft members promote {address}`",
+                f"{node.name} has been a non-voting learner{since}",
+                f"unless it should remain a learner, run `danube-raft members promote {address}`",
             ))  # fmt: skip
-    return or_else(found, "none") if any(node.member for node in survey.nodes) else []
+    return or_else(found, "no learners") if any(node.member for node in survey.nodes) else []
 
 
 def lag(survey: Survey) -> list[Remark]:
-    """Nodes that run, and are behind."""
+    """Report running nodes that lag in replicating or applying the log."""
     found, known = [], [node for node in survey.answering if node.member.get("lag_entries") is not None]
     for node in known:
         unapplied = node.status.get("commit_index", 0) - node.status.get("applied_index", 0)
         if node.member["lag_entries"] > LAG_ENTRIES:
-            text = f"{node.name} lacks {node.member['lag_entries']:,} entries of the log"
-            found.append(Remark(WARNING, text, "if that does not shrink, check its disk and its network"))
+            text = f"{node.name} lags the leader by {node.member['lag_entries']:,} entries"
+            found.append(Remark(WARNING, text, "if the lag does not shrink, check its disk and its network"))
         elif unapplied > LAG_ENTRIES:
             found.append(
                 Remark(
                     WARNING,
-                    f"{node.name} has not applied {unapplied:,} entries",
-                    "check what else uses its processor",
+                    f"{node.name} has {unapplied:,} committed entries left to apply",
+                    "check for CPU contention on its host",
                 )
             )
-    return or_else(found, "no reachable node is far behind") if known else []
+    return or_else(found, "no reachable node lags significantly") if known else []
 
 
-# ---------------------------------------------------------------- how fast
+# ---------------------------------------------------------------- latency
 
 
 def _mean(rows: Sequence[Sequence[float]]) -> tuple[float, float] | None:
-    """Mean and longest of the durations in samples that end with their number, sum and longest; None: there are none."""
+    """Return the recent mean and maximum duration, or None without samples. Rows end with count, sum and maximum."""
     measured = [row for row in rows if row[-3]]
     now = [row for row in measured if row[0] <= NOW_MS] or measured[-1:]
     return (
@@ -114,31 +114,35 @@ def _mean(rows: Sequence[Sequence[float]]) -> tuple[float, float] | None:
 
 
 def disk(survey: Survey) -> list[Remark]:
-    """Every write waits for the syncs of a majority."""
+    """Check fsync latency, because every write waits for an fsync on a quorum."""
     found, means = [], []
-    step = "check that disk and what else uses it; the log needs one that syncs in a few ms"
+    step = "check the disk and other I/O on it; the log needs an fsync latency of a few ms"
     for node in _diagnosed(survey):
         waits_ms, took = node.diagnostics["sync_waits_ms"], _mean(node.diagnostics["syncs"])
         if waits_ms > HANGS_MS:
             found.append(
                 Remark(
-                    PROBLEM, f"a sync of {node.name} has taken {shown_time(waits_ms)} and is not done", step
+                    PROBLEM, f"an fsync on {node.name} is still pending after {shown_time(waits_ms)}", step
                 )
             )
         elif took is not None:
             means.append(took[0])
             level = _level(took[0], SYNC_MS)
             if level != OK or took[1] > HANGS_MS:
-                text = f"a sync of {node.name} takes {shown_time(took[0])}, the longest {shown_time(took[1])}"
+                text = (
+                    f"fsync on {node.name} takes {shown_time(took[0])} on average (max {shown_time(took[1])})"
+                )
                 found.append(Remark(WARNING if level == OK else level, text, step))
     fine = (
-        f"a sync takes {shown_time(max(means))} on the slowest node" if means else "no sync was measured yet"
+        f"mean fsync latency is {shown_time(max(means))} on the slowest node"
+        if means
+        else "no fsync measured yet"
     )
     return or_else(found, fine) if _diagnosed(survey) else []
 
 
 def round_trips(survey: Survey) -> list[Remark]:
-    """From the leader to each other node."""
+    """Check the round-trip time from the leader to each peer."""
     leader = survey.leader
     if leader is None or not leader.diagnostics.get("round_trips"):
         return []
@@ -146,17 +150,17 @@ def round_trips(survey: Survey) -> list[Remark]:
     found = [
         Remark(
             level,
-            f"{shown_time(ms)} from the leader to {survey.name_of(node_id)} and back",
-            "check that link, and the load of both hosts",
+            f"the round-trip time from the leader to {survey.name_of(node_id)} is {shown_time(ms)}",
+            "check the network link and the load on both hosts",
         )
         for node_id, ms in trips
         if (level := _level(ms, ROUND_TRIP_MS)) != OK
     ]
-    return or_else(found, f"at most {max(1, *(ms for _, ms in trips))} ms from the leader to a node and back")
+    return or_else(found, f"round trips from the leader take at most {max(1, *(ms for _, ms in trips))} ms")
 
 
 def writes(survey: Survey) -> list[Remark]:
-    """What clients notice of all that."""
+    """Check the write latency that clients experience."""
     found, rate = [], 0.0
     for node in _diagnosed(survey):
         rows = node.diagnostics["requests"]
@@ -164,16 +168,18 @@ def writes(survey: Survey) -> list[Remark]:
             rate += 1_000 * rows[-1][1] / max(1, rows[-2][0] - rows[-1][0])
         took = _mean([row for row in rows if row[0] <= NOW_MS])
         if took is not None and (level := _level(took[0], WRITE_MS)) != OK:
-            text = f"a write at {node.name} takes {shown_time(took[0])}, the longest {shown_time(took[1])}"
+            text = (
+                f"a write on {node.name} takes {shown_time(took[0])} on average (max {shown_time(took[1])})"
+            )
             found.append(
                 Remark(
                     level,
                     text,
-                    "if disks and round trips are fine, `danube-raft top` shows who causes the load",
+                    "if disk and network latency are normal, run `danube-raft top` to find the source of the load",
                 )
             )
     return (
-        or_else(found, f"{rate:,.0f} requests per second; `danube-raft top` shows whose")
+        or_else(found, f"{rate:,.0f} requests per second; `danube-raft top` lists them by client")
         if _diagnosed(survey)
         else []
     )
@@ -183,12 +189,12 @@ def writes(survey: Survey) -> list[Remark]:
 
 
 def space(survey: Survey) -> list[Remark]:
-    """Before the store is full. `nodes` tells when it or a disk is."""
+    """Warn before the store reaches its quota. The `nodes` check reports a store or disk that is already full."""
     known = [node.status for node in survey.answering if node.status.get("disk_free_bytes") is not None]
     if not known or any(status["low_space"] or status["read_only"] or status["full"] for status in known):
         return []
     size = max(status["state_bytes"] for status in known)
-    text = f"the store has {shown_bytes(size)} of {shown_bytes(MAX_STATE_BYTES)}"
+    text = f"the store uses {shown_bytes(size)} of {shown_bytes(MAX_STATE_BYTES)}"
     if size > 0.8 * MAX_STATE_BYTES:
         return [
             Remark(
@@ -206,7 +212,7 @@ def space(survey: Survey) -> list[Remark]:
 
 
 def memory(survey: Survey) -> list[Remark]:
-    """A snapshot may copy the whole state."""
+    """Check that each node has enough memory for a snapshot, which may copy the whole state."""
     found, known = (
         [],
         [node for node in _diagnosed(survey) if node.diagnostics["memory_left_bytes"] is not None],
@@ -214,7 +220,7 @@ def memory(survey: Survey) -> list[Remark]:
     for node in known:
         left, used = node.diagnostics["memory_left_bytes"], node.diagnostics["memory_bytes"]
         if left < MEMORY_BYTES + used:
-            text = f"{node.name} has {shown_bytes(max(0, left))} left, and may need {shown_bytes(used)} for a snapshot"
+            text = f"{node.name} has {shown_bytes(max(0, left))} of memory available, and a snapshot may need {shown_bytes(used)}"
             found.append(
                 Remark(
                     PROBLEM if left < MEMORY_BYTES else WARNING,
@@ -226,31 +232,34 @@ def memory(survey: Survey) -> list[Remark]:
         return []
     return or_else(
         found,
-        f"each node has {shown_bytes(min(node.diagnostics['memory_left_bytes'] for node in known))} or more left",
+        f"each node has at least {shown_bytes(min(node.diagnostics['memory_left_bytes'] for node in known))} available",
     )
 
 
 def descriptors(survey: Survey) -> list[Remark]:
-    """A node takes connections up to half of its limit."""
+    """Check file descriptor use. A node accepts connections up to half of its descriptor limit."""
     found = []
     for node in _diagnosed(survey):
         used, limit = node.diagnostics["descriptors"], node.diagnostics["descriptors_max"]
         if used > 0.4 * limit:
             found.append(Remark(
                 PROBLEM if used >= limit // 2 else WARNING,
-                f"{node.name} has {used:,} open, and takes no more clients at {limit // 2:,}",
-                "find the program that does not close its stores (`ss -tnp`), or raise the limit (LimitNOFILE=)",
+                f"{node.name} has {used:,} open file descriptors, and rejects new clients at {limit // 2:,}",
+                "find the client that leaks connections (`ss -tnp`), or raise the limit (LimitNOFILE=)",
             ))  # fmt: skip
     fullest = max(_diagnosed(survey), key=lambda node: node.diagnostics["descriptors"], default=None)
     if fullest is None:
         return []
     return or_else(
-        found, "at most {descriptors:,} of {descriptors_max:,} are open".format_map(fullest.diagnostics)
+        found,
+        "at most {descriptors:,} of {descriptors_max:,} file descriptors are in use".format_map(
+            fullest.diagnostics
+        ),
     )
 
 
 def clocks(survey: Survey) -> list[Remark]:
-    """Only people depend on them."""
+    """Check clock skew between the nodes. Correctness does not depend on their wall clocks."""
     known = sorted(
         [(node.clock_ms, node.answer_ms, node.name) for node in survey.nodes if node.clock_ms is not None]
     )
@@ -259,25 +268,25 @@ def clocks(survey: Survey) -> list[Remark]:
     (behind, first_ms, first), (ahead, last_ms, last) = known[0], known[-1]
     doubt_ms = (first_ms + last_ms) / 2
     if ahead - behind - doubt_ms > CLOCK_MS:
-        text = f"that of {last} is {shown_time(ahead - behind)} ahead of that of {first}"
+        text = f"the clock of {last} is {shown_time(ahead - behind)} ahead of {first}"
         return [
             Remark(
                 WARNING,
                 text,
-                "synchronise them (NTP): TTLs do not suffer, but logs and the schedule of backups do",
+                "synchronise the clocks (NTP); skew affects log timestamps and the backup schedule, but not TTLs",
             )
         ]
-    return [Remark(OK, f"they differ by less than {shown_time(ahead - behind + doubt_ms + 1)}")]
+    return [Remark(OK, f"clock skew is below {shown_time(ahead - behind + doubt_ms + 1)}")]
 
 
 def versions(survey: Survey) -> list[Remark]:
-    """An update that was not finished."""
+    """Report an unfinished rolling upgrade."""
     found: dict[str, list[str]] = {}
     for node in survey.answering:
         found.setdefault(node.status.get("version", "0.1.0"), []).append(node.name)
     if len(found) > 1:
         text = "; ".join(f"{version} on {', '.join(names)}" for version, names in found.items())
-        return [Remark(WARNING, text, "finish the update, one node after the other")]
+        return [Remark(WARNING, text, "finish the rolling upgrade")]
     level = max((node.status.get("feature_level", 1) for node in survey.answering), default=0)
     if 0 < level < FEATURE_LEVEL:
         text = f"{next(iter(found))}, with feature level {level} of {FEATURE_LEVEL}"
@@ -286,17 +295,17 @@ def versions(survey: Survey) -> list[Remark]:
             holds += " or a key below /danube-raft/counters/"
         step = f"the level rises automatically once all members are upgraded, unless {holds} exists; a downgrade is then impossible"
         return [Remark(NOTE, text, step)]
-    return [Remark(OK, f"{version} on all nodes that answer") for version in found]
+    return [Remark(OK, f"{version} on all responding nodes") for version in found]
 
 
-# ---------------------------------------------------------------- what has happened
+# ---------------------------------------------------------------- recent events
 
 
 def elections(survey: Survey) -> list[Remark]:
-    """The newest one, and the cause as the old leader knows it."""
+    """Report the latest election, preferably with the cause that the previous leader logged."""
     recent = [line for line in election_lines(survey) if line.age_ms < RECENT_MS]
     if not recent:
-        return [Remark(OK, f"none in the last {shown_time(RECENT_MS)}")] if _diagnosed(survey) else []
+        return [Remark(OK, f"no elections in the last {shown_time(RECENT_MS)}")] if _diagnosed(survey) else []
     newest = recent[0]
     before = max(
         (line.term for line in recent if line.event == "elected" and line.term < newest.term), default=0
@@ -316,31 +325,31 @@ def elections(survey: Survey) -> list[Remark]:
         Remark(
             WARNING,
             text,
-            "if it happens again, fix that cause; each node logs every election",
+            "if it recurs, fix that cause; each node logs every election",
         )
     ]
 
 
 def restarts(survey: Survey) -> list[Remark]:
-    """Of processes that their supervisor has started again."""
+    """Report processes that a supervisor has restarted recently."""
     found = []
     for node in _diagnosed(survey):
         told = node.diagnostics
         age_ms = told["wall_ms"] - told.get("restart_at_ms", 0)
         if age_ms < RECENT_MS:
             times = "once" if told["restarts"] == 1 else f"{told['restarts']} times"
-            text = f"{node.name} has restarted a process {times}; the cause {shown_time(age_ms)} ago was: {told['restart_reason']}"
+            text = f"{node.name} has restarted a process {times}, most recently {shown_time(age_ms)} ago: {told['restart_reason']}"
             is_killed = "SIGKILL" in told["restart_reason"]
             found.append(
                 Remark(
                     WARNING,
                     text,
-                    "if nobody has done that, look for a lack of memory (`dmesg`)"
+                    "unless an operator killed the process, check `dmesg` for an out-of-memory kill"
                     if is_killed
-                    else "read its log",
+                    else "check its log",
                 )
             )
-    return or_else(found, f"none in the last {shown_time(RECENT_MS)}") if _diagnosed(survey) else []
+    return or_else(found, f"no restarts in the last {shown_time(RECENT_MS)}") if _diagnosed(survey) else []
 
 
 def jobs(survey: Survey) -> list[Remark]:
@@ -349,7 +358,7 @@ def jobs(survey: Survey) -> list[Remark]:
         Remark(
             WARNING,
             f"{node.name} failed to {work} {shown_time(age_ms)} ago",
-            "its log has the cause; check its memory and its disk",
+            "its log shows the cause; check its memory and its disk",
         )
         for node in _diagnosed(survey)
         for field, work in (
@@ -362,51 +371,51 @@ def jobs(survey: Survey) -> list[Remark]:
 
 
 def digests(survey: Survey) -> list[Remark]:
-    """Whether the nodes had the same state when they last compared it."""
+    """Report whether the last digest comparison found diverged replicas."""
     known = [node.status for node in survey.answering if node.status.get("digest_index")]
     differences = {status["digest_difference"] for status in known} - {""}
     found = [
         Remark(PROBLEM, text, "start all nodes that are down, then run `danube-raft digest`")
         for text in sorted(differences)
     ]
-    return or_else(found, "the last comparison found no difference") if known else []
+    return or_else(found, "the last digest comparison found no divergence") if known else []
 
 
 def backups(survey: Survey) -> list[Remark]:
-    """Those by schedule."""
+    """Check that scheduled backups are configured and up to date."""
     making = [node for node in _diagnosed(survey) if "backup_ms" in node.diagnostics]
     if not making:
-        return [Remark(NOTE, "none are scheduled", "set backup_dir")] if _diagnosed(survey) else []
+        return [Remark(NOTE, "no backups are scheduled", "set backup_dir")] if _diagnosed(survey) else []
     found, made = [], []
     for node in making:
         told = node.diagnostics
         if told["backup_at_ms"]:
             made.append((age_ms := max(0, told["wall_ms"] - told["backup_at_ms"]), told["backup_bytes"]))
         if told["backup_error"]:
-            found.append(Remark(WARNING, f"{node.name} cannot make one: {told['backup_error']}"))
+            found.append(Remark(WARNING, f"the backup on {node.name} failed: {told['backup_error']}"))
         elif told["backup_at_ms"] and age_ms > 2 * told["backup_ms"] + 60_000:
             found.append(
                 Remark(
                     WARNING,
-                    f"the newest one of {node.name} is {shown_time(age_ms)} old",
-                    "check that its backup_dir does not hang",
+                    f"the latest backup of {node.name} is {shown_time(age_ms)} old",
+                    "check that its backup_dir is responsive",
                 )
             )
     if not made:
         return found or [
             Remark(
                 NOTE,
-                "the first one is not written yet",
-                "if that stays so, check that backup_dir does not hang",
+                "the first backup has not been written yet",
+                "if this persists, check that backup_dir is responsive",
             )
         ]
     return or_else(
-        found, f"the newest one is {shown_time(min(made)[0])} old, and has {shown_bytes(min(made)[1])}"
+        found, f"the latest backup is {shown_time(min(made)[0])} old ({shown_bytes(min(made)[1])})"
     )
 
 
 def alarms(survey: Survey) -> list[Remark]:
-    """Alarms that an etcd client has activated. They are replicated, so the node that has applied the most is right."""
+    """Report alarms activated by etcd clients. They are replicated, so the most up-to-date node is used."""
     known = [node.status for node in survey.answering if "alarms" in node.status]
     if not known:
         return []
@@ -418,7 +427,7 @@ def alarms(survey: Survey) -> list[Remark]:
         )
         for member, alarm in max(known, key=lambda status: status.get("applied_index", 0))["alarms"]
     ]
-    return or_else(found, "none are active")
+    return or_else(found, "no active alarms")
 
 
 def certificates(survey: Survey) -> list[Remark]:
@@ -441,18 +450,18 @@ def certificates(survey: Survey) -> list[Remark]:
                 when = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(told[field]))
                 text = f"a certificate in {setting} of {node.name} {verb} on {when}"
                 found.append(Remark(level, text, "replace it; the node reloads the file automatically"))
-    return or_else(found, f"the first expires in {int(min(days)):,} days") if days else found
+    return or_else(found, f"the next certificate expires in {int(min(days)):,} days") if days else found
 
 
 def rights(survey: Survey) -> list[Remark]:
-    """Why most checks are missing."""
+    """Explain why most checks were skipped, if no node returned diagnostics."""
     if not survey.answering or _diagnosed(survey):
         return []
     return [
         Remark(
             NOTE,
-            "disks, hosts, elections, restarts and etcd ports are not checked",
-            "that needs the key of an admin, and nodes newer than 0.1.0",
+            "skipped the checks of disks, hosts, elections, restarts and etcd ports",
+            "they require an admin's access key and nodes newer than 0.1.0",
         )
     ]
 
@@ -464,7 +473,7 @@ CHECKS: tuple[Callable[[Survey], list[Remark]], ...] = (
 
 
 def run_all(survey: Survey) -> list[Result]:
-    """The results of all checks for which the nodes have told enough, the worst first. Quorum loss precedes all other problems."""
+    """Run every check that the survey has data for. Results are sorted by severity, with quorum loss first."""
     found = [
         Result(check.__name__.replace("_", " "), *verdict) for check in CHECKS for verdict in check(survey)
     ]

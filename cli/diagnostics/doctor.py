@@ -1,4 +1,4 @@
-"""`danube-raft doctor`: the checks of `checks.py`, one line each."""
+"""`danube-raft doctor`: runs the checks in `checks.py` and prints one line per finding."""
 
 from __future__ import annotations
 
@@ -9,15 +9,17 @@ from ..options import Settings, with_settings
 from ..output import printable, show
 
 LOOK_TIMEOUT = "2s"
-"""Short, since people often look because a node is dead."""
+"""The default timeout. It is short because these commands are often run while a node is down."""
 
 
 @with_settings(timeout=LOOK_TIMEOUT)
 def doctor(settings: Settings) -> None:
-    """Check the cluster, and say what is wrong and what to do. Changes nothing.
+    """Diagnose the cluster and suggest fixes.
 
-    Asks all members, whichever endpoint you give: whether they are ready, how many may fail, why the leader has changed, disks, round
-    trips, memory, file descriptors, clocks, versions, learners and backups. Exit code 1 if there is a problem, 4 if no node answers.
+    Queries all members, whichever endpoint you specify, and changes nothing. The checks cover readiness, quorum,
+    elections, disk and network latency, memory, file descriptors, clock skew, versions, learners and backups.
+
+    Exits with code 1 if a check finds a problem, and with code 4 if no node responds.
     """
     from .checks import PROBLEM, run_all
     from .survey import Surveyor
@@ -35,7 +37,7 @@ def doctor(settings: Settings) -> None:
     show(
         settings.format(),
         [result._asdict() for result in results],
-        ("CHECK", "LEVEL", "FOUND", "WHAT TO DO"),
+        ("CHECK", "LEVEL", "FINDING", "ADVICE"),
         results,
         lines,
     )

@@ -1,4 +1,4 @@
-"""Merges what the nodes of a survey have logged about leadership into one history, for `doctor` and the web UI."""
+"""Merges the leadership events of all surveyed nodes into one history, for `doctor` and the web UI."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from .survey import SeenNode, Survey
 
 
 class ElectionLine(NamedTuple):
-    """What a node has logged about leadership."""
+    """One leadership event, as logged by one node."""
 
     age_ms: int
     node: str
@@ -18,7 +18,7 @@ class ElectionLine(NamedTuple):
 
 
 def _renamed(text: str, node: SeenNode, survey: Survey) -> str:
-    """A line of a node's log with the names that nodes have everywhere else here."""
+    """Replace Raft addresses and "this node" in an event with client addresses, which identify nodes elsewhere."""
     for each in survey.nodes:
         if each.member:
             text = text.replace(f"{each.member['raft_addr']} (node {each.member['node_id']})", each.name)

@@ -1,7 +1,7 @@
-"""One look at all nodes of a cluster, for `doctor`, `top` and the page.
+"""Collects the status of all nodes in a cluster, for `doctor`, `top` and the web UI.
 
-All nodes are asked at the same time, so one that is dead costs one timeout. Nothing here needs a leader, and nothing writes. A user who is no
-admin gets less from each node, and a node of 0.1.0 knows less: every field may be missing.
+The nodes are queried concurrently, so dead nodes cost one timeout. A survey needs no leader and writes nothing.
+Any field may be missing, because nodes return fewer fields to non-admin users and 0.1.0 nodes report fewer fields.
 """
 
 from __future__ import annotations
@@ -24,37 +24,37 @@ T = TypeVar("T")
 R = TypeVar("R")
 
 KNOCK_S = 0.5
-"""How long a node that has not answered gets to accept a plain connection."""
+"""Timeout of the TCP connection probe that is sent to an unresponsive node."""
 
 REFUSES, HANGS, UNREACHABLE, UNRESOLVED = "refuses", "hangs", "unreachable", "unresolved"
 
 
 @dataclass
 class SeenNode:
-    """A member, or an endpoint of a cluster whose members are not known."""
+    """A cluster member, or a bare endpoint if the membership is unknown."""
 
     endpoint: str
     member: dict[str, Any] = field(default_factory=dict)
-    """Its row of `members`."""
+    """The node's row in the result of `members`."""
     status: dict[str, Any] = field(default_factory=dict)
-    """Empty: it does not answer."""
+    """The node's status response; empty if it did not respond."""
     diagnostics: dict[str, Any] = field(default_factory=dict)
     error: str = ""
     silence: str = ""
-    """Of a node that does not answer: what its port does. REFUSES, HANGS, UNREACHABLE or UNRESOLVED."""
+    """For an unresponsive node, the result of probing its port: REFUSES, HANGS, UNREACHABLE or UNRESOLVED."""
     raft_port: str = ""
     """For a member whose client port refuses connections: the result of connecting to its Raft port, as in `silence`."""
     advertised_port: str = ""
-    """For a member that responds at another endpoint than it advertises: the result of connecting to the advertised address."""
+    """For a member that responds at an endpoint it does not advertise: the result of probing the advertised address."""
     is_foreign: bool = False
-    """Whether it belongs to another cluster than most of the nodes."""
+    """Whether the node's cluster ID differs from the most common cluster ID in the survey."""
     answer_ms: float = 0.0
     clock_ms: float | None = None
-    """How far its clock is ahead of that of this host, to within half of `answer_ms`."""
+    """How far the node's clock is ahead of this host's clock, accurate to half of `answer_ms`."""
 
     @property
     def name(self) -> str:
-        """Where clients find it."""
+        """The node's client address."""
         return str(self.member.get("client_addr") or self.endpoint)
 
     @property
@@ -64,11 +64,11 @@ class SeenNode:
 
 @dataclass
 class Survey:
-    """What the nodes have answered."""
+    """The responses of all nodes."""
 
     nodes: list[SeenNode]
     history: Sequence[Change] = ()
-    """The last changes of the members, if there are learners."""
+    """Recent membership changes. They are fetched only if the cluster has learners."""
 
     @property
     def answering(self) -> list[SeenNode]:
@@ -76,7 +76,7 @@ class Survey:
 
     @property
     def leader(self) -> SeenNode | None:
-        """Of several, that of the newest term."""
+        """The responding leader. If several nodes claim leadership, the node with the highest term."""
         return max(
             (node for node in self.nodes if node.leads), key=lambda node: node.status["term"], default=None
         )
@@ -92,21 +92,21 @@ class Survey:
         )
 
     def name_of(self, node_id: int) -> str:
-        """A member as people know it."""
+        """Return a member's client address, or "node ID" if the member is unknown."""
         return next(
             (node.name for node in self.nodes if node.member.get("node_id") == node_id), f"node {node_id}"
         )
 
 
 def at_once(ask: Callable[[T], R], items: Iterable[T]) -> list[R]:
-    """Call this for all items at the same time."""
+    """Call `ask` on all items concurrently and return the results in order."""
     items = list(items)
     with ThreadPoolExecutor(len(items) or 1) as threads:
         return list(threads.map(ask, items))
 
 
 def _knock(endpoint: str) -> str:
-    """What the port of a silent node does. That tells a process that has ended from one that hangs, and from a host that is gone."""
+    """Probe a port with a TCP connection, to distinguish an exited process, a hung process and an unreachable host."""
     host, _, port = endpoint.rpartition(":")
     try:
         socket.create_connection((host.strip("[]"), int(port)), KNOCK_S).close()
@@ -128,16 +128,16 @@ def _probe_other_port(node: SeenNode) -> None:
 
 
 def _mark_foreign(nodes: list[SeenNode]) -> None:
-    """A node that belongs to another cluster than most of them counts as not serving."""
+    """Mark nodes outside the most common cluster ID as not serving."""
     clusters = Counter(node.status["cluster_id"] for node in nodes if node.status.get("cluster_id"))
     for node in nodes:
         if (own := node.status.get("cluster_id")) and own != (usual := clusters.most_common(1)[0][0]):
-            node.error = f"it belongs to cluster {own}, and the others to cluster {usual}"
+            node.error = f"it belongs to cluster {own}, but the other nodes belong to cluster {usual}"
             node.status, node.diagnostics, node.clock_ms, node.is_foreign = {}, {}, None, True
 
 
 class Surveyor:
-    """Looks at a cluster again and again. It remembers the members, and so goes on when the given endpoints are gone."""
+    """Takes repeated surveys. It remembers the members, so it keeps working if the initial endpoints go down."""
 
     def __init__(self, store: MetadataStore, endpoints: str, *, diagnostics: bool = True) -> None:
         self._store = store
@@ -146,7 +146,7 @@ class Surveyor:
         self._members: list[dict[str, Any]] = []
 
     def take(self) -> Survey:
-        """Ask all nodes."""
+        """Query all nodes."""
         asked = self._ask_all([*self._endpoints, *(row["client_addr"] for row in self._members)], {})
         _mark_foreign(list(asked.values()))
         self._members = self._find_members(Survey(list(asked.values())))
@@ -166,7 +166,7 @@ class Surveyor:
             if node.status and node.status["node_id"] != row["node_id"]:
                 node = SeenNode(
                     node.endpoint,
-                    error=f"node {node.status['node_id']} answers there, and the member is node {row['node_id']}",
+                    error=f"the address is served by node {node.status['node_id']} instead of member {row['node_id']}",
                 )
             # Several members may advertise one address.
             nodes.append(replace(node, member=row))
@@ -190,7 +190,7 @@ class Surveyor:
             self._members = [row | {"reachable": reachable.get(row["node_id"])} for row in self._members]
 
     def _find_members(self, survey: Survey) -> list[dict[str, Any]]:
-        """As the leader knows them, or else as any node does."""
+        """Return the members as reported by the leader, or else by any node, or else from the previous survey."""
         best = survey.leader or max(
             survey.answering,
             key=lambda node: (bool(node.status.get("leader_id")), node.status.get("commit_index", 0)),
@@ -217,7 +217,7 @@ class Surveyor:
             node.error = error.message
             node.silence = _knock(endpoint) if isinstance(error, NoConnection | Timeout) else ""
             return node
-        # Only admins get the counters. Nodes of 0.1.0 name no version, and have no diagnostics.
+        # Only admins receive the counters. 0.1.0 nodes report no version and do not support diagnostics.
         if self._wants_diagnostics and {"counters", "version"} <= node.status.keys():
             began = time.time()
             with suppress(DanubeRaftError):

@@ -1,6 +1,7 @@
-"""`danube-raft top`: who puts load on the cluster, by client and by prefix, and the slowest requests. The page shows the same.
+"""`danube-raft top`: the cluster's load by client and by prefix, and the slowest requests.
 
-Each node counts the requests of its own clients (`danube_raft/node/kv_server/usage.py`). This adds them up, and makes rates of them.
+Each node counts the requests of its own clients (`danube_raft/node/kv_server/usage.py`). This module sums the counts
+and converts them to rates. The web UI shows the same data.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ if TYPE_CHECKING:
 AGAIN_S = 2.0
 RATES = ("requests", "writes", "errors", "received_bytes", "sent_bytes")
 HOME = "\x1b[H\x1b[J"
-"""Empties the screen."""
+"""The escape sequence that clears the screen."""
 
 
 class Order(StrEnum):
@@ -49,7 +50,7 @@ def _weight(row: dict[str, Any], order: Order) -> tuple[float, float, int]:
 
 
 def gather(store: MetadataStore, survey: Survey, order: Order = Order.REQUESTS) -> dict[str, Any]:
-    """The load on all nodes that answer. Raises the error of a node if none tells it."""
+    """Return the combined load of all responding nodes. If no node reports its load, raise one node's error."""
     from danube_raft.errors import DanubeRaftError, NoConnection, PermissionDenied
 
     from .survey import SeenNode, at_once
@@ -57,7 +58,7 @@ def gather(store: MetadataStore, survey: Survey, order: Order = Order.REQUESTS) 
     def ask(node: SeenNode) -> dict[str, Any] | DanubeRaftError:
         try:
             if node.status and "version" not in node.status:
-                return DanubeRaftError(f"{node.name} runs 0.1.0, which does not count its load: update it")
+                return DanubeRaftError(f"{node.name} runs 0.1.0, which does not report its load: upgrade it")
             if node.status and "counters" not in node.status:
                 # Only admins receive the counters. The web UI polls, and each rejected request would count as an error on the node.
                 return PermissionDenied("cannot read the load: this requires the access key of an admin")
@@ -85,7 +86,7 @@ def gather(store: MetadataStore, survey: Survey, order: Order = Order.REQUESTS) 
 def _summed(
     answers: Iterable[dict[str, Any]], table: str, names: Sequence[str], order: Order
 ) -> list[dict[str, Any]]:
-    """One row for each value of these names. Of a host's connections, the one with the most load is named by its port."""
+    """Sum a table over all nodes, grouped by `names`. A client row gets its busiest connection's port."""
     rows: dict[tuple[Any, ...], dict[str, Any]] = {}
     ports: dict[tuple[Any, ...], Counter[int]] = {}
     for answer in answers:
@@ -119,9 +120,9 @@ def _figures(row: dict[str, Any]) -> list[str]:
 
 
 def lines_of(load: dict[str, Any], limit: int) -> list[str]:
-    """The three tables."""
+    """Format the client, prefix and slowest-request tables."""
     figures = ("REQ/S", "WRITES/S", "ERR/S", "IN/S", "OUT/S", "WATCHES")
-    missing = f"; without {', '.join(load['missing'])}, which did not tell" if load["missing"] else ""
+    missing = f"; no data from {', '.join(load['missing'])}" if load["missing"] else ""
     clients = [[_client(row), row["user"] or "-", *_figures(row)] for row in load["clients"][:limit]]
     slowest = [
         [
@@ -135,7 +136,7 @@ def lines_of(load: dict[str, Any], limit: int) -> list[str]:
         for row in load["slowest"][:limit]
     ]
     return [
-        printable(f"the last {shown_time(load['window_ms'])}{missing}"),
+        printable(f"load over the last {shown_time(load['window_ms'])}{missing}"),
         "",
         *table_lines(("CLIENT", "USER", *figures), clients),
         "",
@@ -151,21 +152,23 @@ def lines_of(load: dict[str, Any], limit: int) -> list[str]:
 @with_settings(timeout=LOOK_TIMEOUT)
 def top(
     settings: Settings,
-    sort: Annotated[Order, typer.Option(help="What comes first in the tables.")] = Order.REQUESTS,
+    sort: Annotated[Order, typer.Option(help="Column to sort the tables by.")] = Order.REQUESTS,
     limit: Annotated[
-        int | None, count_option("Rows of each table. [default: 10, or what fits on the screen]")
+        int | None, count_option("Maximum rows per table. [default: 10, or as many as fit on the screen]")
     ] = None,
-    once: Annotated[bool, typer.Option("--once", help="Print it once, also on a terminal.")] = False,
+    once: Annotated[bool, typer.Option("--once", help="Print once and exit, even on a terminal.")] = False,
 ) -> None:
-    """Show who puts load on the cluster.
+    """Show the cluster's load by client and by prefix.
 
-    Lists the load by client and by prefix, and the slowest requests. Needs the key of an admin.
+    Also lists the slowest requests. Requires an admin's access key.
 
     Above 20 requests per second on a node, the figures are estimated from a random sample.
 
-    On a terminal it goes on until Ctrl-C. Otherwise it measures for two seconds, and prints the result once.
+    On a terminal, the display refreshes until you press Ctrl-C. Otherwise the command measures for two seconds and
+    prints the result once.
 
-    A client is a host and a user, with the port of its busiest connection and the number of its others: `ss -tnp` on that host names the program.
+    Clients are grouped by host and user. Each row shows the port of the busiest connection and the number of other
+    connections. To identify the process, run `ss -tnp` on that host.
     """
     from .survey import Surveyor
 
@@ -174,7 +177,7 @@ def top(
     with settings.store() as store, suppress(*([KeyboardInterrupt] if is_live else [])):
         surveyor = Surveyor(store, settings.endpoints, diagnostics=False)
         survey = surveyor.take()
-        # From now on the nodes count.
+        # The first usage request makes the nodes start counting.
         gather(store, survey)
         while True:
             time.sleep(AGAIN_S)

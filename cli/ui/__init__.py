@@ -1,11 +1,12 @@
-"""`danube-raft ui`: a page about the cluster, served by this command to a browser on the same host.
+"""`danube-raft ui`: the web UI, which this command serves to a browser on the same host.
 
-    server.py    HTTP on loopback, and who may use it
-    api.py   the JSON API, with fields.py, search.py and versions.py
-    page.html    the markup; page.css is its style
+    server.py    the loopback HTTP server and its access control
+    api.py       the JSON API, with fields.py, search.py and versions.py
+    page.html    the markup; page.css is its stylesheet
     page.js      the entry point of the scripts, which are ES modules without a build step
 
-The nodes serve no page. This command is a client like any other, so the page can do exactly what its user's key allows.
+The nodes do not serve the web UI. This command is an ordinary client, so the web UI has exactly the permissions of
+the user's access key.
 """
 
 from __future__ import annotations
@@ -29,17 +30,22 @@ from ..output import line
 @with_settings("endpoints", "timeout", "key_file", timeout=LOOK_TIMEOUT)
 def ui(
     settings: Settings,
-    port: Annotated[int, plain_option("PORT", "Port on 127.0.0.1; 0: any free one.", min=0, max=65_535)] = 0,
-    no_browser: Annotated[bool, typer.Option("--no-browser", help="Only print the address.")] = False,
+    port: Annotated[
+        int, plain_option("PORT", "Port on 127.0.0.1; 0 picks a free port.", min=0, max=65_535)
+    ] = 0,
+    no_browser: Annotated[
+        bool, typer.Option("--no-browser", help="Print the URL without opening a browser.")
+    ] = False,
 ) -> None:
-    """Open a page about the cluster in your browser.
+    """Open the web UI in your browser.
 
-    It shows what is wrong, nodes, load, keys, changes and locks. The command runs until Ctrl-C.
+    The web UI shows health checks, nodes, load, keys, changes and locks. The command runs until you press Ctrl-C.
 
-    Prints the address of the page. Everybody on this host who has that address can do what your key allows, until this command ends.
+    Prints the URL of the web UI. Until the command exits, any user on this host who has the URL can act with the
+    permissions of your access key.
 
     \b
-    On another host, give it a port and forward that:
+    To run it on a remote host, choose a port and forward it:
       ssh -L 7950:127.0.0.1:7950 host1 danube-raft ui --port 7950 --no-browser
     """
     from .api import Answers
@@ -62,15 +68,16 @@ def ui(
 
 
 def _has_screen() -> bool:
-    """Without one, Python would start a browser for terminals, which cannot show the page."""
+    """Whether a graphical browser is available. Python would fall back to a text browser, which cannot run the UI."""
     return sys.platform != "linux" or any(map(os.environ.get, ("DISPLAY", "WAYLAND_DISPLAY", "BROWSER")))
 
 
 @contextmanager
 def _way_in(address: str) -> Iterator[str]:
-    """The address of a private file that leads to the page.
+    """Yield the URL of a private temporary file that redirects to the web UI.
 
-    It is in the home directory if possible, and not hidden: a browser in a sandbox, as that of Ubuntu, sees no other place.
+    The file is in the home directory if possible, and is not hidden, because a sandboxed browser (as on Ubuntu) cannot
+    read other locations.
     """
     from tempfile import NamedTemporaryFile
 

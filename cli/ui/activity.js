@@ -10,7 +10,7 @@ export async function lookAtLoad() {
   try {
     load = await ask("load", {sort: $("sort").value});
   } catch (error) {
-    return fill($("usage"), error.kind === "PermissionDenied" ? remark("faint", "Only admins see who puts load on the store.") : failure(error));
+    return fill($("usage"), error.kind === "PermissionDenied" ? remark("faint", "Only admins can view load statistics.") : failure(error));
   }
   const address = row => [
     say("data", (row.host.includes(":") ? `[${row.host}]` : row.host || "(closed)") + (row.port ? `:${row.port}` : "")),
@@ -22,12 +22,12 @@ export async function lookAtLoad() {
     ["Watches", "number", row => count(row.watches)]];
   const prefix = row => row.prefix.startsWith("(") ? say("faint", row.prefix) : h("a", {class: "data", href: `#keys/${hex(row.prefix)}`}, row.prefix);
   const card = (title, columns, rows) => h("div", {class: "card"}, h("h2", {}, title), table(columns, rows.slice(0, ROWS_MAX), "No requests."));
-  $("window").textContent = (load.window_ms < 1000 ? "The nodes begin to count…" : `The last ${time(load.window_ms)}`) + (load.missing.length ? `, without ${load.missing.join(", ")}` : "");
+  $("window").textContent = (load.window_ms < 1000 ? "Collecting data…" : `Load over the last ${time(load.window_ms)}`) + (load.missing.length ? `; no data from ${load.missing.join(", ")}` : "");
   refill($("usage"),
     card("By client", [["Client and user", "wide", address], ...figures], load.clients),
     card("By prefix", [["Prefix", "wide", prefix], ...figures], load.prefixes),
-    card("The slowest requests", [
-      ["Took", "short bare", row => time(row.took_ms)], ["Operation", "bare", row => row.op], ["Key", "wide", row => say("data", row.key)],
+    card("Slowest requests", [
+      ["Duration", "short bare", row => time(row.took_ms)], ["Operation", "bare", row => row.op], ["Key", "wide", row => say("data", row.key)],
       ["Client", "", address], ["Node", "", row => say("data", row.node)]], load.slowest.slice(0, 10)));
 }
 
@@ -48,10 +48,10 @@ export async function lookAtLocks() {
       ["Name", "wide", lock => keyLink(lock.key, lock.name)],
       ["Holder", "", contender],
       ["Lease", "", lock => say("data", lock.lease)],
-      ["In the queue since", "short", lock => moment(lock.created_at_ms)],
-      ["Lease ends in", "number", lock => lock.lease && time(lock.left_ms)],
+      ["Queued at", "short", lock => moment(lock.created_at_ms)],
+      ["Lease expires in", "number", lock => lock.lease && time(lock.left_ms)],
       ["Waiters", "wide", waiters],
-    ], locks, "No lock is held."), !is_all && remark("warning", "The store has too many locks or keys with a lease: some locks may be missing here."));
+    ], locks, "No locks are held."), !is_all && remark("warning", "This list may be incomplete, because the store has too many locks or leased keys."));
   } catch (error) {
     fill($("held"), failure(error));
   }
@@ -64,13 +64,13 @@ export function follow(id) {
   const events = [];
   let total = 0;
   const state = (kind, text) => fill($("following"), say(kind, prose(text)));
-  // Only new rows are built: all of them, several times a second, would be too much for a telephone.
+  // Build only the new rows, because rebuilding all rows several times a second is too slow on a phone.
   const show = () => {
     const added = table([
-      ["Seen at", "short bare", event => event.at], ["Revision", "short", event => String(event.mod_revision)],
+      ["Received", "short bare", event => event.at], ["Revision", "short", event => String(event.mod_revision)],
       ["Change", "bare", event => say(event.kind === "put" ? "ok" : "problem", event.kind)], ["Key", "wide", event => keyLink(event.key)],
       ["Value", "wide", event => event.kind === "put" && preview(event.value)],
-    ], events.splice(0), "No change yet.");
+    ], events.splice(0), "No changes yet.");
     const rows = $("events").querySelector("tbody");
     if (!rows) return fill($("events"), added);
     rows.prepend(...added.querySelectorAll("tbody tr"));
@@ -80,7 +80,7 @@ export function follow(id) {
   state("", "Connecting…");
   show();
   stream = new EventSource(`changes?prefix_id=${id}`);
-  stream.onerror = () => state("problem", "`danube-raft ui` does not answer.");
+  stream.onerror = () => state("problem", "`danube-raft ui` is not responding.");
   stream.onmessage = message => {
     const batch = JSON.parse(message.data), at = new Date().toLocaleTimeString("sv");
     if (batch.error != null) {
@@ -90,9 +90,9 @@ export function follow(id) {
     total += batch.count;
     events.unshift(...batch.events.map(event => ({...event, at})).reverse());
     events.length = Math.min(events.length, EVENTS_MAX);
-    if (!batch.is_connected) state("warning", "No node serves this now. It goes on as soon as one does.");
+    if (!batch.is_connected) state("warning", "Disconnected from the cluster. The watch resumes when a node is available.");
     else state("", `${plural(total, "change")} so far` + (total > EVENTS_MAX ? "; only some of the latest are listed." : "."));
-    // A keyboard user must be able to reach a link.
+    // Do not update the table while it has focus, so that a keyboard user can reach a link.
     if (events.length && $("pause").ariaPressed !== "true" && !$("events").contains(document.activeElement)) show();
   };
   $("pause").onclick = () => {

@@ -1,7 +1,7 @@
-"""What the page asks for, as JSON.
+"""The JSON API of the web UI.
 
-- Node and cluster IDs are strings, because JavaScript would round them. `fields.py` has the form of keys and values.
-- No answer costs more because the store is large: a folder is listed page by page, and counted without a walk over its keys.
+- Node and cluster IDs are strings, because JavaScript would round them. `fields.py` encodes keys and values.
+- The cost of listing a folder does not grow with the store: folders are paginated, and counted without scanning keys.
 """
 
 from __future__ import annotations
@@ -36,9 +36,9 @@ from .search import search_page
 from .versions import deleted_keys, version_at, versions_of
 
 FRESH_S = 1.0
-"""Several tabs share a survey that is younger than this."""
+"""Browser tabs share a survey that is younger than this."""
 ENTRIES = 100
-"""Of one page of a folder."""
+"""The number of entries on one page of a folder listing."""
 CLUSTER_WIDE = ("majority", "digests", "alarms", "space")
 """Checks whose findings affect all clients, worst first. They precede other findings of the same level."""
 QUEUES = 50
@@ -48,12 +48,12 @@ QUEUE_KEYS = 1_000
 WAITERS = 10
 """The most waiters that are named for one lock."""
 PREVIEW_BYTES = 2_000
-"""Of a value in a list."""
+"""The length at which a value in a list is truncated."""
 BATCH_S = 0.5
 BATCH_EVENTS = 25
-"""Of more changes within BATCH_S, the page gets the last ones and their number."""
+"""The most events sent per BATCH_S. A larger batch is reduced to its latest events and a total count."""
 SILENT_S = 5.0
-"""A stream sends something at least this often, so that it ends with its page."""
+"""A stream sends a message at least this often, so that the server notices a closed browser tab."""
 
 
 def _is_json(raw: bytes) -> bool:
@@ -90,7 +90,7 @@ def _node(node: SeenNode) -> dict[str, Any]:
 
 
 class Answers:
-    """Serves the page from a store that has raw values. All methods may raise the errors of the store, and any thread may call them."""
+    """The API handlers, backed by a store opened with `raw=True`. All are thread-safe and may raise store errors."""
 
     def __init__(self, store: MetadataStore, endpoints: str) -> None:
         self.reads: dict[str, Callable[[Query], Any]] = {
@@ -121,7 +121,7 @@ class Answers:
         return me, Rights(me["admin"], tuple(me["read"]), tuple(me["write"]), roles)
 
     def _readable(self, prefix: bytes) -> list[bytes] | None:
-        """What the user may read below a prefix, where that is not all of it: beginnings of keys."""
+        """Return the readable key prefixes below `prefix`, or None if the user may read all of it."""
         me, rights = self._rights()
         if rights.lacks(permissions.read_prefix((key_of(prefix),))) is None:
             return None
@@ -148,7 +148,7 @@ class Answers:
     # ---------------------------------------------------------------- the cluster
 
     def cluster(self, _: Query) -> dict[str, Any]:
-        """What is wrong, the nodes with their last minutes, and the last elections."""
+        """The check results, the nodes with their recent samples, and the latest elections."""
         survey = self._survey()
         ids = (node.status["cluster_id"] for node in survey.nodes if node.status.get("cluster_id"))
         return {
@@ -165,7 +165,7 @@ class Answers:
         return {"user": me["user"], "roles": list(me.get("roles", ()))}
 
     def load(self, query: Query) -> dict[str, Any]:
-        """What `danube-raft top` shows."""
+        """The load statistics that `danube-raft top` shows."""
         order = next((each for each in Order if each == query.get("sort")), Order.REQUESTS)
         return gather(self._store, self._survey(10 * FRESH_S), order)
 
@@ -196,7 +196,7 @@ class Answers:
     # ---------------------------------------------------------------- keys
 
     def folder(self, query: Query) -> dict[str, Any]:
-        """The next keys and folders that begin with `prefix`, from `start` on. A folder ends with its slash."""
+        """The next page of keys and folders below `prefix`, from `start`. Folder names end with a slash."""
         prefix = key_field(query, "prefix")
         paths = self._readable(prefix)
         if paths is not None:
@@ -219,15 +219,15 @@ class Answers:
         }
 
     def _entries(self, prefix: bytes, start: bytes, limit: int) -> tuple[list[dict[str, Any]], bytes | None]:
-        """The entries among the next keys, and where to go on; None: that is all."""
+        """Group the next keys into entries. Also returns the key to continue from, or None at the end."""
         records = self._store.range(
             key_of(start), prefix_end(key_of(prefix)), limit=limit + 1, keys_only=True
         )
         entries: dict[bytes, int | None] = {}
-        """The number of keys in each folder; None: this is a key."""
+        """The number of keys in each folder, or None for an entry that is a key."""
         for record in records:
             key = bytes_of(record.key)
-            # The slash that a key begins with separates nothing.
+            # A leading slash is not a separator.
             slash = key.find(b"/", max(1, len(prefix)))
             name = key if slash < 0 else key[: slash + 1]
             if name not in entries and len(entries) == limit:
@@ -239,7 +239,7 @@ class Answers:
                 return _listed(entries), None
             start = key + b"\0"
             if slash >= 0:
-                # The last folder may go on. "0" follows "/".
+                # The last folder may have more keys. Count them and skip to its end: "0" is the byte after "/".
                 entries[name], start = self._store.count(key_of(name)), name[:-1] + b"0"
         return _listed(entries), start
 
@@ -253,7 +253,7 @@ class Answers:
             "record": None if record is None else record_json(record, None),
         }
         if record is not None and record.lease:
-            # The lease may be another user's, and only a leader knows its time.
+            # This can fail because the lease may belong to another user, and its remaining TTL requires a leader.
             with suppress(DanubeRaftError):
                 lease = self._store.lease_time_to_live(record.lease)
                 found["lease"] = {"ttl_ms": lease.ttl_ms, "left_ms": lease.left_ms, "keys": lease.keys}
@@ -278,9 +278,10 @@ class Answers:
         return record_json(version_at(self._store, key, number(query.get("at", ""))), None)
 
     def put(self, change: Query) -> dict[str, Any]:
-        """Write a key if it is as the page has shown it: `revision` is its last change, or 0 if it did not exist. It keeps its lease.
+        """Write a key if its mod_revision still equals `revision` (0: the key must not exist). The key keeps its lease.
 
-        Programs that read JSON would fail on a typing error. So a value that was JSON stays JSON, unless `force` is given.
+        Unless `force` is set, a new key or a key that holds JSON accepts only valid JSON, because a typo would break
+        clients that parse the value.
         """
         key, revision = key_of(key_field(change, "key")), number(change.get("revision", ""))
         try:
@@ -291,7 +292,7 @@ class Answers:
                 else text.encode()
             )
         except ValueError:
-            raise InvalidArgument(f"the value is no valid {change.get('encoding', 'text')}") from None
+            raise InvalidArgument(f"the value is not valid {change.get('encoding', 'text')}") from None
         old = self._store.get(key)
         if not change.get("force") and (old is None or _is_json(old.raw or b"")) and not _is_json(raw):
             return {"is_no_json": True}
@@ -300,7 +301,7 @@ class Answers:
         return {}
 
     def delete(self, change: Query) -> dict[str, Any]:
-        """Delete a key if it is as the page has shown it."""
+        """Delete a key if its mod_revision still equals `revision`."""
         key = key_of(key_field(change, "key"))
         self._change(key, number(change.get("revision", "")), Key(key).delete())
         return {}
@@ -331,11 +332,11 @@ class Answers:
             raise DanubeRaftError(
                 "another client has changed this key in the meantime, so nothing was written: copy any edits, then reload the key"
                 if revision
-                else "this key exists already"
+                else "this key already exists"
             )
 
     def changes(self, query: Query, last: str) -> Iterator[tuple[int, dict[str, Any]]]:
-        """All changes below `prefix` after the revision `last`, or from now on: each batch with the revision that it reaches."""
+        """Yield (revision, batch) for the changes below `prefix` after revision `last`, or from now if it is empty."""
         prefix = key_field(query, "prefix")
         first = number(last) + 1 if number(last) else None
         with self._store.watch(

@@ -5,7 +5,7 @@ import {count, place, plural, prose, size, time} from "./format.js";
 
 const SPAN_MS = 600000;
 
-// Samples begin with their age in ms. `figure` gets one and its length in seconds, and returns null where nothing was measured.
+// Each sample starts with its age in ms. `figure(sample, seconds)` returns the value to plot, or null for no data.
 function plot(title, nodes, samples, figure, shown) {
   const series = nodes.map(node => node[samples].slice(1).map((row, place) => [row[0], figure(row, (node[samples][place][0] - row[0]) / 1000)]));
   const highest = Math.max(1, ...series.flat().map(([, value]) => value ?? 0));
@@ -19,7 +19,7 @@ function plot(title, nodes, samples, figure, shown) {
         `${points[at - 1]?.[1] == null || points[at - 1][0] > span ? "M" : "L"}${x(age).toFixed(1)} ${y(value).toFixed(1)}h0.1`);
       return svg("path", {class: `s${place % 7}`, d: steps.join("")});
     });
-    fill(holder, svg("svg", {role: "img", "aria-label": `${title}, the last ${time(span)}: at most ${shown(highest)}`},
+    fill(holder, svg("svg", {role: "img", "aria-label": `${title} over the last ${time(span)}: maximum ${shown(highest)}`},
       [0, top / 2, top].map(value => [
         svg("line", {x1: left, x2: left + width, y1: y(value), y2: y(value)}),
         svg("text", {x: left - 5, y: y(value) + 4, "text-anchor": "end"}, value ? shown(value) : "0")]),
@@ -39,8 +39,8 @@ function showPlots(nodes) {
   const plots = [
     plot("Requests per second", nodes, "requests", (row, seconds) => row[1] / seconds, count),
     plot("Errors per second", nodes, "requests", (row, seconds) => row[2] / seconds, count),
-    plot("Time of a write, mean", nodes, "requests", mean, time),
-    plot("Time of a sync to disk, mean", nodes, "syncs", mean, time),
+    plot("Mean write latency", nodes, "requests", mean, time),
+    plot("Mean fsync latency", nodes, "syncs", mean, time),
   ];
   fill($("plots"), plots.map(([card]) => card));
   plots.forEach(([, draw]) => draw());
@@ -48,25 +48,25 @@ function showPlots(nodes) {
 
 function showCluster({checks, nodes, elections}) {
   const known = (figure, shown) => figure == null ? null : shown(figure);
-  const reach = node => !node.answers ? say("problem", "does not answer") : node.reachable === false ? say("problem", "cut off") :
-    node.is_stuck ? say("problem", "its disk hangs") : say("ok", "answers");
+  const reach = node => !node.answers ? say("problem", "not responding") : node.reachable === false ? say("problem", "partitioned") :
+    node.is_stuck ? say("problem", "disk stalled") : say("ok", "online");
   refill($("nodes"), table([
     ["Node", "wide", node => [say(`s${nodes.indexOf(node) % 7}`, "━ "), h("span", {class: "data", title: `node ${node.node_id}, Raft at ${node.raft_addr}`}, node.name)]],
     ["Role", "bare", node => [node.role === "leader" ? h("b", {}, "leader") : node.role, node.kind && node.kind !== "voter" && ` (${node.kind})`]],
     ["State", "bare", reach],
-    ["Entries behind", "number", node => node.answers && known(node.lag_entries, count)],
+    ["Lag (entries)", "number", node => node.answers && known(node.lag_entries, count)],
     ["Disk free", "number", node => known(node.disk_free_bytes, bytes => node.low_space ? h("b", {class: "problem"}, `${size(bytes)}, full`) : size(bytes))],
     ["Connections", "number", node => known(node.connections, count)],
     ["Watches", "number", node => known(node.watchers, count)],
     ["Version", "", node => node.version],
-  ], nodes, "No node is known."));
+  ], nodes, "No nodes found."));
   showPlots(nodes);
-  refill($("elections"), table([["When", "short bare", line => `${time(line.age_ms)} ago`], ["What and why", "wide", line => line.text]],
-    elections, "None that a node remembers."));
+  refill($("elections"), table([["When", "short bare", line => `${time(line.age_ms)} ago`], ["Event", "wide", line => line.text]],
+    elections, "No leader changes recorded."));
   refill($("checks"), table([
     ["Result", "short bare", check => say(check.level, check.level)],
     ["Check", "short bare", check => check.check],
-    ["Found", "wide", check => [prose(check.text), check.step && h("div", {class: "faint"}, prose(check.step))]],
+    ["Finding", "wide", check => [prose(check.text), check.step && h("div", {class: "faint"}, prose(check.step))]],
   ], checks));
 }
 
@@ -90,7 +90,7 @@ export async function lookAtCluster() {
     cluster = await ask("cluster");
   } catch (error) {
     document.querySelector("main").classList.add("stale");
-    return showVerdict("problem", "not up to date", [{level: "problem", check: "this page", text: error.message}]);
+    return showVerdict("problem", "out of date", [{level: "problem", check: "web UI", text: error.message}]);
   }
   document.querySelector("main").classList.remove("stale");
   if (cluster.cluster_id || !$("cluster").textContent) {

@@ -1,4 +1,6 @@
-// Elements and requests. Everything from the store reaches the document through `h` as a text node. No script parses markup.
+// DOM construction and API requests.
+//
+// Everything from the store reaches the document through `h` as a text node. No script parses markup.
 
 export const $ = id => document.getElementById(id);
 
@@ -20,7 +22,8 @@ export function fill(element, ...children) {
   build(element, {}, children);
 }
 
-// For content that refreshes automatically: the keyboard keeps its place, and text that somebody is selecting stays.
+// Like `fill`, for content that refreshes automatically.
+// Preserves keyboard focus, and skips the update while text is selected.
 export function refill(element, ...children) {
   const selection = getSelection();
   if (!selection.isCollapsed && element.contains(selection.anchorNode)) return;
@@ -35,13 +38,13 @@ export async function ask(name, query = {}, {change, signal} = {}) {
   try {
     answer = await (await fetch(`${name}?${new URLSearchParams(query)}`, options)).json();
   } catch {
-    throw new Error("`danube-raft ui` does not answer: start it again, and open the address that it prints");
+    throw new Error("`danube-raft ui` is not responding: restart it and open the URL that it prints");
   }
   if (answer.error != null) throw Object.assign(new Error(answer.error), {kind: answer.kind});
   return answer;
 }
 
-// Each column is [heading, class, what a row shows there].
+// Each column is [heading, class, function that renders a row's cell].
 export function table(columns, rows, ifEmpty) {
   if (!rows.length) return remark("faint", ifEmpty);
   return h("table", {},

@@ -1,4 +1,4 @@
-// Figures, times, keys and links as the web UI displays them, and the location in the URL.
+// Display formats for numbers, times, keys and links, and parsing of the URL fragment.
 
 import {$, h, remark, say} from "./dom.js";
 
@@ -15,14 +15,14 @@ export function time(ms) {
   return `${count(ms / step)} ${unit}`;
 }
 export const moment = ms => ms ? new Date(ms).toLocaleString("sv") : "at an unknown time";
-// Commands stand between backticks.
+// Renders text between backticks as code.
 export const prose = text => text.split("`").map((part, place) => place % 2 ? h("code", {}, part) : part);
 export const failure = error => remark("problem", prose(error.message));
 export const hex = text => [...new TextEncoder().encode(text)].map(byte => byte.toString(16).padStart(2, "0")).join("");
 export const unhex = id => new TextDecoder().decode(Uint8Array.from(id.match(/../g) ?? [], pair => parseInt(pair, 16)));
 export const preview = value => [value.encoding === "base64" && say("faint", "base64 "), say("data", value.text), value.is_cut && say("faint", `… (${size(value.bytes)})`)];
 
-// The ids of the folders above a key, from the top. The slash that a key begins with separates nothing.
+// The ids of the folders above a key, from the top. A leading slash is not a separator.
 export function foldersOf(id) {
   const found = [""];
   for (let end = 4; end <= id.length; end += 2) if (id.slice(end - 2, end) === "2f") found.push(id.slice(0, end));
@@ -30,7 +30,7 @@ export function foldersOf(id) {
 }
 export const keyLink = (key, text = key.text) => h("a", {class: "data", href: `#keys/${foldersOf(key.id).at(-1)}/${key.id}`}, text);
 
-// #view/folder/key, the last two as hexadecimal digits: so the back button and bookmarks work, whatever bytes a key has.
+// Parses #view/folder/key. Folder and key are hex-encoded, so the back button and bookmarks work for any key.
 export function place() {
   const [view, folder = "", key = ""] = location.hash.slice(1).split("/");
   return {view: $(`view-${view}`) ? view : "cluster", folder, key};

@@ -26,7 +26,7 @@ function linesOf(values) {
   return texts.map(text => text ? text.replaceAll("\r", "␍").split("\n") : []);
 }
 
-// The line with the part marked that differs from `other`. Long equal parts are shortened, so that the change is visible.
+// Highlights the part of the line that differs from `other`. Long equal parts are elided to keep it visible.
 function marked(line, other) {
   if (other === undefined) return line;
   const shortest = Math.min(line.length, other.length), splitsPair = at => /[\udc00-\udfff]/.test(line[at] ?? "");
@@ -84,7 +84,7 @@ function diffView(before, after) {
 export async function historyView(key, restore) {
   const {versions, ends} = await ask("history", {key_id: key.id});
   const missing = MISSING[ends];
-  if (!versions.length) return remark("faint", missing ?? "The history has no change of this key.");
+  if (!versions.length) return remark("faint", missing ?? "The history contains no changes to this key.");
   const valueOf = async version => version?.kind === "put" ? (await ask("version", {key_id: key.id, at: version.at})).value : ABSENT;
   const detail = h("div", {class: "pane"}), newest = versions[0];
   let latestChoice = null;

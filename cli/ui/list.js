@@ -32,7 +32,7 @@ function entryElement(folder, entry) {
 
 // For each request that lists keys, the status line after a page has arrived.
 const STATUS = {
-  folder: (page, listed) => page.keys != null ? plural(page.keys, "key") : listed ? "You may read these:" : "You may read nothing here.",
+  folder: (page, listed) => page.keys != null ? plural(page.keys, "key") : listed ? "You have read permission for:" : "You have no read permission under this prefix.",
   search: (page, listed, scanned) => `${count(listed)} found in ${page.next ? "the first " : ""}${plural(scanned, "key")}`,
   deleted: (page, listed) => `${plural(page.total, "deleted key")} in the history` + (page.total > listed ? `; the latest ${count(listed)} are listed` : ""),
 };

@@ -20,7 +20,7 @@ function facts({record, lease}) {
   return [
     remark("faint", `${size(record.value.bytes)} · version ${count(record.version)} · revision ${record.mod_revision} · created ${moment(record.created_at_ms)}`),
     record.lease && remark("", "Expires with lease ", say("data", record.lease),
-      lease && `, in ${time(lease.left_ms)} of ${time(lease.ttl_ms)} unless it is renewed. The lease has ${plural(lease.keys, "key")}.`)];
+      lease && ` in ${time(lease.left_ms)} (TTL ${time(lease.ttl_ms)}) unless the lease is renewed. The lease has ${plural(lease.keys, "key")}.`)];
 }
 
 // Sends a write, and reopens the key if it succeeds. The card is inert until then, because the reopening would drop later keystrokes.
@@ -68,7 +68,7 @@ function valuePane(card, {key, record, may_write}, nameInput, outcome) {
     card.save();
   };
   const element = h("div", {class: "pane", onkeydown}, editor.element, h("div", {class: "bar"},
-    may_write ? button("Save", () => card.save(), {class: "first"}) : say("faint", "You may not change this key."),
+    may_write ? button("Save", () => card.save(), {class: "first"}) : say("faint", "You have no write permission for this key."),
     may_write && record && button("Delete", remove), unsaved));
   return {element, formats: h("div", {}, editor.switcher)};
 }
@@ -78,7 +78,7 @@ function showCard(card, found, done) {
   const nameInput = !key && h("input", {"aria-label": "Key", value: unhex(place().folder) || "/", autocapitalize: "off", spellcheck: "false"});
   Object.assign(card, {name: key?.text ?? "the new key", exists: Boolean(record)});
   const value = valuePane(card, found, nameInput, outcome), past = h("div", {class: "pane", hidden: true});
-  const restore = (version, revision) => mayDiscard() && confirm(`Restore ${key.text} to its value of revision ${version.mod_revision}?`) &&
+  const restore = (version, revision) => mayDiscard() && confirm(`Restore ${key.text} to its value at revision ${version.mod_revision}?`) &&
     write("restore", {key_id: key.id, at: String(version.at), revision: String(revision)}, outcome);
   const choose = tab => {
     if (record) fill(outcome);

@@ -1,11 +1,11 @@
-"""The HTTP server of the page. It has the key of its user, so nobody else may get in:
+"""The HTTP server of the web UI. It acts with its user's access key, so it must keep all other users out:
 
-- It listens on loopback only, and every path begins with a random token. Other users of the host do not know that.
-- The token is in no argument of a process, where everybody could see it: the browser gets a file that only its owner can read.
-- A request must name a loopback host. Otherwise a foreign site could point its own name here, and read the answers.
-- A change is a POST of JSON, which a browser does not send to another site without asking it first.
-- The page may run its own script and talk to this server, and nothing else. So a value with markup in it could do no harm even if the page
-  took it for markup.
+- It listens on loopback only, and every path starts with a random token that other users of the host do not have.
+- The token never appears in a command line, which all users can read. The browser gets it from a private file.
+- The Host header must name a loopback address, which prevents DNS rebinding.
+- Writes are JSON POST requests, which a browser does not send across origins without a CORS preflight.
+- The Content-Security-Policy allows only this server's scripts and connections to this server. A value that contains
+  markup would be harmless even if the web UI parsed it as HTML.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from danube_raft.wire.limits import FRAME_BYTES
 from .api import Answers
 
 BODY_MAX_BYTES = 8 * FRAME_BYTES
-"""JSON needs up to six bytes for one of a value."""
+"""JSON escaping expands one byte of a value to at most six bytes."""
 SILENT_S = 30
 _HOST = re.compile(r"(127\.0\.0\.1|localhost|\[::1\])(:\d+)?")
 POLICY = (
@@ -50,7 +50,7 @@ def _static_files() -> dict[str, tuple[str, bytes]]:
 
 
 class PageServer(ThreadingMixIn, TCPServer):
-    """Listens as soon as it is made. Raises PortInUse."""
+    """The HTTP server. The constructor starts listening, and raises PortInUse if it cannot."""
 
     daemon_threads = True
     allow_reuse_address = True
@@ -69,7 +69,7 @@ class PageServer(ThreadingMixIn, TCPServer):
         self.address = f"http://127.0.0.1:{self.server_address[1]}/{self.token}/"
 
     def handle_error(self, request: Any, client_address: Any) -> None:
-        """Ignore browsers that have left. Anything else is a bug."""
+        """Ignore disconnected browsers. Any other error is a bug."""
         if not isinstance(sys.exception(), OSError):
             super().handle_error(request, client_address)
 
@@ -81,7 +81,7 @@ class _PageRequest(BaseHTTPRequestHandler):
     timeout = SILENT_S
 
     def _route(self) -> tuple[str, dict[str, str]] | None:
-        """What follows the token, and the query. None: the request is answered already."""
+        """Return the path after the token and the query, or None if a response has already been sent."""
         url = urlsplit(self.path)
         token, slash, name = url.path.removeprefix("/").partition("/")
         if _HOST.fullmatch(self.headers.get("Host", "")) and secrets.compare_digest(
@@ -92,7 +92,7 @@ class _PageRequest(BaseHTTPRequestHandler):
             self._send(HTTPStatus.SEE_OTHER, "text/plain", b"", Location=f"/{self.server.token}/")
             return None
         self._send(
-            HTTPStatus.NOT_FOUND, "text/plain", b"Open the address that `danube-raft ui` has printed.\n"
+            HTTPStatus.NOT_FOUND, "text/plain", b"Not found. Open the URL that `danube-raft ui` printed.\n"
         )
         return None
 
@@ -111,18 +111,20 @@ class _PageRequest(BaseHTTPRequestHandler):
             return
         size = self.headers.get("Content-Length", "")
         if self.headers.get_content_type() != "application/json" or not (size.isascii() and size.isdigit()):
-            self._send_json(HTTPStatus.BAD_REQUEST, {"error": "a change is JSON with a length"})
+            self._send_json(
+                HTTPStatus.BAD_REQUEST, {"error": "a write requires a JSON body and a Content-Length"}
+            )
         elif len(size) > 10 or int(size) > BODY_MAX_BYTES:
             self._send_json(
                 HTTPStatus.REQUEST_ENTITY_TOO_LARGE,
-                {"error": "the value is too large: a request may have 1.5 MiB"},
+                {"error": "the value is too large: the request size limit is 1.5 MiB"},
             )
         else:
             self._answer(self.server.answers.writes.get(route[0]), self.rfile.read(int(size)))
 
     def _answer(self, serve: Any, given: dict[str, str] | bytes) -> None:
         if serve is None:
-            self._send_json(HTTPStatus.NOT_FOUND, {"error": "there is no such request"})
+            self._send_json(HTTPStatus.NOT_FOUND, {"error": "unknown API endpoint"})
             return
         try:
             found = serve(_fields(given) if isinstance(given, bytes) else given)
@@ -132,7 +134,7 @@ class _PageRequest(BaseHTTPRequestHandler):
             self._send_json(HTTPStatus.OK, found)
 
     def _stream(self, query: dict[str, str]) -> None:
-        """Server-sent events. After a lost connection the browser names the last one that it has got."""
+        """Stream changes as server-sent events. A reconnecting browser resumes from its Last-Event-ID."""
         self._begin(HTTPStatus.OK, "text/event-stream")
         try:
             for revision, batch in self.server.answers.changes(query, self.headers.get("Last-Event-ID", "")):
@@ -161,15 +163,15 @@ class _PageRequest(BaseHTTPRequestHandler):
         self.end_headers()
 
     def log_message(self, format: str, *args: Any) -> None:
-        """Log no requests: they have the token."""
+        """Do not log requests, because their paths contain the token."""
 
 
 def _fields(body: bytes) -> dict[str, str]:
-    """The fields of a change. Raises InvalidArgument."""
+    """Parse the body of a write request. Raises InvalidArgument."""
     try:
         fields = json.loads(body)
     except (ValueError, RecursionError):
         fields = None
     if not isinstance(fields, dict) or not all(isinstance(value, str) for value in fields.values()):
-        raise InvalidArgument("a change is a JSON object of strings")
+        raise InvalidArgument("the request body must be a JSON object with string values")
     return fields

@@ -227,7 +227,7 @@ def test_a_deleted_key_is_found_and_restored_unless_it_changed(page, store):
     page.on("dialog", lambda dialog: dialog.accept())
     store.put("/gone/note", b"newer")
     click(page, "Restore this version")
-    expect(page.get_by_role("alert")).to_contain_text("exists already")
+    expect(page.get_by_role("alert")).to_contain_text("already exists")
     assert store.get("/gone/note").raw == b"newer"
     store.delete("/gone/note")
     click(page, "Restore this version")

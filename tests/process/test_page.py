@@ -1,4 +1,4 @@
-"""The page of `danube-raft ui` in a real browser, about a real cluster with keys."""
+"""The web UI in a real browser, against a real cluster with authentication enabled."""
 
 import os
 import shutil
@@ -24,7 +24,7 @@ pytestmark = [
 
 @contextmanager
 def opened(browser, cluster, key_file, **options):
-    """The page as the holder of this key sees it. It must have no error, and load nothing from elsewhere."""
+    """Open the web UI with this access key. It must raise no errors and load nothing from other origins."""
     command = [sys.executable, "-m", "danube_raft_cli", "ui", "--no-browser", "--key-file", key_file]
     with ExitStack() as ends:
         ui = ends.enter_context(
@@ -43,11 +43,11 @@ def opened(browser, cluster, key_file, **options):
         assert not wrong
         ui.terminate()
         assert ui.wait(WAIT_S) == 0
-        expect(page.locator("#troubles")).to_contain_text("danube-raft ui does not answer")
+        expect(page.locator("#troubles")).to_contain_text("danube-raft ui is not responding")
 
 
 def go(page, *links):
-    """With the keyboard."""
+    """Follow the links with the keyboard."""
     for name in links:
         page.get_by_role("link", name=name, exact=True).press("Enter")
 
@@ -99,12 +99,12 @@ def as_admin(page, cluster, store):
 
     go(page, "Cluster")
     expect(page.locator("#plots svg")).to_have_count(4)
-    # It is the only node that the command was told of.
+    # This node is the only endpoint that the command was given.
     cluster.nodes[0].kill_all()
     expect(page.locator("#troubles .problem").first).to_contain_text(
-        f"{cluster.endpoints[0]} does not answer"
+        f"{cluster.endpoints[0]} is not responding"
     )
-    expect(page.locator("#troubles")).to_contain_text("2 of 3 voters work")
+    expect(page.locator("#troubles")).to_contain_text("2 of 3 voters are healthy")
     cluster.nodes[2].kill_all()
     expect(page.locator("#troubles .problem").first).to_contain_text("majority: 1 of 3 voters")
 
@@ -116,7 +116,7 @@ def as_viewer(page):
     go(page, "Load")
     expect(page.locator("#usage")).to_contain_text("Only admins")
     go(page, "Keys", "/topics/", MARKUP)
-    expect(page.locator("#record")).to_contain_text("You may not change this key.")
+    expect(page.locator("#record")).to_contain_text("You have no write permission for this key.")
     expect(page.get_by_role("button", name="Save")).to_have_count(0)
     assert fits(page)
     page.goto(f"{page.url.partition('#')[0]}#keys//{b'/secret'.hex()}")

@@ -1,4 +1,4 @@
-"""`danube-raft doctor` and `top`: what they make of a real node, and of answers with one fault in them."""
+"""`danube-raft doctor` and `top`: findings for a real node, and for responses with one injected fault."""
 
 import copy
 import re
@@ -17,7 +17,7 @@ from danube_raft_cli.diagnostics.survey import HANGS, REFUSES, UNREACHABLE, UNRE
 
 @pytest.fixture(scope="module")
 def seen(live):
-    """What a real node answers."""
+    """The survey result of a real node."""
     with MetadataStore(live.endpoint) as store:
         at_newest_level(store)
         return Surveyor(store, live.endpoint).take().nodes[0]
@@ -25,7 +25,7 @@ def seen(live):
 
 @pytest.fixture
 def three(seen):
-    """Three sound nodes with such answers. host1 leads."""
+    """A survey of three healthy nodes, with host1 as the leader."""
     nodes = [copy.deepcopy(seen) for _ in range(3)]
     for number, node in enumerate(nodes, 1):
         node.member |= {
@@ -51,7 +51,9 @@ def troubles(survey):
 
 def test_a_sound_cluster_has_no_trouble(three):
     assert not troubles(three)
-    assert "3 of 3 voters work, 2 must: 1 may fail" in [each.text for each in checks.run_all(three)]
+    assert "3 of 3 voters are healthy (quorum is 2): the cluster tolerates 1 failure" in [
+        each.text for each in checks.run_all(three)
+    ]
 
 
 @pytest.mark.parametrize(
@@ -65,10 +67,10 @@ def test_a_sound_cluster_has_no_trouble(three):
             "warning",
             "takes 30 ms",
         ),
-        ("diagnostics", {"sync_waits_ms": 1_400}, "disk", "problem", "1.4 s and is not done"),
+        ("diagnostics", {"sync_waits_ms": 1_400}, "disk", "problem", "still pending after 1.4 s"),
         ("diagnostics", {"requests": [(0, 9, 0, 2, 1_600, 900)]}, "writes", "problem", "takes 800 ms"),
-        ("diagnostics", {"memory_left_bytes": 5 << 20}, "memory", "problem", "5.0 MiB left"),
-        ("diagnostics", {"descriptors": 512}, "descriptors", "problem", "no more clients at 512"),
+        ("diagnostics", {"memory_left_bytes": 5 << 20}, "memory", "problem", "5.0 MiB of memory available"),
+        ("diagnostics", {"descriptors": 512}, "descriptors", "problem", "rejects new clients at 512"),
         (
             "diagnostics",
             {"etcd_certificate_expiry_seconds": 1},
@@ -86,7 +88,7 @@ def test_a_sound_cluster_has_no_trouble(three):
         ("diagnostics", {"etcd_reload_error": "mismatch"}, "certificates", "warning", "mismatch"),
         (
             "diagnostics",
-            {"etcd_unready": "the etcd port does not listen: x"},
+            {"etcd_unready": "the etcd port is not listening: x"},
             "nodes",
             "problem",
             "etcd port",
@@ -103,7 +105,7 @@ def test_a_sound_cluster_has_no_trouble(three):
         ("status", {"alarms": [[2, "nospace"]], "applied_index": 1 << 40}, "alarms", "problem", "NOSPACE"),
         ("member", {"lag_entries": 5_000}, "lag", "warning", "5,000 entries"),
         ("status", {"version": "9.9"}, "versions", "warning", "9.9 on host2:7750"),
-        ("status", {"leader_id": 0}, "nodes", "problem", "cut off from the leader host1:7750"),
+        ("status", {"leader_id": 0}, "nodes", "problem", "partitioned from the leader host1:7750"),
         ("status", {"low_space": True}, "nodes", "problem", "no space"),
         ("__dict__", {"clock_ms": 90_001}, "clocks", "warning", "90 s ahead"),
     ],
@@ -123,8 +125,8 @@ def test_how_many_may_fail(three):
         node.status, node.diagnostics, node.silence, node.member["reachable"] = {}, {}, REFUSES, False
         told += [(each.level, each.text) for each in troubles(three) if each.check == "majority"]
     assert told == [
-        ("warning", "2 of 3 voters work, 2 must: none may fail"),
-        ("problem", "1 of 3 voters work, 2 must: nothing can be written"),
+        ("warning", "2 of 3 voters are healthy (quorum is 2): one more failure stops writes"),
+        ("problem", "1 of 3 voters are healthy (quorum is 2): the cluster cannot accept writes"),
     ]
 
 
@@ -157,7 +159,7 @@ def test_a_node_of_the_first_release_tells_less(three):
 def test_doctor_asks_a_real_node(tell):
     found = {each["check"]: each for each in tell("doctor", "--output", "json").json}
     assert found["nodes"]["level"] == "ok"
-    assert found["majority"]["text"] == "1 of 1 voters work, 1 must: none may fail"
+    assert found["majority"]["text"] == "1 of 1 voters are healthy (quorum is 1): any failure stops writes"
     assert {"disk", "memory", "descriptors", "versions", "learners", "backups"} <= found.keys()
 
 
@@ -168,7 +170,7 @@ def test_doctor_tells_a_node_that_has_ended_from_one_that_hangs(run):
     assert done.code == 4
     for line, endpoint, silence in zip(done.out.splitlines(), endpoints, (REFUSES, HANGS), strict=True):
         assert line.startswith("PROBLEM")
-        assert f"{endpoint} does not answer: {availability._SILENCES[silence][0]}" in line
+        assert f"{endpoint} is not responding: {availability._SILENCES[silence][0]}" in line
 
 
 def test_top_names_the_busiest_prefix_and_prints_keys_as_text(tell, live, monkeypatch):
@@ -204,12 +206,14 @@ def test_an_endpoint_of_another_cluster_is_named(run, live, tmp_path):
     with own_node(tmp_path / "data") as other:
         done = run("doctor", "--endpoints", f"{live.endpoint},{other.endpoint}")
     assert done.code == 1
-    assert f"{other.endpoint} does not serve: it belongs to cluster" in done.out.splitlines()[0]
+    assert f"{other.endpoint} is not serving: it belongs to cluster" in done.out.splitlines()[0]
 
 
 def test_a_voter_whose_disk_hangs_does_not_count(three):
     three.nodes[1].diagnostics["sync_waits_ms"] = 10_000
-    assert "2 of 3 voters work, 2 must: none may fail" in [each.text for each in troubles(three)]
+    assert "2 of 3 voters are healthy (quorum is 2): one more failure stops writes" in [
+        each.text for each in troubles(three)
+    ]
 
 
 def silence(node, how=REFUSES, raft_port="", reachable=None):
@@ -230,16 +234,18 @@ def test_voters_that_the_leader_reaches_count_and_client_advertise_is_named(thre
     assert [(each.check, "client_advertise" in each.step) for each in troubles(three)] == [
         ("nodes", True)
     ] * 2
-    assert "3 of 3 voters work, 2 must: 1 may fail" in [each.text for each in checks.run_all(three)]
+    assert "3 of 3 voters are healthy (quorum is 2): the cluster tolerates 1 failure" in [
+        each.text for each in checks.run_all(three)
+    ]
     assert_no_destructive_advice(three)
 
 
 @pytest.mark.parametrize(
     ("how", "raft_port", "ending"),
     [
-        (REFUSES, REFUSES, "nothing can be written"),
-        (REFUSES, HANGS, "from this host; the state of 2 more is unknown"),
-        (UNREACHABLE, "", "from this host; the state of 2 more is unknown"),
+        (REFUSES, REFUSES, "the cluster cannot accept writes"),
+        (REFUSES, HANGS, "writes from this host fail; the state of 2 more is unknown"),
+        (UNREACHABLE, "", "writes from this host fail; the state of 2 more is unknown"),
     ],
 )
 def test_quorum_loss_comes_first_and_is_certain_only_if_the_voters_are_down(three, how, raft_port, ending):
@@ -257,13 +263,16 @@ def test_a_follower_with_a_leader_rules_out_quorum_loss(three):
         silence(node, UNREACHABLE)
     (found,) = [each for each in troubles(three) if each.check == "majority"]
     assert found.level == "warning"
-    assert found.text.endswith("host1:7750 leads")
+    assert found.text.endswith("host1:7750 is the leader")
 
 
 def test_voters_that_respond_without_a_leader_are_no_quorum(three):
     for node in three.nodes:
         node.status |= {"role": "candidate", "leader_id": 0}
-    assert troubles(three)[0].text == "3 of 3 voters respond, but they have no leader: nothing can be written"
+    assert (
+        troubles(three)[0].text
+        == "3 of 3 voters respond but have no leader: the cluster cannot accept writes"
+    )
 
 
 def test_a_member_with_an_open_raft_port_may_wait_for_its_seeds(three):

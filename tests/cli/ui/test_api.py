@@ -1,4 +1,4 @@
-"""`danube-raft ui`: who gets in, and what the page is told. `tests/process/test_page.py` has the page itself."""
+"""`danube-raft ui`: access control and the JSON API. `tests/process/test_page.py` tests it in a browser."""
 
 import http.client
 import json
@@ -151,7 +151,7 @@ def test_an_edit_overwrites_nothing_that_the_page_has_not_shown(answers, store):
         (answers.delete, change),
         (answers.put, change | {"revision": "0"}),
     ):
-        with pytest.raises(DanubeRaftError, match=r"in the meantime|exists already"):
+        with pytest.raises(DanubeRaftError, match=r"in the meantime|already exists"):
             write(given)
     assert [store.get("/ui/a").raw, answers.history({"key": "/ui/a"})["versions"][1]["value"]["text"]] == [
         b"2",
@@ -233,7 +233,7 @@ def test_a_deleted_key_is_listed_and_restored_only_if_it_is_still_as_shown(answe
     shown = store.get(key).mod_revision
     store.put(key, b"4")
     for revision in (0, shown):
-        with pytest.raises(DanubeRaftError, match=r"in the meantime|exists already"):
+        with pytest.raises(DanubeRaftError, match=r"in the meantime|already exists"):
             answers.restore(change | {"revision": str(revision)})
     assert store.get(key).raw == b"4"
 
