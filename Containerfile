@@ -1,6 +1,6 @@
-# An image with one node of danube-raft. docs/deployment.md shows how to run it.
+# A container image that runs one danube-raft node. See docs/deployment.md for usage.
 
-# The version of the package comes from git, so this stage has git and the whole checkout with its .git folder.
+# The package version is derived from git, so the build stage needs git and the whole checkout, including .git.
 FROM docker.io/library/python:3.13 AS build
 COPY . /source
 RUN python -m venv --without-pip /opt/danube-raft
@@ -8,7 +8,7 @@ RUN pip --python /opt/danube-raft install --no-cache-dir --constraint /source/co
 
 FROM docker.io/library/python:3.13-slim
 COPY --from=build /opt/danube-raft /opt/danube-raft
-# Settings that are mounted take the place of this file. As variables, these would win over them.
+# Mount your own configuration over this file. Environment variables are not used here: they would override it.
 RUN mkdir -p /etc /var/lib/danube-raft && chown 1000:1000 /var/lib/danube-raft && printf '%s\n' \
     'data_dir: /var/lib/danube-raft' \
     'raft_listen: 0.0.0.0:7650' \
@@ -20,14 +20,14 @@ USER 1000:1000
 VOLUME /var/lib/danube-raft
 EXPOSE 7650 7750 7850
 
-# At its first start a node waits for the others, and with millions of keys each start takes minutes.
+# The start period is long because a new node waits for its peers, and loading millions of keys takes minutes.
 HEALTHCHECK --start-period=15m --interval=10s --timeout=5s CMD ["python", "-c", "\
 import http.client, sys; \
 node = http.client.HTTPConnection('127.0.0.1', 7850); \
 node.request('GET', '/ready'); \
 sys.exit(node.getresponse().status != 200)"]
 
-# The node needs no init: as process 1 it handles signals, and collects the processes that it has started. If its kv-server is killed during
-# a snapshot, a dead process stays in the list until the node ends, which does no harm.
+# No init process is needed: as PID 1, the node handles signals and reaps its children. If the kv-server is killed
+# during a snapshot, one harmless zombie process remains until the node exits.
 ENTRYPOINT ["danube-raft"]
 CMD ["node", "start", "--config", "/etc/danube-raft.yaml"]

@@ -1,14 +1,14 @@
-# A temporary pod in which to run `danube-raft node recover` on the volume of danube-raft-0. docs/recover.md has the steps.
+# A temporary pod for running `danube-raft node recover` on the volume of danube-raft-0. See docs/recover.md.
 #
-# The pod has the user, the cluster key and the addresses of that pod in kubernetes.yaml. It lacks the label `app: danube-raft`, because the
-# Service must not send clients to it. Use the same `image:` as there.
+# The pod uses the same user, cluster key and addresses as danube-raft-0 in kubernetes.yaml; set the same `image:` too.
+# It omits the label `app: danube-raft`, because the Service must not route clients to it.
 apiVersion: v1
 kind: Pod
 metadata:
   name: danube-raft-recover
 spec:
   restartPolicy: Never
-  terminationGracePeriodSeconds: 1 # as process 1, `sleep` ignores SIGTERM
+  terminationGracePeriodSeconds: 1 # as PID 1, `sleep` ignores SIGTERM
   securityContext:
     runAsNonRoot: true
     runAsUser: 1000

@@ -1,25 +1,26 @@
-# Three nodes as a StatefulSet. The pods start in parallel and find each other by name. They may return with other IP addresses,
-# and a pod that lost its volume joins again by itself. For more nodes raise `replicas`, and run the command that the new pod logs;
-# the seed nodes may stay as they are.
-# To go back, first run `danube-raft members remove` for each pod that will go.
+# A three-node cluster as a StatefulSet. The pods start in parallel and discover each other by DNS name, so their IP
+# addresses may change. A pod that loses its volume rejoins automatically.
 #
-# The image is that of the `Containerfile` in this repository. Build it, push it to a registry that the cluster can reach, and write its
-# whole name at `image:` below:
+# To scale up, raise `replicas` and run the command that the new pod logs; the seed nodes can stay unchanged.
+# To scale down, first run `danube-raft members remove` for each pod that will be removed.
+#
+# Build the image from the `Containerfile` in this repository, push it to a registry that the cluster can reach, and set
+# `image:` below to its full name:
 #   docker build --file Containerfile --tag registry.example.com/danube-raft .
 #   docker push registry.example.com/danube-raft
 #
-# Before you apply this, generate the keys. Keep admin.key for yourself, and a copy of cluster.key with your backups:
+# Generate the keys before you apply this. Keep admin.key private, and store a copy of cluster.key with your backups:
 #   danube-raft key new
 #   kubectl create secret generic danube-raft --from-file=cluster.key
 #
-# Programs in the same namespace use the endpoint danube-raft:7750.
+# Clients in the same namespace use the endpoint danube-raft:7750.
 apiVersion: v1
 kind: Service
 metadata:
   name: danube-raft
 spec:
   clusterIP: None
-  publishNotReadyAddresses: true # the nodes must find each other before they are ready
+  publishNotReadyAddresses: true # the nodes must resolve each other before they are ready
   selector: {app: danube-raft}
   ports:
     - {name: raft, port: 7650}
@@ -32,24 +33,24 @@ metadata:
 spec:
   serviceName: danube-raft
   replicas: 3
-  podManagementPolicy: Parallel # a node alone waits for the others, so it never becomes ready
+  podManagementPolicy: Parallel # the first pod cannot become ready until its peers have started
   selector:
     matchLabels: {app: danube-raft}
   template:
     metadata:
       labels: {app: danube-raft}
     spec:
-      topologySpreadConstraints: # a host that fails shall not take the majority with it
+      topologySpreadConstraints: # spread the pods, so that one host failure does not cause quorum loss
         - maxSkew: 1
           topologyKey: kubernetes.io/hostname
           whenUnsatisfiable: ScheduleAnyway
           labelSelector:
             matchLabels: {app: danube-raft}
-      securityContext: # with those of the container, all that the Pod Security Standard "restricted" requires
+      securityContext: # with the container's securityContext, this meets the "restricted" Pod Security Standard
         runAsNonRoot: true
         runAsUser: 1000
         runAsGroup: 1000
-        fsGroup: 1000 # the node may write to its volume, and read its key
+        fsGroup: 1000 # lets the node write to its volume and read the cluster key
         fsGroupChangePolicy: OnRootMismatch
         seccompProfile: {type: RuntimeDefault}
       containers:
@@ -58,9 +59,9 @@ spec:
           securityContext:
             allowPrivilegeEscalation: false
             capabilities: {drop: [ALL]}
-            readOnlyRootFilesystem: true # the node writes to its volume only
-          # For a million keys with values of 256 bytes, and 500 puts per second that arrive one by one (docs/performance.md, "What a node
-          # needs"). Memory is twice the size of the keys plus 300 MiB, rounded up; a full store needs 6Gi.
+            readOnlyRootFilesystem: true # the node writes only to its volume
+          # Sized for one million keys with 256-byte values and 500 unbatched puts per second (see docs/performance.md).
+          # Memory is twice the size of the data plus 300 MiB, rounded up; a full store needs 6Gi.
           # There is no CPU limit, because throttling delays heartbeats and can cause elections.
           resources:
             requests: {cpu: 500m, memory: 2Gi}
@@ -93,7 +94,7 @@ spec:
             - {name: keys, mountPath: /keys, readOnly: true}
       volumes:
         - name: keys
-          secret: {secretName: danube-raft, defaultMode: 0440} # a key that everybody may read is refused
+          secret: {secretName: danube-raft, defaultMode: 0440} # the node rejects a world-readable key file
   volumeClaimTemplates:
     - metadata:
         name: data
@@ -103,7 +104,7 @@ spec:
           requests:
             storage: 10Gi
 ---
-# `kubectl drain` evicts a pod only while all others are ready, so a majority always runs.
+# `kubectl drain` evicts a pod only while all other pods are ready, which preserves the quorum.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:

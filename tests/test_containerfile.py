@@ -1,13 +1,13 @@
-"""The Containerfile, without a container engine: its steps run in an empty directory, and the node starts as the image says.
+"""Tests the Containerfile without a container engine, by running its steps in an empty directory and starting the node.
 
-While the steps of a stage run, the same directory stands for `/`. Where a step needs what a test should not do, it is replaced:
+That directory acts as `/` for each stage. Steps that a test must not perform are replaced:
 
-- `python` and `pip` are those of this environment, in place of the base image's.
-- `pip` installs only this package, built with the tools of this environment. What it depends on is found here, too. So nothing is downloaded.
-- `chown` does nothing: the node runs as the user who runs the tests.
-- 0.0.0.0 is a loopback address of its own, so the ports are the usual ones.
+- `python` and `pip` come from the test environment instead of the base image.
+- `pip` installs only this package. Build tools and dependencies are the installed ones, so nothing is downloaded.
+- `chown` does nothing, and the node runs as the user who runs the tests.
+- 0.0.0.0 is replaced with a dedicated loopback address, so the default ports can be used.
 
-As root, the node is process 1 of its own process namespace, as in a container.
+When the tests run as root, the node is PID 1 in its own PID namespace, as in a container.
 """
 
 import json
@@ -62,7 +62,7 @@ def stages():
 
 
 def last(name):
-    """What the finished image has for an instruction that stands there once."""
+    """The argument of an instruction that occurs exactly once in the final stage."""
     (found,) = [step.text for step in stages()[-1] if step.name == name]
     return found
 
@@ -107,7 +107,7 @@ class Image:
             self._do(step)
 
     def here(self, text):
-        """With each absolute path below `root`."""
+        """Rewrite each absolute path to be below `root`."""
         return re.sub(r"(?<![\w./])/(?=\w)", f"{self.root}/", text)
 
     def _do(self, step):
@@ -160,19 +160,19 @@ class Container(ClusterNode):
         self._alone = os.geteuid() == 0 and subprocess.run([*ALONE, "true"], check=False).returncode == 0
 
     def command(self, *arguments):
-        """What the image says, and nothing else."""
+        """The image's own command line; `arguments` are ignored."""
         command = json.loads(last("ENTRYPOINT")) + json.loads(last("CMD"))
         return [*(ALONE if self._alone else ()), *map(self._here, command)]
 
     def is_healthy(self):
-        """What the engine finds."""
+        """The result of the image's health check."""
         check = json.loads(last("HEALTHCHECK").partition(" CMD ")[2])
         command = [word.replace("127.0.0.1", self.address) for word in check]
         done = subprocess.run(command, env=self.environment, capture_output=True, timeout=WAIT_S, check=False)
         return done.returncode == 0
 
     def first_process(self):
-        """The one that the engine signals."""
+        """The process that a container engine would signal."""
         return self.family()[1 if self._alone else 0]
 
 
@@ -198,7 +198,7 @@ def test_the_image_has_this_version_and_its_node_serves_and_stops(tmp_path):
 
 
 def test_what_git_ignores_is_left_out_and_nothing_else():
-    """If a file were missing, git would call the checkout in the image changed."""
+    """If a tracked file were missing, git would report the checkout in the image as modified."""
     expected = set()
     for file in (".gitignore", "clients/rust/.gitignore"):
         folder = file.removesuffix(".gitignore")
@@ -227,7 +227,7 @@ def test_the_example_for_kubernetes_fits_the_image():
 
 
 def test_the_command_that_runs_the_image_fits_it():
-    """That of docs/deployment.md, with the settings and the key that its unit uses."""
+    """The command from docs/deployment.md, with the configuration and the cluster key that its unit uses."""
     text = (ROOT / "docs" / "deployment.md").read_text()
     (command,) = re.findall(r"^docker run (.*?)\n```$", text, re.DOTALL | re.MULTILINE)
     words = shlex.split(command.replace("\\\n", ""))

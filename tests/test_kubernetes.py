@@ -1,4 +1,4 @@
-"""examples/kubernetes.yaml keeps a majority running, and is accepted where the Pod Security Standard "restricted" holds.
+"""examples/kubernetes.yaml preserves the quorum and meets the "restricted" Pod Security Standard.
 
 `tests/process/test_containers.py` runs nodes with its settings.
 """

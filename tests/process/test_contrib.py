@@ -1,4 +1,4 @@
-"""The dashboard and the alerts in contrib/, and those of etcd, name only metrics that real nodes have."""
+"""The dashboards and alerts in contrib/ and in etcd's mixin use only metrics that real nodes export."""
 
 import json
 import re
@@ -27,7 +27,7 @@ OF_ETCDS_MIXIN = """
     etcd_server_proposals_pending etcd_server_quota_backend_bytes grpc_server_handled_total grpc_server_handling_seconds_bucket
     grpc_server_started_total process_resident_memory_bytes
 """
-"""All that the dashboard and the alerts of etcd 3.7 name."""
+"""All metrics that the dashboard and alerts of etcd 3.7 use."""
 
 needs_promtool = pytest.mark.skipif(not shutil.which("promtool"), reason="there is no promtool")
 
@@ -44,7 +44,7 @@ def panels():
 
 @pytest.fixture(scope="module")
 def samples(tmp_path_factory):
-    """Those of a leader that has served a write, an error and a watch, and has backups and certificates."""
+    """The samples of a leader that has served a write, an error and a watch, and has backups and certificates."""
     directory = tmp_path_factory.mktemp("contrib")
     issue(directory, "host1")
     cluster = RealCluster(directory, nodes=2, backup_dir=directory, **settings(directory, authority="host1"))
@@ -67,7 +67,7 @@ def samples(tmp_path_factory):
                 for family in text_string_to_metric_families(page.read().decode())
                 for each in family.samples
             ]
-        # Each process reports at its own time.
+        # The processes report independently, so some samples may arrive later.
         return found if {"error", "peer"} <= {label for each in found for label in each.labels} else None
 
     with cluster:
