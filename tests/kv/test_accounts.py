@@ -1,4 +1,4 @@
-"""Passwords and roles in the state machine, and what they permit where a write is applied."""
+"""Passwords and roles in the state machine, and the permissions that they grant at apply time."""
 
 import random
 
@@ -23,7 +23,7 @@ APP = key_of_user("app")
 
 
 def add(store, name, *granted):
-    """A user with a password, and with a role of its name that has these (key, range end, access)."""
+    """Create a user with a password, and a role of the same name with these (key, range end, access) permissions."""
     store.do("user_create", name, HASH, SECRET)
     store.do("role_add", name)
     store.do("user_grant_role", name, name)

@@ -1,4 +1,4 @@
-"""What each command does to records, versions and revisions, and what the seed got wrong there."""
+"""The effect of each command on records, versions and revisions."""
 
 import pytest
 from kv_driver import WALL_MS, Driver, code, request
@@ -95,7 +95,7 @@ def test_compare_and_swap_takes_a_value_a_revision_or_absence(store):
 
 
 def test_ids_are_unique_and_increasing_and_begin_at_1(store):
-    """They are reserved through the log: a new leader would give out again what the old one had reserved in memory."""
+    """IDs are reserved through the log. A new leader would reissue IDs that its predecessor had reserved in memory."""
     assert store.do("allocate_id", "topics") == (1,)
     assert store.do("allocate_id", "topics", 10) == (2,)
     assert store.do("allocate_id", "topics") == (12,)
@@ -162,7 +162,7 @@ def test_compact_refuses_what_is_gone_and_what_is_to_come(store):
 
 
 def test_a_bad_command_is_an_error_of_its_own_and_the_others_apply(store):
-    """Never an exception, and the same result on every replica."""
+    """Apply never raises an exception, and every replica gets the same result."""
     good = command("put", "/a", b"1")
     bad = (
         good[:-1], (*good, 1), (*good[:4], 7, *good[5:]), ("get", *good[1:]), ("put", None, *good[2:]), (), 5, "put", b"a",
@@ -186,7 +186,7 @@ def test_a_deeply_nested_command_is_refused_and_not_a_recursion_error(store):
 
 
 def test_a_copy_of_a_batch_changes_nothing(store):
-    """The kv-server proposes a batch again after silence, and both copies may be committed."""
+    """The kv-server retries an unacknowledged batch, and both proposals may be committed."""
     put = [request("put", "/a", b"1")]
     assert store.batch(put, (3, 1, 5)) is not None
     assert store.batch(put, (3, 1, 5)) is None
@@ -220,7 +220,7 @@ def test_a_configuration_is_remembered_for_the_snapshot(store):
 
 
 def test_the_batches_of_a_node_that_has_left_are_forgotten(store):
-    """Each lost disk brings a new node id: the state must not grow with them."""
+    """Each lost disk introduces a new node ID, and the state must not grow with them."""
     put = [request("put", "/a", b"1")]
     for node in (3, 4, 5):
         store.batch(put, (node, 1, 1))

@@ -1,4 +1,4 @@
-"""How a large prefix is taken apart: every piece is valid, small and complete, whatever the keys look like."""
+"""Splitting a large prefix delete: for any keys, the chunks are valid, bounded and together complete."""
 
 import random
 
@@ -18,12 +18,12 @@ def left(store, prefix):
 
 
 def piece(store, prefix, max_keys):
-    """The next piece of that."""
+    """Return the next chunk of the delete."""
     return next_piece(store.machine.history, store.machine.reserved, prefix, max_keys)
 
 
 def fill(store, source, count):
-    """Put keys of which some begin with others. Returns those below /p."""
+    """Put keys, some of which are prefixes of others. Returns the keys under /p."""
     keys = {"/p", "/pp", "/o", "/q"}
     alphabet = source.choice(ALPHABETS)
     while len(keys) < count:
@@ -45,14 +45,14 @@ def test_pieces_delete_everything_below_the_prefix_and_nothing_else(seed):
         assert held
         assert 0 < taken <= max_keys
         removed += taken
-        # In the order of the keys: so the first key that is left shows how far it is.
+        # Chunks are in key order, so the first remaining key shows the progress.
         assert left(store, "/p") == keys[removed:]
     assert store.value("/o") == store.value("/q") == b""
     store.check_equal()
 
 
 def test_a_piece_is_as_large_as_it_may_be():
-    """Each piece costs a round trip."""
+    """Each chunk costs a round trip."""
     store = Driver()
     for number in range(1_000):
         store.do("put", f"/many/{number:08}", b"")
@@ -70,7 +70,7 @@ def test_a_piece_has_no_more_steps_than_a_transaction_may_have():
 
 
 def test_counters_and_users_are_no_part_of_any_piece():
-    """A prefix that covers them leaves them out, and so do its pieces."""
+    """A prefix delete skips reserved keys, and its chunks must skip them too."""
     store = Driver()
     store.do("allocate_id", "shop")
     store.do("user_set", "broker", (), (), False)
@@ -90,7 +90,7 @@ def test_counters_and_users_are_no_part_of_any_piece():
 
 
 def test_a_piece_that_comes_too_late_deletes_nothing():
-    """Another node has deleted everything and answered. The present keys were put after that."""
+    """Another node has completed the delete and responded. The current keys were written after that."""
     store = Driver()
     for number in range(9):
         store.do("put", f"/p{number}", b"old")
@@ -103,7 +103,7 @@ def test_a_piece_that_comes_too_late_deletes_nothing():
 
 
 def test_a_piece_still_counts_if_its_keys_change_meanwhile():
-    """Otherwise a key that is written all the time, or a consumer that deletes the first one, would hold up the delete for ever."""
+    """Otherwise a constantly rewritten key, or a consumer that deletes the first key, would block the delete forever."""
     store = Driver()
     for number in range(9):
         store.do("put", f"/p{number}", b"")

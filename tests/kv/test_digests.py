@@ -1,4 +1,6 @@
-"""Digests in the state machine: they change nothing, nobody reports for another one, and who has diverged follows from one rule."""
+"""Digests in the state machine: they change no state, nodes report only for themselves, and one rule decides
+divergence.
+"""
 
 import pytest
 from kv_snapshots import grown, whole
@@ -40,7 +42,7 @@ def report(index, *reports):
         ({1: A, 2: B}, (1, 2, 3), False, True, True, ()),
         ({1: A, 2: B}, (1, 2), False, False, True, ()),
         ({1: A, 2: B, 3: C}, (1, 2, 3), False, False, True, ()),
-        # The most are no majority: half is not enough, nor is the most of those who have reported.
+        # A plurality is not a majority: neither half of the voters nor most of the reporters is enough.
         ({1: A, 2: A, 3: B, 4: C}, (1, 2, 3, 4), False, False, True, ()),
         ({1: A, 2: A, 3: B}, (1, 2, 3, 4, 5), False, True, True, ()),
         ({1: A, 2: A, 3: B, 4: B, 5: C}, (1, 2, 3, 4, 5), False, False, True, ()),
@@ -48,7 +50,7 @@ def report(index, *reports):
         # A learner is compared and does not count.
         ({1: A, 2: A, 9: B}, (1, 2, 3), True, False, True, (9,)),
         ({1: A, 8: A, 9: A, 2: B}, (1, 2, 3), False, True, True, ()),
-        # Of another format: neither diverged nor different.
+        # A hash of another format counts neither as divergence nor as a mismatch.
         ({1: A, 2: A, 3: OTHER_FORMAT}, (1, 2, 3), True, False, False, ()),
         ({1: A, 2: A, 3: B, 4: OTHER_FORMAT}, (1, 2, 3), True, False, True, (3,)),
     ],

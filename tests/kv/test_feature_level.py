@@ -1,7 +1,7 @@
-"""The feature level: one for the whole cluster, part of the state, and out of reach for a version that does not know it.
+"""The feature level: it is cluster-wide replicated state, and a release that does not support it stops.
 
-Two versions that apply one entry differently are two different stores, and a digest would find the healthy minority
-wrong. So a new command, argument or limit waits until every member can apply it.
+Two releases that apply an entry differently diverge, and a digest would blame a healthy minority. A new command,
+argument or limit therefore takes effect only when every member can apply it.
 """
 
 import pytest
@@ -17,12 +17,12 @@ from danube_raft.kv.restorer import restore
 
 @pytest.fixture
 def later_version(monkeypatch):
-    """One that supports four levels."""
+    """Simulate a release that supports four levels."""
     monkeypatch.setattr(limits, "FEATURE_LEVEL", 4)
 
 
 def raised(level):
-    """A store whose level was raised to this one."""
+    """Return a store that was raised to this level."""
     driver = Driver(level=1)
     driver.do("put", "/a", b"1")
     driver.do("raise_feature_level", level)
@@ -68,7 +68,7 @@ def test_a_version_that_does_not_know_the_level_loads_no_snapshot_of_it(monkeypa
     ],
 )
 def test_all_members_support_what_the_oldest_of_them_does(levels, supported):
-    """A node that has not reported yet may have another version now than at the digest before."""
+    """A node that has not reported yet may have changed its release since the previous digest."""
     digests = Digests()
     for index, found in ((5, {1: 9, 2: 9, 3: 9}), (7, levels)):
         digests.request(index)
@@ -106,7 +106,7 @@ def test_users_and_counters_get_their_new_records_in_one_revision():
 
 
 def test_programs_of_0_1_0_find_the_users_where_they_were():
-    """They list `/users/`. Nobody's rights depend on what is there."""
+    """Old clients list `/users/`. No permissions depend on the copies there."""
     store = raised(2)
     store.do("user_set", "broker", ("/a",), ())
     assert store.value("/users/broker") == store.value("/danube-raft/users/broker")
@@ -126,7 +126,7 @@ def test_programs_of_0_1_0_find_the_users_where_they_were():
 
 
 def test_the_level_stays_while_other_keys_are_in_the_way():
-    """0.1.0 lets clients write there: such a record must not become a user."""
+    """Release 0.1.0 lets clients write there, and such a record must not become a user."""
     store = Driver(level=1)
     store.do(
         "put", "/danube-raft/users/evil", b'{"admin": true, "keys": {"h": "k"}, "read": [], "write": []}'
@@ -140,7 +140,7 @@ def test_the_level_stays_while_other_keys_are_in_the_way():
 
 
 def test_danubes_brokers_keep_their_election():
-    """Its keys are beside the store's own records."""
+    """Its keys are next to the store's internal records."""
     store = Driver(level=1)
     store.do("put", "/danube-raft/brokers/leader/1", b"7")
     store.do("raise_feature_level", 2)
@@ -179,7 +179,7 @@ def test_a_recovered_cluster_moves_on_counters_only():
     ],
 )
 def test_a_counter_that_a_transaction_begins_is_reserved_within_it(steps):
-    """Otherwise it would hold no number, and the next id could not be given out."""
+    """Otherwise the counter would not hold a number, and the next ID could not be allocated."""
     driver = Driver()
     driver.do("put", "/a", b"1")
     with pytest.raises(InvalidArgument):

@@ -1,4 +1,4 @@
-"""The history: which versions it keeps, their size, and compaction."""
+"""The history: which versions it retains, their size, and compaction."""
 
 import pytest
 from kv_driver import Driver
@@ -131,7 +131,7 @@ def test_a_key_last_written_at_the_compaction_revision_keeps_no_past(store):
 
 
 def test_a_long_history_is_compacted_in_steps(store, monkeypatch):
-    """All replicas compact at the same entry, so no other write is applied meanwhile."""
+    """All replicas compact at the same entry, and no other write is applied during that time."""
     monkeypatch.setattr(history_module, "AT_ONCE", 3)
     history = store.machine.history
     for number in range(4):
@@ -159,7 +159,7 @@ def test_a_huge_revision_is_not_kept(store):
 
 
 def test_a_long_change_reports_its_progress(store, monkeypatch):
-    """Otherwise the watchdog would end the process, and the next one at the same entry."""
+    """Otherwise the watchdog would kill the process, and kill it again at the same entry after every restart."""
     monkeypatch.setattr(history_module, "PROGRESS_KEYS", 10)
     history, reports = store.machine.history, []
     history.progress = lambda: reports.append(len(history.records))

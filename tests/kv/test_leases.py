@@ -1,4 +1,4 @@
-"""Keys with a time to live: in cluster time, renewed without noise, and never killed by an expiry of another life."""
+"""Keys with a TTL: they expire in cluster time, renewals create no events, and a stale expiry never deletes them."""
 
 import pytest
 from kv_driver import Driver
@@ -56,7 +56,7 @@ def test_the_same_value_on_a_key_without_a_lease_is_an_ordinary_put(store):
 
 @pytest.mark.parametrize("write", ["put", "cas", "delete", "delete_prefix"])
 def test_other_writes_clear_the_ttl(store, write):
-    """An index of TTLs that kept the old one would end a later life of the key."""
+    """A TTL index that kept the old deadline would delete the key after it was recreated."""
     store.do("put_with_ttl", "/t", b"1", 100)
     if write == "put":
         store.do("put", "/t", b"1")
@@ -119,7 +119,7 @@ def test_an_expire_proposed_twice_deletes_once(store):
 
 
 def test_the_entry_of_a_slow_leader_expires_nothing_early(store):
-    """The leader may have counted a pause of its process. The stamp of the entry decides."""
+    """The leader's estimate may include a pause of its process. The timestamp of the entry is authoritative."""
     store.do("put_with_ttl", "/t", b"1", 100)
     store.now += 50
     assert store.do("expire", ((1, 0),)) == (0,)
@@ -151,7 +151,7 @@ def test_due_is_bounded_and_names_the_longest_due_first(store):
 
 
 def test_a_lease_that_was_moved_to_and_fro_is_due_once(store):
-    """A second copy would take the place of another lease in the Expire."""
+    """A duplicate would displace another lease from the `expire` command."""
     for ttl_ms in (100, 50, 100):
         store.do("put_with_ttl", "/t", b"1", ttl_ms)
     store.now += 60
@@ -162,7 +162,7 @@ def test_a_lease_that_was_moved_to_and_fro_is_due_once(store):
 
 
 def test_the_index_stays_as_small_as_the_leases():
-    """Renewals and ended leases must not fill the heap."""
+    """Renewals and removed leases must not fill the heap."""
     leases = Leases()
     kept = leases.hold("/kept", 0, 10**9, 0)
     for n in range(10_000):
@@ -191,7 +191,7 @@ def test_all_keys_of_a_lease_go_in_one_revision_in_the_order_of_their_names(stor
 
 
 def test_leases_with_many_keys_expire_one_after_the_other(store):
-    """One command ends up to a thousand leases, while all other writes wait."""
+    """One command expires up to a thousand leases, while all other writes wait."""
     for _ in range(4):
         lease = store.do("lease_grant", 100)[0]
         for number in range(lease):

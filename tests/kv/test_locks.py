@@ -13,7 +13,7 @@ from danube_raft.wire.limits import MAX_INTEGER, MAX_KEY_BYTES, MAX_LEASE
 
 @pytest.fixture
 def store():
-    """With the leases 1, 2 and 3 of ten seconds."""
+    """A store with leases 1, 2 and 3, each with a TTL of ten seconds."""
     driver = Driver()
     for _ in range(3):
         driver.do("lease_grant", 10_000)
@@ -71,7 +71,7 @@ def test_leases_count_towards_the_size_of_the_state(store, monkeypatch):
 
 
 def lock(store, name, lease, value=b""):
-    """Request a lock; returns the token, and the number of places before this one."""
+    """Request a lock. Returns the fencing token and the number of entries ahead in the queue."""
     (token,) = store.do("lock", name, lease, 0, value)
     places = [record[KEY] for record in queue(store.machine.history, name)]
     return token, places.index(f"{name}/{lease}")
@@ -86,7 +86,7 @@ def test_a_lock_goes_to_the_one_who_asked_first(store):
     assert store.machine.revision == token + 2  # who asks again changes nothing
     store.do("delete", "/locks/a/2")
     assert lock(store, "/locks/a", 1) == (token + 1, 0)
-    # Whoever comes back is the last.
+    # A returning waiter joins the back of the queue.
     assert lock(store, "/locks/a", 2) == (token + 4, 2)
     assert store.do("txn", (("create_revision", "/locks/a/2", token),), ()) == (False, ())
     store.check_equal()
@@ -105,7 +105,7 @@ def test_keys_that_are_no_places_do_not_count(store):
 
 
 def test_a_write_to_a_place_passes_nothing_on(store):
-    """If the lock went to the next one with the lease of the key, the first one would have it back with its old token."""
+    """If the lock passed on when the key lost its lease, the first holder could regain it with its old token."""
     token, _ = lock(store, "/a", 1)
     store.do("put", "/a/1", b"detached")
     assert lock(store, "/a", 2)[1] == 1
@@ -115,13 +115,13 @@ def test_a_write_to_a_place_passes_nothing_on(store):
 
 @pytest.mark.parametrize("name", ["/danube-raft/users", "/danube-raft/counters"])
 def test_nobody_makes_a_user_or_a_counter_by_a_lock(store, name):
-    """The key of a place is below the name."""
+    """The key of a queue entry is under the lock's name."""
     with pytest.raises(errors.InvalidArgument, match="the key is reserved"):
         store.do("lock", name, 1, 0, b'{"admin": true}')
 
 
 def test_a_queue_has_a_longest_length(store, monkeypatch):
-    """Clients that are in it stay."""
+    """Clients that are already in the queue stay in it."""
     monkeypatch.setattr(limits, "MAX_LOCK_KEYS", 2)
     lock(store, "/a", 1)
     lock(store, "/a", 2)
@@ -134,7 +134,7 @@ def test_a_queue_has_a_longest_length(store, monkeypatch):
 
 
 def test_a_late_copy_never_brings_a_deleted_place_back(store):
-    """The lease may live on for other keys. Then nobody would know that it holds the lock."""
+    """The lease may stay alive for other keys, and its client would then hold the lock unknowingly."""
     first = store.machine.revision
     token, _ = lock(store, "/a", 1)
     store.do("delete", "/a/1")
@@ -147,7 +147,7 @@ def test_a_late_copy_never_brings_a_deleted_place_back(store):
 
 
 def test_a_copy_from_before_a_compaction_takes_no_place(store):
-    """The history no longer shows whether its place was deleted since."""
+    """The history no longer shows whether the queue entry was deleted since the request was sent."""
     first = store.machine.revision
     lock(store, "/a", 1)
     store.do("delete", "/a/1")
@@ -158,7 +158,7 @@ def test_a_copy_from_before_a_compaction_takes_no_place(store):
 
 
 def test_a_user_looks_through_its_own_leases_only():
-    """To look through a million leases of others takes 160 ms on every replica."""
+    """Scanning a million leases of other users takes 160 ms on every replica."""
     leases = Leases()
     for owner in ("a", "b", ""):
         leases.grant(1_000, 0, owner)
@@ -173,7 +173,7 @@ def test_a_user_looks_through_its_own_leases_only():
 
 
 def test_the_place_of_a_long_lease_id_is_no_longer_than_other_keys(store):
-    """No command could name such a key, and the replicas would refuse a piece of a large delete that its proposer applies."""
+    """No command could name such a key, so other replicas would reject a delete chunk that its proposer applies."""
     name = "n" * (MAX_KEY_BYTES - len(f"/{MAX_INTEGER}"))
     store.do("lease_grant", 10_000, MAX_LEASE)
     with pytest.raises(errors.RequestTooLarge):

@@ -1,7 +1,7 @@
-"""The whole state machine against a dict: any commands in any order, and what reads and watches then show.
+"""Model-based test of the state machine against a dict: arbitrary command sequences, checked by reads and watches.
 
-The model keeps a full copy of the store for every revision and the plain list of all events; it knows nothing of
-chains, cursors, heaps or generations. Two replicas run beside it, see `tests/support/kv_driver.py`.
+The model keeps a full copy of the store for every revision and a plain list of all events. It has no chains, cursors,
+heaps or generations. Two replicas run alongside it (see `tests/support/kv_driver.py`).
 """
 
 from itertools import chain
@@ -30,7 +30,7 @@ from danube_raft.wire.limits import SESSION_SERIALS
 from danube_raft.wire.transactions import RELATIONS
 
 NAMES = ("/a", "/a/1", "/a/2", "/ab", "/b", "/b/é", b"/b/\xff", "c", b"\xfe")
-"""`/a/1` is also the place of lease 1 in the queue for the lock `/a`."""
+"""`/a/1` is also the entry of lease 1 in the queue of the lock `/a`."""
 KEYS = st.sampled_from(NAMES)
 VALUES = st.sampled_from([b"", b"1", b"2"])
 PREFIXES = st.sampled_from(["", "/", "/a", "/a/", "/b", b"/b/\xc3", "/counters/", "c", "none"])
@@ -76,7 +76,7 @@ def writes_no_key_twice(steps):
     """Every transaction must comply with this: no key is put twice, or put and deleted."""
     put = list(chain.from_iterable(map(put_by, steps)))
     deleted = set().union(*map(deleted_by, steps))
-    # What only one branch of a transaction deletes, the other may put.
+    # One branch of a transaction may put a key that only the other branch deletes.
     return len(set(put)) == len(put) and not deleted & set(put)
 
 
@@ -139,14 +139,14 @@ COMMANDS = st.one_of(
 
 
 def matches(key, prefixes):
-    """Whether a key begins with the prefix, or with one of several."""
+    """Whether a key starts with the prefix, or with one of several prefixes."""
     return any(
         raw(key).startswith(raw(each)) for each in (prefixes if isinstance(prefixes, tuple) else (prefixes,))
     )
 
 
 def is_own(key):
-    """Whether only special operations write this key."""
+    """Whether this key is reserved."""
     return raw(key).startswith((b"/counters/", b"/danube-raft/users/", b"/danube-raft/counters/"))
 
 
@@ -164,7 +164,7 @@ class Model:
         self.next_lease = 1
 
     def run(self, op, *args):
-        """The status and the result fields that the command must have. It is tried out, and undone if it is refused."""
+        """Return the expected status and result fields. The command is executed, and rolled back if it is rejected."""
         before = {key: list(record) for key, record in self.live.items()}, len(self.events)
         try:
             result = getattr(self, op)(*args)
@@ -177,7 +177,7 @@ class Model:
         return 0, result
 
     def changed(self):
-        """All changes since the last revision take the next one."""
+        """Assign the next revision to all changes since the last revision."""
         self.revision += 1
         self.past[self.revision] = {key: list(record) for key, record in self.live.items()}
         held = {record[4] for record in self.live.values()}
@@ -206,19 +206,19 @@ class Model:
         return [key for key, record in self.live.items() if record[4] == lease]
 
     def granted(self, lease):
-        """The lease, which may take keys."""
+        """Return the lease, provided that keys may be attached to it."""
         if lease not in self.leases or self.leases[lease][2]:
             raise LeaseNotFound(details=lease)
         return self.leases[lease]
 
     def new_lease(self, ttl, private):
-        """Its id."""
+        """Create a lease and return its ID."""
         self.leases[self.next_lease] = [ttl, self.now + ttl, private]
         self.next_lease += 1
         return self.next_lease - 1
 
     def private(self, key, ttl):
-        """The private lease of a key, a new one if it has none."""
+        """Return the private lease of a key, creating it if necessary."""
         lease = self.live[key][4] if key in self.live else 0
         if lease and self.leases[lease][2]:
             self.leases[lease][:2] = ttl, self.now + ttl
@@ -274,7 +274,7 @@ class Model:
         return result
 
     def branch(self, compare, then, otherwise):
-        """Do one of the two."""
+        """Execute one of the two branches."""
         held = all(self.holds(*condition) for condition in compare)
         steps = {"txn": self.branch, "put": self.put_step}
         return held, tuple(
@@ -294,7 +294,7 @@ class Model:
         return (*self.write(key, value, lease), None)
 
     def holds(self, field, *rest):
-        """Whether the state before the transaction fulfils a condition."""
+        """Whether the state before the transaction satisfies a condition."""
         relation, key, end, expected = ("=", rest[0], None, rest[1]) if len(rest) == 2 else rest
         if field == "empty":
             return (not any(raw(name).startswith(raw(key)) for name in self.before)) is expected
@@ -312,7 +312,7 @@ class Model:
         ) and (bool(found) or field != "value")
 
     def record(self, key, keys_only=False):
-        """As reads return it."""
+        """Return a record in the form that reads return."""
         record = self.live.get(key)
         return None if record is None else (key, None if keys_only else record[0], *record[1:])
 
@@ -438,7 +438,7 @@ class Comparison(RuleBasedStateMachine):
 
     @rule()
     def expiry_is_applied(self):
-        """It may have been proposed long ago. Renewed keys survive, and none expires early."""
+        """The expiry may have been proposed long ago. Renewed keys survive, and no key expires early."""
         for lease, generation in self.proposed:
             live = self.driver.machine.leases.get(lease)
             if live is not None and live.generation == generation:
@@ -448,7 +448,7 @@ class Comparison(RuleBasedStateMachine):
 
     @rule(both=st.booleans())
     def a_snapshot_takes_their_place(self, both):
-        """A restart or an install changes nothing that clients and watches can see."""
+        """A restart or a snapshot installation changes nothing that clients and watches can observe."""
         driver = self.driver
         data = b"".join(encode(driver.machine))
         assert b"".join(encode(driver.twin)) == data
@@ -496,7 +496,9 @@ class Comparison(RuleBasedStateMachine):
         self.got[self.watch_ids] = []
 
     def must_see(self, prefixes, options, first, got=()):
-        """Events of the model for a watch, which has `got` some. With `latest`, it may miss those that others have replaced."""
+        """Return the model's events for a watch that has received `got`. With `latest`, superseded events may be
+        missing.
+        """
         wanted = (options.puts, options.deletes)
         shows_before = options.prev and not options.keys_only
         events = [
@@ -619,7 +621,7 @@ class Comparison(RuleBasedStateMachine):
         assert machine.leases.next_deadline() == min(deadlines, default=None)
 
     def teardown(self):
-        """In the end every watch gets all its events."""
+        """Every watch eventually receives all of its events."""
         if not hasattr(self, "model"):
             return
         for key in self.watching:
@@ -641,5 +643,5 @@ TestAgainstTheModel = Comparison.TestCase
 
 
 def test_the_model_runs_within_the_limits_it_does_not_know():
-    """It keeps 20 serials of one session and little data; otherwise it would have to know the limits."""
+    """The model uses 20 serials of one session and little data, so that it does not have to implement the limits."""
     assert SESSION_SERIALS > 30

@@ -1,4 +1,4 @@
-"""Counts of the past and the index of events: equal to naive versions, and at a cost that does not grow with unrelated data."""
+"""Counts at past revisions and the event index: they match naive implementations, and unrelated data adds no cost."""
 
 import random
 

@@ -1,4 +1,4 @@
-"""Reads: the present, the past, pages at one revision, and what a read may cost."""
+"""Reads at the current and past revisions, pagination at a pinned revision, and the cost of a read."""
 
 import pytest
 from kv_driver import BOUNDS, Driver, request
@@ -155,7 +155,7 @@ def test_a_token_goes_with_its_own_revision_only(store):
 
 
 def test_children_stop_at_the_boundary(store):
-    """/ab is no child of /a."""
+    """/ab is not a child of /a."""
     _fill(store, "/a", "/a/1", "/a/1/x", "/a/2", "/ab", "/a0", "b")
     assert store.read("get_children", "/a") == (["/a/1", "/a/1/x", "/a/2"], None, 8)
     assert store.read("get_children", "/a/") == store.read("get_children", "/a")

@@ -1,4 +1,4 @@
-"""A restored backup: no client mistakes an answer of the old cluster for one of the new."""
+"""Restoring a backup: no client can mistake a response of the old cluster for a response of the new cluster."""
 
 import pytest
 from hypothesis import given, settings
@@ -68,7 +68,7 @@ def test_any_state_moves_and_is_a_state_again(seed, count):
 
 @pytest.mark.parametrize("seed", range(20, 26))
 def test_no_revision_and_no_id_of_the_old_cluster_is_given_out_again(seed):
-    """The old cluster continues after the backup, and its clients remember its answers."""
+    """The old cluster continues after the backup, and its clients remember its responses."""
     old = Machine()
     stream = list(entries(seed, 300))
     for entry in stream[:150]:

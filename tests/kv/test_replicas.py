@@ -1,4 +1,4 @@
-"""Replicas agree, byte for byte, whichever made the batch and whatever the hash seed of the process."""
+"""Replicas agree byte for byte, regardless of which node created a batch and of the process's hash seed."""
 
 import os
 import subprocess
@@ -10,7 +10,7 @@ PROGRAM = ROOT / "tests" / "support" / "kv_replica.py"
 
 
 def test_replicas_agree_whatever_their_hash_seed_and_whoever_made_the_batch():
-    """The order of a set, or a result that differs between the origin and the others, would split the store."""
+    """Depending on set order, or a result that differs between the origin and other nodes, would cause divergence."""
     programs = [
         subprocess.Popen(
             [sys.executable, str(PROGRAM), role],

@@ -1,4 +1,4 @@
-"""What comes of a command is the same on every replica, also on one of another version."""
+"""The result of a command is the same on every replica, even across releases."""
 
 import pytest
 from kv_driver import Driver
@@ -49,7 +49,7 @@ REFUSALS = [
 def test_the_state_holds_no_words_and_a_client_gets_them_also_for_a_retry(
     monkeypatch, prepare, command, error, details, said
 ):
-    """Digests cover kept results. If these held texts, a version with other words would count as diverged."""
+    """Digests cover cached results. If those held messages, a release with different wording would count as diverged."""
     store = Driver()
     prepare(store, monkeypatch)
     for _ in range(2):

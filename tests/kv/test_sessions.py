@@ -1,4 +1,4 @@
-"""A write happens once for each (client id, serial), and the memory for that is limited."""
+"""A write is applied exactly once per (client ID, serial), using bounded memory."""
 
 import random
 
@@ -34,7 +34,7 @@ def _put(store, serial, low_water=None, client_id=1):
     ],
 )  # fmt: skip
 def test_a_retry_gets_the_first_result_and_changes_nothing(store, op, args):
-    """The answer was lost, and the client repeated the write at another node."""
+    """The response was lost, and the client retried the write on another node."""
     store.do("put", "/a", b"0")
     first = store.result(op, *args, client_id=5, serial=9, low_water=9)
     store.do("put", "/b", b"0")
@@ -74,8 +74,9 @@ def test_without_a_low_water_each_serial_gives_up_the_ones_before(store):
 
 
 def test_the_lowest_outstanding_write_always_has_room(store):
-    """Its message was lost, and all later ones of its client were applied meanwhile. Only its end raises the
-    low water, so a session that refuses it is stuck."""
+    """The write was lost, and all later writes of its client were applied. Only its completion raises the low-water
+    mark, so a session that rejects it is stuck.
+    """
     for serial in range(2, 1 + SESSION_SERIALS):
         assert _put(store, serial, 1)[0] == 0
     revision = store.machine.revision
@@ -126,7 +127,7 @@ def test_a_session_outlives_every_copy_of_its_last_write():
 
 
 def test_no_session_is_evicted_whose_writes_may_still_be_retried(store, monkeypatch):
-    """A shell loop makes a session per call. If these evicted a session whose write is retried, that would be applied twice."""
+    """A shell loop creates a session per call. Evicting a session whose write is being retried would apply it twice."""
     monkeypatch.setattr(limits, "MAX_SESSIONS", 3)
     for client_id in (1, 2, 3):
         _put(store, 1, client_id=client_id)
@@ -205,7 +206,7 @@ def test_a_replica_that_has_loaded_a_snapshot_does_the_same(seed, monkeypatch):
         serials[client_id] = max(serials[client_id], serial % SESSION_SERIALS)
         low_water = max(0, serial - rng.choice((0, 0, 0, 1, 2)))
         stamp += rng.choice((0, 0, 1, WRITE_SETTLED_MS if rng.random() < 0.1 else 1))
-        # Full for one of them, if the other has freed a kept result earlier.
+        # The store would be full on one replica only, if the other freed a cached result earlier.
         monkeypatch.setattr(
             limits, "MAX_STATE_BYTES", one.state_bytes + rng.choice((0, limits.KEPT_RESULT_BYTES, 5_000))
         )

@@ -1,6 +1,6 @@
-"""Snapshots of the state: the same bytes on every replica, an equal machine out of them, and nothing out of others.
+"""State snapshots: every replica encodes the same bytes, and restoring them yields an equal machine.
 
-States come from random command streams over every command, session and lease. What is damaged is in
+States come from random command streams that cover every command, sessions and leases. Invalid snapshots are tested in
 `test_snapshot_damage.py`.
 """
 
@@ -47,7 +47,7 @@ SEEDS = range(20, 32)
 
 @pytest.mark.parametrize("seed", SEEDS)
 def test_a_machine_that_is_restored_again_and_again_stays_equal_to_one_that_never_was(seed):
-    """Results, state and bytes, at every few entries of the stream: a snapshot without sessions, leases or counters would show."""
+    """Compare results, state and bytes every few entries, which would reveal missing sessions, leases or counters."""
     machine, other = Machine(), Machine()
     rng = random.Random(seed)
     for entry in entries(seed, 300):
@@ -166,7 +166,7 @@ def test_an_event_and_the_present_record_are_one_object_and_a_key_is_one_string(
 
 @pytest.mark.parametrize("seed", SEEDS)
 def test_what_a_restored_machine_will_do_is_what_the_other_will(seed):
-    """Reads of the past, the order of expiry, watches over all kept events, dropped sessions."""
+    """Covers reads at past revisions, expiry order, watches over all retained events, and dropped sessions."""
     driver = Driver()
     for entry in entries(seed, 150):
         driver.machine.apply(entry)
@@ -216,7 +216,7 @@ def test_a_retried_write_finds_its_first_result_in_the_snapshot():
 
 
 def test_a_kept_result_may_be_nested(monkeypatch):
-    """A reader of flat results only could load no snapshot that holds such a one."""
+    """A reader that supported only flat results could not load a snapshot with a nested result."""
     driver = Driver()
     record = ("/a", b"1", 2, 2, 1, 0, 5)
     nested = (True, ((1, None), (2, 1, record), ((record, record), "token", 1.5)), ())
@@ -261,7 +261,7 @@ def test_large_values_and_many_keys_make_many_chunks_which_may_be_cut_anywhere()
     data = b"".join(chunks)
     for size in (17, 4_099, 5 << 20):
         if size == 17:
-            # Byte for byte would be slow for all of it: the first pieces are enough.
+            # Feeding everything byte by byte would be slow, and the first chunks are enough.
             pieces = [data[start : start + size] for start in range(0, 170_000, size)] + [data[170_000:]]
         else:
             pieces = [data[start : start + size] for start in range(0, len(data), size)]

@@ -1,6 +1,7 @@
-"""Snapshots whose bytes are not what a node writes: refused with a reason.
+"""Malformed snapshots are rejected with a reason.
 
-Damaged bytes do not get as far as this, since the file proves them (see `tests/storage/test_snapshot_file.py`).
+On-disk corruption does not reach this layer, because the file's checksums detect it (see
+`tests/storage/test_snapshot_file.py`).
 """
 
 import random
@@ -30,7 +31,7 @@ def rich():
 
 
 def changed(data, field, value):
-    """The same snapshot with another field in its header."""
+    """Return the same snapshot with a changed header field."""
     fields, *blocks = codec.unpack_stream(data[1:])
     header = snapshot.SnapshotHeader(*fields)._replace(**{field: value})
     return data[:1] + b"".join(map(codec.pack, (header, *blocks)))
@@ -68,7 +69,7 @@ def test_a_state_of_another_size_than_the_header_says_is_refused(rich, field):
 
 
 def test_whatever_else_is_no_state_is_corrupt_and_not_a_crash(rich):
-    """A node that finds a snapshot corrupt loads the one before it."""
+    """A node that finds a snapshot corrupt loads the previous snapshot."""
     rng = random.Random(5)
     refused = 0
     for _ in range(500):

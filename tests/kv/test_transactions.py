@@ -1,4 +1,4 @@
-"""Transactions: conditions, one revision for all changes, reads of what was just written, and all or nothing."""
+"""Transactions: conditions, one revision for all changes, read-your-writes, and atomicity."""
 
 import pytest
 from kv_driver import Driver, request
@@ -204,7 +204,7 @@ def test_a_repeated_transaction_happens_once(store):
 
 
 def test_ranges_over_deleted_keys_have_an_end(store, monkeypatch):
-    """Otherwise each of 128 ranges would pass all keys that the first step has deleted, on every replica."""
+    """Otherwise each of 128 ranges would skip over all keys that the first step deleted, on every replica."""
     monkeypatch.setattr(transaction, "MAX_READ_RECORDS", 5)
     for number in range(3):
         store.do("put", f"/d/{number}", b"")
@@ -218,7 +218,7 @@ def test_ranges_over_deleted_keys_have_an_end(store, monkeypatch):
 
 
 def test_a_refused_transaction_never_walks_the_keys_that_it_would_delete(store, monkeypatch):
-    """With 100,000 keys each would take 50 ms on every replica, and one entry has room for thousands of them."""
+    """With 100,000 keys, each transaction would take 50 ms on every replica, and one entry can hold thousands."""
     monkeypatch.setattr(Reserved, "other_keys", lambda *_: pytest.fail("it did"))
     with pytest.raises(errors.LeaseNotFound):
         store.do("txn", (), (("delete_prefix", "/a"), ("put", "/z", b"", False, 99)))

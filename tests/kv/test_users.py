@@ -1,4 +1,4 @@
-"""Users: their records, what their paths cover, and commands that are applied with their rights."""
+"""Users: their records, the keys that their paths cover, and permission checks at apply time."""
 
 import pytest
 from hypothesis import given
@@ -38,13 +38,13 @@ def store():
 
 
 def with_user(store, read=(), write=()):
-    """Add the user u, who has a key."""
+    """Add the user u with an access key."""
     store.do("user_set", "u", read, write)
     store.do("user_key_add", "u", "h", KEY)
 
 
 def denied(result):
-    """Whether it is this refusal, and nothing else."""
+    """Whether the result is exactly this rejection."""
     status, _, fields = result
     return bool(status == code(PermissionDenied) and fields == (None,))
 
@@ -80,7 +80,7 @@ def test_a_range_is_granted_only_if_every_key_in_it_is(path, key, start, end, pr
 
 
 def test_a_range_over_what_is_below_a_path_is_granted():
-    """And none that reaches further, as one in etcd did (GHSA-xg4h-6gfc-h4m8)."""
+    """No range may extend beyond the permission, as was possible in etcd (GHSA-xg4h-6gfc-h4m8)."""
     rights = Rights(read=("/t",))
     for prefix, start, end in (
         ("", "/t/", "/t0"),
@@ -135,7 +135,9 @@ def test_new_rights_keep_the_keys_and_a_removed_key_writes_nothing(store):
 
 
 def test_a_write_happens_once_although_its_key_was_gone_meanwhile(store):
-    """The session belongs to the key itself. If it belonged to the key's place, the retry would look like another client's first write."""
+    """The session belongs to the access key itself. If it belonged to the key's position, the retry would look like
+    another client's first write.
+    """
     with_user(store, write=("/a",))
     first = store.result_for(KEY, "put", "/a", b"1", client_id=5, serial=1)
     store.do("user_key_remove", "u", "h")
@@ -174,7 +176,7 @@ def test_rights_can_be_taken_away_in_a_full_store(store, monkeypatch):
 
 
 def test_a_write_counts_with_the_rights_at_its_place_in_the_log(store):
-    """Whichever node has taken it, and however far that node lags."""
+    """This holds whichever node accepted the write, and however far that node lags."""
     with_user(store, read=("/r",), write=("/w",))
     assert store.result_for(KEY, "put", "/w/1", b"v")[0] == 0
     for op, *args in (
@@ -196,7 +198,7 @@ def test_an_admin_among_the_users_may_do_what_people_do_and_not_what_nodes_do(st
 
 
 def test_a_repeated_write_gets_its_first_result_also_after_the_revocation(store):
-    """It was applied, so PermissionDenied would be wrong. The old record is left out."""
+    """The write was applied, so PermissionDenied would be wrong. The previous record is omitted."""
     with_user(store, write=("/a",))
     store.result_for(KEY, "put", "/a", b"1")
     first = store.result_for(KEY, "put", "/a", b"2", True, client_id=5, serial=1)
@@ -258,7 +260,7 @@ def test_a_snapshot_and_a_recovered_cluster_have_the_users(store):
 
 
 def test_each_part_of_a_transaction_needs_its_right(store):
-    """Also the branch that is not taken. In etcd nested operations were not checked (CVE-2026-33343)."""
+    """This includes the branch that is not taken. etcd did not check nested operations (CVE-2026-33343)."""
     with_user(store, ("/r",), ("/w",))
     steps = (("put", "/w/a", b""), ("get", "/r/a"))
     assert store.result_for(KEY, "txn", (("exists", "/r/a", False),), steps, (("delete", "/w/a"),))[0] == 0
@@ -276,7 +278,7 @@ def test_each_part_of_a_transaction_needs_its_right(store):
 
 
 def test_a_lease_is_there_for_the_one_who_granted_it(store):
-    """Others cannot put keys under it, which would end with it, nor see it."""
+    """Other users can neither see the lease nor attach keys, which would be deleted with it."""
     with_user(store, write=("/w",))
     store.do("user_set", "v", (), ("/w",))
     store.do("user_key_add", "v", "h", OTHER_KEY)

@@ -1,4 +1,4 @@
-"""Watches: every event of the prefixes, in order, once, without a gap, or Compacted; and at a sane cost."""
+"""Watches deliver every event under their prefixes in order, once and without gaps, or fail with Compacted."""
 
 import pytest
 from kv_driver import CREDIT, Driver, request
@@ -274,7 +274,7 @@ def test_a_watch_id_is_used_once(store):
 
 
 def test_few_who_are_far_behind_do_not_hold_up_the_others(store):
-    """One turn looks at a bounded number of old events, and everybody gets a turn."""
+    """One call scans a bounded number of past events, and every watch is eventually served."""
     for n in range(100):
         store.do("put", f"/k{n:02d}", b"x")
     for n in range(20):
@@ -296,7 +296,7 @@ def test_few_who_are_far_behind_do_not_hold_up_the_others(store):
 
 
 def test_watches_go_on_over_an_installed_snapshot(store):
-    """They never go back in time (etcd#15271). Events that the snapshot lacks are Compacted."""
+    """Watches never go back in time (etcd#15271). A watch that needs events missing from the snapshot gets Compacted."""
     ahead = Driver()
     for target in (store, ahead):
         for n in range(3):
@@ -369,7 +369,7 @@ def test_a_watch_with_no_history_at_all(store):
 
 
 def test_what_one_turn_may_look_at_never_ends_inside_a_revision(store, monkeypatch):
-    """Otherwise a frame would call a revision complete, and its rest would come with the next turn."""
+    """Otherwise a frame would mark a revision as complete although the rest follows in the next call."""
     for n in range(10):
         store.do("put", f"/k{n}", b"x")
     store.do("delete_prefix", "/k")
@@ -436,7 +436,7 @@ def test_watches_that_keep_up_do_not_starve_those_behind(store):
 
 
 def test_a_huge_revision_is_distributed_in_several_calls_and_arrives_whole(store):
-    """Otherwise all writes would wait for as long as that takes."""
+    """Otherwise all writes would be blocked during the distribution."""
     for n in range(10):
         store.do("put", f"/k{n}", b"x")
     store.watch("front", "/k")

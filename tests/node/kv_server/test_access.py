@@ -1,7 +1,8 @@
-"""What users may do at a node that runs with keys: every operation, every answer, and open watches when rights change.
+"""Authorization on a node with a cluster key: every operation, every response, and open watches after a revocation.
 
-The holes that etcd had in 2026 are tests here and in `tests/kv/test_users.py`: an operation without a check, a previous value that
-was returned without a right, a watch that reached further than its right, and a connection that outlived its key.
+This module and `tests/kv/test_users.py` cover the vulnerabilities that etcd had in 2026: an unchecked operation, a
+previous value returned without permission, a watch that extended beyond its permission, and a connection that outlived
+its credential.
 """
 
 import logging
@@ -39,7 +40,7 @@ from danube_raft.wire.permissions import Need
 from danube_raft.wire.transactions import FIELDS, STEPS
 
 ANY, READ, WRITER, ADMINS = range(4)
-"""The least that a user has to be: one without rights, a reader, a writer, an admin."""
+"""Privilege levels in ascending order: no permissions, reader, writer, admin."""
 
 LEAST = {
     **dict.fromkeys(
@@ -61,7 +62,7 @@ LEAST = {
     ),
     "user_login": ADMINS + 2,
 }  # fmt: skip
-"""By operation, written down once more: a wrong entry in `wire/operations.py` must not pass."""
+"""The required level per operation, duplicated here so that a wrong entry in `wire/operations.py` fails."""
 
 
 @pytest.fixture
@@ -72,7 +73,7 @@ def node(tmp_path):
 
 
 def add_all(node):
-    """A user of each kind, who may access every key; returns their keys."""
+    """Create a user of each kind, with permissions on all keys. Returns their access keys."""
     return {
         ANY: node.add("nobody"),
         READ: node.add("reader", read=("*",)),
@@ -86,7 +87,7 @@ def statuses(node, number):
 
 
 def refusal(node, number):
-    """The text of the PermissionDenied that this request got."""
+    """Return the message of the PermissionDenied response to this request."""
     ((status, _, message, _),) = node.replies(number)
     assert status == PermissionDenied.code
     return str(message)
@@ -97,7 +98,7 @@ def refusal(node, number):
 
 @pytest.mark.parametrize("op", OPERATIONS)
 def test_every_operation_is_for_those_who_may(node, op):
-    """In etcd some had no check at all (CVE-2026-33413)."""
+    """In etcd, some operations had no check at all (CVE-2026-33413)."""
     users = {**add_all(node), ADMINS + 1: ADMIN}
     for number, (kind, key) in enumerate(users.items(), 10):
         node.ask(op, number, *REQUESTS[op][0], key=key)
@@ -117,7 +118,7 @@ def test_every_operation_is_for_those_who_may(node, op):
 
 @pytest.mark.parametrize("op", [op for op in OPERATIONS if kind_of(op) in (WRITE, INTERNAL)])
 def test_every_write_is_checked_again_where_it_is_applied(node, op):
-    """A node that lags behind a revocation, or does not check, still proposes it."""
+    """A node that has not applied a revocation, or does not check, still proposes the write."""
     for kind, key in add_all(node).items():
         before = node.machine.revision
         if kind < LEAST.get(op, ADMINS + 1):
@@ -130,7 +131,7 @@ def test_every_write_is_checked_again_where_it_is_applied(node, op):
 
 @pytest.mark.parametrize("op", [op for op, least in LEAST.items() if least != ANY])
 def test_the_serial_of_an_applied_write_opens_nothing_else(node, op):
-    """A repeated write gets its kept result whatever its rights are now. No other request may use that."""
+    """A retried write gets its cached result regardless of current permissions. No other request may exploit that."""
     key = node.add("broker", write=("/mine",))
     node.ask("put", 1, "/mine/x", b"v", key=key, client_id=7, serial=1)
     node.settle()
@@ -141,7 +142,7 @@ def test_the_serial_of_an_applied_write_opens_nothing_else(node, op):
     if needs_serial(op):
         assert node.replies(2) == node.replies(1)
     else:
-        # Whoever may write anything may ask for its own leases.
+        # A user with any write permission may query its own leases.
         for_all = {"lease_keep_alive": 0, "lease_list": 0, "lease_time_to_live": errors.LeaseNotFound.code}
         assert statuses(node, 2) == [for_all.get(op, PermissionDenied.code)]
         assert node.replies(2) != node.replies(1)
@@ -149,7 +150,7 @@ def test_the_serial_of_an_applied_write_opens_nothing_else(node, op):
 
 
 def test_only_the_clusters_admin_writes_without_naming_a_key(node):
-    """A command without a key may do everything. The key of a member may have been a user's before."""
+    """A command without an access key may do everything. A member's key may previously have belonged to a user."""
     key = node.add("broker", write=("/mine",))
     node.ask("put", 1, "/mine/x", b"v", key=key, client_id=7, serial=1)
     node.settle()
@@ -173,14 +174,14 @@ FOREIGN = {
     "get": ("/theirs/x",),
     "range": ("/theirs/",),
 }
-"""By step: what the user of these tests may not do."""
+"""Transaction steps that the user of these tests may not execute."""
 UNDECIDED = (("exists", "/mine/x", True), ("exists", "/mine/x", False))
 """Each condition chooses another branch."""
 
 
 @pytest.mark.parametrize("name", STEPS)
 def test_every_step_needs_its_right_in_both_branches(node, name):
-    """In etcd nested operations were not checked (CVE-2026-33343). Here a step counts also if the other branch is taken."""
+    """etcd did not check nested operations (CVE-2026-33343). Here a step is checked even if its branch is not taken."""
     key = node.add("broker", write=("/mine",))
     node.machine.feature_level = 2
     step, own = (name, *FOREIGN[name]), ("put", "/mine/x", b"v")
@@ -212,7 +213,7 @@ def test_a_condition_needs_the_right_to_read(node, field):
 
 
 def test_a_repeated_transaction_returns_no_record_that_its_user_may_not_read_any_more(node):
-    """The right was taken away between two attempts."""
+    """The permission was revoked between two attempts."""
     key = node.add("broker", write=("/mine", "/lost"))
     node.write("put", "/lost/x", b"canary")
     steps = (("put", "/mine/x", b"v"), ("delete", "/lost/x", True))
@@ -229,7 +230,7 @@ def test_a_repeated_transaction_returns_no_record_that_its_user_may_not_read_any
 
 
 def test_a_foreign_lease_looks_as_if_there_were_none(node):
-    """In etcd a put could attach a foreign lease, so that the key ended with it (CVE-2026-44283)."""
+    """In etcd, a put could attach another user's lease, and the key was deleted with it (CVE-2026-44283)."""
     owner, key = node.add("owner", write=("*",)), node.add("other", write=("*",))
     node.ask("lease_grant", 1, 60_000, key=owner)
     node.settle()
@@ -264,7 +265,7 @@ def test_a_foreign_lease_looks_as_if_there_were_none(node):
 
 
 def test_a_nearly_full_disk_tells_nothing_about_a_key_that_a_user_may_not_read(node):
-    """A put with a TTL needs no room if it only renews the key, so its refusal depends on the value."""
+    """A put with a TTL needs no space if it only renews the key, so its rejection depends on the stored value."""
     key = node.add("nobody")
     node.write("put_with_ttl", "/secret", b"value", 60_000)
     node.hear(local.Space(low=True))
@@ -274,7 +275,7 @@ def test_a_nearly_full_disk_tells_nothing_about_a_key_that_a_user_may_not_read(n
 
 
 def test_what_may_be_repeated_takes_no_room_in_a_session(node):
-    """A user with a single key could fill the store for everybody: each result lists a thousand leases."""
+    """A user with access to a single key could fill the whole store, because each result lists a thousand leases."""
     key = node.add("broker", write=("/mine",))
     before = node.machine.state_bytes
     for serial in range(1, 4):
@@ -385,7 +386,7 @@ def test_the_client_port_learns_which_keys_are_known(node):
 
 
 def test_a_node_that_has_not_caught_up_refuses_nobody_for_good(tmp_path):
-    """It may have missed that the key was added."""
+    """The node may not have applied the addition of the access key yet."""
     KeyedKv(tmp_path)
     behind = SteppedKv(tmp_path, keys=NODE_KEYS)
     assert behind.kv.knows("s" * 40)
@@ -429,7 +430,7 @@ def test_each_page_needs_the_right_anew(node):
 
 
 def test_a_write_that_is_on_its_way_when_the_right_ends_is_refused(node):
-    """Its node has taken it while the right was there."""
+    """The node accepted the write before the permission was revoked."""
     key = node.add("broker", write=("/a",))
     node.ask("put", 1, "/a/x", b"v", key=key, client_id=7, serial=1, low_water=1)
     node.ask("put", 2, "/a/y", b"v", key=key, client_id=7, serial=2, low_water=1)
@@ -494,7 +495,7 @@ def value_of(key):
 
 
 def texts(answer):
-    """All texts in an answer. Its bytes would not do: a number may have the same ones as a short key."""
+    """Return all strings in a response. Searching its bytes would not work: a number can encode like a short key."""
     if isinstance(answer, str):
         yield answer
     elif isinstance(answer, dict):
@@ -507,7 +508,7 @@ def texts(answer):
 @settings(max_examples=300, deadline=None)
 @given(paths=st.tuples(PATHS, PATHS), steps=st.lists(STEP, min_size=1, max_size=12))
 def test_no_key_outside_the_rights_is_in_any_byte_of_any_answer(paths, steps):
-    """In etcd the reader of one key could watch an open range from it, and got all keys behind it (GHSA-xg4h-6gfc-h4m8)."""
+    """In etcd, a reader of one key could watch an open range from it and receive all later keys (GHSA-xg4h-6gfc-h4m8)."""
     with tempfile.TemporaryDirectory() as scratch:
         node = KeyedKv(Path(scratch))
     user = node.add("u", *paths)
@@ -520,7 +521,7 @@ def test_no_key_outside_the_rights_is_in_any_byte_of_any_answer(paths, steps):
         elif op == "its write":
             node.write("put", args[0], value_of(args[0]))
         else:
-            # Serials come again with other requests: what is kept for a write must open nothing else.
+            # Serials are reused by other requests, and a write's cached result must not authorize any of them.
             session = {"client_id": 7, "serial": 1 + number % 3, "low_water": 1} if number % 4 else {}
             node.ask(op, number, *args, key=user, **session)
             node.settle()
@@ -531,5 +532,5 @@ def test_no_key_outside_the_rights_is_in_any_byte_of_any_answer(paths, steps):
         for key in KEYS:
             if not covered.cover(Need(permissions.READ, key)):
                 assert value_of(key) not in told, (op, args, key)
-                # A key inside a refusal is what the user has named itself.
+                # A key in a rejection is one that the user supplied.
                 assert key not in names, (op, args, key)

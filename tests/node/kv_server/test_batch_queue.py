@@ -1,4 +1,4 @@
-"""Batches on their way through the log: repeats, fences, deadlines, and what may be promised about each."""
+"""Batches in flight: retries, fencing, deadlines, and the outcome that may be reported for each."""
 
 from dataclasses import replace
 
@@ -71,7 +71,7 @@ def test_a_new_leader_gets_everything_that_waits():
 
 
 def test_a_batch_below_an_applied_one_gets_a_new_seq():
-    """The state machine takes rising seqs only, so it would never apply the old one."""
+    """The state machine accepts only increasing seqs, so it would never apply the old seq."""
     batches = led()
     put(batches, 1)
     (first,) = batches.flush(0)
@@ -128,7 +128,7 @@ def test_a_refused_proposal_never_left():
 
 
 def test_what_another_node_refused_may_have_a_copy_that_it_did_not():
-    """The network may repeat the refusal of one copy, while another copy is in a log."""
+    """The network may duplicate the rejection of one proposal while another proposal is in a log."""
     batches = led()
     put(batches, 1, deadline=2_000)
     list(batches.flush(0))
@@ -198,7 +198,7 @@ def test_one_client_gets_a_quarter_of_the_bytes_but_any_single_request():
 
 
 def test_nothing_is_proposed_again_when_its_clients_have_long_repeated_it_elsewhere():
-    """Their sessions have ended by then, and nothing else would detect the duplicate: an old value would come back."""
+    """Their sessions have expired by then, so the duplicate would go undetected and restore an old value."""
     batches = led()
     put(batches, 1)
     list(batches.flush(0))

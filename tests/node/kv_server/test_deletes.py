@@ -1,4 +1,4 @@
-"""A delete of many keys lets other writes pass, and its answer is the total, whichever nodes have worked on it."""
+"""A large delete lets other writes interleave, and returns the total count, whichever nodes have worked on it."""
 
 from collections import Counter
 from dataclasses import replace
@@ -37,7 +37,7 @@ def deleted(node):
 
 @pytest.fixture
 def node():
-    """A node that deletes 20 keys at once, and more of them two at a time."""
+    """A node that deletes up to 20 keys at once, and larger prefixes in chunks of two keys."""
     return SteppedNode(CONFIG)
 
 
@@ -74,7 +74,7 @@ def test_other_writes_are_applied_between_the_pieces(node):
 
 
 def test_a_repeated_request_gets_the_same_total(node):
-    """Its first answer was lost."""
+    """The first response was lost."""
     fill(node)
     first = node.ask("delete_prefix", "/many/", client_id=7, serial=1)
     fill(node, 50)
@@ -97,7 +97,7 @@ def listen(node):
 
 
 def test_large_requests_wait_for_one_another():
-    """Fifty of them in one entry would hold up all other writes as long as one that is fifty times as large."""
+    """Fifty of them in one entry would block other writes as long as a single delete of fifty times the size."""
     node = SteppedNode(replace(Config(), delete_max_keys=40 * PIECES))
     lease = node.ask("lease_grant", 60_000)[2]
     for group in range(4):
@@ -138,7 +138,7 @@ def test_a_very_large_delete_lets_other_large_ones_pass(node):
 
 
 def test_without_room_for_a_session_a_delete_is_applied_as_a_whole(node, monkeypatch):
-    """Its pieces need one."""
+    """The chunks need a session."""
     fill(node)
     node.ask("put", "/x", b"", client_id=7, serial=1)
     monkeypatch.setattr(limits, "MAX_SESSIONS", 1)
@@ -147,7 +147,7 @@ def test_without_room_for_a_session_a_delete_is_applied_as_a_whole(node, monkeyp
 
 
 def test_a_client_that_uses_the_session_of_the_pieces_does_no_harm(node):
-    """A client could compute its id."""
+    """A client could compute the ID of the chunks' session."""
     fill(node)
     session = Pieces(("delete_prefix", 7, 1, 1, "/many/"), b"").owner
     node.ask("put", "/x", b"", client_id=session, serial=1)
@@ -219,7 +219,7 @@ def cluster():
 
 
 def test_several_nodes_that_delete_the_same_return_the_same_total(cluster):
-    """The client got no answer within a second, and has tried the next node."""
+    """The client got no response within a second, and retried on the next node."""
     numbers = {
         node: node.send("delete_prefix", "/many/", client_id=7, serial=1) for node in cluster.nodes.values()
     }
@@ -240,7 +240,7 @@ def test_the_total_survives_the_node_that_took_the_request(cluster):
 
 
 def test_a_node_that_lags_deletes_nothing_after_the_answer(cluster):
-    """It works on an old copy of the request, and does not know yet that another node has answered."""
+    """The node is processing an old duplicate of the request, and has not seen that another node completed it."""
     leader = cluster.await_leader()
     late = next(node for node in cluster.nodes.values() if node is not leader)
     late.paused.add("kv-server")
@@ -258,7 +258,7 @@ def test_a_node_that_lags_deletes_nothing_after_the_answer(cluster):
 
 
 def test_a_key_that_is_removed_meanwhile_ends_its_large_delete(tmp_path):
-    """Whether the request waits, or its first piece is under way."""
+    """This holds whether the request is queued or its first chunk is in flight."""
     node = KeyedKv(tmp_path, delete_max_keys=20)
     keys = [node.add(name, write=("/many",)) for name in ("first", "second")]
     for number in range(MANY):
@@ -275,7 +275,7 @@ def test_a_key_that_is_removed_meanwhile_ends_its_large_delete(tmp_path):
 
 
 def test_no_refusal_is_told_once_keys_are_deleted(tmp_path):
-    """A refusal would mean that nothing is deleted."""
+    """A rejection would imply that nothing was deleted."""
     node = KeyedKv(tmp_path, delete_max_keys=20)
     key = node.add("first", write=("/many",))
     for number in range(MANY):
@@ -291,7 +291,7 @@ def test_no_refusal_is_told_once_keys_are_deleted(tmp_path):
 
 
 def test_a_node_that_does_not_know_the_keys_yet_returns_the_total(cluster):
-    """It takes the request for a small one. Others have deleted most of the keys when that is applied."""
+    """The node considers the delete small. Other nodes have deleted most of the keys by the time it is applied."""
     leader = cluster.await_leader()
     late = next(node for node in cluster.nodes.values() if node is not leader)
     late.paused.add("kv-server")

@@ -32,7 +32,7 @@ def digest(index):
 
 
 def report(index, node_id, sha256, of, version=FORMAT, feature_level=1):
-    """Node 1 is the one under test, which has made one batch in each of these tests."""
+    """Node 1 is the node under test. It has created one batch in each of these tests."""
     seq = 1 if node_id == 1 else index
     return batch(index, payload("digest_report", of, version, sha256, feature_level), (node_id, 1, seq))
 
@@ -42,7 +42,7 @@ def sha(machine):
 
 
 def proposed(node):
-    """Take the (operation, arguments…) that the node has proposed by itself."""
+    """Take the (operation, arguments…) that the node has proposed on its own behalf."""
     commands = [
         each for proposal in node.take(local.Propose) for each in unpack_batch(proposal.payload) if each
     ]
@@ -70,7 +70,7 @@ def status(node):
 
 
 def test_the_hash_is_of_the_state_behind_the_whole_entry_that_asks(tmp_path):
-    """It covers the later commands of the same entry, and nothing of the next one."""
+    """The digest covers later commands of the same entry, and nothing from the next entry."""
     node = serving(tmp_path)
     asks = batch(6, pack_batch((command("put", "/a", b"1"), command("digest"), command("put", "/b", b"2"))))
     node.commit(*puts(2, 5), asks, *puts(7, 9))
@@ -82,7 +82,7 @@ def test_the_hash_is_of_the_state_behind_the_whole_entry_that_asks(tmp_path):
 
 
 def test_a_node_that_has_not_caught_up_leaves_it_out(tmp_path):
-    """It may replay requests from long ago."""
+    """The node may be replaying old digest requests."""
     node = SteppedKv(tmp_path, CONFIG)
     node.hear(local.LoadSnapshot(0, 0))
     node.commit(members(1, 1, 2, 3), digest(2))
@@ -102,7 +102,7 @@ def test_one_at_a_time(tmp_path):
 
 
 def test_a_request_during_a_digest_joins_it(tmp_path):
-    """Otherwise many requests would push out each index before any node has hashed it."""
+    """Otherwise frequent requests would evict each index before any node has hashed it."""
     node = serving(tmp_path)
     node.commit(digest(2))
     node.ask("digest", 8)
@@ -213,7 +213,7 @@ def test_the_leader_asks_so_often_and_once(tmp_path):
 
 
 def test_a_new_cluster_does_not_wait_for_its_feature_level(tmp_path):
-    """Its first digest shows what all members support. An old cluster has time to go back to the version before."""
+    """A new cluster's first digest shows what all members support. An older cluster gets time to roll back."""
     node = serving(tmp_path, replace(CONFIG, digest_ms=600_000))
     node.hear(LEADER)
     node.advance(1_000)
@@ -226,7 +226,7 @@ def test_a_new_cluster_does_not_wait_for_its_feature_level(tmp_path):
 
 
 def test_a_new_cluster_with_a_large_state_makes_one_digest_at_a_time(tmp_path):
-    """Otherwise its level would not rise in the first minute: of many digests, only the last ones can be compared."""
+    """Otherwise the level would not rise in the first minute, because only the most recent digests can be compared."""
     node = serving(tmp_path, replace(CONFIG, digest_ms=600_000))
     digests(node)._worker._begin = partial(
         Sliced, encode=lambda _: iter(lambda: b"endless", b""), pause_ms=10
@@ -277,7 +277,7 @@ def test_all_alike_is_nothing_to_speak_of(tmp_path, caplog):
 
 
 def test_the_leader_raises_the_feature_level_once_all_members_support_it(tmp_path, monkeypatch):
-    """A rolling upgrade ends like this. Before that, a new command would make the replicas differ."""
+    """This completes a rolling upgrade. Before that, a new command would make the replicas diverge."""
 
     def commit_own(index):
         (own,) = node.take(local.Propose)
@@ -344,7 +344,7 @@ def test_a_difference_with_one_that_is_down_is_told_at_the_next_digest(tmp_path)
 
 
 def test_the_most_are_no_majority(tmp_path):
-    """Two of five may be wrong."""
+    """Two of five nodes may diverge."""
     node = serving(tmp_path, voters=(1, 2, 3, 4, 5))
     node.commit(digest(2))
     node.advance(20)
@@ -367,7 +367,7 @@ def test_a_late_hash_is_compared_although_others_have_gone_on(tmp_path):
 
 
 def shown(directory):
-    """A node with a snapshot, and the entry that will show that its state is wrong."""
+    """Return a node with a snapshot, and the entry that will reveal that its state has diverged."""
     node = serving(directory / "snapshots")
     node.commit(*puts(2, 11))
     node.make()
@@ -378,7 +378,7 @@ def shown(directory):
 
 
 def test_a_diverged_node_ends_before_anything_more_leaves_it(tmp_path):
-    """It has reported its hash, so that the others can name it."""
+    """The node has reported its hash, so that the other nodes can identify it."""
     node, last = shown(tmp_path)
     assert [op for op, *_ in proposed(node)] == ["digest_report"]
     node.ask("watch", 5, "/")
@@ -404,7 +404,7 @@ def node_name(index):
 
 
 def test_a_disk_that_keeps_the_snapshots_in_place_keeps_the_node_down(tmp_path):
-    """The next start would serve the wrong state again."""
+    """A restart would serve the diverged state again."""
     node, last = shown(tmp_path)
     (tmp_path / "set-aside.tmp").write_bytes(b"in the way")
     with pytest.raises(Corrupt, match=r"its snapshots could not be moved aside: .*Move .*/snapshots away"):
@@ -449,7 +449,7 @@ def test_the_leader_makes_one_that_a_follower_needs(tmp_path):
 
 
 def test_what_an_earlier_start_of_this_node_has_reported_accuses_nobody(tmp_path):
-    """It had diverged at 2, and begins with the leader's snapshot of 3. The reports follow in the log."""
+    """The node diverged at index 2, and restarts from the leader's snapshot at 3. The reports follow in the log."""
     machine = state(members(1, 1, 2, 3), digest(2), *puts(3, 3))
     planted(tmp_path, machine)
     node = SteppedKv(tmp_path, CONFIG, boot_epoch=2)

@@ -1,4 +1,4 @@
-"""What the leader's kv-server proposes of its own accord."""
+"""The commands that the leader's kv-server proposes automatically."""
 
 from dataclasses import replace
 from sys import getsizeof
@@ -20,7 +20,7 @@ TTL_MS = 100
 
 
 def proposed(node):
-    """Number and first command of each batch since the last look."""
+    """Return the seq and first command of each batch since the last call."""
     return {(each.seq, unpack(each.payload)[0][NAME]) for each in node.take(local.Propose)}
 
 
@@ -45,7 +45,7 @@ def test_a_lost_expiry_of_what_was_renewed_meanwhile_wakes_nobody(tmp_path):
 
 
 def test_an_expiry_that_got_lost_is_proposed_again(tmp_path):
-    """Its batch is given up after `REQUEST_MS`, although the leader has not changed."""
+    """The batch is abandoned after `REQUEST_MS`, although the leader has not changed."""
     node = SteppedKv(tmp_path)
     node.serve()
     node.commit(batch(1, payload("put_with_ttl", "/a", b"x", TTL_MS)))

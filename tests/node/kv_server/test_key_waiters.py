@@ -1,4 +1,4 @@
-"""Polls and requests for locks are woken by changes of their own keys only."""
+"""Polls and lock requests are woken only by changes to their own keys."""
 
 import pytest
 from stepped import SteppedNode

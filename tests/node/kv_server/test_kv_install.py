@@ -1,4 +1,4 @@
-"""A snapshot of the leader's takes the place of the state: what becomes of everybody who waits at this node."""
+"""Installing a snapshot from the leader, and its effect on the requests and watches that are pending on the node."""
 
 import weakref
 from collections import Counter
@@ -38,7 +38,7 @@ def install(node, machine):
 
 
 def test_the_state_is_the_leaders_and_what_is_behind_it_follows(tmp_path):
-    """It holds the entries that were under way before."""
+    """The snapshot contains the entries that were in flight."""
     node = follower(tmp_path)
     machine = leader(tmp_path, *puts(1, 20))
     install(node, machine)
@@ -53,7 +53,7 @@ def test_the_state_is_the_leaders_and_what_is_behind_it_follows(tmp_path):
 
 
 def test_the_old_state_is_freed_without_a_garbage_collection(tmp_path):
-    """A collection would look at the whole new state as well, which takes seconds with millions of keys."""
+    """A garbage collection would scan the whole new state too, which takes seconds with millions of keys."""
     node = follower(tmp_path)
     machine = leader(tmp_path, *puts(1, 20))
     before = weakref.ref(node.machine.users)
@@ -63,7 +63,7 @@ def test_the_old_state_is_freed_without_a_garbage_collection(tmp_path):
 
 
 def test_a_disk_that_fails_while_it_is_read_is_told_and_it_is_there_at_the_next_start():
-    """If it counted as damaged, the node would request it from the leader again."""
+    """If the snapshot counted as corrupt, the node would request it from the leader again."""
     folder, machine = MemoryFolder(), state(*puts(1, 20))
     store = MemorySnapshots(folder, 77)
     writer = store.writer(machine.applied_index, machine.applied_term, ZERO_CHAIN)
@@ -84,7 +84,7 @@ def test_a_disk_that_fails_while_it_is_read_is_told_and_it_is_there_at_the_next_
 
 
 def test_a_state_never_goes_back(tmp_path):
-    """More may be applied by the time that the snapshot is installed. A restart may still begin with it."""
+    """More entries may be applied by the time that the snapshot is installed. A restart may still load it."""
     node = follower(tmp_path)
     node.commit(*puts(6, 30))
     node.sent.clear()
@@ -97,7 +97,7 @@ def test_a_state_never_goes_back(tmp_path):
 
 
 def test_waiting_writes_hear_what_the_snapshot_knows_of_them(tmp_path):
-    """A batch that it covers was applied, or never can be. The next one may be lost."""
+    """A batch that the snapshot covers was applied, or never can be. The next batch may be lost."""
     node = follower(tmp_path)
     node.ask("put", 1, "/a", b"a", client_id=8, serial=3)
     node.ask("put", 2, "/b", b"b")
@@ -124,7 +124,7 @@ def test_waiting_writes_hear_what_the_snapshot_knows_of_them(tmp_path):
 
 
 def test_a_batch_that_the_snapshot_skipped_is_not_called_applied(tmp_path):
-    """Its seq is below the highest, and its session has no result: it may have been skipped, or forgotten."""
+    """The batch's seq is below the highest and its session has no result: it was skipped, or the result was discarded."""
     node = follower(tmp_path)
     node.ask("put", 1, "/a", b"a", client_id=8, serial=3)
     node.ask("put", 2, "/b", b"b", client_id=9, serial=1)
@@ -135,7 +135,7 @@ def test_a_batch_that_the_snapshot_skipped_is_not_called_applied(tmp_path):
 
 
 def test_batches_of_an_earlier_boot_say_nothing_about_these(tmp_path):
-    """Seqs begin anew with each boot."""
+    """Seqs restart with each boot epoch."""
     node = SteppedKv(tmp_path, boot_epoch=3)
     node.serve()
     node.ask("put", 1, "/a", b"a")
@@ -147,7 +147,7 @@ def test_batches_of_an_earlier_boot_say_nothing_about_these(tmp_path):
 
 
 def test_housekeeping_that_the_snapshot_covers_is_proposed_again_when_due(tmp_path):
-    """No client waits for it, but the leader's kv-server has only one of a kind in flight."""
+    """No client waits for the command, but the leader's kv-server keeps only one of each kind in flight."""
     node = follower(tmp_path)
     node.hear(local.Role("leader", 2, 1, 0, node.now, 0))
     node.ask("put_with_ttl", 1, "/t", b"v", 100)
@@ -187,7 +187,7 @@ def test_watches_go_on_from_where_they_are(tmp_path):
 
 
 def test_watches_that_lost_events_hear_it(tmp_path):
-    """They end with an error, and never have a gap."""
+    """The watches fail with an error, and never have a gap."""
     node = follower(tmp_path)
     node.ask("watch", 1, "/", 2, 1 << 20, False, False, True, True)
     node.ask("watch_poll", 2, "/", 6, 60_000, False, False, True, True)

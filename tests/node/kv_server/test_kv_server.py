@@ -1,4 +1,4 @@
-"""The kv-server after a start: when it begins to serve, and how it refuses requests until then."""
+"""The kv-server after a start: when it starts serving, and how it rejects requests until then."""
 
 import gc
 
@@ -23,7 +23,7 @@ NOOP = Entry(1, 1, KIND_NOOP, 0, 0, NO_ORIGIN, b"")
 
 @pytest.fixture
 def node(tmp_path):
-    """A follower's after a restart."""
+    """A follower's kv-server after a restart."""
     node = SteppedKv(tmp_path, boot_epoch=2)
     node.hear(local.LoadSnapshot(0, 0))
     return node
@@ -31,7 +31,7 @@ def node(tmp_path):
 
 @pytest.mark.parametrize("level", [None, "session"])
 def test_a_restarted_node_serves_once_it_has_what_the_leader_had_committed(node, level):
-    """In an unchanged term its log is full of entries of that term: that the first is applied proves nothing about the rest."""
+    """If the term is unchanged, the log has many entries of that term, so applying the first proves nothing."""
     node.hear(FOLLOWER)
     node.ask("get", 1, "/k", consistency=level)
     node.hear(local.ReadReady(FIRST_ROUND, 2))
@@ -47,7 +47,7 @@ def test_a_restarted_node_serves_once_it_has_what_the_leader_had_committed(node,
 
 
 def test_a_stale_read_needs_no_leader_after_a_restart(node):
-    """It waits only for the entries that the node itself knew to be committed."""
+    """A stale read waits only for the entries that the node itself had recorded as committed."""
     node.hear(FOLLOWER._replace(leader_id=0, commit_index=2))
     node.commit(NOOP)
     node.ask("get", 1, "/k", consistency="stale")
@@ -93,7 +93,7 @@ def test_without_a_leader_the_port_opens_and_says_so(node):
 
 
 def test_a_long_replay_reports_its_progress(node, monkeypatch):
-    """Otherwise the watchdog would end the process, and the next one at the same entry."""
+    """Otherwise the watchdog would kill the process, and kill it again at the same entry after every restart."""
     reports = []
     times = iter(range(0, 1_000 * PROGRESS_NS, PROGRESS_NS // 4))
     monkeypatch.setattr(node.kv, "_stopwatch", lambda: next(times))
@@ -103,7 +103,7 @@ def test_a_long_replay_reports_its_progress(node, monkeypatch):
 
 
 def test_one_long_entry_reports_its_progress(node, monkeypatch):
-    """Also if it is the first one after a start, and with the state of a snapshot."""
+    """This also holds for the first entry after a start, and for a state loaded from a snapshot."""
     monkeypatch.setattr(history, "PROGRESS_KEYS", 2)
     reports = []
     times = iter(range(0, 1_000 * PROGRESS_NS, PROGRESS_NS // 4))
@@ -117,7 +117,7 @@ def test_one_long_entry_reports_its_progress(node, monkeypatch):
 
 
 def test_clients_are_heard_while_a_long_entry_is_applied(node):
-    """They are served in the next turn, which comes at once, and in their order. What exceeds the limit waits at its sender."""
+    """They are served in order in the next iteration, which follows immediately. Excess messages stay with the sender."""
     node.hear(FOLLOWER, local.ReadReady(FIRST_ROUND, 0))
     arrived = [FromClient(ENVELOPE, pack_request("get", number, "/k")) for number in (1, 2)]
     node.kv.postpone(lambda: (arrived.pop(0),) if arrived else None)
@@ -134,7 +134,7 @@ def test_clients_are_heard_while_a_long_entry_is_applied(node):
 
 
 def test_few_writes_that_read_much_share_an_entry(node):
-    """An entry is applied in one go, on every replica."""
+    """An entry is applied without interruption on every replica."""
     node.hear(FOLLOWER, local.ReadReady(FIRST_ROUND, 0))
     room = node.kv.replica.config.batch_max_bytes
     for steps, fit in (((("get", "/a"),), True), ((("range", "/"),), False)):
@@ -145,7 +145,7 @@ def test_few_writes_that_read_much_share_an_entry(node):
 
 
 def test_what_serves_requests_leaves_no_reference_cycles():
-    """Only the garbage collector could free them, and it does not look at what has survived two collections."""
+    """Only the garbage collector could free them, and it skips objects that have survived two collections."""
     node = SteppedNode()
 
     def serve(turn):

@@ -1,4 +1,4 @@
-"""The kv-server and its snapshots: with which it begins, when it makes one, which it keeps."""
+"""The kv-server's snapshots: which one it loads, when it takes one, and which ones it retains."""
 
 from pathlib import Path
 
@@ -73,7 +73,7 @@ def test_entries_that_the_snapshot_holds_are_left_out(tmp_path):
 
 
 def test_a_damaged_snapshot_is_named_and_the_one_before_it_loaded(tmp_path, caplog):
-    """Only the end of the file proves it. If it is damaged, consensus chooses again."""
+    """The file is verified only when its end is reached. If it is corrupt, consensus chooses again."""
     grown(tmp_path, 10, 20)
     (newest,) = tmp_path.glob("*-*20.snap")
     spoil(newest, newest.stat().st_size // 2)
@@ -104,7 +104,7 @@ def test_a_file_that_is_damaged_at_its_end_is_not_offered(tmp_path, caplog):
 
 
 def test_one_that_a_later_version_has_written_is_named_as_such(tmp_path):
-    """The file may have a newer format, which shows at once, or the state in it, which shows when it is loaded."""
+    """A newer file format is detected immediately, and a newer state format when the snapshot is loaded."""
     grown(tmp_path, 10, 20)
     (newest,) = tmp_path.glob("*-*20.snap")
     data = bytearray(newest.read_bytes())
@@ -144,7 +144,7 @@ def test_one_that_the_disk_could_not_read_is_named_as_such():
 
 
 def test_a_snapshot_of_another_entry_than_its_name_says_is_damaged(tmp_path):
-    """Its checksums are right, so only its state shows that."""
+    """The checksums are valid, so only the decoded state reveals the problem."""
     planted(tmp_path, state(*puts(1, 10)), whole(state(*puts(1, 9))))
     node = SteppedKv(tmp_path)
     node.take(local.SnapshotsFound)
@@ -206,7 +206,7 @@ def test_one_is_due_by_the_log_since_the_last_and_not_before_its_time(tmp_path):
 
 @pytest.mark.parametrize(("node_id", "wait_ms"), [(1, 0), (5, 200), (9, 400)])
 def test_the_nodes_take_turns(tmp_path, node_id, wait_ms):
-    """All apply the same log at the same time, and encoding takes a core of each machine."""
+    """All nodes apply the same log at the same time, and encoding occupies a core on each machine."""
     node = SteppedKv(tmp_path, node_id=node_id)
     node.hear(local.LoadSnapshot(0, 0))
     node.advance(2 * TINY.snapshot_backoff_max_ms)
@@ -216,7 +216,7 @@ def test_the_nodes_take_turns(tmp_path, node_id, wait_ms):
         assert node.take(local.GetChain) == []
         node.advance(1)
     node.snapshot()
-    # The next turn is counted from when this one was due: the nodes stay as far apart as they are.
+    # The backoff is measured from when this snapshot was due, so the nodes stay staggered.
     node.commit(*puts(21, 60))
     node.advance(TINY.snapshot_backoff_max_ms - 21)
     assert node.take(local.GetChain) == []
@@ -237,7 +237,9 @@ def test_two_are_kept(tmp_path):
 
 
 def test_one_that_does_not_belong_to_the_log_counts_for_nothing_and_goes(tmp_path):
-    """A crash during an install may leave such a file. If it counted, it would push out the one that the next start needs."""
+    """A crash during an installation may leave such a file. If it counted, it would evict the snapshot that a restart
+    needs.
+    """
     grown(tmp_path, 10, 20)
     planted(tmp_path, state(*puts(1, 90)), term=5)
     node = SteppedKv(tmp_path, NEVER_DUE, boot_epoch=2)
@@ -332,7 +334,7 @@ def test_old_ones_that_cannot_be_deleted_do_no_harm(tmp_path, caplog, monkeypatc
 
 
 def test_a_node_starts_again_without_a_snapshot_of_the_leaders_that_is_not_there(tmp_path):
-    """The log begins after it, so the next start requests another one."""
+    """The log starts after the snapshot, so a restart requests another."""
     node = SteppedKv(tmp_path)
     node.hear(local.LoadSnapshot(0, 0))
     with pytest.raises(StateLost, match="index 5, term 2"):

@@ -1,4 +1,4 @@
-"""Long polls for who leads: at once when it is news, else when it changes, else in time; bounded, and never twice."""
+"""Long polls for the leader return once: immediately if the client is outdated, on a change, or at the deadline."""
 
 from dataclasses import replace
 
@@ -12,7 +12,7 @@ from danube_raft.wire.limits import REQUEST_MS
 from danube_raft.wire.local import Role
 
 TERM = 2
-"""Of the first leadership in a cluster."""
+"""The term of a cluster's first leader."""
 
 
 def role(node, name, term, leader_id):

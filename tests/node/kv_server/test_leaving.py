@@ -1,4 +1,4 @@
-"""A kv-server that stops: clients lose nothing that it has accepted, and another node leads before it ends."""
+"""Graceful shutdown: no accepted request is lost, and another node is leader before the kv-server exits."""
 
 import pytest
 from payloads import payload
@@ -21,7 +21,7 @@ def node(tmp_path):
 
 
 def leaves(node):
-    """Ask it to leave, as the loop does after a turn."""
+    """Call `leave`, as the event loop does after each iteration."""
     left = node.kv.leave(node.now)
     node.turn()
     return left

@@ -1,4 +1,4 @@
-"""`lock_list` names the true holder of each lock that a user may read; `lease_list` gives no client an id that it cannot go on from."""
+"""`lock_list` returns the true holder of each readable lock; `lease_list` returns no ID that a client cannot page from."""
 
 from dataclasses import replace
 
@@ -22,7 +22,7 @@ def with_leases(count, config=None):
 
 
 def listed(node, prefix=""):
-    """Name, key of the holder and number of those that wait, of each lock; and whether that is all."""
+    """Return each lock's name, holder key and number of waiters, and whether the list is complete."""
     _, _, found, is_all = node.ask("lock_list", prefix)
     return [(name, holder[0], waiting) for name, holder, _, waiting in found], is_all
 
@@ -88,7 +88,7 @@ def test_a_node_that_has_not_caught_up_lists_no_locks(tmp_path):
 
 
 def test_a_list_of_leases_that_begins_below_2_to_the_53_ends_there():
-    """A client of 0.1.0 refuses to request a page above that. Backups have the lease 2^53, and etcd's clients choose higher ones."""
+    """A 0.1.0 client cannot request a page beyond that ID. Backups use lease 2^53, and etcd clients choose higher IDs."""
     node = with_leases(1)
     node.machine.feature_level = 3
     for lease in (MAX_INTEGER, 2**63 - 1, MAX_LEASE):

@@ -1,4 +1,4 @@
-"""A request for a lock waits on the node until it is its turn, and never takes the lock for somebody who has given up."""
+"""A lock request waits on the node until it holds the lock, and never acquires it for a client that has given up."""
 
 import pytest
 from stepped import CLUSTER_ID, SteppedNode
@@ -21,19 +21,19 @@ def node():
 
 
 def token_of(node, lease):
-    """The fencing token of a place."""
+    """Return the fencing token of a queue entry."""
     return node.kv.replica.machine.history.records[f"{NAME}/{lease}"][2]
 
 
 def answer(node, request):
-    """Status and result of the only answer; None: there is none yet."""
+    """Return the status and result of the only response, or None if there is none yet."""
     found = node.take(request)
     assert len(found) <= 1
     return (found[0][2], *found[0][7:9]) if found else None
 
 
 def test_the_next_one_gets_the_lock_when_it_is_free(node):
-    """The client that asked first gets it, whatever the order of the keys."""
+    """The client that requested the lock first gets it, regardless of key order."""
     second = node.send("lock", NAME, 3, 10_000)
     node.settle()
     third = node.send("lock", NAME, 2, 10_000)
@@ -83,7 +83,7 @@ def test_a_gap_in_front_is_no_turn(node):
 
 
 def test_a_node_without_a_leader_keeps_nobody_who_waits(node):
-    """It may be cut off, and the other nodes may give the lock to this client."""
+    """The node may be partitioned, and the other nodes may grant the lock to this client."""
     second = node.send("lock", NAME, 2, 10_000)
     node.settle()
     node.kv.receive(CONSENSUS, node.kv.replica.role._replace(leader_id=0), 0)
@@ -92,7 +92,7 @@ def test_a_node_without_a_leader_keeps_nobody_who_waits(node):
 
 
 def test_a_copy_that_another_node_has_kept_takes_no_lock_for_a_client_that_has_released_it(node):
-    """The client had no answer from there, got the lock through the next node, and has deleted its key since."""
+    """The client got no response from that node, acquired the lock through another, and has since deleted its key."""
     seen = (CLUSTER_ID, node.kv.replica.machine.revision)
     assert node.ask("lock", NAME, 2, min_revision=seen)[0] == 0
     node.ask("delete", f"{NAME}/2")
@@ -101,7 +101,7 @@ def test_a_copy_that_another_node_has_kept_takes_no_lock_for_a_client_that_has_r
 
 
 def test_a_request_that_may_not_wait_does_not_count_as_refused(node, monkeypatch):
-    """Its key is in the queue already. A client that took it for refused would hold the lock without knowing."""
+    """The key is already in the queue. A client that saw a rejection would hold the lock unknowingly."""
     monkeypatch.setattr(Quota, "check", lambda *_: (_ for _ in ()).throw(Overloaded("full")))
     assert node.ask("lock", NAME, 2, 10_000)[0] == Uncertain.code
     assert token_of(node, 2)

@@ -1,7 +1,6 @@
-"""A start under a number that was used before: by an old copy of `boot_epoch.json`, found by `scripts/corruption`.
+"""Detection of a reused boot epoch, caused by a stale copy of `boot_epoch.json`.
 
-The batches of such a start would be taken for those of the earlier one and be applied by nobody; before there was this
-check the kv-server ended in a failed assertion at its first write, again and again.
+The batches of such a start would be mistaken for duplicates from the earlier start, and no replica would apply them.
 """
 
 import pytest

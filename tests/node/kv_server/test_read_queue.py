@@ -1,4 +1,4 @@
-"""However much clients read at once, one turn of the kv-server stays short, and everybody gets a turn."""
+"""Under any read load, the kv-server's event-loop iterations stay short and no client starves."""
 
 from dataclasses import replace
 
@@ -40,7 +40,7 @@ def test_rejected_transactions_use_up_the_budget_of_an_iteration(tmp_path):
 
 
 def test_answers_that_do_not_fit_a_turn_follow_in_the_next_ones():
-    """A refusal would not help: the repeated requests would be refused again."""
+    """A rejection would not help, because the retries would be rejected too."""
     node = node_with(1, size=300_000, turn_reply_max_bytes=1 << 20)
     body(node, ENVELOPE, *[pack_request("get", number, "/k0000") for number in range(50)])
     assert turns_until_quiet(node) >= 25
@@ -52,7 +52,7 @@ def test_answers_that_do_not_fit_a_turn_follow_in_the_next_ones():
     [("txn", ((), (("get", "/k0000"),))), ("compare_and_swap", ("/k0000", b"other", b""))],
 )
 def test_large_answers_to_writes_follow_in_the_next_turns_too(op, arguments):
-    """Otherwise one frame of small requests could make a node pack a gigabyte at once."""
+    """Otherwise one frame of small requests could make a node encode a gigabyte at once."""
     node = node_with(1, size=300_000, turn_reply_max_bytes=1 << 20)
     body(node, ENVELOPE, *[pack_request(op, number, *arguments) for number in range(50)])
     assert turns_until_quiet(node) >= 25
@@ -60,7 +60,7 @@ def test_large_answers_to_writes_follow_in_the_next_turns_too(op, arguments):
 
 
 def test_answers_to_writes_wait_in_limited_number():
-    """A write is over when it is applied. If only writes were counted, its answers could pile up behind a slow reader."""
+    """A write completes when it is applied. If only writes were counted, responses could pile up behind a slow reader."""
     node = node_with(1, size=300_000, turn_reply_max_bytes=1 << 20, waiting_max_commands=40)
     request = pack_request("txn", 1, (), (("get", "/k0000"),))
     waiting = []
@@ -75,7 +75,7 @@ def test_answers_to_writes_wait_in_limited_number():
 
 
 def test_a_write_that_was_answered_does_not_count_as_a_waiting_read():
-    """Otherwise one transaction makes the node refuse all later ones of its connection for seconds."""
+    """Otherwise one transaction would make the node reject all later transactions of its connection for seconds."""
     node = node_with(1, waiting_max_commands=2)
     for _ in range(3):
         body(node, ENVELOPE, pack_request("txn", 1, (), (("get", "/k0000"),)))
@@ -96,7 +96,7 @@ def test_a_client_with_one_read_does_not_wait_for_all_of_another():
 
 
 def test_a_client_that_is_gone_costs_nothing_more():
-    """Otherwise a client that opens and closes connections would keep all turns busy."""
+    """Otherwise a client that opens and closes connections could use up the budget of every iteration."""
     node = node_with(100, turn_work_max=500)
     requests = [pack_request("range", number, "/") for number in range(50)]
     body(node, ENVELOPE, *requests)
@@ -109,7 +109,7 @@ def test_a_client_that_is_gone_costs_nothing_more():
 
 
 def test_a_page_of_the_past_is_found_over_several_turns():
-    """It has to pass ten thousand keys that did not exist at that revision."""
+    """The read has to skip ten thousand keys that did not exist at that revision."""
     node = node_with(1, turn_work_max=10_000)
     revision = node.machine.revision
     for start in range(0, 21_000, 500):
@@ -155,7 +155,7 @@ def test_polls_share_the_budget():
 
 
 def test_a_thousand_requests_for_the_status_are_one_question_to_consensus():
-    """If each answer went through all waiting requests, 10,000 of them would stop the node for seconds."""
+    """If each response scanned all pending requests, 10,000 of them would stall the node for seconds."""
     node = node_with(0)
     for op, question in (("status", "StatusRequest"), ("members", "LeaderRequest")):
         node.sent.clear()

@@ -1,4 +1,4 @@
-"""When a read is answered: session, linearizable and stale, and what happens at the deadline."""
+"""When session, linearizable and stale reads are served, and what happens at the deadline."""
 
 import pytest
 from stepped_kv import CLUSTER_ID, FOLLOWER, SteppedKv, put, puts
@@ -20,7 +20,7 @@ def node(tmp_path):
 
 
 def answered(node, *numbers):
-    """Which of these requests were answered without an error."""
+    """Return the requests that completed without an error."""
     return [number for number in numbers if any(status == 0 for status, *_ in node.replies(number))]
 
 

@@ -20,7 +20,7 @@ CONFIG = replace(Config(), slow_request_ms=1_000)
 
 @pytest.fixture
 def lines(caplog, monkeypatch):
-    # A node in this process may have set the package's lines apart from everybody else's.
+    # A node in this process may have stopped the package's log records from propagating.
     monkeypatch.setattr(logging.getLogger("danube_raft"), "propagate", True)
     found = []
 

@@ -1,4 +1,4 @@
-"""How long a node backs off between two snapshots: as long as one costs, so that what costs little bounds the log."""
+"""The backoff between snapshots is proportional to their duration, so that cheap snapshots keep the log short."""
 
 from dataclasses import replace
 
@@ -30,7 +30,7 @@ def node(tmp_path):
 
 
 def taken(node, took_ms):
-    """Make a snapshot that takes this long; returns when it was due."""
+    """Take a snapshot that lasts this long. Returns the time at which it was due."""
     due_at = node.now
     (asked,) = node.take(local.GetChain)
     node.advance(took_ms - 1)
@@ -41,7 +41,7 @@ def taken(node, took_ms):
 
 
 def due_at(node):
-    """Let time pass until the node begins a snapshot."""
+    """Advance time until the node starts a snapshot."""
     while not node.peek(local.GetChain):
         timer = node.kv.next_timer()
         assert timer is not None, "it never will"
@@ -87,7 +87,7 @@ def test_the_rest_grows_again_when_one_took_longer(node):
 
 @pytest.mark.parametrize("goes_on", [False, True], ids=["quiet", "under load"])
 def test_a_failure_says_nothing_of_what_one_costs(node, goes_on):
-    """The longest pause follows: a snapshot that fails fast, as on a full disk, is not tried all the time."""
+    """The maximum backoff follows, so that a snapshot that fails fast, as on a full disk, is not retried constantly."""
     node.commit(*puts(1, 20))
     due_at(node)
     node.take(local.GetChain)

@@ -1,4 +1,4 @@
-"""Loading a large state: the node reports how far it is, and no garbage collection comes in between."""
+"""Loading a large state: the node reports its progress, and no garbage collection runs in the meantime."""
 
 import gc
 from collections import Counter
@@ -12,7 +12,7 @@ from danube_raft.wire import local
 
 
 def test_a_load_says_how_far_it_is(tmp_path):
-    """Each report also tells the watchdog that the process is not stuck."""
+    """Each report also signals to the watchdog that the process is not stuck."""
     machine = state(*(put(index, f"/k{index}", bytes(MIB)) for index in range(1, 4)))
     planted(tmp_path, machine)
     reports = []
@@ -25,7 +25,9 @@ def test_a_load_says_how_far_it_is(tmp_path):
 
 
 def test_the_garbage_collector_never_looks_at_a_state_that_is_being_loaded(tmp_path, monkeypatch):
-    """`settled` excludes the state from its collections. Before that, one would take seconds with millions of keys."""
+    """`settled` excludes the state from garbage collection. An earlier collection would take seconds with millions of
+    keys.
+    """
     grown(tmp_path, 10)
     node = SteppedKv(tmp_path, boot_epoch=2)
     collects = []

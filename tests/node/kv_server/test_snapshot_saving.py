@@ -1,4 +1,4 @@
-"""Snapshots for clients: which entries one covers, how a client downloads it, and the answer when it was replaced."""
+"""Snapshots for clients: which entries they cover, how they are downloaded, and the response for a replaced snapshot."""
 
 import itertools
 from dataclasses import replace
@@ -14,7 +14,7 @@ NUMBERS = itertools.count(100)
 
 
 def ask(node, op, *args):
-    """The one answer: (status, revision, result…)."""
+    """Return the only response as (status, revision, result…)."""
     number = next(NUMBERS)
     node.ask(op, number, *args)
     (reply,) = node.replies(number)
@@ -51,7 +51,7 @@ def test_asking_again_and_again_makes_no_second_one(node):
 
 
 def test_asking_again_does_not_shorten_the_pause_after_a_failure(node, monkeypatch):
-    """A client that waits asks five times a second, and would fill the disk each time."""
+    """A waiting client polls five times per second, and each poll would fill the disk."""
 
     def refuse(*_):
         raise DiskFailed("no space left on device")
@@ -132,7 +132,7 @@ def test_no_chunk_is_larger_than_an_answer_may_be(tmp_path):
 
 
 def test_one_that_was_replaced_or_never_existed_has_no_chunks(node):
-    """Its client begins again with a newer one."""
+    """The client restarts the download with a newer snapshot."""
     assert ask(node, "snapshot_chunk", 20, 1, 0)[2] is None
     for last in (10, 20, 30):
         node.commit(*puts(last + 1, last + 10))

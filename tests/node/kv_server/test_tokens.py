@@ -1,4 +1,4 @@
-"""Which user a client of the etcd port is, and what only that port may read."""
+"""Authentication of clients of the etcd port, and the data that only that port may read."""
 
 import pytest
 from keyed_kv import ADMIN, KEYS, KeyedKv

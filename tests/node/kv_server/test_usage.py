@@ -1,4 +1,4 @@
-"""`usage`: who puts load on a node. It is counted in bounded tables, and only while somebody looks."""
+"""`usage`: load statistics by client and prefix, collected in bounded tables and only while a client polls them."""
 
 import sys
 from random import Random
@@ -34,7 +34,7 @@ def rows(found, table, *figures):
 
 @pytest.fixture
 def node():
-    """A node that counts."""
+    """A node that is collecting statistics."""
     node = SteppedNode()
     assert look(node)["clients"] == ()
     return node

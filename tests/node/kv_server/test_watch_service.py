@@ -27,7 +27,7 @@ def node(tmp_path):
 
 
 def test_a_slow_connection_that_is_gone_leaves_nothing_to_do(node):
-    """A timer that stayed in the past would keep the process busy for good."""
+    """A timer that stayed in the past would keep the process busy permanently."""
     node.advance(REPORT_EVERY_MS // 2)
     node.receive(CLIENTS, ClientGone(ENVELOPE[0]))
     node.advance(10 * REPORT_EVERY_MS)
@@ -54,7 +54,7 @@ def test_requests_of_one_client_that_wait_are_bounded_in_bytes(tmp_path):
 
 
 def test_the_watches_of_a_closed_connection_end_with_it(node):
-    """No client would cancel them, so each one that left would cost memory."""
+    """No client would cancel these watches, so each disconnect would leak memory."""
     node.ask("watch", 1, "/")
     assert node.kv.watches.count == 1
     node.receive(CLIENTS, ClientGone(ENVELOPE[0]))
@@ -62,7 +62,7 @@ def test_the_watches_of_a_closed_connection_end_with_it(node):
 
 
 def test_a_node_without_a_leader_owes_its_progress_marks(tmp_path):
-    """It may be cut off, and its clients would take old data for the present. A client that receives nothing tries another node."""
+    """The node may be partitioned, and clients would mistake stale data for current. Silence makes them fail over."""
     node = SteppedKv(tmp_path)
     node.serve()
     node.receive(CONSENSUS, FOLLOWER._replace(leader_id=0))
