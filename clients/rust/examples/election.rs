@@ -1,4 +1,4 @@
-//! Leads as soon as no other candidate does: `cargo run --example election -- HOST:PORT NAME`. Start it twice.
+//! Elects a leader: `cargo run --example election -- HOST:PORT NAME`. Run two instances to see the handover.
 
 use std::time::Duration;
 
@@ -12,15 +12,15 @@ async fn main() -> Result<()> {
     let store = Client::new(&endpoints)?;
 
     if let Some(leader) = store.holder("/elections/brokers").await? {
-        println!("{} leads", String::from_utf8_lossy(&leader.value));
+        println!("current leader: {}", String::from_utf8_lossy(&leader.value));
     }
-    // If the leader dies, the next one leads after 10 seconds.
+    // If the leader crashes, the next candidate is elected when the TTL expires.
     let candidate = store
         .lock("/elections/brokers")
         .value(&*name)
         .ttl(Duration::from_secs(10));
     let leadership = candidate.await?;
-    println!("{name} leads");
+    println!("{name} is the leader");
     leadership.hold(lead()).await?;
     leadership.release().await
 }

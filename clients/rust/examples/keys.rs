@@ -1,7 +1,7 @@
-//! Connects with a user's key: `cargo run --example keys -- HOST:PORT broker.key`.
+//! Authenticates with an access key: `cargo run --example keys -- HOST:PORT broker.key`.
 //!
-//! An admin makes it: `danube-raft user add broker --write '*'`. Without the second argument, the client looks for a key in
-//! `DANUBE_RAFT_KEY`, `DANUBE_RAFT_KEY_FILE` and `~/.config/danube-raft/key`.
+//! An administrator generates the key file with `danube-raft user add broker --write '*'`. Without the second argument,
+//! the client looks for an access key in `DANUBE_RAFT_KEY`, `DANUBE_RAFT_KEY_FILE` and `~/.config/danube-raft/key`.
 
 use danube_raft_client::{Client, Reason, Result};
 
@@ -16,8 +16,8 @@ async fn main() -> Result<()> {
     let store = builder.build()?;
     match store.count("/topics/").await {
         Ok(count) => println!("{count} topics"),
-        Err(error) if error.reason() == Some(Reason::Unauthenticated) => println!("the key does not fit: {error}"),
-        Err(error) if error.reason() == Some(Reason::PermissionDenied) => println!("this user may not read: {error}"),
+        Err(error) if error.reason() == Some(Reason::Unauthenticated) => println!("authentication failed: {error}"),
+        Err(error) if error.reason() == Some(Reason::PermissionDenied) => println!("no read permission: {error}"),
         Err(error) => return Err(error),
     }
     Ok(())

@@ -1,4 +1,4 @@
-//! Registers a broker as long as this program runs: `cargo run --example lease -- HOST:PORT`.
+//! Keeps a broker registered while the process runs: `cargo run --example lease -- HOST:PORT`.
 
 use std::time::Duration;
 
@@ -10,35 +10,36 @@ async fn main() -> Result<()> {
     let endpoints = std::env::args().nth(1).unwrap_or_else(|| "127.0.0.1:7750".to_owned());
     let store = Client::new(&endpoints)?;
 
+    let lease = register(&store).await?;
     tokio::select! {
-        () = stay_registered(&store) => {}
+        () = stay_registered(&store, lease) => {}
         () = serve() => {}
     }
-    // Without this, others would see it for another 10 seconds.
+    // Otherwise the registration could remain visible until its TTL expires.
     store.delete("/brokers/b1").await?;
     Ok(())
 }
 
-/// If no node can be reached for too long, the lease is lost. Then this registers again as soon as it can.
-async fn stay_registered(store: &Client) {
+/// Registers again whenever the lease is lost, for example after a long outage.
+async fn stay_registered(store: &Client, mut lease: Lease) {
     loop {
-        match register(store).await {
-            Ok(lease) => {
-                println!("registered");
-                println!("registering again: {}", lease.lost().await);
+        println!("registering again: {}", lease.lost().await);
+        drop(lease);
+        lease = loop {
+            match register(store).await {
+                Ok(lease) => break lease,
+                Err(error) => println!("registration failed, retrying: {error}"),
             }
-            Err(error) => {
-                println!("not registered yet: {error}");
-                sleep(Duration::from_secs(1)).await;
-            }
-        }
+            sleep(Duration::from_secs(1)).await;
+        };
     }
 }
 
 async fn register(store: &Client) -> Result<Lease> {
-    // If this program dies, its registration is gone after 10 seconds.
+    // If this process crashes, its registration expires after 10 seconds.
     let lease = store.lease(Duration::from_secs(10)).await?;
     store.put("/brokers/b1", "10.0.0.7:6650").lease(lease.id()).await?;
+    println!("registered");
     Ok(lease)
 }
 

@@ -1,4 +1,4 @@
-//! Does something that only one program may do at a time: `cargo run --example lock -- HOST:PORT`.
+//! Acquires a distributed lock and performs a fenced write: `cargo run --example lock -- HOST:PORT`.
 
 use danube_raft_client::{Client, Result, Step, Transaction};
 
@@ -8,8 +8,8 @@ async fn main() -> Result<()> {
     let store = Client::new(&endpoints)?;
 
     let lock = store.lock("/locks/plan").await?;
-    println!("it is ours, with token {}", lock.token());
-    // If this program was stopped for so long that another one has the lock, the transaction changes nothing.
+    println!("acquired the lock with fencing token {}", lock.token());
+    // If this process was paused and lost the lock in the meantime, the transaction has no effect.
     let change = Transaction::when([lock.fence()]).then([Step::put("/plan", "rebalance")]);
     if !store.transact(&change).await?.held {
         println!("the lock was lost");

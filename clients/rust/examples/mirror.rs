@@ -1,4 +1,4 @@
-//! Keeps all topics in memory, and tells how many there are until Ctrl-C: `cargo run --example mirror -- HOST:PORT`.
+//! Mirrors all topics in memory and prints their count until Ctrl-C: `cargo run --example mirror -- HOST:PORT`.
 
 use danube_raft_client::{Client, Result};
 
@@ -10,7 +10,7 @@ async fn main() -> Result<()> {
 
     let written = store.put("/topics/orders", "3").await?;
     topics.wait(written.revision).await?;
-    // These two cost no request.
+    // `get` and `count` read from memory and send no request.
     println!("{:?}", topics.get("/topics/orders")?);
     loop {
         println!("{} topics at revision {}", topics.count()?, topics.revision());

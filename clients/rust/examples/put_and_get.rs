@@ -1,4 +1,4 @@
-//! Writes, reads and lists: `cargo run --example put_and_get -- HOST:PORT`.
+//! Writes, reads and lists keys: `cargo run --example put_and_get -- HOST:PORT`.
 
 use danube_raft_client::{Client, Expected, Result, Swapped};
 
@@ -13,16 +13,16 @@ async fn main() -> Result<()> {
         println!("{} = {}", record.key, String::from_utf8_lossy(&record.value));
     }
 
-    // If somebody has changed it meanwhile, this returns the record that is there.
+    // If another client has modified the key in the meantime, the swap fails and returns the current record.
     let expected = Expected::Revision(written.revision);
     match store
         .compare_and_swap("/topics/orders", expected, r#"{"partitions":4}"#)
         .await?
     {
         Swapped::Yes(written) => println!("changed at revision {}", written.revision),
-        Swapped::No(present) => println!("somebody else has changed it: {present:?}"),
+        Swapped::No(present) => println!("modified by another client: {present:?}"),
     }
-    println!("an id that nobody else gets: {}", store.allocate_id("topic-ids").await?);
+    println!("allocated unique ID {}", store.allocate_id("topic-ids").await?);
 
     for record in store.range("/topics/").await?.records {
         println!("{} was created at revision {}", record.key, record.create_revision);

@@ -1,6 +1,6 @@
-//! Measures this client against running nodes: `cargo run --release --example speed -- HOST:PORT,HOST:PORT`.
+//! Benchmarks this client against a running cluster: `cargo run --release --example speed -- HOST:PORT,HOST:PORT`.
 //!
-//! It writes below `/speed/`, and deletes that at the end.
+//! The benchmark writes keys under `/speed/` and deletes that prefix when it finishes.
 
 use std::time::{Duration, Instant};
 
@@ -29,7 +29,7 @@ async fn main() -> Result<()> {
     }
     let before = memory();
     let mirror = store.mirror(PREFIX).await?;
-    println!("a mirror of {KEYS} keys: {} KiB", memory().saturating_sub(before));
+    println!("mirror of {KEYS} keys: {} KiB", memory().saturating_sub(before));
     let (began, mut reads) = (Instant::now(), 0);
     while began.elapsed() < TIME / 5 {
         for number in 0..KEYS / 10 {
@@ -37,7 +37,7 @@ async fn main() -> Result<()> {
         }
         reads += KEYS / 10;
     }
-    println!("one thread reads the mirror: {:.0}/s", per_second(reads, began));
+    println!("mirror reads on one thread: {:.0}/s", per_second(reads, began));
     store.delete_prefix(PREFIX).await?;
     Ok(())
 }
@@ -59,7 +59,7 @@ async fn puts(store: &Client, tasks: usize) -> Result<f64> {
         .collect();
     let mut done = 0;
     for task in tasks {
-        done += task.await.expect("a task does not panic")?;
+        done += task.await.expect("a writer task panicked")?;
     }
     Ok(per_second(done, began))
 }
@@ -69,7 +69,7 @@ fn per_second(count: usize, began: Instant) -> f64 {
     count as f64 / began.elapsed().as_secs_f64()
 }
 
-/// Memory of this process, in KiB.
+/// The resident memory of this process, in KiB.
 fn memory() -> usize {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let line = status

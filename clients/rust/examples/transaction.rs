@@ -1,4 +1,4 @@
-//! Moves a topic to another broker, if that is there: `cargo run --example transaction -- HOST:PORT`.
+//! Moves a topic to another broker if that broker is registered: `cargo run --example transaction -- HOST:PORT`.
 
 use danube_raft_client::{Client, Condition, Output, Result, Step, Transaction};
 
@@ -18,9 +18,9 @@ async fn main() -> Result<()> {
         .otherwise([Step::get("/topics/orders/owner")]);
     let done = store.transact(&transaction).await?;
     if done.held {
-        println!("b2 owns it, since revision {}", done.revision);
+        println!("moved to b2 at revision {}", done.revision);
     } else if let [Output::Read(owner)] = &*done.outputs {
-        println!("not moved; its owner is {owner:?}");
+        println!("not moved; the current owner is {owner:?}");
     }
     Ok(())
 }

@@ -1,13 +1,15 @@
-//! One request, from its first attempt to its outcome: every decision of the client, without I/O.
+//! The retry state machine for one request, from its first attempt to its outcome. It performs no I/O.
 //!
-//! The caller owns the connections and the clock. It sends what `next` returns, reports the result with `sent` or `unreachable`, passes
-//! every answer to `receive`, and waits until `wait_until`. The Python client follows the same rules.
+//! The caller owns the connections and the clock. It sends what `next` returns, reports the result with `sent` or
+//! `unreachable`, passes every response to `receive`, and waits until `wait_until`. The Python client follows the same
+//! rules:
 //!
-//! - If a connection is refused or lost, the next endpoint gets the request at once; if an endpoint is silent, after 1 s at most.
-//! - All attempts of a write have the same serial, so the write happens once.
-//! - Every attempt has its own id, which tells late answers apart. A late success counts. A late refusal settles only its own attempt.
-//! - As long as an attempt of a write is unsettled, the write does not end as Rejected. At the deadline it is Uncertain.
-//! - A request belongs to one cluster, and never continues in another one.
+//! - A request fails over immediately if the connection is refused or lost, and after at most 1 s without a response.
+//! - All attempts of a write have the same serial, so the nodes deduplicate them.
+//! - Each attempt has its own ID, which identifies late responses. A late success completes the request. A late
+//!   rejection settles only its own attempt.
+//! - A write is never reported as Rejected while one of its attempts is unsettled. At the deadline it is Uncertain.
+//! - A request is bound to one cluster and is never retried in another.
 
 use std::borrow::Cow;
 use std::collections::{HashMap, HashSet};
@@ -22,42 +24,43 @@ use crate::session::{random, Session, Write};
 use crate::wire::zmtp::Failure;
 use crate::wire::{encode, payload_bytes, Answer, Arguments, Fields, Head, REQUEST_BYTES};
 
-/// If an endpoint is silent for this long, or for half of the timeout, the next one gets the request.
+/// A request fails over if an endpoint has not responded after this time or half the timeout, whichever is shorter.
 const ATTEMPT: Duration = Duration::from_secs(1);
 /// If a connection is neither established nor refused within this time, the request tries the next endpoint.
 pub(crate) const CONNECT: Duration = Duration::from_millis(200);
-/// Pause after a refusal that may be temporary. It doubles each time, with jitter.
+/// The initial backoff after a transient error. It doubles with each retry, with jitter.
 const BACKOFF_MIN: Duration = Duration::from_millis(10);
 const BACKOFF_MAX: Duration = Duration::from_millis(500);
-/// An endpoint that refuses the key so often does not accept it. A key file may have two keys, and the node may have restarted meanwhile.
+/// The number of authentication failures after which an endpoint's rejection is final. One is not enough, because a key
+/// file may contain two access keys and the node may be restarting.
 pub(crate) const REFUSALS_MAX: u32 = 3;
 /// A node works on a request for at most this long.
 const REQUEST_MAX: Duration = Duration::from_secs(60);
-/// No write is repeated later than this after its first attempt, or the nodes could have forgotten it.
+/// A write is not retried later than this after its first attempt, because the nodes may no longer deduplicate it.
 const WRITE_RETRY: Duration = Duration::from_secs(180);
-/// After this time, a node that still deletes a very large prefix reports how many keys are gone. As long as that number grows, the request
-/// goes on beyond its deadline.
+/// A node that is still deleting a very large prefix reports its progress after this time. The deadline is extended as
+/// long as the number of deleted keys grows.
 const DELETE: Duration = Duration::from_secs(2);
 /// A typical request needs at most this many bytes besides its key and value.
 const HEAD_BYTES: usize = 96;
-/// Place of the time to wait among the arguments of `lock`.
+/// The index of the wait time in the arguments of `lock`.
 const LOCK_WAIT: usize = 2;
 
-/// What a request asks for.
+/// An operation with its arguments and options.
 #[derive(Clone, Debug)]
 pub(crate) struct Request {
     pub op: &'static str,
     pub arguments: Arguments,
     pub timeout: Duration,
     pub consistency: Option<&'static str>,
-    /// It continues what was begun in this cluster; 0: nothing was.
+    /// The cluster that the request is bound to by an earlier request, or 0 if it is not bound.
     pub cluster_id: u64,
-    /// End with the first attempt, which may take until the deadline.
+    /// Disables retries. The single attempt may take until the deadline.
     pub once: bool,
 }
 
 impl Request {
-    /// It changes the store, and happens once however often it is sent.
+    /// Whether the request modifies the store and is deduplicated by its serial.
     pub fn is_write(&self) -> bool {
         matches!(
             self.op,
@@ -78,13 +81,13 @@ impl Request {
         self.is_write() || matches!(self.op, "change_members" | "lock" | "lease_keep_alive")
     }
 
-    /// It tells about a node, whichever cluster that belongs to.
+    /// Whether the request queries the node itself, regardless of its cluster.
     fn is_of_any_cluster(&self) -> bool {
         matches!(self.op, "status" | "leadership_poll")
     }
 }
 
-/// The answer that has ended a request.
+/// The successful response that completed a request.
 #[derive(Debug)]
 pub(crate) struct Reply {
     pub result: Fields,
@@ -92,7 +95,7 @@ pub(crate) struct Reply {
     pub cluster_id: u64,
 }
 
-/// Send `body` to `endpoint`. If there is no connection until `connect_until`, the endpoint is unreachable.
+/// An instruction to send `body` to `endpoint`. The endpoint is unreachable if not connected by `connect_until`.
 #[derive(Debug)]
 pub(crate) struct Attempt {
     pub id: u64,
@@ -104,44 +107,44 @@ pub(crate) struct Attempt {
 #[derive(Debug)]
 pub(crate) struct Call<'a> {
     pub wait_until: Instant,
-    /// How long the machine was suspended meanwhile. The clock here stands still then, but not that of the nodes.
+    /// How long the machine was suspended during the call. The local clock stops then, but the nodes' clocks do not.
     pub suspended: Duration,
     session: &'a Session,
     endpoints: &'a Endpoints,
     request: &'a Request,
-    /// The cluster that the request is for; 0: not known yet.
+    /// The cluster that the request is bound to, or 0 if it is not known yet.
     cluster_id: u64,
     write: Option<Write<'a>>,
     connect: Duration,
     started: Instant,
     progress_at: Instant,
     deadline: Instant,
-    /// So long may a node wait for a lock.
+    /// The time until which a node may block on a lock request.
     patient_until: Instant,
     /// How many keys a `delete_prefix` has deleted so far.
     removed: u64,
     attempt: Duration,
     place: usize,
-    /// The place of the endpoint, for every attempt that was sent.
+    /// Maps the ID of each sent attempt to its endpoint index.
     attempts: HashMap<u64, usize>,
     unsettled: HashSet<u64>,
-    /// The present attempt, which may not be sent yet; 0 in a pause.
+    /// The ID of the current attempt, which may not have been sent yet. 0 during a backoff.
     current: u64,
     has_begun: bool,
     backoff: Duration,
-    /// How many refusals have led to another endpoint because they may hold for one node only.
+    /// The number of failovers caused by errors that may be local to one node.
     passed_over: usize,
-    /// By place: how often the endpoint has refused the key.
+    /// The number of authentication failures, by endpoint index.
     refusals: HashMap<usize, u32>,
-    /// Why the key was refused the last time.
+    /// The message of the last authentication failure.
     refusal: String,
-    /// Why there was no connection the last time.
+    /// The message of the last connection failure.
     trouble: String,
     error: Option<Error>,
 }
 
 impl<'a> Call<'a> {
-    /// `write` is the place of a write in the session. `connect`: how long a connection may take before the next endpoint gets its turn.
+    /// `write` is the write's slot in the session. `connect` is the connect timeout for each endpoint.
     pub fn new(
         session: &'a Session,
         endpoints: &'a Endpoints,
@@ -157,7 +160,7 @@ impl<'a> Call<'a> {
         let attempt = if request.once {
             request.timeout
         } else if endpoints.count() > 1 {
-            // Even a short timeout leaves time for a second endpoint, since the first one may be frozen.
+            // Leave time for a second endpoint even with a short timeout, because the first may be hung.
             ATTEMPT.min(request.timeout / 2)
         } else {
             ATTEMPT
@@ -191,7 +194,7 @@ impl<'a> Call<'a> {
         }
     }
 
-    /// What to send now; None: wait until `wait_until`.
+    /// Returns the attempt to send now, or `None` if the caller should wait until `wait_until`.
     pub fn next(&mut self, now: Instant) -> Result<Option<Attempt>> {
         if now >= self.wait_until.min(self.deadline) && self.attempts.contains_key(&self.current) {
             self.endpoints.silent(self.place);
@@ -234,17 +237,17 @@ impl<'a> Call<'a> {
         }))
     }
 
-    /// The last attempt was sent.
+    /// Records that the current attempt was sent.
     pub fn sent(&mut self, now: Instant) {
         self.attempts.insert(self.current, self.place);
         self.unsettled.insert(self.current);
         self.wait_until = self.deadline.min(now.max(self.patient_until) + self.attempt);
     }
 
-    /// The connection that the attempt `id` needs was refused or lost, or was not established in time.
+    /// Records that the connection for attempt `id` was refused, lost, or not established in time.
     pub fn unreachable(&mut self, id: u64, failure: Failure, now: Instant) -> Result<()> {
         if let Failure::Lost(trouble) = &failure {
-            // The search for an address may end when the attempt has long been given up.
+            // Keep the cause even for an old attempt, because a DNS lookup can fail long after the attempt timed out.
             if !trouble.is_empty() {
                 self.trouble.clone_from(trouble);
             }
@@ -264,7 +267,7 @@ impl<'a> Call<'a> {
         Ok(())
     }
 
-    /// Process an answer. Returns the one that ends the request.
+    /// Processes a response. Returns the reply if it completes the request.
     pub fn receive(&mut self, answer: Answer, now: Instant) -> Result<Option<Reply>> {
         let Some(place) = self.attempts.get(&answer.id).copied() else {
             return Ok(None);
@@ -286,14 +289,15 @@ impl<'a> Call<'a> {
             Err(refusal) => refusal,
         };
         if self.session.cluster_id() != 0 {
-            // The next attempt of a `lock` tells how much its client has seen.
+            // A retried `lock` must carry the highest revision that the client has seen.
             self.session.observe(answer.cluster_id, answer.revision);
         }
         self.refused(answer.id, refusal, now)?;
         Ok(None)
     }
 
-    /// Count a refusal of the key. Returns whether the endpoint does not accept it. An error if no other one can help.
+    /// Counts an authentication failure and returns whether it is final for this endpoint. Fails if no other endpoint
+    /// is worth trying.
     fn key_refused(&mut self, refusal: String) -> Result<bool> {
         self.refusal = refusal;
         let count = self.refusals.entry(self.place).or_default();
@@ -301,7 +305,7 @@ impl<'a> Call<'a> {
         if *count < REFUSALS_MAX {
             return Ok(false);
         }
-        // If the client has had answers, an endpoint that is down may come back.
+        // A client that has had responses before keeps trying, because an endpoint that is down may recover.
         let is_refused_by_all = (0..self.endpoints.count())
             .all(|place| self.refusals.get(&place).is_some_and(|count| *count >= REFUSALS_MAX));
         if self.endpoints.answered() && !is_refused_by_all {
@@ -313,23 +317,25 @@ impl<'a> Call<'a> {
         Err(Error::Rejected(Reason::Unauthenticated, self.refusal.clone()))
     }
 
-    /// An error if the request is for that cluster, and the client uses another one now.
+    /// Fails if the request is bound to `cluster_id` but the client has switched to another cluster.
     fn check_cluster(&self, cluster_id: u64) -> Result<()> {
         let used = self.session.cluster_id();
         if cluster_id == 0 || used == 0 || cluster_id == used || self.request.is_of_any_cluster() {
             return Ok(());
         }
         let op = self.request.op;
-        let text = format!("{op} was for cluster {cluster_id}, but the client uses cluster {used} now");
+        let text = format!("{op} was for cluster {cluster_id}, but the client has switched to cluster {used}");
         if self.request.has_effect() && !self.unsettled.is_empty() {
-            return Err(Error::Uncertain(format!("{text}; it may be applied in the old one")));
+            return Err(Error::Uncertain(format!(
+                "{text}; it may have been applied in the old cluster"
+            )));
         }
         Err(Error::Rejected(Reason::ClusterIdMismatch, text))
     }
 
     fn body(&mut self, now: Instant) -> Result<Vec<u8>> {
         let waits = self.patient_until.saturating_duration_since(now);
-        // A node need not answer a read after the attempt has ended. It should answer a write until the deadline, since a late success counts.
+        // A read times out with its attempt. A write runs until the deadline, because a late success still counts.
         let most = if self.write.is_some() {
             REQUEST_MAX
         } else {
@@ -341,7 +347,7 @@ impl<'a> Call<'a> {
         }
         let mut arguments = Cow::Borrowed(&self.request.arguments);
         if self.request.op == "lock" {
-            // What is left of that time, or the answer would come too late.
+            // Send only the remaining wait time. Otherwise the response would arrive too late.
             arguments.to_mut()[LOCK_WAIT] = milliseconds(waits).into();
         }
         let seen = if self.request.is_of_any_cluster() {
@@ -369,11 +375,11 @@ impl<'a> Call<'a> {
         if body.len() <= REQUEST_BYTES {
             return Ok(body);
         }
-        // An earlier attempt may have been sent: its id was lower, which may take fewer bytes.
+        // An earlier attempt may have fit and been sent, because a lower request ID can encode to fewer bytes.
         if self.request.has_effect() && !self.unsettled.is_empty() {
             return Err(self.failure());
         }
-        let text = format!("the request has {} bytes; the limit is {REQUEST_BYTES}", body.len());
+        let text = format!("the request is too large: {} bytes, limit {REQUEST_BYTES}", body.len());
         Err(Error::Rejected(Reason::RequestTooLarge, text))
     }
 
@@ -383,11 +389,11 @@ impl<'a> Call<'a> {
         } else if let ("delete_prefix", Some(removed)) = (self.request.op, refusal.details.as_u64()) {
             if removed > self.removed {
                 self.removed = removed;
-                // It was not applied before this answer, so every node still has its session.
+                // The delete had not completed before this response, so every node still has its session.
                 self.progress_at = now;
                 self.deadline = self.deadline.max(now + self.request.timeout);
                 self.backoff = BACKOFF_MIN;
-                // One node at a time is enough.
+                // Wait for the next progress report instead of failing over.
                 self.attempt = DELETE + ATTEMPT;
             }
         }
@@ -414,7 +420,7 @@ impl<'a> Call<'a> {
             self.rotate();
             self.again(now);
         } else if may_pass || (repeats && !self.unsettled.is_empty()) {
-            // With a short timeout, its refusal may come too late for another attempt.
+            // Move new requests off this node: with a short timeout, its errors may come too late for a retry.
             self.endpoints.silent(self.place);
             self.rotate();
             let half = self.backoff / 2;
@@ -436,13 +442,13 @@ impl<'a> Call<'a> {
         self.place = (self.place + 1) % self.endpoints.count();
     }
 
-    /// The error of a request whose time is over.
+    /// Builds the error for a request that can no longer be retried.
     fn failure(&self) -> Error {
         let op = self.request.op;
         let waited = format!("within {} ms", milliseconds(self.deadline - self.started));
         let names = self.endpoints.names().join(", ");
         if !self.has_begun {
-            let text = format!("not sent {waited}: too many requests of this client are waiting");
+            let text = format!("{op} was not sent {waited}: this client has too many requests in flight");
             return Error::Rejected(Reason::Overloaded, text);
         }
         if self.attempts.is_empty() {
@@ -454,27 +460,27 @@ impl<'a> Call<'a> {
                 };
                 Error::Rejected(
                     Reason::NoConnection,
-                    format!("no connection to {names} {waited}; nothing was sent{why}"),
+                    format!("no connection to {names} {waited}; the request was not sent{why}"),
                 )
             } else {
                 Error::Rejected(Reason::Unauthenticated, self.refusal.clone())
             };
         }
-        // Connected, but never an answer: this may be another port, such as the one for peers.
+        // A connection that never produced a response may lead to the wrong port, such as the Raft port.
         let hint = if self.endpoints.answered() {
             ""
         } else {
-            "; is there a leader, and is this a client port?"
+            "; check that the cluster has a leader and that the endpoints are client ports"
         };
         if self.request.has_effect() && !self.unsettled.is_empty() {
             return Error::Uncertain(format!(
-                "no answer to {op} from {names} {waited}; it may be applied{hint}"
+                "no response to {op} from {names} {waited}; it may have been applied{hint}"
             ));
         }
         let timeout = || {
             Error::Rejected(
                 Reason::Timeout,
-                format!("no answer to {op} from {names} {waited}{hint}"),
+                format!("no response to {op} from {names} {waited}{hint}"),
             )
         };
         self.error.clone().unwrap_or_else(timeout)
@@ -508,11 +514,11 @@ mod tests {
         call: Call<'static>,
         began: Instant,
         now: Instant,
-        /// Where the requests went.
+        /// The endpoints that the attempts were sent to.
         asked: Vec<Arc<str>>,
     }
 
-    /// A request as the node gets it.
+    /// A request as received by the node.
     struct Sent {
         id: u64,
         fields: Vec<Value>,
@@ -534,7 +540,7 @@ mod tests {
         }
     }
 
-    /// Tests are short: what their calls borrow is never freed.
+    /// Leaks a value so that a call can borrow it for the rest of the test.
     fn forever<T>(value: T) -> &'static T {
         Box::leak(Box::new(value))
     }
@@ -564,7 +570,7 @@ mod tests {
             self.now - self.began
         }
 
-        /// The request that goes out now.
+        /// Sends the attempt that is due now.
         fn send(&mut self) -> Sent {
             let attempt = self.call.next(self.now).unwrap().expect("it has something to send");
             self.call.sent(self.now);
@@ -613,7 +619,7 @@ mod tests {
             self.now = self.call.wait_until;
         }
 
-        /// Let everything be lost until the call gives up.
+        /// Drops all attempts until the call fails, and returns the error.
         fn outcome(&mut self) -> Error {
             for _ in 0..1_000 {
                 self.wait();
@@ -689,7 +695,7 @@ mod tests {
 
     #[test]
     fn a_write_is_never_rejected_while_an_attempt_is_unsettled() {
-        // No leader, an unknown refusal, no space, another cluster, a node that is broken.
+        // No leader, a generic rejection, no space, a cluster ID mismatch, a fatal error.
         for status in [12, 1, 21, 18, 150] {
             let mut talk = talk_in(forever(Session::new()), "a:1,b:2,c:3", request("put", 2_000));
             talk.send();
@@ -732,7 +738,7 @@ mod tests {
             let pause = talk.call.wait_until - talk.now;
             assert!(most / 2 <= pause && pause <= most, "{pause:?} instead of {most:?}");
             assert!(talk.call.next(talk.now).unwrap().is_none());
-            // A connection that is lost now does not cut it short.
+            // A lost connection does not shorten the backoff.
             talk.call
                 .unreachable(sent.id, Failure::Lost(String::new()), talk.now)
                 .unwrap();

@@ -1,4 +1,4 @@
-//! The client: reads and writes.
+//! The [`Client`], its [`Builder`], and the request builders for reads and writes.
 
 use std::future::{Future, IntoFuture};
 use std::path::PathBuf;
@@ -20,15 +20,15 @@ use crate::wire::{nil_or, Arguments};
 const TIMEOUT: Duration = Duration::from_secs(5);
 const SESSION: &str = "session";
 
-/// How new a read must be.
+/// The consistency level of a read.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Consistency {
-    /// Never older than anything that this client has seen before.
+    /// The node's local data, but never older than what this client has already read or written. This is the default.
     #[default]
     Session,
-    /// With every write in it that anybody was told of before the read began. It costs a round trip between the nodes.
+    /// Reflects every write acknowledged to any client before the read started. Costs a round trip between the nodes.
     Linearizable,
-    /// Whatever the node has.
+    /// The node's local data, however old.
     Stale,
 }
 
@@ -42,7 +42,7 @@ impl Consistency {
     }
 }
 
-/// The settings of a client. See [`Client::builder`].
+/// Configures a [`Client`]. Created by [`Client::builder`].
 #[derive(Clone, Debug)]
 #[must_use]
 pub struct Builder {
@@ -53,25 +53,25 @@ pub struct Builder {
 }
 
 impl Builder {
-    /// The deadline of a request with all its attempts; 5 s unless you set another one.
+    /// Sets the timeout of each request, including all retries. The default is 5 seconds.
     pub fn timeout(mut self, timeout: Duration) -> Builder {
         self.timeout = timeout;
         self
     }
 
-    /// How new reads must be, unless one asks for something else.
+    /// Sets the consistency level of reads that do not specify their own. The default is [`Consistency::Session`].
     pub fn consistency(mut self, consistency: Consistency) -> Builder {
         self.consistency = consistency;
         self
     }
 
-    /// The text of a user's key.
+    /// Sets the access key, given as the contents of a key file.
     pub fn key(mut self, text: impl Into<String>) -> Builder {
         self.key = Source::Text(Secret(text.into()));
         self
     }
 
-    /// The file with a user's key. With an empty path, the client connects in the clear.
+    /// Reads the access key from a file. An empty path disables authentication and encryption.
     pub fn key_file(mut self, path: impl Into<PathBuf>) -> Builder {
         let path = path.into();
         self.key = if path.as_os_str().is_empty() {
@@ -82,10 +82,11 @@ impl Builder {
         self
     }
 
-    /// Check the settings. The first request connects.
+    /// Validates the settings and creates the client. No connection is opened until the first request.
     ///
     /// # Errors
-    /// If an endpoint is no `host:port`, or the key cannot be read.
+    /// Returns [`Reason::InvalidArgument`] if an endpoint is not of the form `host:port`, the timeout is zero, the
+    /// access key is unreadable or malformed, or the key file is accessible to all users.
     pub fn build(self) -> Result<Client> {
         if self.timeout.is_zero() {
             return Err(Error::invalid("the timeout must be positive"));
@@ -101,30 +102,36 @@ impl Builder {
     }
 }
 
-/// A client of the store. It may use any node, has one connection to each that it uses, another one for every 500 watches, and any
-/// number of requests under way.
+/// A client for a danube-raft cluster.
 ///
-/// Clones are the same client. If a future is dropped before it has ended, a write may still happen; it is never repeated after that.
+/// Requests can go to any node. Concurrent requests are multiplexed over one connection per node, and the client opens
+/// another connection for every 500 watches. Clones are cheap and share the connections and the session.
+///
+/// # Cancellation
+/// Dropping a request's future stops its retries. A write that was already sent may still be applied.
 #[derive(Clone, Debug)]
 pub struct Client(pub(crate) Arc<Requests>);
 
-/// What a request becomes when it is awaited.
+/// The future that a request builder turns into when it is awaited.
 type Sent<'a, T> = Pin<Box<dyn Future<Output = Result<T>> + Send + 'a>>;
 
 impl Client {
-    /// A client with the usual settings. `endpoints` is `host:port,host:port…`. Name several nodes: the client
-    /// learns the others only after a second of use.
+    /// Creates a client with the default settings.
     ///
-    /// It takes its key from the variables `DANUBE_RAFT_KEY` or `DANUBE_RAFT_KEY_FILE`, or else from `~/.config/danube-raft/key`. If there is
-    /// none, it connects in the clear.
+    /// `endpoints` is a comma-separated list of `host:port` addresses. List several nodes, because the client discovers
+    /// the other members only after one second of use.
+    ///
+    /// The access key is read from the environment variable `DANUBE_RAFT_KEY`, the file named by
+    /// `DANUBE_RAFT_KEY_FILE`, or `~/.config/danube-raft/key`, in that order. Without an access key, the client
+    /// connects unencrypted.
     ///
     /// # Errors
-    /// See [`Builder::build`].
+    /// Returns [`Reason::InvalidArgument`] if an endpoint or the access key is invalid. See [`Builder::build`].
     pub fn new(endpoints: &str) -> Result<Client> {
         Client::builder(endpoints).build()
     }
 
-    /// Settings for a client.
+    /// Returns a builder for a client with custom settings. `endpoints` has the same format as in [`Client::new`].
     pub fn builder(endpoints: &str) -> Builder {
         Builder {
             endpoints: endpoints.to_owned(),
@@ -140,7 +147,10 @@ impl Client {
 
     // ---------------------------------------------------------------- reads
 
-    /// The record of a key, if it exists.
+    /// Reads a key. Awaiting the request returns its record, or `None` if the key does not exist.
+    ///
+    /// # Errors
+    /// The request returns an [`Error`] if it fails. See also [`Get::at`].
     pub fn get<'a>(&'a self, key: &'a str) -> Get<'a> {
         Get {
             client: self,
@@ -150,7 +160,10 @@ impl Client {
         }
     }
 
-    /// All records whose keys begin with a prefix, in the order of their keys.
+    /// Lists all records whose keys start with `prefix`, in key order and at a single revision.
+    ///
+    /// # Errors
+    /// The request returns an [`Error`] if it fails. See also [`Range::at`].
     pub fn range<'a>(&'a self, prefix: &'a str) -> Range<'a> {
         Range {
             client: self,
@@ -163,10 +176,10 @@ impl Client {
         }
     }
 
-    /// The number of keys that begin with a prefix.
+    /// Returns the number of keys that start with `prefix`.
     ///
     /// # Errors
-    /// See [`Error`].
+    /// Returns an [`Error`] if the request is rejected or times out.
     pub async fn count(&self, prefix: &str) -> Result<u64> {
         let (mut request, mut count) = (self.range(prefix).request(true), 0);
         loop {
@@ -181,17 +194,21 @@ impl Client {
         }
     }
 
-    /// The present revision of the store.
+    /// Returns the current revision of the store, read at the client's consistency level.
     ///
     /// # Errors
-    /// See [`Error`].
+    /// Returns an [`Error`] if the request is rejected or times out.
     pub async fn revision(&self) -> Result<u64> {
         Ok(self.ask("range", read_nothing()).await?.revision)
     }
 
     // ---------------------------------------------------------------- writes
 
-    /// Store a value.
+    /// Writes a value to a key, creating the key if necessary.
+    ///
+    /// # Errors
+    /// The request returns [`Error::Rejected`] if the write was not applied, and [`Error::Uncertain`] if its outcome is
+    /// unknown.
     pub fn put<'a>(&'a self, key: &'a str, value: impl Into<Vec<u8>>) -> Put<'a> {
         Put {
             client: self,
@@ -203,34 +220,38 @@ impl Client {
         }
     }
 
-    /// Delete a key. Returns whether it existed.
+    /// Deletes a key, and returns whether it existed.
     ///
     /// # Errors
-    /// See [`Error`].
+    /// Returns [`Error::Rejected`] if the delete was not applied, and [`Error::Uncertain`] if its outcome is unknown.
     pub async fn delete(&self, key: &str) -> Result<bool> {
         Ok(self.ask("delete", vec![key.into()]).await?.result.number()? > 0)
     }
 
-    /// Delete a key. Returns a revision at which it is gone.
+    /// Deletes a key, and returns a revision at which it no longer exists.
     #[cfg(feature = "danube")]
     pub(crate) async fn delete_at(&self, key: &str) -> Result<u64> {
         Ok(self.ask("delete", vec![key.into()]).await?.revision)
     }
 
-    /// Delete all keys that begin with a prefix, at one revision if there are no more than 100,000. Returns their number.
+    /// Deletes all keys that start with `prefix`, and returns their number.
     ///
-    /// With millions of keys this takes a minute. The deadline counts from the last progress.
+    /// Up to 100,000 keys are deleted atomically, in one revision. Deleting millions of keys can take a minute; the
+    /// timeout restarts whenever the node reports progress.
     ///
     /// # Errors
-    /// See [`Error`].
+    /// Returns [`Error::Rejected`] if the delete was not applied, and [`Error::Uncertain`] if its outcome is unknown.
     pub async fn delete_prefix(&self, prefix: &str) -> Result<u64> {
         self.ask("delete_prefix", vec![prefix.into()]).await?.result.number()
     }
 
-    /// Store a value if the key is as expected. The key has no lease after that; use a [`Transaction`] to give it one.
+    /// Writes `new` to a key if the key's current state matches `expected`.
+    ///
+    /// A successful swap detaches the key from its lease. Use a [`Transaction`] to write conditionally with a lease.
     ///
     /// # Errors
-    /// See [`Error`].
+    /// Returns [`Error::Rejected`] if the request was not applied, and [`Error::Uncertain`] if its outcome is unknown.
+    /// A mismatch is not an error: it returns [`Swapped::No`].
     pub async fn compare_and_swap(&self, key: &str, expected: Expected, new: impl Into<Vec<u8>>) -> Result<Swapped> {
         let expected = match expected {
             Expected::Absent => Value::Nil,
@@ -250,18 +271,18 @@ impl Client {
         })
     }
 
-    /// Allocate an id that was never allocated before: 1, 2, 3…
+    /// Allocates the next unique ID from a counter. IDs start at 1.
     ///
     /// # Errors
-    /// See [`Error`].
+    /// Returns [`Error::Rejected`] if no ID was allocated, and [`Error::Uncertain`] if the outcome is unknown.
     pub async fn allocate_id(&self, counter: &str) -> Result<u64> {
         self.allocate_ids(counter, 1).await
     }
 
-    /// Allocate `count` ids in a row, which were never allocated before. Returns the first.
+    /// Allocates `count` consecutive unique IDs from a counter, and returns the first.
     ///
     /// # Errors
-    /// See [`Error`].
+    /// Returns [`Error::Rejected`] if no IDs were allocated, and [`Error::Uncertain`] if the outcome is unknown.
     pub async fn allocate_ids(&self, counter: &str, count: u64) -> Result<u64> {
         self.ask("allocate_id", vec![counter.into(), count.into()])
             .await?
@@ -269,37 +290,41 @@ impl Client {
             .number()
     }
 
-    /// Do one branch of a transaction.
+    /// Runs a transaction: evaluates its conditions and applies one of its two branches atomically.
     ///
     /// # Errors
-    /// See [`Error`].
+    /// Returns [`Error::Rejected`] if neither branch was applied, and [`Error::Uncertain`] if the result is unknown.
+    /// A failed condition is not an error: check [`Outcome::held`].
     pub async fn transact(&self, transaction: &Transaction) -> Result<Outcome> {
         let reply = self.ask("txn", transaction.arguments()).await?;
         transaction.read(reply.result, reply.revision)
     }
 
-    /// Forget the history before a revision. Reads can go back to that revision, and watches to the next one.
+    /// Discards the history before `revision`.
+    ///
+    /// Afterwards, the oldest readable revision is `revision`, and watches can start at `revision + 1` or later.
     ///
     /// # Errors
-    /// See [`Error`].
+    /// Returns [`Error::Rejected`] if the request was not applied, and [`Error::Uncertain`] if its outcome is unknown.
     pub async fn compact(&self, revision: u64) -> Result<()> {
         self.ask("compact", vec![revision.into()]).await.map(drop)
     }
 
-    // ---------------------------------------------------------------- leases by their id
+    // ---------------------------------------------------------------- leases by ID
 
-    /// Begin a lease, and return its id. Nothing keeps it alive; [`Client::lease`] does.
+    /// Grants a lease and returns its ID. The caller must renew it; use [`Client::lease`] for automatic renewal.
     ///
     /// # Errors
-    /// See [`Error`].
+    /// Returns [`Error::Rejected`] if no lease was granted, and [`Error::Uncertain`] if the outcome is unknown.
     pub async fn grant_lease(&self, ttl: Duration) -> Result<u64> {
         Ok(self.grant(ttl).await?.id)
     }
 
-    /// Give a lease its full time again.
+    /// Renews a lease, resetting its remaining time to the full TTL.
     ///
     /// # Errors
-    /// [`Reason::LeaseNotFound`] if it has ended. See [`Error`].
+    /// Returns [`Reason::LeaseNotFound`] if the lease has expired or was revoked, or another [`Error`] if the request
+    /// fails.
     pub async fn renew_lease(&self, lease: u64) -> Result<()> {
         renewed(
             self.ask("lease_keep_alive", vec![Value::Array(vec![lease.into()])])
@@ -308,18 +333,19 @@ impl Client {
         )
     }
 
-    /// End a lease and delete its keys, at one revision. Returns their number.
+    /// Revokes a lease and deletes its keys in one revision. Returns the number of deleted keys.
     ///
     /// # Errors
-    /// See [`Error`].
+    /// Returns [`Error::Rejected`] if the request was not applied, and [`Error::Uncertain`] if its outcome is unknown.
     pub async fn revoke_lease(&self, lease: u64) -> Result<u64> {
         self.ask("lease_revoke", vec![lease.into()]).await?.result.number()
     }
 
-    /// What is left of a lease.
+    /// Returns the TTL, the remaining time and the key count of a lease.
     ///
     /// # Errors
-    /// [`Reason::LeaseNotFound`] if it has ended. See [`Error`].
+    /// Returns [`Reason::LeaseNotFound`] if the lease has expired or was revoked, or another [`Error`] if the request
+    /// fails.
     pub async fn lease_info(&self, lease: u64) -> Result<LeaseInfo> {
         let mut result = self.ask("lease_time_to_live", vec![lease.into()]).await?.result;
         Ok(LeaseInfo {
@@ -331,39 +357,43 @@ impl Client {
     }
 }
 
-/// The answer to a renewal has 0 for a lease that does not exist.
+/// Checks a keep-alive response, which reports a TTL of 0 for a lease that does not exist.
 pub(crate) fn renewed(mut reply: Reply, lease: u64) -> Result<()> {
     match reply.result.fields()?.map(|mut ttls| ttls.number()) {
         Some(Ok(ttl)) if ttl > 0 => Ok(()),
         _ => Err(Error::Rejected(
             Reason::LeaseNotFound,
-            format!("lease {lease} does not exist, or has ended"),
+            format!("lease {lease} does not exist or has expired"),
         )),
     }
 }
 
 pub(crate) fn milliseconds(duration: Duration) -> Result<u64> {
     match duration.as_millis() {
-        0 => Err(Error::invalid(format!("{duration:?}: expected at least a millisecond"))),
-        // The nodes say how long it may be.
+        0 => Err(Error::invalid(format!(
+            "invalid duration {duration:?}: the minimum is 1ms"
+        ))),
+        // The nodes enforce the upper limit.
         ms => Ok(u64::try_from(ms).unwrap_or(u64::MAX)),
     }
 }
 
-/// What `compare_and_swap` expects of a key.
+/// The state that [`Client::compare_and_swap`] requires a key to be in.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Expected {
-    /// It does not exist.
+    /// The key does not exist.
     Absent,
-    /// It was changed last at this revision.
+    /// The key was last modified at this revision.
     Revision(u64),
-    /// It has this value, byte for byte.
+    /// The key has exactly this value.
     Value(Vec<u8>),
 }
 
-/// A put that is sent when it is awaited. For functions that want a `Future`, such as `join_all`, call `into_future()`.
+/// A put request, created by [`Client::put`] and sent when awaited.
+///
+/// Call `into_future()` to pass it to a function that requires a `Future`, such as `join_all`.
 #[derive(Clone, Debug)]
-#[must_use = "it is sent when it is awaited"]
+#[must_use = "requests are not sent unless you `.await` them"]
 pub struct Put<'a> {
     client: &'a Client,
     key: &'a str,
@@ -374,19 +404,23 @@ pub struct Put<'a> {
 }
 
 impl<'a> Put<'a> {
-    /// Delete the key when this lease ends. Name the lease with every put of the key: a put without it makes the key permanent.
+    /// Attaches the key to a lease, so that it is deleted when the lease expires or is revoked.
+    ///
+    /// Specify the lease on every put of the key, because a put without a lease makes the key permanent.
     pub fn lease(mut self, lease: u64) -> Put<'a> {
         self.lease = lease;
         self
     }
 
-    /// Delete the key after this time, unless it is put again. If the value is the same, that only renews the time.
+    /// Expires the key after `ttl` unless it is written again. Writing the same value again only renews the TTL.
+    ///
+    /// A TTL cannot be combined with [`Put::lease`].
     pub fn ttl(mut self, ttl: Duration) -> Put<'a> {
         self.ttl = Some(ttl);
         self
     }
 
-    /// Return the record before that.
+    /// Requests the key's previous record, which is returned in [`Written::previous`].
     pub fn with_previous(mut self) -> Put<'a> {
         self.previous = true;
         self
@@ -407,16 +441,18 @@ impl<'a> IntoFuture for Put<'a> {
                         .ask("put_with_ttl", vec![key, value, milliseconds(ttl)?.into(), previous])
                         .await?
                 }
-                _ => return Err(Error::invalid("a key has a lease or a time to live, not both")),
+                _ => return Err(Error::invalid("a put cannot have both a lease and a TTL")),
             };
             Written::read(&mut reply.result)
         })
     }
 }
 
-/// A read that is sent when it is awaited. For functions that want a `Future`, such as `join_all`, call `into_future()`.
+/// A request to read one key, created by [`Client::get`] and sent when awaited.
+///
+/// Call `into_future()` to pass it to a function that requires a `Future`, such as `join_all`.
 #[derive(Clone, Copy, Debug)]
-#[must_use = "it is sent when it is awaited"]
+#[must_use = "requests are not sent unless you `.await` them"]
 pub struct Get<'a> {
     client: &'a Client,
     key: &'a str,
@@ -425,13 +461,15 @@ pub struct Get<'a> {
 }
 
 impl<'a> Get<'a> {
-    /// Read the past.
+    /// Reads the key as of a past revision.
+    ///
+    /// The request fails with [`Reason::Compacted`] or [`Reason::FutureRevision`] if the revision is not available.
     pub fn at(mut self, revision: u64) -> Get<'a> {
         self.revision = Some(revision);
         self
     }
 
-    /// How new the record must be.
+    /// Overrides the client's consistency level for this read.
     pub fn consistency(mut self, consistency: Consistency) -> Get<'a> {
         self.consistency = Some(consistency);
         self
@@ -458,9 +496,11 @@ impl<'a> IntoFuture for Get<'a> {
     }
 }
 
-/// A listing that is sent when it is awaited. For functions that want a `Future`, such as `join_all`, call `into_future()`.
+/// A request to list a prefix, created by [`Client::range`] and sent when awaited.
+///
+/// Call `into_future()` to pass it to a function that requires a `Future`, such as `join_all`.
 #[derive(Clone, Copy, Debug)]
-#[must_use = "it is sent when it is awaited"]
+#[must_use = "requests are not sent unless you `.await` them"]
 pub struct Range<'a> {
     client: &'a Client,
     prefix: &'a str,
@@ -472,37 +512,39 @@ pub struct Range<'a> {
 }
 
 impl<'a> Range<'a> {
-    /// At most so many records.
+    /// Returns at most `limit` records.
     pub fn limit(mut self, limit: usize) -> Range<'a> {
         self.limit = Some(limit);
         self
     }
 
-    /// Read the past.
+    /// Lists the records as of a past revision.
+    ///
+    /// The request fails with [`Reason::Compacted`] or [`Reason::FutureRevision`] if the revision is not available.
     pub fn at(mut self, revision: u64) -> Range<'a> {
         self.revision = Some(revision);
         self
     }
 
-    /// Leave all values empty.
+    /// Omits the values: [`Record::value`] is empty in every record.
     pub fn keys_only(mut self) -> Range<'a> {
         self.keys_only = true;
         self
     }
 
-    /// Begin with the last key.
+    /// Lists the records in descending key order.
     pub fn reverse(mut self) -> Range<'a> {
         self.reverse = true;
         self
     }
 
-    /// How new the records must be.
+    /// Overrides the client's consistency level for this read.
     pub fn consistency(mut self, consistency: Consistency) -> Range<'a> {
         self.consistency = Some(consistency);
         self
     }
 
-    /// A watch will follow this listing, and never goes back in time. So the listing must not either.
+    /// Raises a stale read to a session read, because a watch follows this listing and must never go back in time.
     pub(crate) fn to_follow(mut self) -> Range<'a> {
         if self.client.0.consistency == Consistency::Stale.name() {
             self.consistency = Some(Consistency::Session);
@@ -510,7 +552,7 @@ impl<'a> Range<'a> {
         self
     }
 
-    /// Get the records page by page.
+    /// Fetches the records one page at a time instead of all at once.
     #[must_use]
     pub fn pages(self) -> Pages<'a> {
         Pages {
@@ -538,10 +580,10 @@ impl<'a> Range<'a> {
     }
 }
 
-/// Ask for the next page of a listing. All pages show the revision of the first.
+/// Turns `request` into the request for the next page. All pages are read at the revision of the first page.
 fn follow(request: &mut Request, token: Value, revision: u64, cluster_id: u64) {
     (request.arguments[2], request.arguments[3], request.cluster_id) = (token, revision.into(), cluster_id);
-    // The client has seen that revision. So a node that lags behind waits until it has it.
+    // The client has seen that revision, so a session read makes a lagging node wait until it has caught up.
     request.consistency = Some(SESSION);
 }
 
@@ -563,7 +605,7 @@ impl<'a> IntoFuture for Range<'a> {
     }
 }
 
-/// A listing page by page, for more records than should be in memory at once. See [`Range::pages`].
+/// A paginated listing, for results that are too large to hold in memory. Created by [`Range::pages`].
 #[derive(Clone, Debug)]
 pub struct Pages<'a> {
     client: &'a Client,
@@ -574,10 +616,11 @@ pub struct Pages<'a> {
 }
 
 impl Pages<'_> {
-    /// The next records; None after the last ones.
+    /// Fetches the next page of records. Returns `None` after the last page.
     ///
     /// # Errors
-    /// [`Reason::Compacted`] if the history does not go back to the revision of the first page any more. See [`Error`].
+    /// Returns [`Reason::Compacted`] if the revision of the first page has been compacted in the meantime, or another
+    /// [`Error`] if the request fails.
     pub async fn next(&mut self) -> Result<Option<Vec<Record>>> {
         let Some(request) = &mut self.request else {
             return Ok(None);
@@ -598,7 +641,7 @@ impl Pages<'_> {
         Ok(Some(records))
     }
 
-    /// The revision that all pages show; 0 before the first.
+    /// Returns the revision at which all pages are read, or 0 before the first page is fetched.
     #[must_use]
     pub fn revision(&self) -> u64 {
         self.revision

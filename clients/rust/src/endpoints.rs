@@ -1,12 +1,13 @@
-//! The addresses of the nodes, which of them are down, and which cluster the client uses.
+//! The client's endpoints: their addresses, their health, and the choice of cluster.
 //!
-//! The endpoints may belong to two clusters: by mistake, or because `node recover` has begun a new one. So every request names the cluster
-//! that the client uses, and the nodes of another one refuse it. After such a refusal, and before its first request, the client asks each
-//! endpoint, and `decide` chooses:
+//! The endpoints may belong to two clusters, through misconfiguration or because `node recover` created a new cluster.
+//! Every request therefore carries the cluster ID, and nodes of other clusters reject it. Before its first request and
+//! after such a rejection, the client queries each endpoint, and `decide` applies these rules:
 //!
-//! - Only a cluster with a leader counts. If two have one, every request fails as long as that is so.
-//! - The client stays with the cluster of its first answer until that has no leader and another one has.
-//! - It begins at a node that follows a leader, and its first read shows at least the newest revision that any endpoint has reported.
+//! - Only a cluster with a leader is eligible. While two clusters have a leader, every request fails.
+//! - The client stays with the cluster of its first response until that cluster has no leader and another one does.
+//! - The client starts on a node that has a leader. Its first read reflects at least the highest revision that any
+//!   endpoint reported.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, Mutex};
@@ -17,38 +18,38 @@ use tokio::time::Instant;
 use crate::error::{Error, Reason, Result};
 use crate::session::{locked, Session};
 
-/// Pause before an endpoint that could not be reached is tried again. It doubles each time.
+/// The initial delay before an unreachable endpoint is retried. It doubles with each failure.
 const RETRY_MIN: Duration = Duration::from_millis(20);
 const RETRY_MAX: Duration = Duration::from_millis(200);
-/// A program that runs for longer than this is worth a look for new members.
+/// The delay before the first member discovery. Short-lived clients skip discovery.
 const LOOK_FIRST: Duration = Duration::from_secs(1);
-/// How often a client that is in use looks for new members.
+/// The interval between member discoveries while the client is in use.
 const LOOK_EVERY: Duration = Duration::from_secs(10);
 
-/// In the order of preference. All requests of a client share them.
+/// The endpoints in order of preference, shared by all requests of a client.
 ///
-/// An endpoint without a connection is *down*. After a pause, one request tries it again; the others use it only when it has answered.
-/// Otherwise hundreds of requests would connect to a dead cluster all the time.
+/// An unreachable endpoint is marked *down*. After a delay, one request probes it, and the others use it again only
+/// once it has responded. Otherwise hundreds of requests would keep connecting to a cluster that is down.
 #[derive(Debug)]
 pub(crate) struct Endpoints(Mutex<State>);
 
 #[derive(Debug)]
 struct State {
-    /// Those that the client was given, and behind them those of other members.
+    /// The configured endpoints, followed by the discovered endpoints.
     names: Vec<Arc<str>>,
     given: usize,
-    /// The place of the endpoint that answered last.
+    /// The index of the preferred endpoint, normally the last to respond.
     place: usize,
     answered: bool,
-    /// Whether the client knows which cluster to use.
+    /// Whether the client has determined which cluster to use.
     checked: bool,
-    /// By place: when to try it again, and the pause after that.
+    /// For each endpoint index that is down: the time of the next probe, and the delay after that probe.
     down: HashMap<usize, (Instant, Duration)>,
     look_at: Option<Instant>,
 }
 
 impl Endpoints {
-    /// `given` is `host:port,host:port`.
+    /// Parses a comma-separated list of `host:port` addresses.
     pub fn parse(given: &str) -> Result<Endpoints> {
         let quotes = [' ', '\t', '\r', '\n', '\'', '"'];
         let names: Vec<Arc<str>> = given
@@ -62,7 +63,7 @@ impl Endpoints {
         }
         if let Some(wrong) = names.iter().find(|name| !is_address(name)) {
             return Err(Error::invalid(format!(
-                "endpoint {wrong:?}: expected host:port with a port from 1 to 65535"
+                "invalid endpoint {wrong:?}: expected host:port with a port from 1 to 65535"
             )));
         }
         Ok(Endpoints::new(names))
@@ -81,7 +82,7 @@ impl Endpoints {
         }))
     }
 
-    /// Whether the client knows which cluster to use.
+    /// Whether the client has determined which cluster to use.
     pub fn checked(&self) -> bool {
         locked(&self.0).checked
     }
@@ -94,7 +95,7 @@ impl Endpoints {
         locked(&self.0).names.clone()
     }
 
-    /// How many of them the client was given.
+    /// The number of configured endpoints.
     pub fn given(&self) -> usize {
         locked(&self.0).given
     }
@@ -107,12 +108,12 @@ impl Endpoints {
         locked(&self.0).place
     }
 
-    /// Whether any has ever answered.
+    /// Whether any endpoint has ever responded.
     pub fn answered(&self) -> bool {
         locked(&self.0).answered
     }
 
-    /// Whether to look for new members now. A client that was just opened has time.
+    /// Whether member discovery is due. The first call only starts the timer.
     pub fn is_time_to_look(&self, now: Instant) -> bool {
         let mut state = locked(&self.0);
         let is_due = state.look_at.is_some_and(|at| at <= now);
@@ -124,7 +125,7 @@ impl Endpoints {
         is_due
     }
 
-    /// Use the endpoints of all members beside those that were given. A new one takes the place of one that is no member any more.
+    /// Adds the members' endpoints after the configured endpoints. A new member reuses the slot of a former member.
     pub fn add_members(&self, members: &[String]) {
         let mut state = locked(&self.0);
         for name in members {
@@ -143,7 +144,7 @@ impl Endpoints {
         }
     }
 
-    /// The first endpoint from `place` on that is not down, and its name. If all are: when to try again.
+    /// Returns the index and address of the first usable endpoint from `place` on, or the retry time if all are down.
     pub fn choose(&self, place: usize, now: Instant) -> std::result::Result<(usize, Arc<str>), Instant> {
         let mut state = locked(&self.0);
         let count = state.names.len();
@@ -161,7 +162,7 @@ impl Endpoints {
         Err(state.down.values().map(|(retry_at, _)| *retry_at).min().unwrap_or(now))
     }
 
-    /// There is no connection to it: new requests begin with the next one.
+    /// Marks an endpoint as down. New requests start with the next endpoint.
     pub fn unreachable(&self, place: usize, now: Instant) {
         locked(&self.0)
             .down
@@ -170,7 +171,7 @@ impl Endpoints {
         self.silent(place);
     }
 
-    /// It has not answered in time, or cannot serve now: new requests begin with the next one.
+    /// Records that an endpoint timed out or cannot serve requests now. New requests start with the next endpoint.
     pub fn silent(&self, place: usize) {
         let mut state = locked(&self.0);
         if state.place == place {
@@ -178,14 +179,14 @@ impl Endpoints {
         }
     }
 
-    /// It has answered.
+    /// Records that an endpoint responded.
     pub fn reached(&self, place: usize) {
         let mut state = locked(&self.0);
         state.answered = true;
         state.down.remove(&place);
     }
 
-    /// It has served a request: new ones begin here.
+    /// Makes new requests start with this endpoint.
     pub fn prefer(&self, place: usize) {
         locked(&self.0).place = place;
     }
@@ -202,7 +203,7 @@ fn is_address(name: &str) -> bool {
         && port.parse::<u16>().is_ok_and(|port| port > 0)
 }
 
-/// What one endpoint has told about its cluster.
+/// One endpoint's response during cluster discovery.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Told {
     pub place: usize,
@@ -211,7 +212,7 @@ pub(crate) struct Told {
     pub revision: u64,
 }
 
-/// Choose the cluster, and an endpoint of it.
+/// Chooses the cluster to use and a preferred endpoint in it.
 pub(crate) fn decide(session: &Session, endpoints: &Endpoints, told: &[Told]) -> Result<()> {
     let led: BTreeSet<u64> = told
         .iter()
@@ -256,7 +257,7 @@ pub(crate) fn decide(session: &Session, endpoints: &Endpoints, told: &[Told]) ->
         .map(|each| each.place)
         .collect();
     if places.is_empty() {
-        // A node that lags cannot catch up now.
+        // Without a leader, a lagging node cannot catch up.
         places = own
             .iter()
             .filter(|each| each.revision == newest)

@@ -1,73 +1,76 @@
-//! Why a request has failed, and what that means for it.
+//! Error types, and the classification of the status codes that nodes return.
 
 use std::fmt;
 
 use rmpv::Value;
 
-/// The result of every request.
+/// The result type of all client operations.
 pub type Result<T> = std::result::Result<T, Error>;
 
-/// A request has failed. The kind tells what that means for it.
+/// A failed request. The variant shows whether the request may have taken effect.
+///
+/// The client retries transient failures until the request's timeout expires, and only then returns an error. Match on
+/// the variant and the [`Reason`]; the message is meant for humans.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Error {
-    /// It was not applied.
+    /// The request was not applied.
     Rejected(Reason, String),
-    /// It was sent, but has no result: it may have been applied, or may be soon.
+    /// The request was sent, but its result is unknown. It may have been applied, or may still be.
     Uncertain(String),
-    /// The node or its data cannot be used.
+    /// The node or its data is unusable.
     Fatal(String),
 }
 
-/// Why a request was not applied.
+/// The cause of an [`Error::Rejected`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum Reason {
-    /// See the message.
+    /// No more specific reason applies. The message has the details.
     Refused,
-    /// The request is wrong.
+    /// An argument or setting is invalid.
     InvalidArgument,
     /// A key is empty.
     KeyEmpty,
-    /// A key, a value, the request or what a transaction reads is too large.
+    /// A key, a value, the request, the data that a transaction reads, or a mirror exceeds its size limit.
     RequestTooLarge,
     /// A transaction has too many conditions or steps.
     TooManyOperations,
     /// A transaction writes the same key twice.
     DuplicateKey,
-    /// The history does not go back so far any more. Read the records again.
+    /// The requested revision has been compacted. Read the current records instead.
     Compacted,
-    /// This revision does not exist yet.
+    /// The requested revision does not exist yet.
     FutureRevision,
-    /// The lease does not exist, or has ended.
+    /// The lease does not exist, has expired, or was lost.
     LeaseNotFound,
-    /// There was no leader until the deadline.
+    /// No leader was available before the deadline.
     NoLeader,
-    /// A queue is full.
+    /// A request queue in the client or the node is full.
     Overloaded,
-    /// The deadline has passed.
+    /// The deadline expired.
     Timeout,
-    /// No member has this address or node id.
+    /// No member has the given address or node ID.
     MemberNotFound,
-    /// The node belongs to another cluster.
+    /// The node to add belongs to another cluster, or is already a voter.
     MemberExists,
-    /// The endpoints belong to two clusters, or to another one than before.
+    /// The endpoints belong to two different clusters, or the cluster has been replaced.
     ClusterIdMismatch,
-    /// The user has no right to do this.
+    /// The user lacks the permission for this operation.
     PermissionDenied,
-    /// The nodes and this client do not accept each other's key.
+    /// Authentication between the client and the nodes failed.
     Unauthenticated,
-    /// The disk or the store is full. You may still delete.
+    /// The disk or the store is full. Deletes are still accepted.
     NoSpace,
-    /// The node is older than this client, and does not know the operation.
+    /// The node is older than this client and does not support the operation.
     ProtocolVersion,
-    /// No endpoint could be reached, so nothing was sent.
+    /// No endpoint was reachable, so the request was not sent.
     NoConnection,
-    /// Another change of the members is under way.
+    /// Another membership change is in progress.
     MembersChanging,
 }
 
 impl Error {
-    /// Why it was not applied, if that is so.
+    /// Returns the reason of an [`Error::Rejected`], or `None` for the other variants.
     #[must_use]
     pub fn reason(&self) -> Option<Reason> {
         match self {
@@ -76,7 +79,7 @@ impl Error {
         }
     }
 
-    /// The problem, and what to do.
+    /// Returns the human-readable message, without the variant or reason.
     #[must_use]
     pub fn message(&self) -> &str {
         match self {
@@ -88,7 +91,7 @@ impl Error {
         Error::Rejected(Reason::InvalidArgument, message.into())
     }
 
-    /// Whether another attempt may succeed, here or at another node. What works in the background goes on after these.
+    /// Whether the error is transient: a retry may succeed, on this node or another. Background tasks retry these.
     pub(crate) fn may_pass(&self) -> bool {
         match self {
             Error::Rejected(reason, _) => matches!(
@@ -118,7 +121,7 @@ impl fmt::Display for Error {
 
 impl std::error::Error for Error {}
 
-/// The refusal of a node, as `docs/protocol.md` lists them.
+/// An error response from a node. `docs/protocol.md` lists the status codes.
 #[derive(Clone, Debug)]
 pub(crate) struct Refusal {
     pub status: u64,
@@ -127,36 +130,36 @@ pub(crate) struct Refusal {
 }
 
 pub(crate) const FUTURE_REVISION: u64 = 8;
-/// The node belongs to another cluster than the one that the request names.
+/// The cluster ID in the request differs from the node's.
 pub(crate) const OTHER_CLUSTER: u64 = 18;
-/// The nodes have forgotten the result of this write.
+/// The nodes have discarded the cached result of this write.
 pub(crate) const STALE_SERIAL: u64 = 101;
 const UNCERTAIN: u64 = 100;
 const FATAL: u64 = 150;
 
 impl Refusal {
-    /// The request had no effect, as far as this copy of it goes.
+    /// Whether this attempt definitely had no effect. Other attempts of the same request still may.
     pub fn is_rejection(&self) -> bool {
         self.status < UNCERTAIN
     }
 
-    /// The refusal depends on the request alone. So every copy of a write was refused, or will be.
+    /// Whether the rejection depends only on the request, so every duplicate of a write is rejected too.
     pub fn settles_all(&self) -> bool {
         matches!(self.status, 2..=10)
     }
 
-    /// Another node may not refuse it, or the same one a little later.
+    /// Whether a retry may succeed, on another node or later on this node.
     pub fn may_pass(&self) -> bool {
         matches!(self.status, 11..=14) || (UNCERTAIN..FATAL).contains(&self.status)
     }
 
-    /// It may hold for this node only: its disk, its data and its version are its own, and it may not know yet that somebody has got a
-    /// right. If all nodes refuse it, the whole cluster does.
+    /// Whether the error may be local to the node: its disk, its data, its version, or a permission change that it has
+    /// not applied yet. The error is final only if every node returns it.
     pub fn is_of_one_node(&self) -> bool {
         matches!(self.status, 19..=22) || self.status >= FATAL
     }
 
-    /// What the program gets.
+    /// Converts the response to the public error type.
     pub fn into_error(self) -> Error {
         let reason = match self.status {
             2 => Reason::InvalidArgument,

@@ -1,4 +1,4 @@
-//! A user's key, and where a program finds it.
+//! Locating, parsing and rotating a user's access key.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -16,10 +16,10 @@ const PREFIX: &str = "danube-user:";
 const CLUSTER_PREFIX: &str = "danube-cluster:";
 const VERSION: u8 = 1;
 const LINES_MAX: usize = 2;
-/// What may stand around a value in a variable: `docker --env-file` passes quotes on.
+/// Characters trimmed from environment variables. `docker --env-file` passes quotes through literally.
 const QUOTES: [char; 6] = [' ', '\t', '\r', '\n', '\'', '"'];
 
-/// What one holder of a user's keys has.
+/// One access key of a user.
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) struct UserKey {
     /// The public key of the client ports.
@@ -28,26 +28,26 @@ pub(crate) struct UserKey {
 }
 
 impl fmt::Debug for UserKey {
-    /// Without the secret: programs log their variables.
+    /// Omits the secret, because applications log their data structures.
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.write_str("UserKey")
     }
 }
 
-/// Where the key of a client is from.
+/// The source of a client's access key.
 #[derive(Clone, Debug, Default)]
 pub(crate) enum Source {
-    /// The variables `DANUBE_RAFT_KEY` and `DANUBE_RAFT_KEY_FILE`, or else `~/.config/danube-raft/key`.
+    /// The environment variables `DANUBE_RAFT_KEY` and `DANUBE_RAFT_KEY_FILE`, then `~/.config/danube-raft/key`.
     #[default]
     Environment,
-    /// The text of a key.
+    /// The contents of a key file.
     Text(Secret),
     File(PathBuf),
-    /// Connect in the clear.
+    /// No access key: connect unencrypted.
     Nothing,
 }
 
-/// Text that does not show in logs.
+/// A string that is redacted in debug output.
 #[derive(Clone)]
 pub(crate) struct Secret(pub String);
 
@@ -57,18 +57,18 @@ impl fmt::Debug for Secret {
     }
 }
 
-/// The keys of one client: one, or two while the cluster's key is replaced, or none. And where they are from.
+/// A client's access keys and their source. There are two during a cluster key rotation, otherwise at most one.
 #[derive(Clone, Debug)]
 pub(crate) struct Keys {
     pub held: Vec<UserKey>,
     pub source: String,
 }
 
-/// The keys of one client, and which of them each endpoint gets next.
+/// A client's access keys, and the one to try next for each endpoint.
 ///
-/// While the cluster's key is replaced, a key file has two lines, and each node proves one of them. If a node refuses a key, the client reads
-/// the file again, so a program that runs needs no restart. It never takes the key of another user: the nodes keep sessions for each, so a write
-/// that is repeated with another key could happen twice.
+/// During a cluster key rotation, a key file has two lines, and each node authenticates with one of them. When a node
+/// rejects an access key, the client reloads the file, so a running application needs no restart. The client never
+/// switches to another user's access key: sessions are per user, so a retried write could be applied twice.
 #[derive(Debug)]
 pub(crate) struct Keyring {
     given: Source,
@@ -87,14 +87,14 @@ impl Keyring {
         })
     }
 
-    /// The key for the next connection to an endpoint, and where it is from. None: connect in the clear.
+    /// The access key for the next connection to an endpoint, and its source. `None` means connect unencrypted.
     pub fn key_for(&self, endpoint: &str) -> (Option<UserKey>, String) {
         let state = locked(&self.state);
         let (keys, next) = &*state;
         (next.get(endpoint).or(keys.held.first()).cloned(), keys.source.clone())
     }
 
-    /// The endpoint has not accepted this key.
+    /// Records that the endpoint rejected this access key: reloads the keys and selects the next one.
     pub fn refused(&self, endpoint: &Arc<str>, key: &UserKey) {
         let found = self.given.find();
         let mut state = locked(&self.state);
@@ -119,14 +119,14 @@ impl Keyring {
 }
 
 impl Source {
-    #[allow(deprecated)] // `home_dir` was, until Rust 1.87
+    #[allow(deprecated)] // `home_dir` was deprecated until Rust 1.87
     pub fn find(&self) -> Result<Keys> {
         match self {
             Source::Nothing => Ok(Keys {
                 held: Vec::new(),
                 source: String::new(),
             }),
-            Source::Text(Secret(text)) => parse(text, "the given key"),
+            Source::Text(Secret(text)) => parse(text, "the text passed to Builder::key"),
             Source::File(path) => read(path),
             Source::Environment => from_environment(|name| std::env::var(name).ok(), std::env::home_dir()),
         }
@@ -159,7 +159,7 @@ fn read(path: &Path) -> Result<Keys> {
         use std::os::unix::fs::PermissionsExt as _;
         if std::fs::metadata(path).map_err(unreadable)?.permissions().mode() & 0o007 != 0 {
             return Err(Error::invalid(format!(
-                "{shown} can be read by everybody: chmod 600 {shown}"
+                "key file {shown} is accessible to all users; run: chmod 600 {shown}"
             )));
         }
     }
@@ -169,7 +169,7 @@ fn read(path: &Path) -> Result<Keys> {
     )
 }
 
-/// The keys in the text of a key file, the one to use first.
+/// Parses the contents of a key file. The preferred access key comes first.
 fn parse(text: &str, source: &str) -> Result<Keys> {
     let lines = text.trim_start_matches('\u{feff}').lines().map(str::trim);
     let held: Vec<UserKey> = lines
@@ -177,7 +177,7 @@ fn parse(text: &str, source: &str) -> Result<Keys> {
         .map(|line| parse_line(line, source))
         .collect::<Result<_>>()?;
     if held.is_empty() || held.len() > LINES_MAX {
-        let text = format!("{source} must have one key, or two while the cluster's key is replaced");
+        let text = format!("{source} must contain one access key, or two during a cluster key rotation");
         return Err(Error::invalid(text));
     }
     Ok(Keys {
@@ -189,14 +189,14 @@ fn parse(text: &str, source: &str) -> Result<Keys> {
 fn parse_line(line: &str, source: &str) -> Result<UserKey> {
     let Some(encoded) = line.strip_prefix(PREFIX) else {
         return Err(Error::invalid(if line.starts_with(CLUSTER_PREFIX) {
-            format!("{source} is the cluster's key; a client needs a user's, see `danube-raft user key add`")
+            format!("{source} is the cluster key, but a client needs an access key; see `danube-raft user key add`")
         } else {
-            format!("{source} is no key file: a key begins with {PREFIX}")
+            format!("{source} is not an access key: expected a line that starts with {PREFIX}")
         }));
     };
     let damaged = || {
         Error::invalid(format!(
-            "{source}: the key is damaged or incomplete; copy the whole line again"
+            "{source}: the access key is corrupt or truncated; copy the whole line again"
         ))
     };
     let data = URL_SAFE.decode(encoded).map_err(|_| damaged())?;
@@ -206,7 +206,7 @@ fn parse_line(line: &str, source: &str) -> Result<UserKey> {
     }
     if data[0] != VERSION {
         return Err(Error::invalid(format!(
-            "{source}: the key is of a newer version of danube-raft"
+            "{source}: the access key was generated by a newer version of danube-raft; upgrade this client"
         )));
     }
     let part = |from: usize| data[from..from + KEY_BYTES].try_into().expect("the length was checked");
@@ -224,7 +224,7 @@ mod tests {
 
     use super::*;
 
-    /// As Python writes it.
+    /// An access key generated by the Python implementation.
     const LINE: &str =
         "danube-user:AbXccykaXE9exTp4X16X_E-ue1lvLaSh7t4IUCjcx6oSAAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh_N2XUg";
     const CLUSTER: &str =
@@ -268,15 +268,18 @@ mod tests {
             format!("{PREFIX}{}", URL_SAFE.encode(data))
         };
         for (text, said) in [
-            ("", "one key, or two"),
-            ("# nothing", "one key, or two"),
-            (&*[LINE; 3].join("\n"), "one key, or two"),
-            ("secret", "no key file: a key begins with danube-user:"),
-            (CLUSTER, "the cluster's key; a client needs a user's"),
-            (cut, "damaged or incomplete"),
-            (&wrong, "damaged or incomplete"),
-            (PREFIX, "damaged or incomplete"),
-            ("danube-user:ä", "damaged or incomplete"),
+            ("", "one access key, or two"),
+            ("# nothing", "one access key, or two"),
+            (&*[LINE; 3].join("\n"), "one access key, or two"),
+            (
+                "secret",
+                "not an access key: expected a line that starts with danube-user:",
+            ),
+            (CLUSTER, "the cluster key, but a client needs an access key"),
+            (cut, "corrupt or truncated"),
+            (&wrong, "corrupt or truncated"),
+            (PREFIX, "corrupt or truncated"),
+            ("danube-user:ä", "corrupt or truncated"),
             (&newer, "newer version"),
         ] {
             let error = parse(text, "b.key").expect_err(text);

@@ -1,14 +1,14 @@
-//! Leases and locks that a task keeps alive.
+//! Leases and locks that a background task keeps alive.
 //!
 //! ```text
-//! last renewal      2/5 TTL: Suspended     2/3 TTL: Lost               TTL: others may have it
+//! last renewal      2/5 TTL: Suspended     2/3 TTL: Lost               TTL: the lease can expire
 //! ├─────────────────┼──────────────────────┼───────────────────────────┤
-//!                                          time to stop what needs it
+//!                                          time to stop dependent work
 //! ```
 //!
-//! The nodes count the time of a lease from when they have got the request, and this program from before it has sent it. So the program is
-//! always the first to know. If it was stopped, it cannot know. Then the fence of a lock protects the data: a transaction with
-//! [`Lock::fence`] has no effect after the lock was lost.
+//! The nodes measure the TTL from when they receive a renewal, and the client from before it sends the renewal. The
+//! client therefore always detects the loss first, unless its process is paused. Fencing covers that case: a
+//! transaction conditioned on [`Lock::fence`] does not apply its `then` branch once the lock has expired.
 
 use std::fmt;
 use std::future::{poll_fn, Future, IntoFuture};
@@ -32,23 +32,26 @@ use crate::wire::Arguments;
 
 const TTL: Duration = Duration::from_secs(30);
 const TTL_MIN: Duration = Duration::from_millis(100);
-/// Renewals in the time of one TTL.
+/// The number of renewals per TTL.
 const RENEWALS: u32 = 5;
-/// Pause after a failed attempt. The time is limited, and the next one may succeed.
+/// The delay after a failed attempt. It is short because the TTL keeps running.
 const AGAIN_MIN: Duration = Duration::from_millis(100);
 const AGAIN_MAX: Duration = Duration::from_secs(2);
 /// The pause before a failed revocation is retried.
 const REVOKE_AGAIN: Duration = Duration::from_millis(500);
 /// The limit for these retries, which keep the client's connections open. After a longer outage, the lease expires by its TTL.
 const REVOKE_MAX: Duration = Duration::from_secs(3600);
-/// How often to look at the clock. Timers stand still while the machine is suspended, and the time of a lease goes on.
+/// The interval between clock checks. Timers stop while the machine is suspended, but a lease's TTL does not.
 const LOOK: Duration = Duration::from_secs(1);
-/// How long one request waits for a lock, before the next one is sent.
+/// How long one lock request blocks on the node before the client sends another.
 const QUEUE: Duration = Duration::from_secs(20);
 
-/// A lease that a task keeps alive. Its keys are deleted when it ends: when this is dropped, or soon after the program has died.
+/// A lease that a background task renews. Created by [`Client::lease`].
 ///
-/// Before the program ends, call [`Lease::release`]. A task deletes the keys of a dropped lease, and it may not get to that any more.
+/// The keys attached to the lease are deleted when it is released or dropped, or when it expires after a crash.
+///
+/// Call [`Lease::release`] before the process exits. A dropped lease is revoked by the background task, which may not
+/// get to run during shutdown.
 ///
 /// ```no_run
 /// # async fn serve() {}
@@ -61,25 +64,25 @@ const QUEUE: Duration = Duration::from_secs(20);
 /// ```
 pub struct Lease {
     held: Arc<Held>,
-    /// Tells the task that this was dropped.
+    /// Signals the background task when the lease is dropped.
     _owned: oneshot::Sender<()>,
 }
 
 impl fmt::Debug for Lease {
-    /// Programs log what holds a lease.
+    /// Prints only the ID, because applications log structs that contain a lease.
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(formatter, "Lease({})", self.id())
     }
 }
 
-/// A lease as the nodes know it. In another cluster, somebody else's lease may have the same id.
+/// Identifies a lease. The cluster ID is needed because another cluster may use the same lease ID.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Granted {
     pub id: u64,
     cluster_id: u64,
 }
 
-/// What a lease shares with the task that keeps it alive.
+/// The state shared between a lease and its background task.
 #[derive(Debug)]
 struct Held {
     client: Client,
@@ -91,29 +94,29 @@ struct Held {
 
 #[derive(Debug)]
 struct Renewal {
-    /// When the last request began that has renewed the lease.
+    /// When the last successful renewal request started.
     began: Duration,
-    /// Why it is lost. It stays so: its owner may know.
+    /// Why the lease was lost. Never cleared, because the owner may already have observed the loss.
     lost: Option<String>,
-    /// It does not exist any more.
+    /// Whether the lease no longer exists on the nodes.
     is_gone: bool,
 }
 
 impl Client {
-    /// Begin a lease, and keep it alive.
+    /// Grants a lease and renews it in the background until it is released, dropped or lost.
     ///
     /// # Errors
-    /// See [`Error`].
+    /// Returns [`Reason::InvalidArgument`] if `ttl` is less than 100 ms, or another [`Error`] if the request fails.
     pub async fn lease(&self, ttl: Duration) -> Result<Lease> {
         if ttl < TTL_MIN {
             return Err(Error::invalid(format!(
-                "{ttl:?}: a lease of less than {TTL_MIN:?} could not be renewed in time"
+                "invalid lease TTL {ttl:?}: automatic renewal requires at least {TTL_MIN:?}"
             )));
         }
         let mut began = now();
         let mut granted = self.grant(ttl).await?;
         while now().saturating_sub(began) > ttl / RENEWALS {
-            // The nodes may have granted it just now, or so long ago that it is about to end.
+            // The grant was slow, so the lease may be new or about to expire. Renew it to get a known start time.
             began = now();
             match self.keep_alive(granted, self.0.timeout).await {
                 Err(error) if error.reason() == Some(Reason::LeaseNotFound) => granted = self.grant(ttl).await?,
@@ -154,7 +157,7 @@ impl Client {
         renewed(self.0.call(request).await?, lease.id)
     }
 
-    /// A request that has no effect if the cluster of the lease was replaced.
+    /// Creates a request that has no effect if the lease's cluster has been replaced.
     fn request_for(&self, lease: Granted, op: &'static str, arguments: Arguments) -> Request {
         Request {
             cluster_id: lease.cluster_id,
@@ -162,9 +165,11 @@ impl Client {
         }
     }
 
-    /// Wait for a lock, which one client of the cluster holds at a time: first come, first served.
+    /// Acquires a distributed lock. Waiters are served in FIFO order.
     ///
-    /// If no node can be reached at the beginning, this fails at the deadline of a request. After that it waits for the nodes, too.
+    /// # Errors
+    /// The request fails after the client's timeout if no node is reachable at the start. Once queued, it waits through
+    /// outages. It returns [`Reason::Timeout`] if the lock is still taken when the [`Locking::wait`] limit expires.
     pub fn lock<'a>(&'a self, name: &'a str) -> Locking<'a> {
         Locking {
             client: self,
@@ -175,10 +180,13 @@ impl Client {
         }
     }
 
-    /// The record of the client that holds a lock, or leads an election, with the value that it has given.
+    /// Returns the record of a lock's current holder, or `None` if the lock is free.
+    ///
+    /// The record contains the value set with [`Locking::value`], which identifies the leader in an election. The read
+    /// is linearizable.
     ///
     /// # Errors
-    /// See [`Error`].
+    /// Returns an [`Error`] if the request is rejected or times out.
     pub async fn holder(&self, name: &str) -> Result<Option<Record>> {
         let places = self
             .range(&format!("{name}/"))
@@ -188,7 +196,7 @@ impl Client {
     }
 }
 
-/// Of the records below the name of a lock: that of its holder.
+/// Selects the holder's record from the records under a lock's name.
 pub(crate) fn holder_of<'a>(name: &str, records: impl Iterator<Item = &'a Record>) -> Option<&'a Record> {
     records
         .filter(|record| {
@@ -199,35 +207,37 @@ pub(crate) fn holder_of<'a>(name: &str, records: impl Iterator<Item = &'a Record
 }
 
 impl Lease {
-    /// Its id, for [`crate::Put::lease`].
+    /// Returns the lease ID, for use with [`crate::Put::lease`].
     #[must_use]
     pub fn id(&self) -> u64 {
         self.held.granted.id
     }
 
-    /// Whether it is still held.
+    /// Returns the state of the lease, based on the time since its last renewal.
+    ///
+    /// The lease is [`State::Suspended`] after two fifths of its TTL and [`State::Lost`] after two thirds.
     #[must_use]
     pub fn state(&self) -> State {
         self.held.state()
     }
 
-    /// Wait until it is lost. Returns the reason. It does not come back: begin another one.
+    /// Waits until the lease is lost, and returns the cause. A lost lease never recovers; create a new lease instead.
     pub async fn lost(&self) -> Error {
         self.held.lost().await
     }
 
-    /// Do something as long as it is held. If it is lost, that is cancelled.
+    /// Runs `work` while the lease is held, and cancels it if the lease is lost.
     ///
     /// # Errors
-    /// [`Reason::LeaseNotFound`] if it was lost.
+    /// Returns [`Reason::LeaseNotFound`] if the lease is lost before `work` completes.
     pub async fn hold<T>(&self, work: impl Future<Output = T>) -> Result<T> {
         self.held.hold(work).await
     }
 
-    /// Revoke the lease, which deletes its keys.
+    /// Revokes the lease, which deletes its keys.
     ///
     /// # Errors
-    /// See [`Error`]. After a transient error, a task retries until the nodes respond.
+    /// Returns an [`Error`] if the request fails. After a transient error, a background task retries for up to an hour.
     pub async fn release(self) -> Result<()> {
         self.held.lose("it was released");
         self.held.revoke().await
@@ -241,7 +251,7 @@ impl Held {
         if renewal.lost.is_none() && 3 * passed >= 2 * self.ttl {
             let limit = 2 * self.ttl / 3;
             renewal.lost = Some(format!(
-                "it was not renewed for {limit:?}: no node could do that, or this program was paused"
+                "it was not renewed for {limit:?}, because the cluster was unavailable or this process was paused"
             ));
         }
         if renewal.lost.is_some() {
@@ -253,7 +263,7 @@ impl Held {
         }
     }
 
-    /// A request has renewed it that began then. Returns false if that came too late.
+    /// Records a successful renewal that started at `began`. Returns false if the lease is already lost.
     fn renewed(&self, began: Duration) -> bool {
         if self.state() == State::Lost {
             return false;
@@ -262,7 +272,7 @@ impl Held {
         true
     }
 
-    /// It is lost for this reason, unless there was another one before.
+    /// Marks the lease as lost. The first reason is kept.
     fn lose(&self, reason: &str) {
         locked(&self.renewal).lost.get_or_insert_with(|| reason.to_owned());
         self.changed.notify_waiters();
@@ -291,7 +301,7 @@ impl Held {
     async fn hold<T>(&self, work: impl Future<Output = T>) -> Result<T> {
         let (mut lost, mut work) = (pin!(self.lost()), pin!(work));
         poll_fn(|context| {
-            // After a pause of this program, something else may wake the work before the timer does.
+            // After a process pause, another event may wake the work before the timer fires.
             if self.state() == State::Lost {
                 return Poll::Ready(Err(self.loss()));
             }
@@ -303,7 +313,7 @@ impl Held {
         .await
     }
 
-    /// Whether the client uses another cluster now.
+    /// Whether the client has switched to another cluster since the lease was granted.
     fn was_left_behind(&self) -> bool {
         ![0, self.granted.cluster_id].contains(&self.client.0.session.cluster_id())
     }
@@ -320,9 +330,10 @@ impl Held {
     }
 }
 
-/// Keep a lease alive until it is lost, and then revoke it.
+/// Keeps a lease alive until it is lost, and then revokes it.
 ///
-/// The owner of a lost lease needs time to stop. So the revocation waits until the owner has dropped the lease, or until the whole TTL has passed.
+/// The owner of a lost lease needs time to stop its work, so the revocation waits until the owner drops the lease or
+/// the full TTL has elapsed.
 async fn keep(held: Arc<Held>, mut dropped: oneshot::Receiver<()>) {
     tokio::select! {
         _ = &mut dropped => {}
@@ -346,7 +357,7 @@ async fn renew(held: &Held) {
     let mut pause = held.ttl / RENEWALS;
     while held.hold(sleep(pause)).await.is_ok() {
         let began = now();
-        // A later answer is of no use. With this timeout, the next node gets the request in time if one is frozen.
+        // A later response would be useless. This timeout also leaves time to fail over from a hung node.
         let result = held.client.keep_alive(held.granted, 2 * held.ttl / 3).await;
         match result {
             Ok(()) if held.renewed(began) => {
@@ -355,16 +366,16 @@ async fn renew(held: &Held) {
             Ok(()) => return,
             Err(error) if error.reason() == Some(Reason::LeaseNotFound) || held.was_left_behind() => {
                 locked(&held.renewal).is_gone = true;
-                return held.lose("it has ended");
+                return held.lose("it expired or was revoked");
             }
             Err(_) => pause = AGAIN_MIN.min(held.ttl / RENEWALS),
         }
     }
 }
 
-/// A lock that is waited for when this is awaited. See [`Client::lock`].
+/// A request to acquire a lock, created by [`Client::lock`] and sent when awaited.
 #[derive(Clone, Debug)]
-#[must_use = "it is waited for when this is awaited"]
+#[must_use = "the lock is not acquired unless you `.await` this request"]
 pub struct Locking<'a> {
     client: &'a Client,
     name: &'a str,
@@ -374,19 +385,21 @@ pub struct Locking<'a> {
 }
 
 impl<'a> Locking<'a> {
-    /// If this program dies, the others wait for this time; 30 s unless you set another one.
+    /// Sets the TTL of the lock's lease: how long other clients wait if this process crashes. The default is 30 s.
     pub fn ttl(mut self, ttl: Duration) -> Locking<'a> {
         self.ttl = ttl;
         self
     }
 
-    /// Wait no longer than this for the others to release it. The requests may take the timeout of the client in addition.
+    /// Limits how long to wait for the lock. By default there is no limit.
+    ///
+    /// The total time can exceed `limit` by the client's request timeout.
     pub fn wait(mut self, limit: Duration) -> Locking<'a> {
         self.wait = Some(limit);
         self
     }
 
-    /// Tell the others who holds it, as in an election. See [`Client::holder`].
+    /// Sets a value that identifies the holder, as in an election. Other clients read it with [`Client::holder`].
     pub fn value(mut self, value: impl Into<Vec<u8>>) -> Locking<'a> {
         self.value = value.into();
         self
@@ -422,7 +435,7 @@ impl<'a> Locking<'a> {
         }
     }
 
-    /// Wait for the lock with this lease. Returns the fencing token.
+    /// Waits for the lock with this lease, and returns the fencing token.
     async fn queue(&self, lease: &Lease, until: Option<Instant>) -> Result<u64> {
         let mut pause = AGAIN_MIN;
         loop {
@@ -451,7 +464,11 @@ impl<'a> Locking<'a> {
                 }
             }
             if left == Some(Duration::ZERO) {
-                let text = format!("{} was not free within {:?}", self.name, self.wait.unwrap_or_default());
+                let text = format!(
+                    "timed out after {:?} waiting for lock {}",
+                    self.wait.unwrap_or_default(),
+                    self.name
+                );
                 return Err(Error::Rejected(Reason::Timeout, text));
             }
         }
@@ -467,20 +484,20 @@ impl<'a> IntoFuture for Locking<'a> {
     }
 }
 
-/// It is lost, too, if somebody deletes or changes its key.
+/// Marks a lock as lost when its key is deleted or modified.
 async fn watch_key(held: Arc<Held>, key: String, token: u64) {
     let changed = async {
-        // Whether the nodes can be reached is for the lease to judge.
+        // Errors are retried. Detecting an outage is left to the lease.
         while !matches!(has_changed(&held.client, &key, token).await, Ok(true)) {
             sleep(AGAIN_MAX).await;
         }
     };
     if held.hold(changed).await.is_ok() {
-        held.lose("somebody has deleted or changed its key");
+        held.lose("the lock key was deleted or modified");
     }
 }
 
-/// Wait until somebody deletes or changes the key. False: the watch has ended before.
+/// Waits until the key is deleted or modified. Returns false if the watch closes first.
 async fn has_changed(client: &Client, key: &str, token: u64) -> Result<bool> {
     let listing = client.range(key).to_follow().keys_only().await?;
     let is_own = |record: &Record| record.key == key && record.create_revision == token;
@@ -489,7 +506,7 @@ async fn has_changed(client: &Client, key: &str, token: u64) -> Result<bool> {
     }
     let mut changes = client.watch(key).from(listing.revision + 1).keys_only().await?;
     while let Some(event) = changes.next().await {
-        // Other keys may begin with it.
+        // The watch covers a prefix, so it can match other keys.
         if event?.record.key == key {
             return Ok(true);
         }
@@ -497,9 +514,10 @@ async fn has_changed(client: &Client, key: &str, token: u64) -> Result<bool> {
     Ok(false)
 }
 
-/// A lock that this program holds. It is released when this is dropped, or soon after the program has died.
+/// An acquired distributed lock. Created by [`Client::lock`].
 ///
-/// Before the program ends, call [`Lock::release`]. Otherwise the next one may have to wait for the TTL.
+/// The lock is freed when it is released or dropped, or when its lease expires after a crash. Call [`Lock::release`]
+/// before the process exits. Otherwise the next waiter may have to wait for the TTL.
 ///
 /// ```no_run
 /// use danube_raft_client::{Step, Transaction};
@@ -517,54 +535,56 @@ pub struct Lock {
 }
 
 impl Lock {
-    /// The key that exists as long as the lock is held. Deleting it takes the lock away.
+    /// Returns the key that represents this holder. Deleting the key forcibly releases the lock.
     #[must_use]
     pub fn key(&self) -> String {
         format!("{}/{}", self.name, self.lease.id())
     }
 
-    /// The fencing token: it grows with every holder. Other systems can refuse a lower one than they have seen.
+    /// Returns the fencing token, which increases with each new holder.
+    ///
+    /// An external system can reject stale holders by comparing it with the highest token that it has seen.
     #[must_use]
     pub fn token(&self) -> u64 {
         self.token
     }
 
-    /// A condition for transactions that must have no effect if the lock was lost.
+    /// Returns a transaction condition that holds only while this lock is held.
     #[must_use]
     pub fn fence(&self) -> Condition {
         Condition::create_revision(&self.key(), self.token)
     }
 
-    /// Whether it is still held.
+    /// Returns the state of the lock. See [`Lease::state`].
     #[must_use]
     pub fn state(&self) -> State {
         self.lease.state()
     }
 
-    /// Wait until it is lost. Returns the reason.
+    /// Waits until the lock is lost, and returns the cause.
     pub async fn lost(&self) -> Error {
         self.lease.lost().await
     }
 
-    /// The same for a task that does not hold the lock itself.
+    /// Like [`Lock::lost`], but the future does not borrow the lock.
     #[cfg(feature = "danube")]
     pub(crate) fn when_lost(&self) -> impl Future<Output = Error> {
         let held = self.lease.held.clone();
         async move { held.lost().await }
     }
 
-    /// Do something as long as it is held. If it is lost, that is cancelled.
+    /// Runs `work` while the lock is held, and cancels it if the lock is lost.
     ///
     /// # Errors
-    /// [`Reason::LeaseNotFound`] if it was lost.
+    /// Returns [`Reason::LeaseNotFound`] if the lock is lost before `work` completes.
     pub async fn hold<T>(&self, work: impl Future<Output = T>) -> Result<T> {
         self.lease.hold(work).await
     }
 
-    /// Release the lock.
+    /// Releases the lock.
     ///
     /// # Errors
-    /// See [`Error`]. After a transient error, a task retries until the nodes respond.
+    /// Returns an [`Error`] if the request fails. After a transient error, a background task retries for up to an hour.
     pub async fn release(self) -> Result<()> {
         self.lease.release().await
     }
@@ -602,7 +622,7 @@ mod tests {
         let mut context = Context::from_waker(std::task::Waker::noop());
         assert!(holding.as_mut().poll(&mut context).is_pending());
         locked(&lease.held.renewal).began = Duration::ZERO;
-        // No timer has noticed it yet.
+        // No timer has fired yet.
         assert!(holding.as_mut().poll(&mut context).is_ready());
         assert_eq!(steps.get(), 1);
         assert!(!lease.held.renewed(now()), "its owner knows that it is lost");
@@ -631,7 +651,7 @@ mod tests {
         assert!(error.message().contains("not renewed for 2s"), "{error}");
         let early = timeout(Duration::from_millis(200), node.asked("lease_revoke")).await;
         assert!(early.is_err(), "its owner may still work");
-        // Another thread knows nothing of the runtime.
+        // Dropping must also work on a thread without a runtime.
         std::thread::spawn(move || drop(lease)).join().unwrap();
         assert_eq!(node.asked("lease_revoke").await.arguments, [ID.into()]);
     }

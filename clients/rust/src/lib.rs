@@ -1,4 +1,4 @@
-//! A client of danube-raft, the replicated store for the metadata of a cluster.
+//! An async client for danube-raft, a distributed key-value store for cluster metadata, replicated with Raft.
 //!
 //! ```no_run
 //! # async fn example() -> danube_raft_client::Result<()> {
@@ -10,13 +10,25 @@
 //! # Ok(()) }
 //! ```
 //!
-//! - [`Client`] reads and writes. It finds all nodes, and repeats a request at the next one; every write happens once.
-//! - [`Client::watch`] delivers all changes, without gap or duplicate, whatever happens to the nodes.
-//! - [`Client::mirror`] keeps records in memory, where a read costs no request.
-//! - [`Client::lease`] and [`Client::lock`] are kept alive by a task.
-//! - [`Error`] tells whether a write was certainly not applied.
+//! - [`Client`] reads and writes keys. It discovers the cluster's members and retries failed requests on other nodes.
+//!   Retried writes are deduplicated, so no write is applied twice.
+//! - [`Client::watch`] streams changes in order, without gaps or duplicates, and survives node failures.
+//! - [`Client::mirror`] keeps a live copy of a prefix in memory, so reads need no network round trip.
+//! - [`Client::lease`] and [`Client::lock`] return leases and locks that a background task renews.
+//! - [`Error`] distinguishes requests that were definitely not applied from those with an uncertain outcome.
 //!
-//! All of it needs a tokio runtime. Programs log its doings with `tracing`.
+//! # Consistency
+//!
+//! Unlike in etcd, reads are *session reads* by default. A client never sees data older than what it has already read
+//! or written, but it may miss a recent write by another client. Use [`Consistency::Linearizable`] where that matters.
+//!
+//! # Runtime and logging
+//!
+//! The client requires a Tokio runtime, and logs through the `tracing` crate.
+//!
+//! # Cargo features
+//!
+//! - `danube`: enables the `danube` module, a metadata store for Danube brokers. Building it requires `protoc`.
 
 mod call;
 mod client;
@@ -47,7 +59,7 @@ pub use state::State;
 pub use transaction::{Condition, Outcome, Output, Step, Transaction};
 pub use watch::{Watch, Watching};
 
-/// The examples of the manual must compile.
+/// Compiles the examples in the README as doctests.
 #[cfg(doctest)]
 #[doc = include_str!("../README.md")]
 struct Manual;

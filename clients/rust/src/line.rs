@@ -1,7 +1,8 @@
-//! One connection to one endpoint, shared by all requests and watches of a client.
+//! A multiplexed connection to one endpoint, shared by all requests and watches of a client.
 //!
-//! A task owns it, from the first attempt to its end. It never connects again: who needs the endpoint opens another one. So no request
-//! waits for an answer that was lost with a connection.
+//! One task owns the connection for its whole lifetime and never reconnects. When the connection fails, all pending
+//! requests are notified, and the next user of the endpoint opens a new connection. No request is left waiting for a
+//! response that was lost.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -19,12 +20,12 @@ use crate::session::locked;
 use crate::wire::zmtp::{shake_hands, Failure, Reader, Writer};
 use crate::wire::{Answer, FRAME_BYTES, FRAME_REQUESTS};
 
-/// If a host does not react for this long, the connection counts as refused.
+/// The timeout for the TCP connect and the handshake.
 const CONNECT_MAX: Duration = Duration::from_secs(2);
-/// A connection is lost when its other end has been out of reach for this long.
+/// A connection is considered lost when the peer has been unreachable for this long.
 const VANISHED: Duration = Duration::from_secs(4);
 
-/// What a request learns about itself.
+/// A notification from the connection to a request.
 ///
 /// The payloads are boxed because each request has its own channel, which allocates 32 slots at once.
 #[derive(Debug)]
@@ -35,16 +36,16 @@ pub(crate) enum News {
     Lost(u64, Box<Failure>),
 }
 
-/// How many answers a message gets.
+/// The number of responses that a message expects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Expects {
     Nothing,
     One,
-    /// As many as there are, until one of them is an error.
+    /// Any number of responses, until the first error.
     Stream,
 }
 
-/// Whoever comes first has it: the connection, to send a message, or the sender, to withdraw it.
+/// Resolves the race between sending a message and withdrawing it. Only the first call of `take` returns true.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Ticket(Arc<AtomicBool>);
 
@@ -63,7 +64,7 @@ pub(crate) struct Message {
     pub news: UnboundedSender<News>,
 }
 
-/// Where to put messages for the connection.
+/// A handle to a connection's send queue.
 #[derive(Clone, Debug)]
 pub(crate) struct Line(UnboundedSender<Message>);
 
@@ -74,7 +75,7 @@ impl Line {
         Line(queue)
     }
 
-    /// Send a message as soon as there is a connection. False: the connection has ended.
+    /// Queues a message to be sent once connected. Returns false if the connection is closed.
     pub fn send(&self, message: Message) -> bool {
         self.0.send(message).is_ok()
     }
@@ -83,7 +84,7 @@ impl Line {
         self.0.is_closed()
     }
 
-    /// The client and each watch have it as long as they use it, a request only for a moment.
+    /// The number of handles. The client and each watch hold one while they use the connection, a request only briefly.
     pub fn owners(&self) -> usize {
         self.0.strong_count()
     }
@@ -114,12 +115,12 @@ async fn serve(endpoint: Arc<str>, keyring: Arc<Keyring>, mut messages: Unbounde
     }
 }
 
-/// Of several addresses of a name, the one that answers first wins.
+/// Connects to all addresses of the endpoint concurrently, and keeps the first that completes the handshake.
 async fn connect(endpoint: &Arc<str>, keyring: &Keyring) -> Result<(Writer, Reader), Failure> {
     let addresses = lookup_host(&**endpoint).await.map_err(|error| {
         let host = endpoint.rsplit_once(':').map_or("", |(host, _)| host);
         Failure::Lost(format!(
-            "cannot resolve {host:?} ({error}): check the spelling, and the DNS settings of this host"
+            "cannot resolve {host:?} ({error}); check the host name and the DNS settings"
         ))
     })?;
     let (key, source) = keyring.key_for(endpoint);
@@ -134,12 +135,12 @@ async fn connect(endpoint: &Arc<str>, keyring: &Keyring) -> Result<(Writer, Read
         })
         .collect();
     if attempts.is_empty() {
-        return Err(Failure::Lost(format!("{endpoint} has no address")));
+        return Err(Failure::Lost(format!("{endpoint} did not resolve to any address")));
     }
     let failure = match timeout(CONNECT_MAX, select_ok(attempts)).await {
         Ok(Ok((connection, _))) => return Ok(connection),
         Ok(Err(failure)) => failure,
-        Err(_) => Failure::Lost(format!("{endpoint} does not react")),
+        Err(_) => Failure::Lost(format!("timed out connecting to {endpoint}")),
     };
     match (failure, key) {
         (Failure::Refused(why), Some(key)) => {
@@ -151,7 +152,7 @@ async fn connect(endpoint: &Arc<str>, keyring: &Keyring) -> Result<(Writer, Read
     }
 }
 
-/// Let the operating system notice that the other host has vanished, whether or not anything is being sent.
+/// Configures TCP so that the kernel detects a dead peer, whether the connection is idle or sending.
 fn prepare(stream: &TcpStream) -> std::io::Result<()> {
     stream.set_nodelay(true)?;
     let socket = SockRef::from(stream);
@@ -165,14 +166,14 @@ fn prepare(stream: &TcpStream) -> std::io::Result<()> {
     Ok(())
 }
 
-/// Who waits for answers, by the id of the request.
+/// The requests that are waiting for responses, by request ID.
 #[derive(Debug, Default)]
 struct Waiting(Mutex<Table>);
 
 #[derive(Debug, Default)]
 struct Table {
     answers: HashMap<u64, (UnboundedSender<News>, Expects)>,
-    /// With so many of them, look for those that nobody waits for any more.
+    /// The table size at which abandoned requests are removed.
     sweep_at: usize,
 }
 
@@ -207,7 +208,7 @@ impl Waiting {
     }
 }
 
-/// Messages that wait at the same time leave in one frame.
+/// Sends queued messages, batching as many as possible into each frame.
 async fn send_all(
     mut writer: Writer,
     messages: &mut UnboundedReceiver<Message>,
@@ -222,7 +223,8 @@ async fn send_all(
         if next.is_none() {
             return Failure::Lost("the client was closed".to_owned());
         }
-        // Who has got an answer just now is about to send the next request. Nodes need less time for few large frames than for many small ones.
+        // Yield until the queue stops growing, because tasks that just got a response are about to send again. A few
+        // large frames cost a node less CPU time than many small frames.
         let mut queued = usize::MAX;
         while queued != messages.len() {
             queued = messages.len();
@@ -238,7 +240,7 @@ async fn send_all(
             if message.ticket.take() {
                 count += 1;
                 waiting.add(&message);
-                // Before the answer, which comes by the same way.
+                // Report this before writing, so that it precedes the response on the same channel.
                 let _ = message.news.send(News::Sent);
                 frame.append(&mut message.body);
             }
@@ -262,10 +264,10 @@ async fn receive_all(mut reader: Reader, waiting: &Waiting) -> Failure {
         while !rest.is_empty() {
             match Answer::decode(&mut rest) {
                 Ok(answer) => waiting.deliver(answer),
-                Err(_) => return Failure::Lost("what answers there is no node".to_owned()),
+                Err(_) => return Failure::Lost("the peer is not a danube-raft node".to_owned()),
             }
         }
-        // To read a megabyte of events takes some milliseconds, and the next one may be here.
+        // Decoding a megabyte of events takes milliseconds, and the next frame may be ready. Let other tasks run.
         tokio::task::yield_now().await;
     }
 }
@@ -301,7 +303,7 @@ mod tests {
         let (port, endpoint) = listen().await;
         let line = open(&endpoint);
         let (news, mut arriving) = unbounded_channel();
-        // More than the system keeps for a node that does not read.
+        // More data than the kernel buffers for a node that does not read.
         let all = 1..=20;
         for id in all.clone() {
             assert!(line.send(message(id, 1_500_000, &news)));
@@ -357,7 +359,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_name_without_an_address_is_told() {
-        // It is no name at all, so nobody else is asked for it.
+        // The name is syntactically invalid, so no DNS query is sent.
         let (news, mut arriving) = unbounded_channel();
         assert!(open("a..b:7750").send(message(1, 1, &news)));
         match next(&mut arriving).await {
@@ -369,7 +371,7 @@ mod tests {
         }
     }
 
-    /// A task of a runtime that ends takes the connection with it, and nobody waits for it for ever.
+    /// Shutting down a runtime closes its connections, so that no request waits on them forever.
     #[test]
     fn a_line_ends_with_its_runtime() {
         let runtime = || {

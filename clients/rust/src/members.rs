@@ -1,4 +1,4 @@
-//! The nodes of the cluster, and changes of them.
+//! Cluster membership: listing the members, membership changes and leadership transfer.
 
 use std::time::Duration;
 
@@ -10,42 +10,42 @@ use crate::error::{Error, Reason, Result};
 use crate::state::after;
 use crate::wire::unexpected;
 
-/// Pause between two requests for the same change.
+/// The interval at which a pending membership change is polled.
 const AGAIN: Duration = Duration::from_millis(50);
 
-/// One node of the cluster.
+/// A member of the cluster, returned by [`Client::members`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Member {
-    /// Its node id.
+    /// The member's node ID.
     pub node_id: u64,
-    /// Where the other nodes reach it.
+    /// The address for Raft traffic from other nodes.
     pub raft_address: String,
-    /// Where clients reach it.
+    /// The address for client connections.
     pub client_address: String,
-    /// Whether it votes. A learner only receives the data.
+    /// Whether the member is a voter. A learner replicates the data but does not vote.
     pub is_voter: bool,
-    /// Whether it leads.
+    /// Whether the member is the leader.
     pub is_leader: bool,
-    /// Whether the leader reaches it, if that is known.
+    /// Whether the leader can reach the member, or `None` if that is unknown.
     pub is_reachable: Option<bool>,
 }
 
-/// The state of one node.
+/// The Raft status of one node, returned by [`Client::status`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Status {
-    /// Its node id.
+    /// The ID of the responding node.
     pub node_id: u64,
-    /// The node id of the leader; 0: it knows none.
+    /// The node ID of the leader, or 0 if the node has no known leader.
     pub leader_id: u64,
-    /// Its Raft term.
+    /// The node's current Raft term.
     pub term: u64,
-    /// The index of the last entry that it has applied.
+    /// The index of the last log entry that the node has applied.
     pub applied_index: u64,
 }
 
-/// A named value of a map; nil if there is none.
+/// Looks up a field in a map. Returns nil if the field is missing.
 fn field<'a>(map: &'a Value, name: &str) -> &'a Value {
     &map[name]
 }
@@ -59,13 +59,13 @@ fn text(map: &Value, name: &str) -> Result<String> {
 }
 
 impl Client {
-    /// The state of the node that answers.
+    /// Returns the Raft status of the node that serves the request.
     ///
     /// # Errors
-    /// See [`Error`].
+    /// Returns an [`Error`] if the request is rejected or times out.
     pub async fn status(&self) -> Result<Status> {
         let status = self.ask("status", Vec::new()).await?.result.next();
-        // A node that is starting does not know all of it yet.
+        // A node that is still starting omits some fields.
         let number = |name| field(&status, name).as_u64().unwrap_or(0);
         Ok(Status {
             node_id: number("node_id"),
@@ -75,10 +75,10 @@ impl Client {
         })
     }
 
-    /// The members of the cluster.
+    /// Lists the members of the cluster.
     ///
     /// # Errors
-    /// See [`Error`].
+    /// Returns an [`Error`] if the request is rejected or times out.
     pub async fn members(&self) -> Result<Vec<Member>> {
         let Value::Array(rows) = self.ask("members", Vec::new()).await?.result.next() else {
             return Err(unexpected());
@@ -96,52 +96,55 @@ impl Client {
         rows.iter().map(read).collect()
     }
 
-    /// Add the node at a Raft address as a voter, once it has the data. Returns its node id.
+    /// Adds the node at a Raft address to the cluster, as a voter once it has caught up. Returns its node ID.
     ///
-    /// This and the other changes wait until the change is done, for `patience` at most.
+    /// Like the other membership methods, this waits at most `patience` for the change to complete.
     ///
     /// # Errors
-    /// [`Error::Uncertain`] if it is not done in time: the cluster may still finish it. Call this again to wait for it. See [`Error`].
+    /// Returns [`Error::Uncertain`] if the change does not complete in time. The cluster may still complete it; repeat
+    /// the call to keep waiting. Returns [`Error::Rejected`] if the cluster rejects the change.
     pub async fn add_member(&self, address: &str, patience: Duration) -> Result<u64> {
         self.change_members("add", address, false, patience).await
     }
 
-    /// Add the node at a Raft address as a learner, which gets the data and has no vote. Returns its node id.
+    /// Adds the node at a Raft address as a learner, which replicates the data but does not vote. Returns its node ID.
     ///
     /// # Errors
-    /// See [`Client::add_member`].
+    /// Fails like [`Client::add_member`].
     pub async fn add_learner(&self, address: &str, patience: Duration) -> Result<u64> {
         self.change_members("add", address, true, patience).await
     }
 
-    /// Make a learner a voter. `node` is its node id or Raft address.
+    /// Promotes a learner to a voter, and returns its node ID. `node` is a node ID or a Raft address.
     ///
     /// # Errors
-    /// See [`Client::add_member`].
+    /// Returns [`Reason::MemberNotFound`] if `node` is not a member. Otherwise fails like [`Client::add_member`].
     pub async fn promote_member(&self, node: &str, patience: Duration) -> Result<u64> {
         self.change_members("promote", node, false, patience).await
     }
 
-    /// Make a voter a learner.
+    /// Demotes a voter to a learner, and returns its node ID. `node` is a node ID or a Raft address.
     ///
     /// # Errors
-    /// See [`Client::add_member`].
+    /// Fails like [`Client::add_member`].
     pub async fn demote_member(&self, node: &str, patience: Duration) -> Result<u64> {
         self.change_members("demote", node, false, patience).await
     }
 
-    /// Remove a member for good.
+    /// Removes a member permanently, and returns its node ID. `node` is a node ID or a Raft address.
     ///
     /// # Errors
-    /// See [`Client::add_member`].
+    /// Fails like [`Client::add_member`].
     pub async fn remove_member(&self, node: &str, patience: Duration) -> Result<u64> {
         self.change_members("remove", node, false, patience).await
     }
 
-    /// Make a voter the leader; the leader chooses one if `node` is empty.
+    /// Transfers leadership to a voter, and returns its node ID.
+    ///
+    /// `node` is a node ID or a Raft address. If it is empty, the current leader chooses its successor.
     ///
     /// # Errors
-    /// See [`Client::add_member`].
+    /// Fails like [`Client::add_member`].
     pub async fn transfer_leadership(&self, node: &str, patience: Duration) -> Result<u64> {
         self.change_members("transfer", node, false, patience).await
     }
@@ -161,8 +164,8 @@ impl Client {
                     )
                 });
                 return Err(Error::Uncertain(format!(
-                    "not done within {patience:?}: {address}: {why}. The cluster may still finish the change: send the request again to wait \
-                     for it"
+                    "membership change did not complete within {patience:?}: {address}: {why}. The cluster may still \
+                     complete it; repeat the request to keep waiting"
                 )));
             }
             request.timeout = self.0.timeout.min(left);
@@ -175,12 +178,12 @@ impl Client {
                     }
                     request.cluster_id = reply.cluster_id;
                     if node.is_empty() && node_id != 0 {
-                        // The leader has chosen the node. The next leader would choose another one.
+                        // Pin the target that the leader chose, because a new leader would choose another target.
                         request.arguments[1] = node_id.to_string().into();
                     }
                     waits_for = Some(answer);
                 }
-                // The leader may change meanwhile. A node that has begun to join continues with the next leader.
+                // The leader may change in the meantime. A joining node continues with the new leader.
                 Err(Error::Uncertain(_) | Error::Rejected(Reason::NoConnection | Reason::NoLeader, _))
                     if waits_for.is_some() => {}
                 Err(error) => return Err(error),

@@ -1,9 +1,11 @@
-//! Mirrors: all records below a prefix, in the memory of this program.
+//! Mirrors: live in-memory copies of all records under a prefix.
 //!
-//! A task lists them and follows their changes. It never goes back in time, since the client sends the newest revision that it has seen with
-//! every listing. Only if its cluster was replaced by another, as after `danube-raft node recover`, does it begin again.
+//! A background task lists the records and then watches them. A mirror never goes back in time, because every listing
+//! carries the highest revision that the client has seen. The only exception is a replaced cluster, as after
+//! `danube-raft node recover`: the mirror then starts over.
 //!
-//! Readers get a whole revision, and never wait for a change that is being made: the task changes a copy, which shares all that stays the same.
+//! Readers always see a complete revision and do not wait for an update in progress. The task updates a copy of the
+//! view, which shares its unchanged parts with the original.
 
 use std::borrow::Borrow;
 use std::cmp::Ordering;
@@ -24,18 +26,18 @@ use crate::record::{Event, Kind, Record};
 use crate::state::{after, State};
 use crate::watch::{Watch, AT_ONCE, HURRY};
 
-/// Pause after a failed attempt to list the records. It doubles each time.
+/// The initial delay after a failed listing. It doubles with each failure.
 const AGAIN_MIN: Duration = Duration::from_millis(100);
 const AGAIN_MAX: Duration = Duration::from_secs(2);
-/// If the watch finds another node within this time, the state stays `Connected`.
+/// The state stays `Connected` if the watch fails over within this time.
 const PATIENCE: Duration = Duration::from_secs(2);
-/// Most changes arrive within this time by themselves.
+/// How long `wait` waits before it requests a progress mark. Most changes arrive sooner.
 const MOMENT: Duration = Duration::from_millis(5);
 const MAX_BYTES: usize = 256 << 20;
-/// The memory that a record takes beside its key and value.
+/// The memory overhead of a record, in addition to its key and value.
 const RECORD_BYTES: usize = 160;
 
-/// A record in the order of its key.
+/// A record that is ordered by its key.
 #[derive(Clone, Debug)]
 struct Entry(Arc<Record>);
 
@@ -71,15 +73,15 @@ struct View {
     entries: OrdSet<Entry>,
     revision: u64,
     size_bytes: usize,
-    /// Since when no node serves the watch.
+    /// When the watch lost its node, if it has not resumed yet.
     lost_at: Option<Instant>,
-    /// Why the mirror has ended.
+    /// The error that stopped the mirror.
     error: Option<Error>,
 }
 
-/// A mirror that is filled when it is awaited. See [`Client::mirror`].
+/// A request to create a [`Mirror`]. Created by [`Client::mirror`]; awaiting it loads the records.
 #[derive(Clone, Debug)]
-#[must_use = "it is filled when it is awaited"]
+#[must_use = "the mirror is not loaded unless you `.await` this request"]
 pub struct Mirroring<'a> {
     client: &'a Client,
     prefix: &'a str,
@@ -87,7 +89,7 @@ pub struct Mirroring<'a> {
 }
 
 impl Client {
-    /// Keep a copy of all records below a prefix in the memory of this program. A read costs no request.
+    /// Creates a mirror: a live in-memory copy of all records under `prefix`. Reading it sends no request.
     ///
     /// ```no_run
     /// # async fn example(store: danube_raft_client::Client) -> danube_raft_client::Result<()> {
@@ -97,6 +99,10 @@ impl Client {
     /// assert_eq!(topics.get("/topics/orders")?.unwrap().value, b"3");
     /// # Ok(()) }
     /// ```
+    ///
+    /// # Errors
+    /// The request returns [`Reason::RequestTooLarge`] if the records exceed [`Mirroring::max_bytes`], or another
+    /// [`Error`] if the initial listing fails.
     pub fn mirror<'a>(&'a self, prefix: &'a str) -> Mirroring<'a> {
         Mirroring {
             client: self,
@@ -107,7 +113,7 @@ impl Client {
 }
 
 impl<'a> Mirroring<'a> {
-    /// The memory that the records may take; 256 MiB unless you set another limit. Beyond it, the mirror ends.
+    /// Sets the memory limit for the records. The default is 256 MiB. A mirror that exceeds it fails permanently.
     pub fn max_bytes(mut self, max_bytes: usize) -> Mirroring<'a> {
         self.max_bytes = max_bytes;
         self
@@ -129,7 +135,7 @@ impl<'a> IntoFuture for Mirroring<'a> {
                 view,
                 hurry: hurry.clone(),
             };
-            // Before the first listing there is nothing to read, so its error is that of the mirror.
+            // There is no data to serve yet, so a failure of the first listing is returned to the caller.
             let changes = keeper.begin().await?;
             tokio::spawn(keeper.keep(changes));
             Ok(Mirror { shown, hurry })
@@ -137,20 +143,22 @@ impl<'a> IntoFuture for Mirroring<'a> {
     }
 }
 
-/// All records below a prefix, which follow the store: whole revisions at once, never back in time. Clones share them, and the last one that is
-/// dropped ends it.
+/// A live in-memory copy of all records under a prefix. Created by [`Client::mirror`].
 ///
-/// While no node can be reached, it shows the last revision that it has. If it cannot go on at all, because it would need too much memory or has
-/// lost its rights, every read returns the reason.
+/// The mirror applies each revision atomically and never goes back in time. Clones share the records, and updates stop
+/// when the last clone is dropped.
+///
+/// While no node is reachable, the mirror serves the last revision that it received. If it fails permanently, because
+/// it exceeds its memory limit or the user loses read permission, every read returns that error.
 #[derive(Clone)]
 pub struct Mirror {
     shown: watch::Receiver<View>,
-    /// Somebody waits for a revision.
+    /// Signals that a caller is waiting for a revision.
     hurry: Arc<Notify>,
 }
 
 impl fmt::Debug for Mirror {
-    /// Programs log what holds a mirror.
+    /// Prints only a summary, because applications log structs that contain a mirror.
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(formatter, "Mirror({:?})", *self.shown.borrow())
     }
@@ -161,28 +169,28 @@ impl Mirror {
         let view = self.shown.borrow();
         match &view.error {
             Some(error) => Err(error.clone()),
-            // Nobody changes it any more.
+            // The background task is gone, so the view would never be updated again.
             None if self.shown.has_changed().is_err() => Err(Error::Fatal(
-                "the mirror has ended with the runtime in which it began".to_owned(),
+                "the mirror stopped because its Tokio runtime was shut down".to_owned(),
             )),
             None => Ok(view),
         }
     }
 
-    /// The record of a key, if it exists.
+    /// Returns the record of a key, or `None` if the key is not in the mirror.
     ///
     /// # Errors
-    /// Why the mirror has ended.
+    /// If the mirror has failed permanently, returns the cause.
     pub fn get(&self, key: &str) -> Result<Option<Arc<Record>>> {
         Ok(self.view()?.entries.get(key).map(|entry| entry.0.clone()))
     }
 
-    /// The records whose keys begin with a prefix, at one revision and in the order of their keys.
+    /// Returns the records whose keys start with `prefix`, in key order and at a single revision.
     ///
     /// # Errors
-    /// Why the mirror has ended.
+    /// If the mirror has failed permanently, returns the cause.
     pub fn range(&self, prefix: &str) -> Result<Vec<Arc<Record>>> {
-        // The copy shares everything, so no change waits for a long listing.
+        // Cloning the set is cheap, and keeps a long listing from blocking updates.
         let entries = self.view()?.entries.clone();
         let from = entries.range::<_, str>((Bound::Included(prefix), Bound::Unbounded));
         Ok(from
@@ -191,10 +199,10 @@ impl Mirror {
             .collect())
     }
 
-    /// The first record whose key begins with a prefix.
+    /// Returns the first record, in key order, whose key starts with `prefix`.
     ///
     /// # Errors
-    /// Why the mirror has ended.
+    /// If the mirror has failed permanently, returns the cause.
     pub fn first(&self, prefix: &str) -> Result<Option<Arc<Record>>> {
         let view = self.view()?;
         let first = view
@@ -206,27 +214,27 @@ impl Mirror {
             .map(|entry| entry.0.clone()))
     }
 
-    /// The number of records.
+    /// Returns the number of records in the mirror.
     ///
     /// # Errors
-    /// Why the mirror has ended.
+    /// If the mirror has failed permanently, returns the cause.
     pub fn count(&self) -> Result<usize> {
         Ok(self.view()?.entries.len())
     }
 
-    /// It shows all changes up to this revision.
+    /// Returns the revision up to which the mirror has applied all changes.
     #[must_use]
     pub fn revision(&self) -> u64 {
         self.shown.borrow().revision
     }
 
-    /// About the memory that the records take.
+    /// Returns the approximate memory usage of the records, in bytes.
     #[must_use]
     pub fn size_bytes(&self) -> usize {
         self.shown.borrow().size_bytes
     }
 
-    /// `Suspended` while it cannot follow the store, `Lost` after it has ended.
+    /// Returns the mirror's state: [`State::Suspended`] during an outage, [`State::Lost`] after a permanent failure.
     #[must_use]
     pub fn state(&self) -> State {
         match self.view().map(|view| view.lost_at) {
@@ -236,23 +244,23 @@ impl Mirror {
         }
     }
 
-    /// Wait until it shows a revision, such as that of a write of your own.
+    /// Waits until the mirror has reached `revision`. Pass the revision of a write to read that write back.
     ///
     /// # Errors
-    /// [`Reason::Timeout`] after 5 s, or why the mirror has ended.
+    /// Returns [`Reason::Timeout`] after 5 seconds. If the mirror has failed permanently, returns the cause.
     pub async fn wait(&self, revision: u64) -> Result<()> {
         self.wait_for(revision, Duration::from_secs(5)).await
     }
 
-    /// The same with another limit.
+    /// Waits at most `limit` until the mirror has reached `revision`.
     ///
     /// # Errors
-    /// [`Reason::Timeout`], or why the mirror has ended.
+    /// Returns [`Reason::Timeout`] after `limit`. If the mirror has failed permanently, returns the cause.
     pub async fn wait_for(&self, revision: u64, limit: Duration) -> Result<()> {
         let end = after(limit);
         let mut shown = self.shown.clone();
         let mut reached = pin!(async {
-            // What it returns locks the view, which no other task may do.
+            // Drop the returned guard immediately: it locks the view and would block updates.
             let _ = shown
                 .wait_for(|view| view.revision >= revision || view.error.is_some())
                 .await;
@@ -263,19 +271,22 @@ impl Mirror {
             .is_err()
         {
             if Instant::now() >= end {
-                let text = format!("revision {revision} was not reached within {} ms", limit.as_millis());
+                let text = format!(
+                    "the mirror did not reach revision {revision} within {} ms",
+                    limit.as_millis()
+                );
                 return Err(Error::Rejected(Reason::Timeout, text));
             }
-            // There may be no change below the prefix that would tell.
+            // The revision may have no event under the prefix, so request a progress mark.
             self.hurry.notify_one();
             patience = HURRY;
         }
         self.view().map(drop)
     }
 
-    /// Wait until something has changed since this clone waited last; it may be only the revision. The first call returns at once.
+    /// Waits until the mirror has been updated since the last call on this clone.
     ///
-    /// In a loop, use the same clone each time:
+    /// An update may advance only the revision. The first call returns immediately. In a loop, reuse the same clone:
     ///
     /// ```no_run
     /// # async fn example(shared: &danube_raft_client::Mirror) -> danube_raft_client::Result<()> {
@@ -288,14 +299,14 @@ impl Mirror {
     /// ```
     ///
     /// # Errors
-    /// Why the mirror has ended.
+    /// If the mirror has failed permanently, returns the cause.
     pub async fn changed(&mut self) -> Result<()> {
         let _ = self.shown.changed().await;
         self.view().map(drop)
     }
 }
 
-/// The task of a mirror. It ends when nobody holds the mirror any more.
+/// The background task of a mirror. It exits when the last clone of the mirror is dropped.
 struct Keeper {
     client: Client,
     prefix: String,
@@ -310,7 +321,7 @@ impl Keeper {
             let Some(error) = self.follow(&mut changes).await else {
                 return;
             };
-            // The next node may know of rights that this one does not know yet. If none does, the next listing fails.
+            // This node may lag behind a permission change. If all nodes deny access, the next listing fails.
             let may_differ = matches!(error.reason(), Some(Reason::PermissionDenied | Reason::Unauthenticated));
             if !error.may_pass() && !may_differ {
                 break error;
@@ -321,7 +332,7 @@ impl Keeper {
                 Err(error) => break error,
             };
         };
-        // Old records would look like the present.
+        // Discard the records, because they would be mistaken for current data.
         let revision = self.view.borrow().revision;
         self.view.send_replace(View {
             error: Some(error),
@@ -330,7 +341,7 @@ impl Keeper {
         });
     }
 
-    /// Put all changes in until the watch ends. None: nobody holds the mirror any more.
+    /// Applies changes until the watch fails, and returns the error. Returns `None` if the mirror was dropped.
     async fn follow(&mut self, changes: &mut Watch) -> Option<Error> {
         loop {
             tokio::select! {
@@ -353,7 +364,9 @@ impl Keeper {
         let mut pause = AGAIN_MIN;
         loop {
             match self.begin().await {
-                Err(error) if error.may_pass() => tracing::debug!("mirror of {:?}: {error}", self.prefix),
+                Err(error) if error.may_pass() => {
+                    tracing::debug!("failed to reload the mirror of {:?}, retrying: {error}", self.prefix);
+                }
                 other => return other.map(Some),
             }
             self.view.send_if_modified(|view| {
@@ -368,7 +381,7 @@ impl Keeper {
         }
     }
 
-    /// List the records, and watch what comes after that.
+    /// Lists the records and starts a watch at the next revision.
     async fn begin(&mut self) -> Result<Watch> {
         let mut pages = self.client.range(&self.prefix).to_follow().pages();
         let mut view = View::default();
@@ -414,11 +427,11 @@ impl Keeper {
         Ok(())
     }
 
-    /// `replaced`: how many records of the old view are not in the new one, at most.
+    /// Publishes a view. `replaced` is an upper bound on the number of old records that it no longer contains.
     fn show(&self, view: View, replaced: usize) {
         let old = self.view.send_replace(view);
         if replaced > AT_ONCE {
-            // To free them takes long.
+            // Freeing many records is slow and would block the runtime.
             tokio::task::spawn_blocking(move || drop(old));
         }
     }
@@ -428,7 +441,7 @@ impl Keeper {
             return Ok(());
         }
         let text = format!(
-            "the records below {:?} take more than {} bytes of memory: choose a longer prefix or a higher limit",
+            "the mirror of {:?} exceeds its memory limit of {} bytes; use a narrower prefix or raise max_bytes",
             self.prefix, self.max_bytes
         );
         Err(Error::Rejected(Reason::RequestTooLarge, text))
@@ -436,7 +449,7 @@ impl Keeper {
 }
 
 impl fmt::Debug for View {
-    /// Without the records: there may be thousands.
+    /// Omits the records, because there may be thousands.
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             formatter,
@@ -477,7 +490,7 @@ mod tests {
 
     const LIMIT: Duration = Duration::from_secs(10);
 
-    /// A mirror of no records at revision 4. Returns the id of its watch, too.
+    /// Creates an empty mirror at revision 4. Also returns the ID of its watch.
     async fn mirror(node: &mut FakeNode, store: &Client) -> (Mirror, u64) {
         let store = store.clone();
         let beginning = tokio::spawn(async move { store.mirror("/a").await });

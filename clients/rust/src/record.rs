@@ -1,26 +1,26 @@
-//! What a store returns: records, events, and the results of writes.
+//! The data types that requests return: records, events, listings and write results.
 
 use std::fmt;
 
 use crate::error::Result;
 use crate::wire::{unexpected, Fields};
 
-/// A key as it is, or was, at some revision.
+/// A key with its value and metadata, as of some revision.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct Record {
     /// The key.
     pub key: String,
-    /// The value. Empty in a listing of keys alone, and for a deleted key.
+    /// The value. Empty for a keys-only request and for a deleted key.
     pub value: Vec<u8>,
-    /// The revision that has created the key.
+    /// The revision at which the key was created.
     pub create_revision: u64,
-    /// The revision that has changed it last.
+    /// The revision at which the key was last modified.
     pub mod_revision: u64,
-    /// How often it was written since it was created.
+    /// The number of writes to the key since its creation.
     pub version: u64,
-    /// The lease with which it ends; 0: none.
+    /// The ID of the lease that the key is attached to, or 0 if there is none.
     pub lease: u64,
-    /// When it was created, in milliseconds since 1970.
+    /// The creation time of the key, in milliseconds since the Unix epoch.
     pub created_at_ms: u64,
 }
 
@@ -39,7 +39,7 @@ impl Record {
 }
 
 impl fmt::Debug for Record {
-    /// With the value as text, if it is text.
+    /// Formats the value as a string if it is valid UTF-8.
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let text = std::str::from_utf8(&self.value);
         let value: &dyn fmt::Debug = match &text {
@@ -59,23 +59,23 @@ impl fmt::Debug for Record {
     }
 }
 
-/// What has happened to a key.
+/// The type of a watch [`Event`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// It was written.
+    /// The key was created or updated.
     Put,
-    /// It was deleted, or has ended with its lease.
+    /// The key was deleted, or its lease expired.
     Delete,
 }
 
-/// One change of a key.
+/// A change to one key, delivered by a watch.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Event {
-    /// What has happened.
+    /// Whether the key was written or deleted.
     pub kind: Kind,
-    /// The key after that. `mod_revision` is the revision of the change.
+    /// The record after the change. Its `mod_revision` is the revision of the change.
     pub record: Record,
-    /// The key before that, if the watch asks for it and there was one.
+    /// The record before the change, if the key existed and the watch uses [`crate::Watching::with_previous`].
     pub previous: Option<Record>,
 }
 
@@ -89,12 +89,12 @@ impl Event {
     }
 }
 
-/// The records of a listing, in the order of their keys, as they were at one revision.
+/// The result of [`crate::Client::range`]: the records under a prefix at a single revision.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Listing {
-    /// The records.
+    /// The records, sorted by key.
     pub records: Vec<Record>,
-    /// The revision. A watch from the next one on misses nothing.
+    /// The revision of the listing. A watch that starts at `revision + 1` misses no change.
     pub revision: u64,
 }
 
@@ -103,9 +103,9 @@ pub struct Listing {
 pub struct Written {
     /// The revision of the write.
     pub revision: u64,
-    /// How often the key was written since it was created.
+    /// The number of writes to the key since its creation.
     pub version: u64,
-    /// The record before that, if the put asks for it and there was one.
+    /// The record before the write, if the key existed and the put used [`crate::Put::with_previous`].
     pub previous: Option<Record>,
 }
 
@@ -119,25 +119,25 @@ impl Written {
     }
 }
 
-/// The result of `compare_and_swap`.
+/// The result of [`crate::Client::compare_and_swap`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Swapped {
-    /// The key was as expected, and has the new value.
+    /// The comparison succeeded and the new value was written.
     Yes(Written),
-    /// It was not, and stays. This is its present record, if it exists.
+    /// The comparison failed and the key is unchanged. Contains the current record, if the key exists.
     No(Option<Record>),
 }
 
-/// What is left of a lease.
+/// The status of a lease, returned by [`crate::Client::lease_info`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LeaseInfo {
-    /// The lease.
+    /// The lease ID.
     pub lease: u64,
-    /// The time that it was granted for.
+    /// The TTL that the lease was granted with.
     pub ttl: std::time::Duration,
-    /// How much of it is left.
+    /// The time remaining until the lease expires.
     pub left: std::time::Duration,
-    /// How many keys end with it.
+    /// The number of keys attached to the lease.
     pub keys: u64,
 }
 

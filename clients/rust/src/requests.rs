@@ -1,4 +1,4 @@
-//! How a client sends its requests: over which connections, in which cluster. `call.rs` decides when and where to repeat one.
+//! Request I/O: connection pooling, concurrency limits and cluster discovery. The retry policy is in `call.rs`.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -28,19 +28,20 @@ const WRITES_MAX: usize = 1_024;
 const HEAVY_WRITE: u32 = 4;
 /// A write is large if its key and values together exceed this size.
 const LIGHT_WRITE_BYTES: usize = 1_024;
-/// Requests for locks may wait for long, and must not keep the renewals of leases from being sent.
+/// Lock requests can block for a long time. They have their own limit so that they cannot starve lease renewals.
 const LOCKS_MAX: usize = 16_384;
 const OTHERS_MAX: usize = 1_024;
-/// Watches on one connection. A node accepts 1,000, and refuses the next one.
+/// The maximum number of watches per connection. A node accepts up to 1,000.
 const WATCHES_MAX: usize = 500;
-/// The longest deadline: 24 days. A clock cannot count much further.
+/// The maximum timeout, 24 days. Much longer deadlines could overflow the clock.
 const TIMEOUT_MAX: Duration = Duration::from_secs(24 * 24 * 60 * 60);
-/// If an endpoint does not tell its cluster within this time, that is unknown.
+/// The timeout for fetching an endpoint's cluster ID.
 const POLL: Duration = Duration::from_secs(1);
-/// Pause after a request that was refused by a node of another cluster.
+/// The delay before retrying a request that a node of another cluster rejected.
 const AGAIN: Duration = Duration::from_millis(100);
 
-/// A read that every user may send: it asks for no key. Its answer has the revision, and proves that reads are served.
+/// The arguments of an empty range read, which needs no permission. The response carries the current revision and
+/// confirms that the node serves reads.
 pub(crate) fn read_nothing() -> Arguments {
     let (nil, no, empty) = (Value::Nil, Value::Boolean(false), Value::from(""));
     vec![
@@ -64,7 +65,7 @@ pub(crate) struct Requests {
     pub consistency: &'static str,
     keyring: Arc<Keyring>,
     lines: Mutex<HashMap<Arc<str>, Vec<Line>>>,
-    /// Held by the request that finds out which cluster to use: when that was tried last, and the result.
+    /// Held during cluster discovery. Contains the time and the result of the last attempt.
     finding: tokio::sync::Mutex<Option<(Instant, Result<()>)>>,
     writes: Semaphore,
     locks: Semaphore,
@@ -72,7 +73,7 @@ pub(crate) struct Requests {
 }
 
 impl fmt::Debug for Requests {
-    /// Programs log what holds a client.
+    /// Prints only the endpoints, because applications log structs that contain a client.
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.write_str(&self.endpoints.names().join(","))
     }
@@ -94,7 +95,7 @@ impl Requests {
         }
     }
 
-    /// A request with the settings of this client.
+    /// Creates a request with this client's default settings.
     pub fn request(&self, op: &'static str, arguments: Arguments) -> Request {
         Request {
             op,
@@ -106,7 +107,7 @@ impl Requests {
         }
     }
 
-    /// A connection to an endpoint that has room for another watch.
+    /// Returns a connection to the endpoint with capacity for another watch, opening one if necessary.
     pub fn line(&self, endpoint: &Arc<str>) -> Line {
         let mut all = locked(&self.lines);
         all.retain(|_, lines| {
@@ -122,13 +123,13 @@ impl Requests {
         line
     }
 
-    /// Make a request, in the right cluster.
+    /// Runs a request, after determining which cluster to use if necessary.
     ///
     /// The rare steps are boxed to keep the future small, because every put and get allocates one.
     pub async fn call(&self, mut request: Request) -> Result<Reply> {
         let deadline = Instant::now() + request.timeout;
         if self.endpoints.checked() && self.endpoints.is_time_to_look(Instant::now()) {
-            // Before the request: the node that answers it may have been cut off from the others.
+            // Refresh the members first, because the current node may be partitioned from the others.
             Box::pin(self.find_members(request.timeout / 2)).await;
         }
         loop {
@@ -140,9 +141,9 @@ impl Requests {
             let Err(Error::Rejected(Reason::ClusterIdMismatch, _)) = result else {
                 return result;
             };
-            // The request had no effect. The client may use another cluster from now on, or another endpoint.
+            // The request had no effect. A retry may go to another endpoint, or to another cluster.
             let has_changed = ![0, self.session.cluster_id()].contains(&request.cluster_id);
-            // The next attempt needs time for an answer, or a write would be Uncertain.
+            // Retry only if there is time for a response. Otherwise a rejected write would become Uncertain.
             if has_changed || left(deadline) <= 2 * AGAIN {
                 return result;
             }
@@ -150,7 +151,8 @@ impl Requests {
         }
     }
 
-    /// Learn the endpoints of all members: those that the client was given may all be replaced one day. Leave a node without a leader.
+    /// Discovers the endpoints of all members, because the configured nodes may all be replaced over time. Also moves
+    /// away from a node that has no leader.
     pub async fn find_members(&self, within: Duration) {
         let mut request = self.request("members", Vec::new());
         request.timeout = POLL.min(within).max(Duration::from_millis(1));
@@ -172,15 +174,15 @@ impl Requests {
         }
     }
 
-    /// Find out which cluster to use. An error if two have a leader.
+    /// Determines which cluster to use. Fails if the endpoints belong to two clusters that both have a leader.
     pub async fn find_cluster(&self, deadline: Instant) -> Result<()> {
         let asked = Instant::now();
         let Ok(mut found) = timeout_at(deadline, self.finding.lock()).await else {
-            let text = "no node has told its cluster in time; nothing was sent".to_owned();
+            let text = "timed out fetching the cluster ID; the request was not sent".to_owned();
             return Err(Error::Rejected(Reason::NoConnection, text));
         };
         match &*found {
-            // Another request has found it out meanwhile, or has found no node. A thousand attempts one after the other would take too long.
+            // Reuse the result of a concurrent discovery, even a failure. Repeating it for each waiter is too slow.
             Some((at, result)) if *at >= asked => return result.clone(),
             _ if self.endpoints.checked() => return Ok(()),
             _ => {}
@@ -188,7 +190,7 @@ impl Requests {
         let until = Instant::now() + left(deadline) / 2;
         let mut told = self.poll(CONNECT, left(until)).await;
         if told.is_empty() && left(until) > CONNECT {
-            // The nodes or their name servers may be far away.
+            // Retry with a longer connect timeout, in case the nodes or DNS have high latency.
             told = self.poll(POLL, left(until)).await;
         }
         let result = decide(&self.session, &self.endpoints, &told);
@@ -196,13 +198,13 @@ impl Requests {
         result
     }
 
-    /// Ask the endpoints which cluster they belong to: those that the client was given, or else those that it has found.
+    /// Fetches the cluster IDs of the configured endpoints or, if none responds, of the discovered endpoints.
     async fn poll(&self, connect: Duration, within: Duration) -> Vec<Told> {
         let names = self.endpoints.names();
         let given = self.endpoints.given();
         for places in [0..given, given..names.len()] {
             let asked = places.map(|place| self.cluster_of(place, &names[place], connect, within));
-            // An address that the nodes have for a member may mean another cluster's node on this host.
+            // From this host, a member's advertised address may lead to a node of another cluster.
             let is_own = |each: &Told| each.place < given || each.cluster_id == self.session.cluster_id();
             let told: Vec<Told> = join_all(asked).await.into_iter().flatten().filter(is_own).collect();
             if !told.is_empty() {
@@ -212,7 +214,7 @@ impl Requests {
         Vec::new()
     }
 
-    /// Ask one endpoint. The connection may take `connect`.
+    /// Fetches the cluster ID of one endpoint. `connect` is the connect timeout.
     async fn cluster_of(&self, place: usize, name: &Arc<str>, connect: Duration, within: Duration) -> Option<Told> {
         let mut request = self.request("leadership_poll", Vec::new());
         (request.timeout, request.once) = (POLL.min(within), true);
@@ -226,12 +228,12 @@ impl Requests {
         })
     }
 
-    /// Make a request at these endpoints. If the caller gives up, the attempts that were sent may still have an effect.
+    /// Runs a request against these endpoints. If the future is dropped, attempts already sent may still take effect.
     async fn run(&self, endpoints: &Endpoints, request: &Request, connect: Duration) -> Result<Reply> {
         let started = Instant::now();
         let deadline = started + request.timeout;
         let overloaded = |_| {
-            let text = "too many requests of this client are waiting already".to_owned();
+            let text = "the request was not sent: this client has too many requests in flight".to_owned();
             Error::Rejected(Reason::Overloaded, text)
         };
         let permits = match request.op {
@@ -299,7 +301,7 @@ impl Requests {
                     call.unreachable(id, *failure, now)?;
                 }
                 None => {
-                    // If it was just taken to be sent, the news of that are about to arrive.
+                    // If the connection has already taken the ticket, `News::Sent` is about to arrive.
                     if let Some(late) = queued.take_if(|queued| queued.ticket.take()) {
                         call.unreachable(late.id, Failure::Lost(String::new()), now)?;
                     }
@@ -309,10 +311,10 @@ impl Requests {
     }
 }
 
-/// An attempt that was not sent yet. It is withdrawn when this is dropped: nobody may expect it any more.
+/// An attempt that has not been sent yet. Dropping it withdraws the attempt, so that it cannot take effect later.
 struct Queued {
     id: u64,
-    /// So long it waits for a connection.
+    /// The deadline for establishing a connection.
     until: Instant,
     ticket: Ticket,
 }
@@ -436,7 +438,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_thousand_requests_end_in_time_though_no_endpoint_reacts() {
-        // The system accepts connections, and nobody greets.
+        // The kernel accepts the connections, but no greeting is ever sent.
         let ports = [listen().await, listen().await, listen().await];
         let names = ports.each_ref().map(|(_, name)| &**name);
         let requests = requests(&names, Duration::from_millis(500));
@@ -477,7 +479,7 @@ mod tests {
         assert!(began.elapsed() < Duration::from_millis(500), "{:?}", began.elapsed());
     }
 
-    /// Answers every message with bytes that are none.
+    /// Responds to every message with garbage.
     async fn babble(port: TcpListener, connections: Arc<AtomicUsize>) {
         loop {
             let (mut writer, mut reader) = accept(&port).await;

@@ -1,4 +1,4 @@
-//! What all requests of one client share: what it has seen, and which of its writes are under way.
+//! The session state shared by all requests of a client: the highest revision seen, and the writes in flight.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -11,10 +11,10 @@ use tokio::sync::Semaphore;
 
 use crate::wire::SESSION_SERIALS;
 
-/// The numbers of every language hold integers up to this exactly.
+/// The largest integer that every language can represent exactly, including those with only 64-bit floats.
 const MAX_INTEGER: u64 = 1 << 53;
 
-/// The lock of a mutex. Nothing here panics while it holds one.
+/// Locks a mutex, ignoring poisoning. No code in this crate panics while it holds a lock.
 pub(crate) fn locked<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
@@ -24,13 +24,16 @@ pub(crate) fn random(end: u64) -> u64 {
     OsRng.next_u64() % end
 }
 
-/// The *low water* is the lowest serial under way. Nodes forget the results of all serials below it, and refuse serials far above it. So a
-/// client has `SESSION_SERIALS` places for writes. A new write takes one. While the oldest write is under way, the end of others frees none.
+/// A client's session, which the nodes use to deduplicate writes.
+///
+/// The *low water* is the lowest serial in flight. Nodes discard the cached results below it and reject serials far
+/// above it. A client therefore has a window of `SESSION_SERIALS` slots, one per write. The window advances only when
+/// the oldest write completes.
 #[derive(Debug)]
 pub(crate) struct Session {
     pub client_id: u64,
     ids: AtomicU64,
-    /// Cluster id and newest revision seen.
+    /// The cluster ID and the highest revision seen.
     seen: Mutex<Option<(u64, u64)>>,
     serials: Mutex<Serials>,
     places: Semaphore,
@@ -40,7 +43,7 @@ pub(crate) struct Session {
 struct Serials {
     next: u64,
     low_water: u64,
-    /// Those above the low water that are not under way any more.
+    /// The completed serials above the low water.
     ended: BTreeSet<u64>,
 }
 
@@ -59,7 +62,7 @@ impl Session {
         }
     }
 
-    /// A number that no other request of this session has.
+    /// Returns a request ID that is unique within this session.
     pub fn request_id(&self) -> u64 {
         self.ids.fetch_add(1, Ordering::Relaxed)
     }
@@ -68,12 +71,12 @@ impl Session {
         *locked(&self.seen)
     }
 
-    /// The cluster that the client uses; 0: none has answered yet.
+    /// The ID of the cluster in use, or 0 before the first response.
     pub fn cluster_id(&self) -> u64 {
         self.seen().map_or(0, |(cluster_id, _)| cluster_id)
     }
 
-    /// Remember the newest revision. Those of another cluster have no meaning here.
+    /// Records a revision if it is the highest so far. Revisions of other clusters are ignored.
     pub fn observe(&self, cluster_id: u64, revision: u64) {
         let mut seen = locked(&self.seen);
         match &mut *seen {
@@ -83,7 +86,7 @@ impl Session {
         }
     }
 
-    /// Use this cluster from now on. If it is another one, forget the revision.
+    /// Switches to this cluster. The highest revision is reset if the cluster differs from the current one.
     pub fn adopt(&self, cluster_id: u64) {
         let mut seen = locked(&self.seen);
         if seen.is_none_or(|(used, _)| used != cluster_id) {
@@ -91,9 +94,13 @@ impl Session {
         }
     }
 
-    /// Begin a write as soon as there is a place for it.
+    /// Waits for a free slot in the window and assigns the next serial.
     pub async fn begin_write(&self) -> Write<'_> {
-        self.places.acquire().await.expect("it is never closed").forget();
+        self.places
+            .acquire()
+            .await
+            .expect("the semaphore is never closed")
+            .forget();
         let mut serials = locked(&self.serials);
         serials.next += 1;
         Write {
@@ -107,7 +114,7 @@ impl Session {
     }
 }
 
-/// A write that is under way until this is dropped. All copies of it have the same serial, so it happens once.
+/// A write that is in flight until this guard is dropped. All its attempts share one serial for deduplication.
 #[derive(Debug)]
 pub(crate) struct Write<'a> {
     session: &'a Session,

@@ -1,34 +1,34 @@
-//! How sure this program can be of something that it holds.
+//! The connection state of mirrors, leases and locks, and the clocks that they use.
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// The state of a mirror, lease or lock, at this moment.
+/// The current state of a mirror, lease or lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum State {
-    /// All is well.
+    /// The mirror is following the store, or the lease is being renewed on time.
     Connected,
-    /// The nodes are out of reach. It is still held, or shows the last revision that it has.
+    /// The nodes are unreachable. A lease or lock is still held; a mirror serves the last revision that it received.
     Suspended,
-    /// It has ended, or others may have it soon.
+    /// The mirror has failed, or the lease or lock has expired or may be about to. This state is permanent.
     Lost,
 }
 
-/// The end of a limit that begins now. A clock cannot count to the end of a very long one.
+/// The deadline `limit` from now, capped so that it cannot overflow an `Instant`.
 pub(crate) fn after(limit: Duration) -> Instant {
     const LONG: Duration = Duration::from_secs(30 * 365 * 24 * 60 * 60);
     Instant::now() + limit.min(LONG)
 }
 
-/// The time since the machine was started. It goes on while the machine is suspended, as the time of a lease does.
+/// The time since boot. Like a lease's TTL, this clock keeps running while the machine is suspended.
 #[cfg(target_os = "linux")]
 pub(crate) fn now() -> Duration {
     let time = rustix::time::clock_gettime(rustix::time::ClockId::Boottime);
     Duration::new(time.tv_sec.unsigned_abs(), u32::try_from(time.tv_nsec).unwrap_or(0))
 }
 
-/// The time since this was called first.
+/// The time since the first call.
 #[cfg(not(target_os = "linux"))]
 pub(crate) fn now() -> Duration {
     static BEGAN: std::sync::OnceLock<std::time::Instant> = std::sync::OnceLock::new();

@@ -1,4 +1,4 @@
-//! Transactions: conditions, and what to do if they hold.
+//! Transactions: a list of conditions, and the steps to apply if they hold or fail.
 
 use rmpv::Value;
 
@@ -6,7 +6,7 @@ use crate::error::{Error, Result};
 use crate::record::{Record, Written};
 use crate::wire::{nil_or, unexpected, Arguments, Fields};
 
-/// Something that must hold for the first branch of a transaction.
+/// A condition of a [`Transaction`]. The `then` branch runs only if all conditions hold.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Condition(Value);
 
@@ -15,62 +15,62 @@ impl Condition {
         Condition(Value::Array(vec![field.into(), key.into(), expected.into()]))
     }
 
-    /// The key exists.
+    /// Holds if the key exists.
     #[must_use]
     pub fn exists(key: &str) -> Condition {
         Condition::new("exists", key, true)
     }
 
-    /// The key does not exist.
+    /// Holds if the key does not exist.
     #[must_use]
     pub fn absent(key: &str) -> Condition {
         Condition::new("exists", key, false)
     }
 
-    /// The key has this value, byte for byte.
+    /// Holds if the key has exactly this value.
     #[must_use]
     pub fn value(key: &str, value: impl Into<Vec<u8>>) -> Condition {
         Condition::new("value", key, value.into())
     }
 
-    /// The key was written so often since it was created; 0: it does not exist.
+    /// Holds if the key has been written `version` times since its creation. A missing key has version 0.
     #[must_use]
     pub fn version(key: &str, version: u64) -> Condition {
         Condition::new("version", key, version)
     }
 
-    /// The key was changed last at this revision; 0: it does not exist.
+    /// Holds if the key was last modified at `revision`. Use 0 to match a missing key.
     #[must_use]
     pub fn mod_revision(key: &str, revision: u64) -> Condition {
         Condition::new("mod_revision", key, revision)
     }
 
-    /// The key was created at this revision; 0: it does not exist.
+    /// Holds if the key was created at `revision`. Use 0 to match a missing key.
     #[must_use]
     pub fn create_revision(key: &str, revision: u64) -> Condition {
         Condition::new("create_revision", key, revision)
     }
 
-    /// The key ends with this lease; 0: it has none, or does not exist.
+    /// Holds if the key is attached to `lease`. Use 0 to match a key that has no lease or is missing.
     #[must_use]
     pub fn lease(key: &str, lease: u64) -> Condition {
         Condition::new("lease", key, lease)
     }
 
-    /// No key begins with the prefix.
+    /// Holds if no key starts with `prefix`.
     #[must_use]
     pub fn empty(prefix: &str) -> Condition {
         Condition::new("empty", prefix, true)
     }
 
-    /// At least one key begins with the prefix.
+    /// Holds if at least one key starts with `prefix`.
     #[must_use]
     pub fn not_empty(prefix: &str) -> Condition {
         Condition::new("empty", prefix, false)
     }
 }
 
-/// One thing that a transaction does. Steps see what the ones before them have done.
+/// One operation in a [`Transaction`]. Each step sees the effects of the steps before it.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Step {
     name: &'static str,
@@ -78,13 +78,13 @@ pub struct Step {
 }
 
 impl Step {
-    /// Store a value. Returns [`Output::Written`].
+    /// Writes a value to a key. Produces [`Output::Written`].
     #[must_use]
     pub fn put(key: &str, value: impl Into<Vec<u8>>) -> Step {
         Step::put_with_lease(key, value, 0)
     }
 
-    /// Store a value that ends with a lease. Returns [`Output::Written`].
+    /// Writes a value to a key and attaches the key to a lease. Produces [`Output::Written`].
     #[must_use]
     pub fn put_with_lease(key: &str, value: impl Into<Vec<u8>>, lease: u64) -> Step {
         Step {
@@ -93,7 +93,7 @@ impl Step {
         }
     }
 
-    /// Delete a key. Returns [`Output::Removed`].
+    /// Deletes a key. Produces [`Output::Removed`].
     #[must_use]
     pub fn delete(key: &str) -> Step {
         Step {
@@ -102,7 +102,7 @@ impl Step {
         }
     }
 
-    /// Delete all keys that begin with a prefix. Returns [`Output::Removed`].
+    /// Deletes all keys that start with `prefix`. Produces [`Output::Removed`].
     #[must_use]
     pub fn delete_prefix(prefix: &str) -> Step {
         Step {
@@ -111,7 +111,7 @@ impl Step {
         }
     }
 
-    /// Allocate `count` ids in a row. Returns [`Output::Allocated`].
+    /// Allocates `count` consecutive IDs from a counter. Produces [`Output::Allocated`].
     #[must_use]
     pub fn allocate_ids(counter: &str, count: u64) -> Step {
         Step {
@@ -120,7 +120,7 @@ impl Step {
         }
     }
 
-    /// Read a key. Returns [`Output::Read`].
+    /// Reads a key. Produces [`Output::Read`].
     #[must_use]
     pub fn get(key: &str) -> Step {
         Step {
@@ -129,7 +129,7 @@ impl Step {
         }
     }
 
-    /// Read the keys that begin with a prefix, at most `limit`. Returns [`Output::Listed`].
+    /// Lists up to `limit` records whose keys start with `prefix`. Produces [`Output::Listed`].
     #[must_use]
     pub fn range(prefix: &str, limit: Option<u64>) -> Step {
         Step {
@@ -156,27 +156,27 @@ impl Step {
     }
 }
 
-/// What a step has returned.
+/// The result of one [`Step`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Output {
-    /// Of a put.
+    /// The result of a put.
     Written(Written),
-    /// How many keys were deleted.
+    /// The number of deleted keys.
     Removed(u64),
-    /// The first id.
+    /// The first allocated ID.
     Allocated(u64),
     /// The record, if the key exists.
     Read(Option<Record>),
-    /// The records below a prefix.
+    /// The records under a prefix.
     Listed {
-        /// The records, in the order of their keys.
+        /// The records, sorted by key.
         records: Vec<Record>,
-        /// Whether there are others beyond the limit.
+        /// Whether the limit truncated the result.
         more: bool,
     },
 }
 
-/// Conditions and two branches. All changes get one revision.
+/// An atomic if-then-else over keys, run by [`crate::Client::transact`]. All its changes share one revision.
 ///
 /// ```
 /// use danube_raft_client::{Condition, Step, Transaction};
@@ -193,7 +193,7 @@ pub struct Transaction {
 }
 
 impl Transaction {
-    /// Begin with the conditions. Without any, the first branch is always done.
+    /// Creates a transaction with these conditions. Without conditions, the `then` branch always runs.
     #[must_use]
     pub fn when(conditions: impl IntoIterator<Item = Condition>) -> Transaction {
         Transaction {
@@ -202,14 +202,14 @@ impl Transaction {
         }
     }
 
-    /// Do this if all conditions hold.
+    /// Adds steps to run if all conditions hold.
     #[must_use]
     pub fn then(mut self, steps: impl IntoIterator<Item = Step>) -> Transaction {
         self.steps.extend(steps);
         self
     }
 
-    /// Do this if not.
+    /// Adds steps to run if any condition fails.
     #[must_use]
     pub fn otherwise(mut self, steps: impl IntoIterator<Item = Step>) -> Transaction {
         self.others.extend(steps);
@@ -228,8 +228,8 @@ impl Transaction {
         let Some(mut outputs) = result.fields()? else {
             let conditions = if held { "held" } else { "did not hold" };
             return Err(Error::Uncertain(format!(
-                "the transaction was applied, and its conditions {conditions}; but its first answer was lost, and its results were too large \
-                 for the nodes to keep"
+                "the transaction was applied and its conditions {conditions}, but its results are unavailable: the \
+                 first response was lost, and the results were too large for the nodes to cache"
             )));
         };
         let outputs = branch
@@ -244,13 +244,13 @@ impl Transaction {
     }
 }
 
-/// What a transaction has done.
+/// The result of a [`Transaction`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Outcome {
-    /// Whether all conditions held.
+    /// Whether all conditions held, so that the `then` branch ran.
     pub held: bool,
     /// The revision of the store after the transaction.
     pub revision: u64,
-    /// What the steps of the branch that was done have returned, in their order.
+    /// The results of the branch that ran, one per step and in the same order.
     pub outputs: Vec<Output>,
 }

@@ -1,8 +1,9 @@
-//! Watches: all changes below some prefixes, without gap or duplicate, at one node after the other.
+//! Watches: ordered streams of the changes under a set of prefixes, without gaps or duplicates across failovers.
 //!
-//! A task of its own keeps each watch alive. The node may send only as many bytes as it has credit, and gets it back when the program takes
-//! the events. So a slow reader slows down only its own watch. If a connection is lost or a node falls silent, the watch continues at the next
-//! endpoint with the first revision that has not arrived whole.
+//! Each watch has its own background task. Flow control is credit-based: the node sends only as many bytes as it has
+//! credit for, and the credit is replenished as the application consumes events. A slow consumer therefore delays only
+//! its own watch. If the connection drops or the node stops responding, the watch resumes on the next endpoint, from
+//! the first revision that was not received completely.
 
 use std::collections::VecDeque;
 use std::future::{Future, IntoFuture};
@@ -28,28 +29,28 @@ use crate::requests::Requests;
 use crate::wire::zmtp::Failure;
 use crate::wire::{encode, unexpected, Answer, Arguments, Fields, Head};
 
-/// How much the node may send before the program takes it.
+/// The flow-control window: how many bytes the node may send ahead of the consumer.
 const CREDIT: u64 = 1 << 20;
-/// A program that does not read for months needs no more messages than this without events.
+/// Progress marks are dropped once this many messages are queued, which bounds the memory of an unread watch.
 const MARKS_MAX: u64 = 100;
-/// How often the watch asks how far the node is. That also keeps it alive there.
+/// The interval between progress requests. They also keep the watch alive on the node.
 const PROBE: Duration = Duration::from_secs(5);
-/// The same while the program waits for a revision.
+/// The interval between progress requests while the application is waiting for a revision.
 pub(crate) const HURRY: Duration = Duration::from_millis(20);
-/// If the node does not answer that within this time, it is silent.
+/// The watch fails over if a progress request gets no response within this time.
 const SILENCE: Duration = Duration::from_secs(3);
-/// Pause before the watch tries the next endpoint. It doubles until a node answers.
+/// The initial delay before trying the next endpoint. It doubles until a node responds.
 const RESUME_MIN: Duration = Duration::from_millis(20);
 const RESUME_MAX: Duration = Duration::from_secs(1);
-/// After so many events, other tasks get a turn.
+/// The number of events to process before yielding to other tasks.
 pub(crate) const AT_ONCE: usize = 500;
-/// The longest time for a connection.
+/// The maximum connect timeout.
 const CONNECT_MAX: Duration = Duration::from_secs(1);
 
-/// A watch that begins when it is awaited. See [`Client::watch`].
+/// A request to create a [`Watch`]. Created by [`Client::watch`]; awaiting it starts the watch.
 #[derive(Clone, Debug)]
-#[must_use = "it begins when it is awaited"]
-#[allow(clippy::struct_excessive_bools)] // each is a choice of its own
+#[must_use = "the watch does not start unless you `.await` this request"]
+#[allow(clippy::struct_excessive_bools)] // the options are independent
 pub struct Watching<'a> {
     client: &'a Client,
     prefixes: Vec<String>,
@@ -63,7 +64,9 @@ pub struct Watching<'a> {
 }
 
 impl Client {
-    /// Watch all changes below a prefix, from the next revision on. For a single key, compare the keys of the events: others may begin with it.
+    /// Watches all changes under `prefix`, starting at the next revision.
+    ///
+    /// To watch a single key, pass it as the prefix and filter the events, because longer keys match too.
     ///
     /// ```no_run
     /// # async fn example(store: danube_raft_client::Client) -> danube_raft_client::Result<()> {
@@ -73,6 +76,10 @@ impl Client {
     /// }
     /// # Ok(()) }
     /// ```
+    ///
+    /// # Errors
+    /// The request returns [`Reason::InvalidArgument`] for invalid options, or another [`Error`] if it cannot determine
+    /// the start revision or the cluster. Later errors are delivered through the [`Watch`].
     pub fn watch<'a>(&'a self, prefix: &str) -> Watching<'a> {
         Watching {
             client: self,
@@ -89,49 +96,49 @@ impl Client {
 }
 
 impl<'a> Watching<'a> {
-    /// Watch the changes below this prefix, too.
+    /// Adds another prefix to the watch.
     pub fn and(mut self, prefix: &str) -> Watching<'a> {
         self.prefixes.push(prefix.to_owned());
         self
     }
 
-    /// Begin with this revision.
+    /// Starts the watch at `revision`, inclusive. The revision must be at least 1.
     pub fn from(mut self, revision: u64) -> Watching<'a> {
         self.from = Some(revision);
         self
     }
 
-    /// The revision is one of this cluster.
+    /// Specifies the cluster that the start revision belongs to.
     pub(crate) fn in_cluster(mut self, cluster_id: u64) -> Watching<'a> {
         self.cluster_id = cluster_id;
         self
     }
 
-    /// Get each event with the record before it.
+    /// Includes the key's previous record in each event, as [`Event::previous`].
     pub fn with_previous(mut self) -> Watching<'a> {
         self.previous = true;
         self
     }
 
-    /// Leave all values empty.
+    /// Omits the values from the events.
     pub fn keys_only(mut self) -> Watching<'a> {
         self.keys_only = true;
         self
     }
 
-    /// Get no deletes.
+    /// Delivers only put events.
     pub fn puts_only(mut self) -> Watching<'a> {
         self.deletes = false;
         self
     }
 
-    /// Get nothing but deletes.
+    /// Delivers only delete events.
     pub fn deletes_only(mut self) -> Watching<'a> {
         self.puts = false;
         self
     }
 
-    /// Where the reader is behind, get only the last change of each key.
+    /// Coalesces events while the consumer lags, delivering only the latest change of each key.
     pub fn latest(mut self) -> Watching<'a> {
         self.latest = true;
         self
@@ -159,18 +166,16 @@ impl<'a> IntoFuture for Watching<'a> {
     fn into_future(self) -> Self::IntoFuture {
         Box::pin(async move {
             if !self.puts && !self.deletes {
-                return Err(Error::invalid(
-                    "a watch without puts and without deletes would get no events",
-                ));
+                return Err(Error::invalid("a watch cannot be both puts_only and deletes_only"));
             }
             let requests = self.client.0.clone();
             let (from, cluster_id) = match self.from {
-                Some(0) => return Err(Error::invalid("a watch begins with revision 1 or a later one")),
+                Some(0) => return Err(Error::invalid("the start revision of a watch must be at least 1")),
                 Some(from) => {
                     requests.find_cluster(Instant::now() + requests.timeout).await?;
                     (from, self.cluster_id)
                 }
-                // Without a fixed start, a connection that is lost before the first event would lose events.
+                // Pin the start revision. Otherwise a disconnect before the first event would lose events.
                 None => {
                     let reply = self.client.ask("range", crate::requests::read_nothing()).await?;
                     (reply.revision + 1, reply.cluster_id)
@@ -211,38 +216,41 @@ impl<'a> IntoFuture for Watching<'a> {
     }
 }
 
-/// What the program and the task tell each other.
+/// The state shared between a [`Watch`] and its background task.
 #[derive(Debug, Default)]
 struct Shared {
-    /// Bytes that the program has not taken yet.
+    /// The number of bytes that the application has not consumed yet.
     untaken: AtomicU64,
-    /// The same in messages.
+    /// The number of messages that the application has not consumed yet.
     waiting: AtomicU64,
-    /// The program waits for a revision.
+    /// Whether the application is waiting for a revision.
     hurries: AtomicBool,
     woken: Notify,
 }
 
-/// What the task tells the program: all changes of some revisions, up to `revision`.
+/// A message from the background task: the events of zero or more complete revisions, up to `revision`.
 #[derive(Debug)]
 struct Changes {
     events: Vec<Event>,
     revision: u64,
     size: u64,
-    /// Whether a node serves the watch now.
+    /// Whether a node is currently serving the watch.
     is_served: bool,
 }
 
-/// All changes in the order of their revisions: a `Stream` of events, which ends after an error.
+/// A `Stream` of events in revision order. Created by [`Client::watch`].
 ///
-/// The error is [`Reason::Compacted`] if the history no longer has the next revision. Read the records again, and watch from there.
-/// The watch ends when this is dropped.
+/// The watch resumes automatically after node failures. The stream closes after it yields an error, and dropping it
+/// cancels the watch.
+///
+/// [`Reason::Compacted`] means that the next revision has been compacted. To recover, list the records again and start
+/// a new watch after the revision of that listing.
 #[derive(Debug)]
 pub struct Watch {
     arriving: UnboundedReceiver<Result<Changes>>,
     shared: Arc<Shared>,
     events: VecDeque<Event>,
-    /// The revision of the last changes that the task has sent.
+    /// The revision of the last message received from the background task.
     taken: u64,
     revision: u64,
     is_served: bool,
@@ -250,7 +258,9 @@ pub struct Watch {
 }
 
 impl Watch {
-    /// The next event; None after an error. No event is lost if this is cancelled, as in `select!`:
+    /// Waits for the next event. After an error has been returned, returns `None`.
+    ///
+    /// This method is cancel safe, so using it in `select!` loses no events:
     ///
     /// ```no_run
     /// # async fn example(mut changes: danube_raft_client::Watch) -> danube_raft_client::Result<()> {
@@ -266,10 +276,12 @@ impl Watch {
         std::future::poll_fn(|context| Pin::new(&mut *self).poll_next(context)).await
     }
 
-    /// All events of the next revisions, never half of one. Empty if a node only tells that there are none up to [`Watch::revision`].
+    /// Waits for the next batch of events. A batch never ends in the middle of a revision.
+    ///
+    /// An empty batch is a progress mark: there are no further events up to [`Watch::revision`].
     ///
     /// # Errors
-    /// See [`Watch`]. After an error there is nothing more.
+    /// Returns the error that closed the [`Watch`] once, and `None` afterwards.
     pub async fn changes(&mut self) -> Option<Result<Vec<Event>>> {
         std::future::poll_fn(|context| self.poll_changes(context)).await
     }
@@ -281,7 +293,7 @@ impl Watch {
                 _ if self.has_ended => return Poll::Ready(None),
                 other => {
                     self.has_ended = true;
-                    let lost = || Error::Fatal("the watch has ended with the runtime in which it began".to_owned());
+                    let lost = || Error::Fatal("the watch stopped because its Tokio runtime was shut down".to_owned());
                     return Poll::Ready(Some(Err(other.and_then(Result::err).unwrap_or_else(lost))));
                 }
             };
@@ -297,18 +309,18 @@ impl Watch {
         Poll::Ready(Some(Ok(std::mem::take(&mut self.events).into())))
     }
 
-    /// All events up to this revision were returned: a new watch can continue from the next one.
+    /// Returns the revision up to which all events have been delivered. A new watch can resume at the next revision.
     #[must_use]
     pub fn revision(&self) -> u64 {
         self.revision
     }
 
-    /// Whether a node served the watch when it last sent something.
+    /// Whether a node was serving the watch as of the last message.
     pub(crate) fn is_served(&self) -> bool {
         self.is_served
     }
 
-    /// Ask the node soon how far it is. The answer comes through `changes`.
+    /// Requests a progress mark soon. The mark is delivered through `changes`.
     pub(crate) fn hurry(&self) {
         self.shared.hurries.store(true, Ordering::Relaxed);
         self.shared.woken.notify_one();
@@ -319,7 +331,7 @@ impl Stream for Watch {
     type Item = Result<Event>;
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Result<Event>>> {
-        // A revision can have 100,000 events. Other tasks get their turns meanwhile.
+        // A revision can have 100,000 events, so yield to other tasks periodically.
         ready!(poll_proceed(context)).made_progress();
         while self.events.is_empty() {
             match ready!(self.poll_changes(context)) {
@@ -328,7 +340,7 @@ impl Stream for Watch {
                 None => return Poll::Ready(None),
             }
             if let Some(first) = self.events.front() {
-                // These are taken one by one.
+                // These events are delivered one at a time, so their revision is not complete yet.
                 self.revision = first.record.mod_revision - 1;
             }
         }
@@ -341,21 +353,22 @@ impl Stream for Watch {
     }
 }
 
-// ---------------------------------------------------------------- the task
+// ---------------------------------------------------------------- background task
 
-/// How far the watch is. Everything before `next` has arrived whole.
+/// The position of a watch. All revisions before `next` have been received completely.
 #[derive(Debug)]
 struct Position {
     next: u64,
-    /// The beginning of revision `next`, if the rest of it has not arrived yet.
+    /// The events of revision `next` received so far, if that revision is incomplete.
     partial: Vec<Event>,
 }
 
 impl Position {
-    /// Take events up to the revision `last`, which may continue in the next frame. Returns the whole revisions.
+    /// Accepts events up to revision `last`, which continues in the next frame if `more` is set. Returns the events of
+    /// the complete revisions.
     fn take(&mut self, arrived: Vec<Event>, last: u64, more: bool) -> Vec<Event> {
         if last < self.next {
-            // The node tells how far it is while it sends a large revision.
+            // A progress mark can arrive between the frames of a large revision.
             return Vec::new();
         }
         let mut events = std::mem::take(&mut self.partial);
@@ -369,7 +382,7 @@ impl Position {
             return events;
         }
         self.next = last;
-        // Most often, all of them belong to one large revision.
+        // Usually all the events belong to one large revision.
         self.partial = match events.partition_point(|event| event.record.mod_revision < last) {
             0 => std::mem::take(&mut events),
             whole => events.split_off(whole),
@@ -385,31 +398,31 @@ struct Following {
     cluster_id: u64,
     shared: Arc<Shared>,
     changes: UnboundedSender<Result<Changes>>,
-    /// Whether a node serves the watch, as far as the program knows.
+    /// Whether a node is serving the watch, as last reported to the application.
     is_served: bool,
-    /// How often the watch was lost since a node of its cluster has answered.
+    /// The number of failovers since the last response from a node of the watch's cluster.
     losses: usize,
-    /// How long the next connection may take.
+    /// The timeout for the next connection attempt.
     patience: Duration,
 }
 
-/// Why the watch leaves a node.
+/// The reason why a watch leaves a node.
 enum End {
-    /// It continues at the next one.
+    /// A transient failure. The watch resumes on the next endpoint.
     Lost,
-    /// The nodes do not accept the key.
+    /// Authentication failed.
     Refused(String),
-    /// The node is of another cluster.
+    /// The node belongs to another cluster.
     Strayed(u64),
     Failed(Error),
-    /// Nobody wants the events any more.
+    /// The application dropped the watch.
     Dropped,
 }
 
 impl Following {
     async fn run(mut self) {
         let (mut place, mut pause) = (self.requests.endpoints.place(), RESUME_MIN);
-        // How often in a row a node has refused the key.
+        // The number of consecutive authentication failures.
         let mut refusals = 0;
         loop {
             let names = self.requests.endpoints.names();
@@ -446,21 +459,21 @@ impl Following {
         }
     }
 
-    /// The error if no endpoint belongs to the cluster of the watch any more.
+    /// Returns an error if no endpoint belongs to the watch's cluster any longer.
     fn strayed(&self, other: u64, endpoints: usize) -> Option<Error> {
         let own = self.cluster_id;
         let has_changed = ![0, own].contains(&self.requests.session.cluster_id());
         (self.losses > endpoints || has_changed).then(|| {
-            // A node of its old cluster may still answer reads: the next request finds out which cluster to use.
+            // A node of the old cluster may still serve reads, so make the next request repeat cluster discovery.
             self.requests.endpoints.set_checked(false);
             let text = format!(
-                "the watch of cluster {own} reached cluster {other}, where its revisions have no meaning: list again"
+                "cannot resume the watch: the cluster ID changed from {own} to {other}; list the keys and watch again"
             );
             Error::Rejected(Reason::ClusterIdMismatch, text)
         })
     }
 
-    /// Follow one node until it fails.
+    /// Runs the watch on one node until it fails there.
     async fn follow(&mut self, endpoint: &Arc<str>) -> End {
         let (news, mut arriving) = unbounded_channel();
         let mut node = Node {
@@ -478,7 +491,7 @@ impl Following {
         if !node.send(node.id, watch, Expects::Stream, &ticket) || !node.probe(Expects::Stream) {
             return End::Lost;
         }
-        // Until there is a connection.
+        // Wait for the connection.
         match timeout_at(Instant::now() + self.patience, arriving.recv()).await {
             Ok(Some(News::Lost(_, failure))) => {
                 return match *failure {
@@ -489,7 +502,7 @@ impl Following {
             Ok(None) => return End::Lost,
             Ok(Some(_)) => self.patience = CONNECT,
             Err(_) => {
-                // The node or its name server may be far away.
+                // The node or DNS may have high latency.
                 self.patience = CONNECT_MAX.min(2 * self.patience);
                 if ticket.take() {
                     return End::Lost;
@@ -497,7 +510,7 @@ impl Following {
             }
         }
         let end = self.receive_all(&mut node, &mut arriving).await;
-        // The connection may go on without the watch.
+        // Cancel the watch explicitly, because the connection may outlive it.
         let cancel = body("watch_cancel", node.control, &[node.id.into()]);
         node.send(node.control, cancel, Expects::Nothing, &Ticket::default());
         end
@@ -505,7 +518,7 @@ impl Following {
 
     async fn receive_all(&mut self, node: &mut Node, arriving: &mut UnboundedReceiver<News>) -> End {
         let mut asked_at = Instant::now();
-        // Since when the node owes an answer.
+        // When the oldest request without a response was sent.
         let mut silent_since = Some(asked_at);
         loop {
             if self.due(node) >= signed(CREDIT / 2) && !self.give_credit(node) {
@@ -514,7 +527,7 @@ impl Following {
             let hurries = self.shared.hurries.load(Ordering::Relaxed);
             let ask_at = asked_at + if hurries { HURRY } else { PROBE };
             tokio::select! {
-                // After a pause of this program, the answer of the node may be here already.
+                // After a process pause, check for a pending response before checking the timeout.
                 biased;
                 () = self.changes.closed() => return End::Dropped,
                 arrived = arriving.recv() => {
@@ -543,7 +556,7 @@ impl Following {
         }
     }
 
-    /// A program that only watches must learn of new members, too: those that it knows may all be replaced one day.
+    /// Refreshes the member list. A client that only watches needs this too, because all its nodes may be replaced.
     fn look_for_members(&self) {
         if self.requests.endpoints.is_time_to_look(Instant::now()) {
             let requests = self.requests.clone();
@@ -551,7 +564,7 @@ impl Following {
         }
     }
 
-    /// How much more the node may send.
+    /// The credit that can be granted to the node now, in bytes.
     fn due(&self, node: &Node) -> i64 {
         signed(CREDIT) - signed(self.shared.untaken.load(Ordering::Relaxed)) - node.credit
     }
@@ -581,12 +594,12 @@ impl Following {
         let (events, last, size) = self.take(&mut frame, answer.size as u64).await.map_err(End::Failed)?;
         self.requests.session.observe(answer.cluster_id, last);
         node.credit -= signed(size);
-        // The program cannot take half a revision. It would never give back its size, and the node could not send the other half.
+        // The application cannot consume a partial revision. Withholding its credit would block the remaining frames.
         let taken = if events.is_empty() { 0 } else { size };
         self.tell(events, taken)
     }
 
-    /// The whole revisions in a frame, its last revision, and how much credit it has used.
+    /// Decodes a frame. Returns the events of complete revisions, the frame's last revision, and the credit it used.
     async fn take(&mut self, frame: &mut Fields, size: u64) -> Result<(Vec<Event>, u64, u64)> {
         if frame.number()? != 0 {
             let last = frame.number()?;
@@ -603,7 +616,7 @@ impl Following {
         Ok((self.position.take(events, last, more), last, size))
     }
 
-    /// `size`: how many bytes the program takes with the events.
+    /// Passes events to the application. `size` is the credit that is freed when it consumes them.
     fn tell(&self, events: Vec<Event>, size: u64) -> std::result::Result<(), End> {
         if events.is_empty() && self.is_served && self.shared.waiting.load(Ordering::Relaxed) >= MARKS_MAX {
             return Ok(());
@@ -619,7 +632,8 @@ impl Following {
         self.changes.send(Ok(changes)).map_err(|_| End::Dropped)
     }
 
-    /// `is_of_watch`: the node refuses the watch itself, not a question about it. If it has dropped the watch, it refuses the next question.
+    /// Handles an error response. `is_of_watch` is false if the error is for a control request, which happens when the
+    /// node has dropped the watch.
     fn refused(&self, is_of_watch: bool, refusal: Refusal) -> End {
         let may_differ = refusal.is_of_one_node() && self.losses + 1 < self.requests.endpoints.count();
         let may_pass = may_differ || refusal.may_pass();
@@ -636,13 +650,13 @@ fn signed(bytes: u64) -> i64 {
     i64::try_from(bytes).unwrap_or(i64::MAX)
 }
 
-/// A watch at one node. All questions about it have the id `control`.
+/// A watch on one node. All its control requests use the request ID `control`.
 struct Node {
     line: Line,
     id: u64,
     control: u64,
     news: UnboundedSender<News>,
-    /// How much the node may still send.
+    /// The node's remaining credit, in bytes.
     credit: i64,
 }
 
@@ -657,7 +671,7 @@ impl Node {
         })
     }
 
-    /// Ask how far the node is.
+    /// Requests a progress mark.
     fn probe(&self, expects: Expects) -> bool {
         self.send(
             self.control,
@@ -687,7 +701,7 @@ pub(crate) mod tests {
     const LIMIT: Duration = Duration::from_secs(10);
     const CLUSTER: u64 = 9;
 
-    /// A request as a node sees it.
+    /// A request as received by the fake node.
     #[derive(Debug)]
     pub struct Asked {
         pub op: String,
@@ -696,7 +710,7 @@ pub(crate) mod tests {
         pub arguments: Vec<Value>,
     }
 
-    /// The other end of a client's connection.
+    /// A scripted node at the other end of a client's connection.
     pub struct FakeNode {
         port: TcpListener,
         pub endpoint: String,
@@ -719,7 +733,7 @@ pub(crate) mod tests {
             Client::builder(&self.endpoint).key_file("").build().unwrap()
         }
 
-        /// The next request with this name. Others are skipped.
+        /// Returns the next request for this operation, skipping all others.
         pub async fn asked(&mut self, op: &str) -> Asked {
             loop {
                 let next = timeout(LIMIT, self.next()).await.expect(op);
@@ -783,7 +797,7 @@ pub(crate) mod tests {
         body
     }
 
-    /// How often other tasks get a turn meanwhile.
+    /// Counts how often other tasks are scheduled while `work` runs.
     pub async fn turns(work: impl Future) -> usize {
         let mut turns = 0;
         let others = async {
@@ -856,13 +870,13 @@ pub(crate) mod tests {
             .await;
         assert_eq!(taken(&mut changes).await, (keys(&["/a1"]), 5));
         assert_eq!(taken(&mut changes).await, (keys(&["/a2", "/a3", "/a4", "/a5"]), 7));
-        // With `latest`, the rest of a revision may be out of date before it is sent.
+        // With `latest`, the rest of a revision may be superseded before it is sent.
         node.events(watch, vec![put("/a6", 8, 1)], 8, true).await;
         node.mark(watch, 9).await;
         assert_eq!(taken(&mut changes).await, (keys(&["/a6"]), 9));
     }
 
-    /// Serves a watch as a node does: any number of events in a frame, marks in between, and an end at any moment.
+    /// Serves a watch with random frame sizes, interleaved progress marks and random disconnects.
     async fn serve_badly(mut node: FakeNode, history: Vec<(u64, String)>) {
         let end = history.last().unwrap().0;
         loop {
@@ -949,7 +963,7 @@ pub(crate) mod tests {
         taken(&mut changes).await;
         let arguments = node.asked("watch_credit").await.arguments;
         assert!(arguments[1].as_u64().unwrap() >= size as u64);
-        // Nobody can take half a revision.
+        // A partial revision cannot be consumed, so its credit is returned immediately.
         node.events(watch, vec![put("/a3", 6, size)], 6, true).await;
         let arguments = node.asked("watch_credit").await.arguments;
         assert!(arguments[1].as_u64().unwrap() >= size as u64);

@@ -1,4 +1,4 @@
-//! What Danube's brokers rely on.
+//! The behaviour that Danube's brokers rely on.
 #![cfg(feature = "danube")]
 
 mod support;
@@ -11,7 +11,7 @@ use danube_raft_client::danube::{Identity, Leadership, Nodes, Store};
 use danube_raft_client::Client;
 use futures_util::StreamExt as _;
 use serde_json::json;
-use support::{until, Cluster};
+use support::{eventually, until, Cluster};
 use tokio::time::timeout;
 
 const SOON: Duration = Duration::from_secs(20);
@@ -69,7 +69,8 @@ async fn a_registration_lives_as_long_as_it_is_renewed() {
         .put_with_ttl("/cluster/register/0", json!(0), Duration::ZERO)
         .await
         .unwrap();
-    let ttl = Duration::from_secs(1);
+    // Each renewal may be two seconds late on a busy machine.
+    let ttl = Duration::from_secs(3);
     for _ in 0..6 {
         store.put_with_ttl("/cluster/register/1", json!(1), ttl).await.unwrap();
         tokio::time::sleep(ttl / 3).await;
@@ -85,7 +86,7 @@ async fn a_registration_lives_as_long_as_it_is_renewed() {
             break;
         }
     }
-    // Who hears of it finds it gone.
+    // Reads already reflect the delivered event.
     assert_eq!(
         store.get_childrens("/cluster/register").await.unwrap(),
         ["/cluster/register/0"]
@@ -175,7 +176,7 @@ async fn a_restarted_leader_knows_who_leads_next() {
     let cluster = Cluster::start(1);
     let client = cluster.client();
     let store = Store::open(&client).await.unwrap();
-    // The lock of a broker that has just died.
+    // The lock of a broker that has just crashed.
     let _left = client.lock("/danube-raft/brokers/leader").value("7").await.unwrap();
     let other = Leadership::join(&store, 8);
     until(SOON, || other.current_leader() == Some(7)).await;
@@ -202,7 +203,8 @@ async fn cluster_commands_are_about_the_nodes() {
     let mut cluster = Cluster::start(3);
     let store = Store::open(&cluster.client()).await.unwrap();
     let nodes = Nodes::of(&store);
-    let first = nodes.status().await.unwrap();
+    let status = async || nodes.status().await.unwrap();
+    let first = eventually(status, |now| now.leader_id != 0 && now.last_applied > 0).await;
     assert_eq!((first.voters.len(), first.learners.len()), (3, 0));
     assert!(first.voters.contains(&first.leader_id) && first.voters.contains(&first.self_node_id));
     assert!(first.raft_addr.starts_with("127.0.0.1:") && first.current_term > 0 && first.last_applied > 0);

@@ -1,4 +1,4 @@
-//! The examples do what they say.
+//! Runs the example programs against a node and checks their output.
 
 mod support;
 
@@ -19,7 +19,7 @@ fn example(name: &str, endpoints: &str) -> Command {
     command
 }
 
-/// Ends with the test.
+/// A child process that is killed when the test finishes.
 struct Running(Child);
 
 impl Drop for Running {
@@ -36,10 +36,10 @@ async fn the_examples_run() {
     store.put("/topics/first", "").await.unwrap();
     for (name, last) in [
         ("put_and_get", "/topics/orders was created at revision 3"),
-        ("transaction", "b2 owns it, since revision"),
+        ("transaction", "moved to b2 at revision"),
         ("lease", "registered"),
-        ("lock", "it is ours, with token"),
-        ("election", "b1 leads"),
+        ("lock", "acquired the lock with fencing token"),
+        ("election", "b1 is the leader"),
         ("keys", "2 topics"),
     ] {
         let output = example(name, &endpoints).output().unwrap();
@@ -52,7 +52,7 @@ async fn the_examples_run() {
         );
     }
     for (name, first, next) in [
-        ("watch", "there is /topics/orders/owner", "put /topics/next"),
+        ("watch", "found /topics/orders/owner", "put /topics/next"),
         ("mirror", "Some(Record", "4 topics"),
     ] {
         let child = example(name, &endpoints).stdout(Stdio::piped()).spawn().unwrap();

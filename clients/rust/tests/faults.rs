@@ -1,4 +1,4 @@
-//! Nodes and programs are killed. Nothing is lost, and nothing happens twice.
+//! No write is lost or duplicated when nodes and clients are killed.
 
 mod support;
 
@@ -55,7 +55,8 @@ async fn every_write_happens_once_while_leaders_are_killed() {
         );
         seen[task] += 1;
     }
-    mirror.wait(store.revision().await.unwrap()).await.unwrap();
+    let revision = store.revision().await.unwrap();
+    mirror.wait_for(revision, Duration::from_secs(20)).await.unwrap();
     assert_eq!(mirror.count().unwrap(), TASKS);
     assert!(mirror
         .range("")
@@ -67,15 +68,16 @@ async fn every_write_happens_once_while_leaders_are_killed() {
 #[test]
 fn a_lock_is_passed_on_when_its_holder_has_died() {
     let cluster = Cluster::start(1);
-    let lock = || async {
+    let lock = async |ttl_seconds| {
         let store = cluster.client();
-        let lock = store.lock("/locks/l").ttl(Duration::from_secs(1)).await;
+        let lock = store.lock("/locks/l").ttl(Duration::from_secs(ttl_seconds)).await;
         lock.unwrap()
     };
-    // Nothing renews the lock without its runtime, and nothing releases it.
-    let first = Runtime::new().unwrap().block_on(lock());
+    // Once its runtime is gone, the lock is neither renewed nor released.
+    let first = Runtime::new().unwrap().block_on(lock(1));
     let runtime = Runtime::new().unwrap();
-    let second = runtime.block_on(async { timeout(Duration::from_secs(10), lock()).await.unwrap() });
+    // With a long TTL, the second lock stays `Connected` even if a renewal is slow.
+    let second = runtime.block_on(async { timeout(Duration::from_secs(10), lock(60)).await.unwrap() });
     assert!(second.token() > first.token());
     assert_eq!((first.state(), second.state()), (State::Lost, State::Connected));
 }

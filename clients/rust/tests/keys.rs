@@ -1,4 +1,4 @@
-//! A node with keys serves those who have one, and the others learn soon what is wrong.
+//! Authentication: a node serves clients with a valid access key, and other clients fail fast with a clear error.
 
 mod support;
 
@@ -10,7 +10,7 @@ use support::{danube_raft, Cluster};
 use tempfile::TempDir;
 use tokio::time::timeout;
 
-/// Of the requests here. Nobody should wait so long to learn that a key does not fit.
+/// The request timeout. An authentication failure must be reported much sooner.
 const TIMEOUT: Duration = Duration::from_secs(30);
 const SOON: Duration = Duration::from_secs(8);
 
@@ -35,12 +35,12 @@ async fn a_node_serves_those_who_have_a_key() {
     let store = client(endpoint, &admin);
     everything_works(&store).await;
     let text = std::fs::read_to_string(&admin).unwrap();
-    let from_text = Client::builder(endpoint).key(text).build().unwrap();
+    let from_text = Client::builder(endpoint).key(text).timeout(TIMEOUT).build().unwrap();
     assert_eq!(from_text.count("/large").await.unwrap(), 1);
 
     let none = refusal(&client(endpoint, "")).await;
     assert!(
-        none.starts_with(endpoint) && none.contains("needs a key: set DANUBE_RAFT_KEY_FILE"),
+        none.starts_with(endpoint) && none.contains("requires an access key: set DANUBE_RAFT_KEY_FILE"),
         "{none}"
     );
     let foreign = refusal(&client(endpoint, others.path().join("admin.key"))).await;
@@ -51,7 +51,7 @@ async fn a_node_serves_those_who_have_a_key() {
     open.client().put("/a", "1").await.unwrap();
     let needless = refusal(&client(&open.endpoints(), &admin)).await;
     assert!(
-        needless.contains("does not use keys") && needless.contains("admin.key"),
+        needless.contains("has authentication disabled") && needless.contains("admin.key"),
         "{needless}"
     );
 
@@ -65,18 +65,18 @@ async fn a_node_serves_those_who_have_a_key() {
     assert_eq!(running.put("/a", "1").await.unwrap().version, 1);
     as_admin(&["user", "key", "remove", "broker", "broker"]);
     refusal(&running).await;
-    // An endpoint that is down may come back, but the second client has never had an answer.
+    // An endpoint that is down may recover, but a client that has never had a response does not wait for it.
     for endpoints in [endpoint, &format!("127.0.0.1:1,{endpoint}")] {
         let removed = refusal(&client(endpoints, &broker)).await;
         assert!(
-            removed.contains("does not know this key") && removed.contains("user key add"),
+            removed.contains("rejected the access key") && removed.contains("user key add"),
             "{removed}"
         );
     }
     assert_eq!(store.get("/a").await.unwrap().unwrap().version, 1);
 }
 
-/// What a write fails with, and how it is told.
+/// Asserts that a write fails authentication quickly, and returns the message.
 async fn refusal(store: &Client) -> String {
     let began = Instant::now();
     let error = store.put("/a", "wrong").await.unwrap_err();
@@ -91,7 +91,7 @@ async fn refusal(store: &Client) -> String {
     error.message().to_owned()
 }
 
-/// Large frames, and many requests under way, on one connection.
+/// Exercises large frames and many concurrent requests on one connection.
 async fn everything_works(store: &Client) {
     let mut changes = store.watch("/many/").await.unwrap();
     for size in [0, 255, 65_535, 65_536, 300_000] {

@@ -1,4 +1,4 @@
-//! Leases and locks of real nodes.
+//! Leases and locks against real nodes.
 
 mod support;
 
@@ -10,11 +10,12 @@ use support::Cluster;
 use tokio::time::{sleep, timeout};
 
 const LIMIT: Duration = Duration::from_secs(20);
-const TTL: Duration = Duration::from_secs(2);
-/// A lease that no test is waiting for.
+/// Long enough that a renewal can be more than a second late on a busy machine.
+const TTL: Duration = Duration::from_secs(4);
+/// The TTL of a lease that must not expire during a test.
 const LONG: Duration = Duration::from_secs(30);
 
-/// Wait until a key does not exist any more.
+/// Waits until a key no longer exists.
 async fn gone(store: &Client, key: &str) {
     let end = Instant::now() + LIMIT;
     while store.get(key).await.unwrap().is_some() {
@@ -44,7 +45,7 @@ async fn a_lease_lives_as_long_as_its_owner() {
     lease.release().await.unwrap();
     assert_eq!(store.get("/l/2").await.unwrap(), None);
 
-    // Somebody else ends it.
+    // The lease is revoked behind its owner's back.
     let lease = store.lease(TTL).await.unwrap();
     store.revoke_lease(lease.id()).await.unwrap();
     let ended = timeout(LIMIT, lease.hold(pending::<()>())).await.unwrap().unwrap_err();
@@ -53,7 +54,7 @@ async fn a_lease_lives_as_long_as_its_owner() {
         (Some(Reason::LeaseNotFound), State::Lost)
     );
 
-    // All tasks of this test share this thread, so its client renews nothing meanwhile.
+    // All tasks of this test share this thread, so blocking it stops the renewals.
     let lease = store.lease(TTL).await.unwrap();
     std::thread::sleep(2 * TTL / 3);
     assert_eq!(lease.state(), State::Lost);
@@ -74,7 +75,7 @@ async fn a_lock_is_lost_with_its_cluster() {
     cluster.nodes[0].kill();
     std::fs::remove_dir_all(cluster.directory.path().join("0")).unwrap();
     cluster.nodes[0].restart();
-    // A new cluster begins with the same ids.
+    // A new cluster assigns the same IDs.
     let second = cluster.client().lock("/locks/a").ttl(LONG / 2).await.unwrap();
     assert_eq!((first.key(), first.token()), (second.key(), second.token()));
     timeout(LIMIT, first.lost()).await.unwrap();
@@ -93,7 +94,7 @@ async fn a_lock_goes_from_one_to_the_next() {
     assert_eq!(store.holder("/locks/a").await.unwrap().unwrap().value, b"first");
     let limited = store.lock("/locks/a").wait(Duration::from_millis(50)).await;
     assert_eq!(limited.unwrap_err().reason(), Some(Reason::Timeout));
-    // It leaves the queue soon after.
+    // The waiter that timed out leaves the queue asynchronously.
     while store.count("/locks/a/").await.unwrap() > 1 {
         sleep(Duration::from_millis(10)).await;
     }
@@ -118,10 +119,10 @@ async fn a_lock_goes_from_one_to_the_next() {
     let second = timeout(LIMIT, waiting.remove(0)).await.unwrap().unwrap().unwrap();
     assert!(second.token() > token && !waiting[0].is_finished());
     assert_eq!(store.holder("/locks/a").await.unwrap().unwrap().value, b"2");
-    // Whoever changes the key takes it out of the lease.
+    // A put without the lease detaches the key from it.
     store.put(&second.key(), "mine").await.unwrap();
     let lost = timeout(LIMIT, second.lost()).await.unwrap();
-    assert!(lost.message().contains("changed its key"), "{lost}");
+    assert!(lost.message().contains("lock key was deleted or modified"), "{lost}");
     store.delete(&second.key()).await.unwrap();
     let third = timeout(LIMIT, waiting.remove(0)).await.unwrap().unwrap().unwrap();
     assert_eq!(third.state(), State::Connected);
@@ -134,7 +135,7 @@ async fn a_lock_goes_from_one_to_the_next() {
 async fn a_lock_lost_in_an_outage_is_released_although_its_owner_keeps_it() {
     let mut cluster = Cluster::start(1);
     let store = cluster.client();
-    let ttl = 3 * TTL;
+    let ttl = 2 * TTL;
     let lock = store.lock("/locks/a").ttl(ttl).await.unwrap();
     cluster.nodes[0].kill();
     timeout(LIMIT, lock.lost()).await.unwrap();

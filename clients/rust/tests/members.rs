@@ -1,11 +1,11 @@
-//! The nodes of a cluster, and changes of them.
+//! Membership changes and leadership transfer.
 
 mod support;
 
 use std::time::Duration;
 
 use danube_raft_client::{Member, Reason};
-use support::Cluster;
+use support::{eventually, Cluster};
 
 const LIMIT: Duration = Duration::from_secs(30);
 
@@ -18,7 +18,7 @@ async fn a_node_joins_votes_leads_and_leaves() {
     let members = store.members().await.unwrap();
     assert!(members.len() == 3 && members.iter().all(|member| member.is_voter));
     assert_eq!(members.iter().filter(|member| member.is_leader).count(), 1);
-    let status = store.status().await.unwrap();
+    let status = eventually(async || store.status().await.unwrap(), |status| status.leader_id != 0).await;
     assert!(members
         .iter()
         .any(|member| member.is_leader && member.node_id == status.leader_id));
@@ -34,10 +34,11 @@ async fn a_node_joins_votes_leads_and_leaves() {
     assert_eq!(learner.client_address, cluster.nodes[3].endpoint);
     assert_eq!(store.promote_member(&address, LIMIT).await, Ok(node));
     assert_eq!(store.transfer_leadership(&node.to_string(), LIMIT).await, Ok(node));
-    let leader = find().await.unwrap();
-    assert!(leader.is_voter && leader.is_leader);
+    // While leadership changes, a node without a leader responds with its own view.
+    let leads = |member: &Member| member.is_voter && member.is_leader;
+    eventually(&find, |found| found.as_ref().is_some_and(leads)).await;
     assert_eq!(store.remove_member(&address, LIMIT).await, Ok(node));
-    assert_eq!(find().await, None);
+    eventually(&find, Option::is_none).await;
     let unknown = store.promote_member(&address, LIMIT).await.unwrap_err();
     assert_eq!(unknown.reason(), Some(Reason::MemberNotFound));
 }

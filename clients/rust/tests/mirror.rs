@@ -1,4 +1,4 @@
-//! Mirrors of real nodes.
+//! Mirrors against real nodes.
 
 mod support;
 
@@ -27,12 +27,12 @@ async fn a_mirror_follows_as_long_as_it_can() {
     assert_eq!((mirror.first("/n"), mirror.get("/m/c")), (Ok(None), Ok(None)));
 
     let written = store.put("/m/d", "1").await.unwrap();
-    mirror.wait(written.revision).await.unwrap();
+    mirror.wait_for(written.revision, LIMIT).await.unwrap();
     assert_eq!(mirror.get("/m/d").unwrap().unwrap().mod_revision, written.revision);
-    // No event tells of this one.
+    // This revision has no event under the prefix. The limit is below the 5 s between periodic progress marks.
     let elsewhere = store.put("/elsewhere", "").await.unwrap();
     mirror
-        .wait_for(elsewhere.revision, Duration::from_secs(1))
+        .wait_for(elsewhere.revision, Duration::from_secs(3))
         .await
         .unwrap();
     store.delete("/m/d").await.unwrap();

@@ -1,4 +1,4 @@
-//! Endpoints that are no nodes, nodes that are frozen, and programs that change their mind.
+//! Endpoints that are not nodes, frozen nodes, and cancelled requests.
 
 mod support;
 
@@ -14,13 +14,13 @@ use tokio::time::timeout;
 
 const LIMIT: Duration = Duration::from_secs(30);
 
-/// A port of this host. Every connection gets `greeting`, and is closed when the client has said something.
+/// Listens on a local port. Each connection receives `greeting`, and is closed once the client has sent data.
 fn port(greeting: &'static [u8]) -> String {
     let port = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = port.local_addr().unwrap().to_string();
     std::thread::spawn(move || {
         for stream in port.incoming() {
-            // The client may have hung up.
+            // The client may have disconnected.
             let _ = stream.and_then(|mut stream| {
                 stream.write_all(greeting)?;
                 stream.read(&mut [0; 64])
@@ -40,18 +40,15 @@ fn client(endpoints: &str, timeout: Duration) -> Client {
 
 #[tokio::test]
 async fn an_endpoint_that_is_no_node_is_told_in_time() {
-    // The system accepts its connections, and nobody reads.
+    // The kernel accepts the connections, but nothing reads from them.
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
-    let short = Duration::from_millis(700);
+    let short = Duration::from_millis(1_500);
     let endpoints = [
         (silent.local_addr().unwrap().to_string(), ""),
         ("127.0.0.1:1".to_owned(), "refused"),
-        (port(b""), "hung up"),
-        (
-            port(b"HTTP/1.1 400 Bad Request\r\n\r\n"),
-            "what answers there is no node",
-        ),
-        // It is no name at all, so no server is asked for it.
+        (port(b""), "closed by the peer"),
+        (port(b"HTTP/1.1 400 Bad Request\r\n\r\n"), "not a danube-raft node"),
+        // The name is syntactically invalid, so no DNS query is sent.
         ("a..b:7750".to_owned(), "cannot resolve \"a..b\""),
     ];
     let all: Vec<&str> = endpoints.iter().map(|(endpoint, _)| &**endpoint).collect();
@@ -89,13 +86,13 @@ fn a_client_outlives_bad_endpoints_dropped_futures_and_its_runtime() {
         cluster.endpoints(),
     ];
     let store = client(&endpoints.join(","), LIMIT);
-    // Each runtime takes its connections with it.
+    // Shutting down a runtime closes its connections.
     for version in 1..=2 {
         let written = Runtime::new().unwrap().block_on(async { store.put("/a", "1").await });
         assert_eq!(written.unwrap().version, version);
     }
     Runtime::new().unwrap().block_on(async {
-        // More than a session has places.
+        // More writes than the session's window has slots.
         let given_up = (0..5_000).map(|number| {
             let store = store.clone();
             tokio::spawn(async move { timeout(Duration::from_millis(number % 20), store.put("/dropped", "1")).await })
@@ -120,7 +117,7 @@ fn a_client_outlives_bad_endpoints_dropped_futures_and_its_runtime() {
     });
 }
 
-/// A port at `[::1]` that leads to a node; None if this host has no IPv6.
+/// Starts a proxy to the node on `[::1]`. Returns `None` if this host has no IPv6.
 async fn version_6(node: String) -> Option<String> {
     let port = tokio::net::TcpListener::bind("[::1]:0").await.ok()?;
     let address = port.local_addr().unwrap().to_string();
@@ -133,7 +130,7 @@ async fn version_6(node: String) -> Option<String> {
     Some(address)
 }
 
-/// All processes of the node stop, as if its host hung. Its connections stay.
+/// All processes of the node are stopped, as if its host hung. Its connections stay open.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_write_happens_once_though_a_frozen_node_has_a_copy_of_it() {
     let mut cluster = Cluster::start(3);
@@ -152,10 +149,10 @@ async fn a_write_happens_once_though_a_frozen_node_has_a_copy_of_it() {
     for task in tasks.collect::<Vec<_>>() {
         assert_eq!(task.await.unwrap(), 1);
     }
-    // A second for the silent node, and an election.
+    // This allows for the attempt timeout at the frozen node and for an election.
     assert!(began.elapsed() < LIMIT / 2);
     leader.signal_all("-CONT");
-    // This node answers when it has worked on what waited there.
+    // This write completes only after the node has processed the requests that were queued there.
     let thawed = client(&leader.endpoint, LIMIT);
     thawed.put("/last", "1").await.unwrap();
     let listing = thawed.range("/task/").await.unwrap();

@@ -1,4 +1,4 @@
-//! Watches of real nodes: every change once, in order, in whole revisions.
+//! Watches against real nodes deliver every change exactly once, in order and in complete revisions.
 
 mod support;
 
@@ -74,7 +74,7 @@ async fn a_watch_delivers_what_it_is_asked_for() {
     store.put("/a/2", "5").await.unwrap();
     let five = [event(Kind::Put, "/a/2", "5")];
     assert_eq!(told(&mut again, 1).await, five);
-    // They had everything, so the compaction is nothing to them.
+    // These watches had received all events, so the compaction does not affect them.
     assert_eq!(told(&mut from_now, 1).await, five);
     assert_eq!(told(&mut both, 1).await, five);
 
@@ -86,7 +86,7 @@ async fn a_slow_reader_holds_up_nobody_and_misses_nothing(store: &Client) {
     let mut fast = store.watch("/large/").await.unwrap();
     let mut written = Vec::new();
     for number in 0..40 {
-        // Together they are far more than a node sends ahead, and most frames end inside a revision.
+        // The total far exceeds the watch's credit, and most frames end inside a revision.
         let puts = (0..3).map(|part| Step::put(&format!("/large/{part}"), vec![b'x'; 100_000 + number]));
         let done = store.transact(&Transaction::default().then(puts)).await.unwrap();
         written.extend((0..3).map(|part| (done.revision, format!("/large/{part}"), 100_000 + number)));
@@ -157,7 +157,7 @@ async fn a_hundred_thousand_changes_at_once_are_one_revision() {
         }
     };
     assert_eq!((deleted.len(), changes.revision()), (MANY, done.revision));
-    mirror.wait(done.revision).await.unwrap();
+    mirror.wait_for(done.revision, LIMIT).await.unwrap();
     assert_eq!((mirror.count(), mirror.size_bytes()), (Ok(0), 0));
     assert_eq!(looking.await.unwrap(), [MANY, 0]);
 }
@@ -169,7 +169,7 @@ const LAST: usize = 60;
 async fn watches_and_mirrors_go_on_while_one_node_after_the_other_is_killed() {
     let mut cluster = Cluster::start(3);
     let store = cluster.client();
-    store.put("/k", "0").await.unwrap();
+    let created = store.put("/k", "0").await.unwrap().revision;
     let mut watches = Vec::new();
     let mut mirrors = Vec::new();
     for first in 0..3 {
@@ -181,7 +181,10 @@ async fn watches_and_mirrors_go_on_while_one_node_after_the_other_is_killed() {
             .build()
             .unwrap();
         watches.push(own.watch("/k").from(1).await.unwrap());
-        mirrors.push(own.mirror("/k").await.unwrap());
+        let mirror = own.mirror("/k").await.unwrap();
+        // This client has its own session, so its node may not have applied the first put yet.
+        mirror.wait_for(created, LIMIT).await.unwrap();
+        mirrors.push(mirror);
     }
     let looking = mirrors.iter().cloned().map(|mut mirror| {
         tokio::spawn(async move {

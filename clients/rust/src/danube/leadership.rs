@@ -1,4 +1,4 @@
-//! Which broker leads: an election in the store.
+//! Leader election among brokers, built on a lock in the store.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -12,15 +12,16 @@ use crate::mirror::Mirror;
 use crate::session::locked;
 use crate::state::State;
 
-/// No key of Danube begins so.
+/// The name of the election's lock. It is outside the prefixes that Danube uses.
 const ELECTION: &str = "/danube-raft/brokers/leader";
-/// If the leader dies, another broker leads after this time.
+/// If the leader crashes, another broker is elected after this time.
 const TTL: Duration = Duration::from_secs(10);
 const AGAIN: Duration = Duration::from_secs(1);
 
-/// Which broker leads, in place of the handle of Danube's own store. Clones are the same candidate.
+/// A broker's candidacy in the leader election. It replaces the leadership handle of Danube's embedded store.
 ///
-/// At most one broker leads at a time: a broker that was paused, or cut off from the nodes, knows by its clock that it does not lead any more.
+/// At most one broker is the leader at a time: a broker that was paused or partitioned from the nodes detects the loss
+/// of leadership by its own clock. Clones represent the same candidate.
 #[derive(Clone, Debug)]
 pub struct Leadership(Arc<Candidate>);
 
@@ -28,17 +29,17 @@ pub struct Leadership(Arc<Candidate>);
 struct Candidate {
     mirror: Mirror,
     broker_id: u64,
-    /// It holds this lock if it leads.
+    /// The election's lock, while this broker is the leader.
     lock: Arc<Mutex<Option<Lock>>>,
-    /// Ends the campaign when the candidate is dropped.
+    /// Stops the campaign when the candidate is dropped.
     _runs: oneshot::Sender<()>,
 }
 
 impl Leadership {
-    /// Take part in the election until all clones are dropped.
+    /// Joins the election. The broker remains a candidate until all clones are dropped.
     ///
-    /// While this broker leads, the store's watches of `/cluster/unassigned` and `/cluster/register` repeat unhandled events every second:
-    /// topics that have no broker, and expired brokers that still have topics.
+    /// While this broker is the leader, the store's watches on `/cluster/unassigned` and `/cluster/register` repeat
+    /// unhandled events every second: topics that have no broker, and expired brokers that still have topics.
     #[must_use]
     pub fn join(store: &Store, broker_id: u64) -> Leadership {
         let (runs, has_left) = oneshot::channel();
@@ -58,7 +59,7 @@ impl Leadership {
         }))
     }
 
-    /// Whether this broker leads now.
+    /// Returns whether this broker is currently the leader.
     #[must_use]
     pub fn is_leader(&self) -> bool {
         locked(&self.0.lock)
@@ -66,9 +67,10 @@ impl Leadership {
             .is_some_and(|lock| lock.state() != State::Lost)
     }
 
-    /// The id of the broker that leads. While a lock is left that this broker has lost: that of the broker that leads next.
+    /// Returns the ID of the leading broker.
     ///
-    /// A broker of Danube that knows of no leader assigns topics, too. So this is None only if there is no other candidate.
+    /// If this broker has lost the lock but its key still exists, returns the next candidate. The result is `None` only
+    /// if there is no other candidate, because a Danube broker that sees no leader assigns topics itself.
     #[must_use]
     pub fn current_leader(&self) -> Option<u64> {
         let own = self.0.broker_id;
@@ -81,7 +83,7 @@ impl Leadership {
         std::str::from_utf8(&leader.value).ok()?.parse().ok()
     }
 
-    /// The id of this broker.
+    /// Returns the ID of this broker.
     #[must_use]
     pub fn node_id(&self) -> u64 {
         self.0.broker_id
@@ -98,7 +100,7 @@ async fn campaign(store: Store, broker_id: u64, held: Arc<Mutex<Option<Lock>>>) 
             .await
         {
             Ok(lock) => {
-                tracing::info!("broker {broker_id} leads");
+                tracing::info!("broker {broker_id} is now the leader");
                 let lost = lock.when_lost();
                 *locked(&held) = Some(lock);
                 let _leading = store.assignments().lead();
@@ -106,7 +108,7 @@ async fn campaign(store: Store, broker_id: u64, held: Arc<Mutex<Option<Lock>>>) 
                 tracing::warn!("broker {broker_id} is no longer the leader: {reason}");
                 locked(&held).take();
             }
-            Err(error) => tracing::warn!("broker {broker_id} cannot take part in the election: {error}"),
+            Err(error) => tracing::warn!("broker {broker_id} failed to join the election, retrying: {error}"),
         }
         sleep(AGAIN).await;
     }

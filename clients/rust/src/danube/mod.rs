@@ -1,4 +1,4 @@
-//! What a broker of [Danube](https://github.com/danube-messaging/danube) needs: its `MetadataStore`, and who leads.
+//! Metadata storage and leader election for [Danube](https://github.com/danube-messaging/danube) brokers.
 //!
 //! ```no_run
 //! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
@@ -11,7 +11,7 @@
 //! # Ok(()) }
 //! ```
 //!
-//! `docs/danube.md` of danube-raft shows how a broker uses this.
+//! `docs/danube.md` in the danube-raft repository explains how to integrate this module into a broker.
 
 mod assignment;
 mod leadership;
@@ -29,27 +29,32 @@ pub use store::Store;
 
 use crate::session::random;
 
-/// Which broker this is.
+/// The persistent identity of a broker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Identity {
-    /// A number that it keeps for ever.
+    /// The broker ID, which is stable across restarts.
     pub broker_id: u64,
-    /// Whether the broker has run before.
+    /// Whether the broker has run before with this data directory.
     pub was_there: bool,
 }
 
 impl Identity {
-    /// Read the identity from the file `node_id` in a data directory, or choose one and write it there.
+    /// Loads the identity from the file `node_id` in `data_dir`, or generates a random ID and saves it there.
     ///
-    /// Brokers with Danube's own metadata store have the same file. So a broker keeps its id when it moves to danube-raft.
+    /// Danube's embedded metadata store uses the same file, so a broker keeps its ID when it migrates to danube-raft.
     ///
     /// # Errors
-    /// If the file cannot be read or written, or has no number.
+    /// Returns an I/O error if the file cannot be read or written, or does not contain a number.
     pub fn of(data_dir: &Path) -> Result<Identity> {
         let path = data_dir.join("node_id");
         match fs::read_to_string(&path) {
             Ok(text) => {
-                let wrong = |_| Error::new(ErrorKind::InvalidData, format!("{} has no number", path.display()));
+                let wrong = |_| {
+                    Error::new(
+                        ErrorKind::InvalidData,
+                        format!("invalid broker ID in {}", path.display()),
+                    )
+                };
                 Ok(Identity {
                     broker_id: text.trim().parse().map_err(wrong)?,
                     was_there: true,

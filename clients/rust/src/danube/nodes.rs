@@ -1,4 +1,4 @@
-//! What Danube's cluster commands ask for, answered by the nodes of danube-raft.
+//! Danube's cluster administration commands, applied to the danube-raft nodes.
 
 use std::time::Duration;
 
@@ -11,26 +11,26 @@ use super::Store;
 use crate::client::Client;
 use crate::error::{Error, Reason, Result};
 
-/// How long a command waits for its change. A node with much data may take longer, and the cluster still finishes it.
+/// The maximum wait for a membership change. With a large store it may take longer; the cluster still completes it.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// The nodes that keep the metadata, in the words of Danube's `ClusterAdmin`.
+/// Manages the danube-raft nodes through the request and response types of Danube's `ClusterAdmin` service.
 ///
-/// Their ids have nothing to do with those of the brokers.
+/// Node IDs are unrelated to broker IDs.
 #[derive(Clone, Debug)]
 pub struct Nodes(Client);
 
 impl Nodes {
-    /// Those of a store.
+    /// Returns a handle for the nodes that back `store`.
     #[must_use]
     pub fn of(store: &Store) -> Nodes {
         Nodes(store.client().clone())
     }
 
-    /// Who leads, who votes, and how far the node is that answers.
+    /// Returns the leader, the voters and learners, and the term and applied index of the responding node.
     ///
     /// # Errors
-    /// See [`crate::Error`].
+    /// Returns an [`Error`] if a request is rejected or times out.
     pub async fn status(&self) -> Result<ClusterStatusResponse> {
         let (status, members) = (self.0.status().await?, self.0.members().await?);
         let ids = |voters| {
@@ -51,10 +51,10 @@ impl Nodes {
         })
     }
 
-    /// Add the node at a Raft address as a learner. The id of the request is not needed: the node has one.
+    /// Adds the node at a Raft address as a learner. The ID in the request is ignored, because each node has its own.
     ///
     /// # Errors
-    /// [`Reason::MemberExists`] if that node is a voter. For the other errors, see [`Client::add_member`].
+    /// Returns [`Reason::MemberExists`] if the node is already a voter. Otherwise fails like [`Client::add_member`].
     pub async fn add(&self, request: &AddNodeRequest) -> Result<AddNodeResponse> {
         // `danube-admin cluster add-node` takes the address from a broker's status, which names an existing node.
         let members = self.0.members().await?;
@@ -69,7 +69,7 @@ impl Nodes {
             return Err(Error::Rejected(Reason::MemberExists, text));
         }
         let node_id = self.0.add_learner(&request.addr, PATIENCE).await?;
-        let message = format!("node {node_id} at {} is a learner", request.addr);
+        let message = format!("added node {node_id} at {} as a learner", request.addr);
         Ok(AddNodeResponse {
             success: true,
             node_id,
@@ -77,27 +77,27 @@ impl Nodes {
         })
     }
 
-    /// Let a learner vote.
+    /// Promotes a learner to a voter.
     ///
     /// # Errors
-    /// See [`Client::add_member`].
+    /// Fails like [`Client::promote_member`].
     pub async fn promote(&self, request: &PromoteNodeRequest) -> Result<PromoteNodeResponse> {
         let node_id = self.0.promote_member(&request.node_id.to_string(), PATIENCE).await?;
         Ok(PromoteNodeResponse {
             success: true,
-            message: format!("node {node_id} votes"),
+            message: format!("promoted node {node_id} to a voter"),
         })
     }
 
-    /// Remove a node for good.
+    /// Removes a node from the cluster permanently.
     ///
     /// # Errors
-    /// See [`Client::add_member`].
+    /// Fails like [`Client::remove_member`].
     pub async fn remove(&self, request: &RemoveNodeRequest) -> Result<RemoveNodeResponse> {
         let node_id = self.0.remove_member(&request.node_id.to_string(), PATIENCE).await?;
         Ok(RemoveNodeResponse {
             success: true,
-            message: format!("node {node_id} is no member any more"),
+            message: format!("removed node {node_id} from the cluster"),
         })
     }
 }

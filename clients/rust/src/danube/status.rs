@@ -4,7 +4,9 @@ use tonic::{Code, Status};
 
 use crate::error::{Error, Reason};
 
-/// The status keeps the message. `Unavailable` means that the request was not applied and can be retried. An uncertain outcome is `Unknown`.
+/// Converts an error to a gRPC status with the same message.
+///
+/// `Unavailable` means that the request was not applied and can be retried. An uncertain outcome maps to `Unknown`.
 impl From<Error> for Status {
     fn from(error: Error) -> Status {
         let code = match &error {

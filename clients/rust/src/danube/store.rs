@@ -1,4 +1,4 @@
-//! Danube's `MetadataStore`. Reads come from a mirror in the broker's memory.
+//! The implementation of Danube's `MetadataStore` trait. Reads are served from a mirror in the broker's memory.
 
 use std::future::IntoFuture;
 use std::sync::Arc;
@@ -19,22 +19,22 @@ use crate::mirror::Mirror;
 use crate::record::{Event, Kind, Record};
 use crate::watch::Watch;
 
-/// All keys of Danube begin so.
+/// The prefix of all Danube keys.
 const ROOT: &str = "/";
-/// How long a broker waits until its mirror shows what has happened. Usually it has it already.
+/// The maximum wait for the mirror to reach a revision. Usually no wait is needed.
 const SHOWN: Duration = Duration::from_secs(5);
-/// Pause before something that has failed is tried again.
+/// The delay before a retry.
 const AGAIN: Duration = Duration::from_millis(500);
 /// The shortest interval between two log lines about the same wait.
 const REPORT: Duration = Duration::from_secs(10);
 
-/// The metadata of a Danube cluster. Clones share their memory and connections.
+/// A Danube `MetadataStore` backed by danube-raft. Clones share the mirror and the connections.
 ///
-/// - A read costs no request. It shows every write of this broker that has ended, and everything that a watch of it has delivered.
-/// - Every write happens once, whatever happens to the nodes meanwhile.
-/// - A watch never ends. After a gap, it delivers an error whose text contains "lagged", and goes on with what happens after that.
-/// - A broker's registration waits for the nodes however long they are down, so an outage does not drain the broker.
-/// - A topic's assignment and the deletion of its key in `/cluster/unassigned` are one transaction, so a topic never gets two brokers.
+/// - Reads are served from memory. They reflect this broker's completed writes and all events delivered to its watches.
+/// - Retried writes are deduplicated, so no write is applied twice.
+/// - Watches never close. After a gap, a watch yields an error that contains "lagged" and continues with new events.
+/// - A broker's registration is retried for as long as the nodes are down, so an outage does not drain the broker.
+/// - Assigning a topic and deleting its key in `/cluster/unassigned` is one transaction, so no topic gets two brokers.
 #[derive(Clone, Debug)]
 pub struct Store {
     client: Client,
@@ -43,10 +43,13 @@ pub struct Store {
 }
 
 impl Store {
-    /// Load all metadata. While no node is available, this logs a warning and keeps waiting; use `tokio::time::timeout` to set a limit.
+    /// Opens the store and loads all metadata.
+    ///
+    /// While no node is available, this logs a warning and keeps waiting. Use `tokio::time::timeout` to set a limit.
     ///
     /// # Errors
-    /// If the nodes reject the request, for example because of the access key, or if the endpoints belong to two clusters.
+    /// Returns an error if the nodes reject the request, for example because authentication fails, or if the endpoints
+    /// belong to two clusters.
     pub async fn open(client: &Client) -> crate::Result<Store> {
         let may_start = |error: &Error| {
             is_outage(error) && !matches!(error, Error::Fatal(_) | Error::Rejected(Reason::ClusterIdMismatch, _))
@@ -63,22 +66,22 @@ impl Store {
         &self.assignments
     }
 
-    /// The client that it uses.
+    /// Returns the underlying client.
     #[must_use]
     pub fn client(&self) -> &Client {
         &self.client
     }
 
-    /// The copy that it reads from.
+    /// Returns the mirror that serves the store's reads.
     #[must_use]
     pub fn mirror(&self) -> &Mirror {
         &self.mirror
     }
 
-    /// Wait until reads show a revision.
+    /// Waits until the mirror has reached a revision. Logs a warning if it does not.
     async fn shown(&self, revision: u64) {
         if let Err(error) = self.mirror.wait_for(revision, SHOWN).await {
-            tracing::warn!("reads do not show revision {revision} yet: {error}");
+            tracing::warn!("metadata reads may be stale until the mirror reaches revision {revision}: {error}");
         }
     }
 }
@@ -205,7 +208,7 @@ impl MetadataStore for Store {
 
     async fn put_with_ttl(&self, key: &str, value: Value, ttl: Duration) -> Result<()> {
         if ttl.is_zero() {
-            // Brokers that run alone need no registration that ends.
+            // A standalone broker's registration does not need to expire.
             return self.put(key, value, MetaOptions::None).await;
         }
         let value = serde_json::to_vec(&value)?;
@@ -236,7 +239,7 @@ impl MetadataStore for Store {
     }
 }
 
-/// A watch that begins again when it has failed.
+/// A watch that restarts after a failure.
 struct Following {
     store: Store,
     prefix: String,
@@ -248,27 +251,28 @@ impl Following {
         if let Some(changes) = &mut self.changes {
             let error = match changes.next().await {
                 Some(Ok(event)) => {
-                    // Who gets an event reads what belongs to it.
+                    // The broker may read related keys when it handles the event, so the mirror must catch up first.
                     self.store.shown(event.record.mod_revision).await;
                     return Ok(event.into());
                 }
                 Some(Err(error)) => error.to_string(),
-                None => "it has ended".to_owned(),
+                None => "the stream closed".to_owned(),
             };
-            tracing::warn!("the watch of {:?} begins again: {error}", self.prefix);
+            tracing::warn!("restarting the watch on {:?}: {error}", self.prefix);
         }
         self.changes = None;
         loop {
             match self.store.client.watch(&self.prefix).await {
                 Ok(changes) => {
-                    // The new watch is there before the broker reads again, so it misses nothing.
+                    // The new watch starts before the broker reloads its state, so no change is missed.
                     self.store.shown(changes.revision()).await;
                     self.changes = Some(changes);
+                    // Danube's brokers match the word "lagged".
                     return Err(MetadataError::WatchError(
-                        "watch lagged: read again what it is about".to_owned(),
+                        "watch lagged: events may have been missed; reload the watched keys".to_owned(),
                     ));
                 }
-                Err(error) => tracing::warn!("no watch of {:?}: {error}", self.prefix),
+                Err(error) => tracing::warn!("failed to restart the watch on {:?}, retrying: {error}", self.prefix),
             }
             sleep(AGAIN).await;
         }

@@ -1,4 +1,4 @@
-//! CURVE: each end proves its key, and everything after that is encrypted (ZeroMQ's RFC 26).
+//! The client side of CURVE, ZeroMQ's mechanism for mutual authentication and encryption (ZeroMQ RFC 26).
 
 use std::sync::Arc;
 
@@ -14,7 +14,7 @@ const TAG_BYTES: usize = 16;
 const COOKIE_BYTES: usize = 96;
 const MESSAGE: &[u8] = b"\x07MESSAGE";
 
-/// The other end does not follow the protocol, or has another key.
+/// The peer violated the protocol or uses a different key pair.
 #[derive(Debug)]
 pub(crate) struct Broken;
 
@@ -31,12 +31,12 @@ fn nonce(name: &[u8], rest: &[u8]) -> crypto_box::Nonce {
     nonce
 }
 
-/// A handshake from the client's side. Its steps follow each other: `hello`, `initiate`, `ready`.
+/// The client side of a handshake. Call `hello`, `initiate` and `ready`, in that order.
 pub(crate) struct Handshake {
-    /// The public key of the port.
+    /// The long-term public key of the node's client port.
     port: PublicKey,
     own: SecretKey,
-    /// Made for this connection.
+    /// The ephemeral secret key of this connection.
     short_term: SecretKey,
     session: Option<SalsaBox>,
 }
@@ -55,12 +55,12 @@ impl Handshake {
         let number = 1_u64.to_be_bytes();
         let sealed = SalsaBox::new(&self.port, &self.short_term)
             .encrypt(&nonce(b"CurveZMQHELLO---", &number), &[0; 64][..])
-            .expect("it is short");
+            .expect("encrypting 64 bytes cannot fail");
         let own = self.short_term.public_key();
         [b"\x05HELLO\x01\x00", &[0; 72][..], own.as_bytes(), &number, &sealed].concat()
     }
 
-    /// The answer to the port's WELCOME, with the properties of this end.
+    /// Builds the INITIATE command from the node's WELCOME and the client's socket properties.
     pub fn initiate(&mut self, welcome: &[u8], properties: &[u8]) -> Result<Vec<u8>, Broken> {
         let (number, sealed) = welcome.split_at_checked(16).ok_or(Broken)?;
         let opened = SalsaBox::new(&self.port, &self.short_term).decrypt(&nonce(b"WELCOME-", number), sealed)?;
@@ -86,7 +86,7 @@ impl Handshake {
         Ok([b"\x08INITIATE", cookie, &number, &sealed].concat())
     }
 
-    /// Check the port's READY. The connection can be used after it.
+    /// Verifies the node's READY command, which completes the handshake.
     pub fn ready(self, ready: &[u8]) -> Result<(Sealer, Opener), Broken> {
         let session = self.session.ok_or(Broken)?;
         let (number, sealed) = ready.split_first_chunk().ok_or(Broken)?;
@@ -105,10 +105,10 @@ impl Handshake {
     }
 }
 
-/// Encrypts what this end sends.
+/// Encrypts outgoing messages.
 pub(crate) struct Sealer {
     key: Arc<SalsaBox>,
-    /// No two messages have the same.
+    /// The nonce counter. It is unique for each message.
     number: u64,
 }
 
@@ -131,16 +131,16 @@ impl Sealer {
                 b"",
                 &mut message[tag_at + TAG_BYTES..],
             )
-            .expect("a frame has few megabytes");
+            .expect("a frame is at most a few megabytes");
         message[tag_at..tag_at + TAG_BYTES].copy_from_slice(&tag);
         message
     }
 }
 
-/// Decrypts what arrives.
+/// Decrypts and authenticates incoming messages.
 pub(crate) struct Opener {
     key: Arc<SalsaBox>,
-    /// That of the last message. They grow, so nobody on the way can repeat one.
+    /// The nonce counter of the last message. It must increase, which prevents replay attacks.
     number: u64,
 }
 
@@ -168,7 +168,7 @@ impl Opener {
 mod tests {
     use super::*;
 
-    /// A message as the port seals it.
+    /// Encrypts a message as a node does.
     fn sealed(key: &SalsaBox, number: u64, body: &[u8]) -> Vec<u8> {
         let number = number.to_be_bytes();
         let text = key

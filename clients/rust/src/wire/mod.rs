@@ -1,4 +1,4 @@
-//! The messages between this client and a node, as `docs/protocol.md` explains them.
+//! Encoding of requests and decoding of responses. `docs/protocol.md` specifies the format.
 
 pub(crate) mod curve;
 pub(crate) mod zmtp;
@@ -11,32 +11,32 @@ use crate::error::{Error, Refusal, Result};
 
 const VERSION: u64 = 1;
 
-// Limits that every node observes.
+// Limits that every node enforces.
 pub(crate) const REQUEST_BYTES: usize = 1_572_864;
 pub(crate) const FRAME_REQUESTS: usize = 1_000;
 pub(crate) const FRAME_BYTES: usize = 1 << 20;
 /// A session spans fewer serials than this.
 pub(crate) const SESSION_SERIALS: usize = 4_096;
 
-/// Arrays in arrays, each of which counts twice. Far more would overflow the stack.
+/// The nesting limit for decoding, which prevents a stack overflow. Each array level counts twice.
 const DEPTH_MAX: usize = 64;
 
 /// The arguments of an operation.
 pub(crate) type Arguments = Vec<Value>;
 
-/// The fields before the arguments.
+/// The request header: the fields that precede the arguments.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Head {
     pub id: u64,
     pub timeout_ms: u64,
     pub consistency: Option<&'static str>,
-    /// Cluster id and newest revision seen.
+    /// The cluster ID and the highest revision seen.
     pub seen: Option<(u64, u64)>,
-    /// Client id, serial and low water of a write that happens once.
+    /// The client ID, serial and low water that deduplicate a write.
     pub session: Option<(u64, u64, u64)>,
 }
 
-/// Write a request behind others.
+/// Appends an encoded request to a buffer.
 pub(crate) fn encode(into: &mut Vec<u8>, op: &str, head: &Head, arguments: &[Value]) {
     let (client_id, serial, low_water) = head
         .session
@@ -58,9 +58,9 @@ pub(crate) fn encode(into: &mut Vec<u8>, op: &str, head: &Head, arguments: &[Val
         nil_or(low_water),
     ];
     let count = u32::try_from(fields.len() + arguments.len()).expect("a request has few arguments");
-    rmp::encode::write_array_len(into, count).expect("a vector takes everything");
+    rmp::encode::write_array_len(into, count).expect("writing to a Vec cannot fail");
     for field in fields.iter().chain(arguments) {
-        write_value(into, field).expect("a vector takes everything");
+        write_value(into, field).expect("writing to a Vec cannot fail");
     }
 }
 
@@ -69,24 +69,24 @@ pub(crate) fn payload_bytes(arguments: &[Value]) -> usize {
     arguments.iter().filter_map(Value::as_slice).map(<[u8]>::len).sum()
 }
 
-/// `nil` stands for an argument that is not given.
+/// Encodes an optional argument, using nil for `None`.
 pub(crate) fn nil_or(value: Option<impl Into<Value>>) -> Value {
     value.map_or(Value::Nil, Into::into)
 }
 
-/// An answer of a node, or one frame of a stream.
+/// A response from a node, or one message of a stream.
 #[derive(Debug)]
 pub(crate) struct Answer {
     pub id: u64,
     pub cluster_id: u64,
-    /// The revision of the store at the time of the answer.
+    /// The revision of the store at the time of the response.
     pub revision: u64,
     pub result: std::result::Result<Fields, Refusal>,
-    /// How many bytes it has taken.
+    /// The encoded size in bytes.
     pub size: usize,
 }
 
-/// These bytes are no answer: no node is at this endpoint.
+/// The bytes are not a valid response, so the peer is not a danube-raft node.
 #[derive(Debug)]
 pub(crate) struct Malformed;
 
@@ -97,7 +97,7 @@ impl From<rmpv::decode::Error> for Malformed {
 }
 
 impl Answer {
-    /// Take the next answer from a frame.
+    /// Decodes the next response and advances `frame` past it.
     pub fn decode(frame: &mut &[u8]) -> std::result::Result<Answer, Malformed> {
         let before = frame.len();
         let Value::Array(fields) = read_value_with_max_depth(frame, DEPTH_MAX)? else {
@@ -130,7 +130,7 @@ impl Answer {
     }
 }
 
-/// The values of a result or a record, one after the other. Newer nodes may send more than this client knows.
+/// A cursor over the fields of a result or record. Newer nodes may append fields, which this client ignores.
 #[derive(Debug)]
 pub(crate) struct Fields(std::vec::IntoIter<Value>);
 
@@ -140,7 +140,7 @@ impl Fields {
         Fields(values.into_iter())
     }
 
-    /// The next value; nil if there is none.
+    /// Returns the next value, or nil if there are no more.
     pub fn next(&mut self) -> Value {
         self.0.next().unwrap_or(Value::Nil)
     }
@@ -168,7 +168,7 @@ impl Fields {
         }
     }
 
-    /// An array; None for nil.
+    /// Reads an array, or `None` for nil.
     pub fn fields(&mut self) -> Result<Option<Fields>> {
         match self.next() {
             Value::Array(fields) => Ok(Some(Fields(fields.into_iter()))),
@@ -177,7 +177,7 @@ impl Fields {
         }
     }
 
-    /// An array of arrays, each read by `read`.
+    /// Reads an array of arrays, decoding each inner array with `read`.
     pub fn rows<T>(&mut self, read: impl Fn(Fields) -> Result<T>) -> Result<Vec<T>> {
         let rows = self.fields()?.ok_or_else(unexpected)?;
         rows.0
@@ -189,9 +189,9 @@ impl Fields {
     }
 }
 
-/// A node has answered something that this version does not understand.
+/// The error for a response that this version cannot interpret.
 pub(crate) fn unexpected() -> Error {
-    Error::Fatal("a node has sent an answer that this client does not understand; is this client too old?".to_owned())
+    Error::Fatal("unexpected response format from a node; this client may be too old".to_owned())
 }
 
 #[cfg(test)]
@@ -247,16 +247,16 @@ mod tests {
             b"HTTP/1.1 400 Bad Request".to_vec(),
             vec![0xc0],
             vec![0x90],
-            // Arrays, texts and maps that claim to have four billion elements.
+            // Arrays, strings and maps that claim to have four billion elements.
             b"\xdd\xff\xff\xff\xff\x01".to_vec(),
             b"\x91\xdb\xff\xff\xff\xffx".to_vec(),
             b"\x91\xdf\xff\xff\xff\xff".to_vec(),
-            // A version that does not exist yet, a status that is no number, and arrays in arrays.
+            // An unknown version, an invalid status, and deeply nested arrays.
             b"\x97\x02\x01\x00\x01\x01\x01\x01".to_vec(),
             b"\x97\x01\x01\xff\x01\x01\x01\x01".to_vec(),
             vec![0x91; 1 << 20],
         ];
-        // One bit of a good one is wrong.
+        // Every single-bit corruption of a valid response.
         wrong.extend((0..8 * answer.len()).map(|bit| {
             let mut damaged = answer.clone();
             damaged[bit / 8] ^= 1 << (bit % 8);

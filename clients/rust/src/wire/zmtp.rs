@@ -1,8 +1,8 @@
-//! One connection as ZeroMQ makes it (its RFCs 23 and 37), from the side of a DEALER socket.
+//! A minimal implementation of ZMTP, ZeroMQ's wire protocol (ZeroMQ RFCs 23 and 37), for a DEALER socket.
 //!
-//! This is all of ZeroMQ that a client needs: a greeting, a handshake, and frames with a length. So a program needs neither libzmq nor
-//! a C++ compiler; libzmq may also abort the process that it runs in. And it learns at once when a connection is lost, and why a handshake
-//! has failed.
+//! A client needs only the greeting, the handshake and length-prefixed frames. Implementing them here avoids a C++
+//! compiler and a dependency on libzmq, which can abort the host process. It also lets the client detect a lost
+//! connection immediately and report why a handshake failed.
 
 use std::io::ErrorKind;
 
@@ -15,31 +15,31 @@ use super::curve::{Broken, Handshake, Opener, Sealer};
 use crate::key::UserKey;
 
 const GREETING_BYTES: usize = 64;
-/// Where the greeting names the mechanism.
+/// The position of the security mechanism in the greeting.
 const MECHANISM: std::ops::Range<usize> = 12..32;
 
 const LONG: u8 = 2;
 const COMMAND: u8 = 4;
-const NO_NODE: &str = "what answers there is no node";
-/// No node sends a frame of this size.
+const NO_NODE: &str = "the peer is not a danube-raft node";
+/// The maximum accepted frame size. Nodes never send frames this large.
 const FRAME_MAX_BYTES: u64 = 64 << 20;
 
-/// The socket type of this end, and an empty identity.
+/// The client's socket properties: the socket type and an empty identity.
 const PROPERTIES: &[u8] = b"\x0bSocket-Type\x00\x00\x00\x06DEALER\x08Identity\x00\x00\x00\x00";
 
-/// Why there is no connection.
+/// The reason why a connection failed.
 #[derive(Clone, Debug)]
 pub(crate) enum Failure {
-    /// It was refused or lost, or no node is there. The text is what the operating system says, if it says anything.
+    /// The connection was refused or lost, or the peer is not a node. The string is the cause, and may be empty.
     Lost(String),
-    /// The node and this client do not accept each other's key. The text follows the name of the endpoint.
+    /// Authentication failed. The string is a message that reads as a sentence when prefixed with the endpoint.
     Refused(String),
 }
 
 impl From<std::io::Error> for Failure {
     fn from(error: std::io::Error) -> Failure {
         Failure::Lost(match error.kind() {
-            ErrorKind::UnexpectedEof => "the other end has hung up".to_owned(),
+            ErrorKind::UnexpectedEof => "connection closed by the peer".to_owned(),
             _ => error.to_string(),
         })
     }
@@ -51,20 +51,20 @@ impl From<Broken> for Failure {
     }
 }
 
-/// The half of a connection that sends.
+/// The write half of a connection.
 pub(crate) struct Writer {
     stream: OwnedWriteHalf,
     sealer: Option<Sealer>,
 }
 
-/// The half of a connection that receives.
+/// The read half of a connection.
 pub(crate) struct Reader {
     stream: BufReader<OwnedReadHalf>,
     opener: Option<Opener>,
 }
 
 impl Writer {
-    /// Send a message of one frame.
+    /// Sends a single-frame message.
     pub async fn send(&mut self, body: &[u8]) -> std::io::Result<()> {
         match &mut self.sealer {
             Some(sealer) => write(&mut self.stream, 0, &sealer.seal(body)).await,
@@ -74,7 +74,7 @@ impl Writer {
 }
 
 impl Reader {
-    /// The next frame.
+    /// Receives the next message frame, skipping commands.
     pub async fn receive(&mut self) -> Result<Vec<u8>, Failure> {
         loop {
             let (flags, body) = read(&mut self.stream).await?;
@@ -109,7 +109,7 @@ async fn read(stream: &mut BufReader<OwnedReadHalf>) -> Result<(u8, Vec<u8>), Fa
     if length > FRAME_MAX_BYTES {
         return Err(Failure::Lost(NO_NODE.to_owned()));
     }
-    // It grows with what arrives, whatever length was announced.
+    // Grow the buffer as data arrives instead of trusting the announced length.
     let mut body = Vec::new();
     if stream.take(length).read_to_end(&mut body).await? as u64 == length {
         Ok((flags, body))
@@ -125,7 +125,7 @@ fn greeting(mechanism: &[u8]) -> [u8; GREETING_BYTES] {
     greeting
 }
 
-/// Greet the node, and prove each other's key. `source` is where the key is from.
+/// Exchanges greetings and, with an access key, authenticates both sides. `source` names the key's origin in errors.
 pub(crate) async fn shake_hands(
     stream: TcpStream,
     key: Option<&UserKey>,
@@ -134,11 +134,11 @@ pub(crate) async fn shake_hands(
     let (receiving, mut sending) = stream.into_split();
     let mut receiving = BufReader::with_capacity(1 << 16, receiving);
     let greeting = greeting(if key.is_some() { b"CURVE" } else { b"NULL" });
-    // If a node knew our mechanism already, and had another one, it would hang up before it names its own.
+    // Withhold the mechanism for now. On a mismatch, the node would disconnect before it reveals its own mechanism.
     sending.write_all(&greeting[..MECHANISM.start]).await?;
 
     let mut theirs = [0; GREETING_BYTES];
-    // Another program may greet with less than 64 bytes, and wait.
+    // Check the first byte separately, because another kind of server may send fewer than 64 bytes and then wait.
     receiving.read_exact(&mut theirs[..1]).await?;
     if theirs[0] == 0xff {
         receiving.read_exact(&mut theirs[1..]).await?;
@@ -150,11 +150,14 @@ pub(crate) async fn shake_hands(
     match (their_mechanism, key) {
         (b"CURVE", Some(_)) | (b"NULL", None) => {}
         (b"CURVE", None) => {
-            let text = "needs a key: set DANUBE_RAFT_KEY_FILE, or name a key file";
+            let text = "requires an access key: set DANUBE_RAFT_KEY_FILE or call Builder::key_file";
             return Err(Failure::Refused(text.to_owned()));
         }
         (b"NULL", Some(_)) => {
-            let text = format!("does not use keys; this client has one ({source}) and sends nothing unencrypted");
+            let text = format!(
+                "has authentication disabled, but this client has an access key ({source}) and will not connect \
+                 unencrypted"
+            );
             return Err(Failure::Refused(text));
         }
         _ => return Err(Failure::Lost(NO_NODE.to_owned())),
@@ -178,11 +181,12 @@ pub(crate) async fn shake_hands(
     let mut handshake = Handshake::new(key);
     write(&mut sending, COMMAND, &handshake.hello()).await?;
     let welcome = match expect(&mut receiving, b"\x07WELCOME", source).await {
-        // It has greeted, and then it could not read the first message. A node that is stopping does the same, but not again and again.
+        // The node disconnected after its greeting, so it probably could not decrypt HELLO. A node that is shutting
+        // down does the same, but not repeatedly.
         Err(Failure::Lost(_)) => {
             return Err(Failure::Refused(format!(
-                "does not prove to be a node of the cluster that {source} is for: this key belongs to another cluster, or the \
-                 cluster's key was replaced since; an admin can make one: danube-raft user key add USER HOLDER"
+                "failed the handshake with the access key from {source}: the access key belongs to another cluster, or \
+                 the cluster key was rotated; an admin can generate a new one with `danube-raft user key add`"
             )))
         }
         other => other?,
@@ -202,14 +206,14 @@ pub(crate) async fn shake_hands(
     ))
 }
 
-/// The body of this command, which must be the next frame.
+/// Reads the next frame, which must be the command `name`, and returns its body.
 async fn expect(stream: &mut BufReader<OwnedReadHalf>, name: &[u8], source: &str) -> Result<Vec<u8>, Failure> {
     let (_, command) = read(stream).await?;
     match command.strip_prefix(name) {
         Some(body) => Ok(body.to_vec()),
         None if command == b"\x05ERROR\x03400" => Err(Failure::Refused(format!(
-            "does not know this key ({source}): it was removed, or belongs to another cluster; an admin can make one: \
-             danube-raft user key add USER HOLDER"
+            "rejected the access key ({source}): it was removed or belongs to another cluster; an admin can generate \
+             a new one with `danube-raft user key add`"
         ))),
         None => Err(Failure::Lost(NO_NODE.to_owned())),
     }
@@ -227,7 +231,7 @@ pub(crate) mod tests {
 
     const LIMIT: Duration = Duration::from_secs(10);
 
-    /// The next connection, as a node without keys sees it.
+    /// Accepts a connection as a node with authentication disabled does.
     pub async fn accept(port: &TcpListener) -> (Writer, Reader) {
         let (stream, _) = port.accept().await.unwrap();
         let (receiving, mut stream) = stream.into_split();
@@ -256,17 +260,17 @@ pub(crate) mod tests {
         timeout(LIMIT, work).await.expect("it takes too long")
     }
 
-    /// A port that reads so many bytes does not hang up.
+    /// A read limit at which the port never disconnects.
     const STAYS: u64 = u64::MAX;
-    /// What a client with a key has sent when the port finds out that it does not fit.
+    /// The number of bytes that a client has sent by the time a node detects a wrong access key.
     const HELLO: u64 = 64 + 2 + 200;
 
-    /// What a client gets from a port that sends these bytes, and hangs up after it has read `reads` bytes.
+    /// Runs a handshake against a port that sends `sent` and disconnects after reading `reads` bytes.
     async fn greet(sent: Vec<u8>, key: Option<&UserKey>, reads: u64) -> Result<(Writer, Reader), Failure> {
         let (port, address) = listen().await;
         let other = async {
             let (mut stream, _) = port.accept().await.unwrap();
-            // The client may have hung up.
+            // The client may have disconnected.
             let _ = stream.write_all(&sent).await;
             let _ = stream.take(reads).read_to_end(&mut Vec::new()).await;
         };
@@ -309,11 +313,11 @@ pub(crate) mod tests {
         for sent in [
             b"SSH-2.0-OpenSSH_9.2p1\r\n".to_vec(),
             b"HTTP/1.1 400 Bad Request\r\nContent-Length: 0\r\nConnection: close\r\nServer: nginx\r\n\r\n".to_vec(),
-            // ZMTP 2, and a mechanism that no node has.
+            // ZMTP 2, and a mechanism that nodes do not use.
             b"\xff\0\0\0\0\0\0\0\x01\x7f\x01\x05".repeat(6),
             greeting(b"PLAIN").to_vec(),
             ready(b"\x04\x03\x02NO"),
-            // Lengths that nobody should believe.
+            // Implausible frame lengths.
             ready(b"\x06\xff\xff\xff\xff\xff\xff\xff\xff"),
             ready(b"\x06\0\0\0\0\xff\xff\xff\xff"),
         ] {
@@ -346,14 +350,19 @@ pub(crate) mod tests {
             secret: [2; 32],
         };
         for (mechanism, key, reads, said) in [
-            (&b"CURVE"[..], None, STAYS, "needs a key"),
+            (&b"CURVE"[..], None, STAYS, "requires an access key"),
             (
                 b"NULL",
                 Some(&key),
                 STAYS,
-                "does not use keys; this client has one (a.key)",
+                "has authentication disabled, but this client has an access key (a.key)",
             ),
-            (b"CURVE", Some(&key), HELLO, "of the cluster that a.key is for"),
+            (
+                b"CURVE",
+                Some(&key),
+                HELLO,
+                "failed the handshake with the access key from a.key",
+            ),
         ] {
             match greet(greeting(mechanism).to_vec(), key, reads).await {
                 Err(Failure::Refused(why)) => assert!(why.contains(said), "{why}"),

@@ -1,4 +1,4 @@
-//! Real nodes of danube-raft for a test. They end with it, however it ends.
+//! Starts real danube-raft nodes for a test. The nodes exit with the test, even if it panics or is killed.
 #![allow(dead_code)]
 
 use std::fs::File;
@@ -13,7 +13,7 @@ use danube_raft_client::Client;
 use tempfile::TempDir;
 
 const DANUBE_RAFT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../scripts/run");
-/// Runs the arguments until standard input is closed, as it is when the test has ended. Then the node may still be frozen.
+/// Runs its arguments until stdin closes, which happens when the test exits. A frozen node is resumed first.
 const UNTIL_CLOSED: &str = r#"
 "$@" & node=$!
 echo "$node"
@@ -22,16 +22,41 @@ kill -CONT "$node" $(ps -o pid= --ppid "$node") 2> /dev/null
 kill "$node" 2> /dev/null
 wait "$node""#;
 
-/// Wait until something holds.
+/// The limit for a state that a cluster reaches asynchronously.
+const SETTLE: Duration = Duration::from_secs(30);
+
+/// Polls until `condition` holds. Panics after `limit`.
 pub async fn until(limit: Duration, condition: impl Fn() -> bool) {
     let end = Instant::now() + limit;
     while !condition() {
-        assert!(Instant::now() < end, "it does not hold after {limit:?}");
+        assert!(Instant::now() < end, "the condition still fails after {limit:?}");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }
 
-/// Run a command in a directory.
+/// Repeats `read` until its result satisfies `condition`, and returns that result.
+///
+/// A node reports its own view of the leader and the members, which can lag behind a completed request.
+pub async fn eventually<T: std::fmt::Debug>(read: impl AsyncFn() -> T, condition: impl Fn(&T) -> bool) -> T {
+    let end = Instant::now() + SETTLE;
+    loop {
+        let result = read().await;
+        if condition(&result) {
+            return result;
+        }
+        assert!(Instant::now() < end, "still {result:?} after {SETTLE:?}");
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+}
+
+/// Runs `ps` and returns the words of its output.
+fn ps(arguments: &[&str]) -> Vec<String> {
+    let output = Command::new("ps").args(arguments).output().unwrap().stdout;
+    let text = String::from_utf8(output).unwrap();
+    text.split_whitespace().map(str::to_owned).collect()
+}
+
+/// Runs a `danube-raft` command in a directory, and asserts that it succeeds.
 pub fn danube_raft(directory: &Path, arguments: &[&str]) {
     let done = Command::new(DANUBE_RAFT)
         .args(arguments)
@@ -50,7 +75,7 @@ pub struct Node {
     arguments: Vec<String>,
     log_path: PathBuf,
     shell: Option<Child>,
-    /// Of the supervisor, whose processes end with it.
+    /// The process ID of the supervisor. Its child processes exit with it.
     pid: String,
 }
 
@@ -71,17 +96,25 @@ impl Node {
         self.shell = Some(shell);
     }
 
-    /// As if the power had failed.
+    /// Kills the node without a shutdown, and waits until none of its processes can write to the data directory.
     pub fn kill(&mut self) {
+        let children = ps(&["-o", "pid=", "--ppid", &self.pid]).join(",");
         self.signal("-KILL");
         self.wait();
+        // The kernel kills the children asynchronously. They stay zombies if no init process reaps them.
+        let is_running = |state: &String| !state.starts_with('Z');
+        let end = Instant::now() + SETTLE;
+        while !children.is_empty() && ps(&["-o", "stat=", "-p", &children]).iter().any(is_running) {
+            assert!(Instant::now() < end, "processes {children} outlive their supervisor");
+            std::thread::sleep(Duration::from_millis(10));
+        }
     }
 
     pub fn signal(&self, name: &str) {
         assert!(Command::new("kill").args([name, &self.pid]).status().unwrap().success());
     }
 
-    /// To all processes of the node.
+    /// Sends a signal to all processes of the node.
     pub fn signal_all(&self, name: &str) {
         let all = r#"kill "$1" "$2" $(ps -o pid= --ppid "$2")"#;
         let done = Command::new("sh").args(["-c", all, "sh", name, &self.pid]).status();
@@ -113,7 +146,7 @@ impl Drop for Node {
     }
 }
 
-/// Each test gets others, below those that the system gives to connections.
+/// Returns a free address that no other test gets. The port is below the kernel's ephemeral range.
 fn free_address() -> String {
     static NEXT: AtomicU16 = AtomicU16::new(0);
     loop {
@@ -135,7 +168,7 @@ impl Cluster {
         Cluster::with(count, &[])
     }
 
-    /// Nodes with more options.
+    /// Starts nodes with additional command-line options.
     pub fn with(count: usize, options: &[&str]) -> Cluster {
         let directory = TempDir::new().unwrap();
         let addresses: Vec<String> = (0..2 * count).map(|_| free_address()).collect();
@@ -167,7 +200,7 @@ impl Cluster {
         Cluster { nodes, directory }
     }
 
-    /// Start another node, which knows the first ones. Returns its Raft address.
+    /// Starts another node with the original nodes as its seeds. Returns its Raft address.
     pub fn add(&mut self) -> String {
         let number = self.nodes.len();
         let (raft, endpoint) = (free_address(), free_address());
@@ -204,13 +237,13 @@ impl Cluster {
             .unwrap()
     }
 
-    /// The node that leads.
+    /// Waits for a leader and returns its node.
     pub async fn leader(&mut self, store: &Client) -> &mut Node {
-        let members = store.members().await.unwrap();
-        let leader = members
-            .into_iter()
-            .find(|member| member.is_leader)
-            .expect("there is a leader");
+        let find = async || {
+            let members = store.members().await.unwrap();
+            members.into_iter().find(|member| member.is_leader)
+        };
+        let leader = eventually(find, Option::is_some).await.unwrap();
         self.nodes
             .iter_mut()
             .find(|node| node.endpoint == leader.client_address)
