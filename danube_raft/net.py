@@ -1,11 +1,11 @@
-"""The TCP connections of clients and nodes: to which address they go, and how the loss of the other end is noticed.
+"""TCP helpers for clients and nodes: host name resolution and dead peer detection.
 
-ZeroMQ would look a name up in the thread that moves the bytes of other connections, only for IPv4 or only for IPv6, and would
-try no more than the first address. So it gets literal addresses only, and `search` finds them.
+ZeroMQ would resolve a name on the I/O thread that serves other connections, for only one of IPv4 and IPv6, and would
+try only the first address. It is therefore given only literal addresses, which `search` provides.
 
-- A search has a thread of its own: a name server may take half a minute to answer.
-- Of several addresses, the one that answers first wins. So addresses without a node cost no time, whichever protocol they have.
-- Every search asks the name server again, since a node may return with another address.
+- Each search runs in its own thread, because a DNS lookup can take half a minute.
+- If a name has several addresses, the first to respond is used, so dead addresses of either family add no delay.
+- Every search resolves the name again, because a node may come back with a different address.
 """
 
 from __future__ import annotations
@@ -25,27 +25,27 @@ from typing import Any
 import zmq
 
 ANSWER_S = 2.0
-"""How long the addresses of a name may take to answer."""
+"""How long to wait for any of a name's addresses to respond."""
 
 LOOKUP_S = 0.5
-"""A name server that needs longer is named as the reason why there is no connection."""
+"""A DNS lookup that takes longer than this is reported as the reason why there is no connection."""
 
 FULL_S = 0.1
-"""Pause before a thread tries again to open a socket."""
+"""Delay before a thread retries opening a socket."""
 
 _numbers = itertools.count()
 
 _NAME = re.compile(r"[a-z0-9][a-z0-9._-]*", re.IGNORECASE | re.ASCII)
 
 _troubles: dict[str, tuple[float, str]] = {}
-"""By host name: since when it is known that it cannot be resolved, and why. All stores and nodes of the process share this."""
+"""Resolution failures by host name: (monotonic time from which to report it, reason). Shared by the whole process."""
 
 
 def keep_alive(connecting: zmq.Socket[Any], vanished_ms: int) -> None:
-    """Close a connection whose other end has been out of reach for `vanished_ms`, whether or not anything is being sent.
+    """Close a connection whose peer has been unreachable for `vanished_ms`, whether it is idle or not.
 
-    The operating system checks this, not ZeroMQ. libzmq aborts the process if a connection with ZeroMQ's heartbeats is closed by the
-    other end while more messages wait than `RCVHWM` allows. That happens to a node that was paused.
+    This uses TCP keepalive instead of ZeroMQ heartbeats. With heartbeats, libzmq aborts the process if the peer closes
+    a connection while more messages are queued than `RCVHWM` allows, which happens to a node that was paused.
     """
     second = max(1, vanished_ms // 4_000)
     connecting.setsockopt(zmq.TCP_KEEPALIVE, 1)
@@ -56,7 +56,7 @@ def keep_alive(connecting: zmq.Socket[Any], vanished_ms: int) -> None:
 
 
 def is_literal(address: str) -> bool:
-    """Whether `host:port` has no name that must be looked up."""
+    """Whether the host in `host:port` is an IP address and needs no lookup."""
     try:
         ipaddress.ip_address(_host(address))
     except ValueError:
@@ -65,12 +65,12 @@ def is_literal(address: str) -> bool:
 
 
 def unresolved(addresses: Iterable[str]) -> str:
-    """Which of their names could not be resolved, and what to check; empty: none."""
+    """Describe the host names in `addresses` that failed to resolve, with a remedy. Empty if there are none."""
     found = {host: _troubles.get(host) for host in map(_host, addresses)}
     names = [f"{host!r} ({it[1]})" for host, it in found.items() if it and it[0] <= time.monotonic()]
     if not names:
         return ""
-    return f"cannot resolve {', '.join(names)}: check the spelling, and the DNS settings of this host"
+    return f"cannot resolve {', '.join(names)}: check the spelling and this host's DNS settings"
 
 
 def search(
@@ -80,14 +80,15 @@ def search(
     pause_s: float = 0.0,
     held: str = "",
 ) -> None:
-    """After a pause, look for the literal address behind `host:port`, and send both to `receiver`, which may be closed before.
+    """Resolve `host:port` in a thread after `pause_s`, and send [address, literal address] to `receiver`.
 
-    The second is empty if there is none. If the name still has the address `held`, that is the result. Raises ValueError if no host can
-    have this name, and RuntimeError if the process cannot start another thread.
+    `receiver` may be closed in the meantime. The literal address is empty if none was found. If the name still resolves
+    to `held`, that is the result. Raises ValueError for an invalid host name, and RuntimeError if the process cannot
+    start another thread.
     """
     if not _NAME.fullmatch(_host(address)):
-        raise ValueError("this is no host name")
-    # A socket that has connected to an inproc address is not released before somebody binds to it. So the thread binds.
+        raise ValueError("not a valid host name")
+    # A socket that has connected to an inproc address is not released until the address is bound, so the thread binds.
     events = f"inproc://search-{next(_numbers)}"
     receiver.connect(events)
     thread = threading.Thread(
@@ -109,9 +110,13 @@ def _search(context: zmq.Context[Any], address: str, events: str, pause_s: float
 
 
 def _tell(context: zmq.Context[Any], events: str, result: list[bytes]) -> bool:
-    """Send the result of a search. Returns False if the process has no descriptor for a socket now: the receiver would wait for ever."""
+    """Send the result of a search.
+
+    Returns False if the process is out of file descriptors. The caller must retry, or the receiver would wait forever.
+    """
     try:
-        # The context may be closed by now. It does not know this socket, or else its `destroy` would close it in another thread.
+        # The context may already be closed. It does not track this socket, because its `destroy` would otherwise close
+        # the socket from another thread.
         with zmq.Socket(context, zmq.DEALER) as teller:
             teller.linger = 0
             teller.bind(events)
@@ -122,7 +127,7 @@ def _tell(context: zmq.Context[Any], events: str, result: list[bytes]) -> bool:
 
 
 def find(address: str, held: str = "") -> str:
-    """The literal address behind `host:port`: `held` if it is one of them, or else the one that answers first. Empty if there is none."""
+    """Resolve `host:port` to `held` if that is among its addresses, or else to the first to respond. Empty if none."""
     ends = lookup(address)
     if held in ends:
         return held
@@ -136,9 +141,9 @@ def find(address: str, held: str = "") -> str:
 
 
 def lookup(address: str) -> Mapping[str, tuple[int, Any]]:
-    """All literal addresses behind `host:port`, each with its family and what `socket.connect` takes."""
+    """Map each literal address of `host:port` to its address family and socket address."""
     host, port = _host(address), address.rpartition(":")[2]
-    _troubles.setdefault(host, (time.monotonic() + LOOKUP_S, "the name server does not answer"))
+    _troubles.setdefault(host, (time.monotonic() + LOOKUP_S, "the DNS server is not responding"))
     try:
         known = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
     except (OSError, UnicodeError, OverflowError) as error:
@@ -149,7 +154,7 @@ def lookup(address: str) -> Mapping[str, tuple[int, Any]]:
 
 
 def bindable(host: str, port: int) -> tuple[int, Any]:
-    """The family and the end that a plain socket binds to; `host` may be a name or a wildcard. Raises OSError."""
+    """The family and socket address for `socket.bind`. `host` may be a name or a wildcard. Raises OSError."""
     name = host.strip("[]").replace("*", "") or None
     family, *_, end = socket.getaddrinfo(name, port, flags=socket.AI_PASSIVE, type=socket.SOCK_STREAM)[0]
     return family, end
@@ -158,19 +163,19 @@ def bindable(host: str, port: int) -> tuple[int, Any]:
 def _literal(family: int, end: Any) -> str:
     if family != socket.AF_INET6:
         return str(end[0])
-    # An address that is valid on one link only needs the number of its interface.
+    # A link-local address needs its interface number.
     return f"[{end[0]}%{end[3]}]" if end[3] else f"[{end[0]}]"
 
 
 def _first_to_answer(ends: Mapping[str, tuple[int, Any]]) -> str:
-    """Connect to all at once. A ZeroMQ port greets everybody who connects, unless its process is stopped."""
+    """Connect to all addresses concurrently. A ZeroMQ port greets every connection unless its process is stopped."""
     until = time.monotonic() + ANSWER_S
     with selectors.DefaultSelector() as waiting, ExitStack() as opened:
         for literal, (family, end) in ends.items():
             with suppress(OSError):
                 probe = opened.enter_context(socket.socket(family, socket.SOCK_STREAM))
                 probe.setblocking(False)
-                # Windows calls a connection that is under way EWOULDBLOCK.
+                # Windows reports a connection in progress as EWOULDBLOCK.
                 if probe.connect_ex(end) in (0, errno.EINPROGRESS, errno.EWOULDBLOCK):
                     waiting.register(probe, selectors.EVENT_READ, (probe, literal))
         while waiting.get_map() and (left_s := until - time.monotonic()) > 0:

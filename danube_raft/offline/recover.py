@@ -1,11 +1,12 @@
-"""`danube-raft node recover`: begins a new cluster of one node with the best state that is left of an old one.
+"""`danube-raft node recover`: creates a new single-node cluster from the latest surviving state of an old cluster.
 
-- The state comes from a stopped node's data directory, or from a saved snapshot. In a data directory it is the newest sound
-  snapshot, plus all intact log entries that continue it. They all count as committed: which of them were is unknown.
-- The node gets the files that it would have if it had taken a snapshot of this state and purged its log up to there. The state
-  is moved forward before (`kv/relocation.py`), so that nobody mistakes one cluster for the other.
-- A file that etcd wrote is a migration, not a loss: revisions and history stay, so that etcd's clients continue where they were.
-- The new files are complete before they replace the old ones (`storage/recovered_dir.py`).
+- The state comes from a stopped node's data directory or from a saved snapshot. In a data directory, it is the newest
+  intact snapshot plus all intact log entries that follow it. All of these entries are treated as committed, because it
+  is unknown which of them were.
+- The node gets the files that it would have after taking a snapshot of this state and purging its log up to that point.
+  The state's revision and IDs are advanced first (`kv/relocation.py`), so that clients cannot confuse the two clusters.
+- A file that etcd wrote is treated as a migration: its revisions and history are kept, so that etcd clients can resume.
+- The new files are complete before they replace the old files (`storage/recovered_dir.py`).
 """
 
 from __future__ import annotations
@@ -51,9 +52,9 @@ _ACCESS_WARNING = (
 
 
 class Left(NamedTuple):
-    """What is left of a cluster: the state after the entry at `point`.
+    """The surviving state of a cluster, as of the entry at `point`.
 
-    `left_out` names what could not be used.
+    `left_out` describes the data that could not be used.
     """
 
     machine: Machine
@@ -128,12 +129,12 @@ def _left_by(loaded: LoadedSnapshot) -> Left:
 
 
 def read_data_dir(path: Path, node: SavedIdentity | None) -> Left:
-    """Read the best state in the data directory of a stopped node, which is locked. `node` is what it belongs to.
+    """Read the latest usable state from the locked data directory of the stopped node `node`.
 
-    Damaged parts are left out. Raises Corrupt if nothing is left, and NewerFormat or DiskFailed.
+    Corrupt parts are skipped. Raises Corrupt if no state remains. Also raises NewerFormat or DiskFailed.
     """
     if node is None:
-        raise Corrupt(f"{path} does not show to which node and cluster it belongs. {_OTHER_WAYS}")
+        raise Corrupt(f"cannot determine which node and cluster {path} belongs to. {_OTHER_WAYS}")
     left_out: list[str] = []
     machine, point, time, *_ = _newest_snapshot(path / SNAPSHOTS_DIR, node.cluster_id, left_out)
     if (path / "log").is_dir():
@@ -142,18 +143,18 @@ def read_data_dir(path: Path, node: SavedIdentity | None) -> Left:
                 machine.apply(entry)
                 point, time = place, time.after(entry.wall_ms)
         except Corrupt as error:
-            left_out.append(f"{error.message}; so the log is used up to entry {point.index}")
+            left_out.append(f"{error.message}; using the log up to entry {point.index}")
     mark = MarkFile(path / durable_mark.NAME).known()
     if mark is not None and mark.point.index > point.index:
-        left_out.append(f"entries up to {mark.point.index}: this node had stored them, and has lost them")
+        left_out.append(f"entries up to {mark.point.index}, which this node had stored but has lost")
     if not point.index:
         reasons = "; ".join(["", *left_out])
-        raise Corrupt(f"{path} holds no state to begin with{reasons}. {_OTHER_WAYS}")
+        raise Corrupt(f"{path} contains no recoverable state{reasons}. {_OTHER_WAYS}")
     return Left(machine, point, time, tuple(left_out))
 
 
 def _newest_snapshot(directory: Path, cluster_id: int, left_out: list[str]) -> Left:
-    """Load the newest sound snapshot, or begin with an empty state."""
+    """Load the newest intact snapshot, or return an empty state if there is none."""
     with guarded(directory, "read"):
         names = [file.name for file in directory.iterdir()] if directory.is_dir() else []
     for name in sorted(filter(NAME.fullmatch, names), reverse=True):
@@ -171,10 +172,10 @@ def begin_cluster(
     client_address: str,
     random_below: Callable[[int], int],
 ) -> None:
-    """Replace the files in `data_dir`, which is held, by those of a new cluster's only node; durable on return.
+    """Replace the files in the locked `data_dir` with the files of a new single-node cluster. Durable on return.
 
-    The addresses are the ones that the node advertises to others. `random_below(n)` returns an unpredictable integer
-    from 0 to n-1. Raises InvalidArgument or DiskFailed; then nothing has changed.
+    The addresses are the node's advertised addresses. `random_below(n)` returns an unpredictable integer from 0 to n-1.
+    Raises InvalidArgument or DiskFailed, in which case nothing has changed.
     """
     with data_dir.replaced() as path:
         new = DataDir(path)
@@ -222,12 +223,12 @@ def _write_snapshot(path: Path, left: Left, cluster_id: int) -> None:
     for chunk in encode(left.machine):
         writer.write(chunk)
     writer.commit()
-    # Read the new file back: the operator may delete the old ones after this.
+    # Verify the new file, because the operator may delete the old files afterwards.
     snapshot_file.verify(writer.path, cluster_id)
 
 
 def _write_log(path: Path, left: Left, identity: SavedIdentity) -> None:
-    """Write a log that begins after the snapshot, and a durable mark that fits it."""
+    """Write a log that starts after the snapshot, and a matching durable mark."""
     with closing(RocksLogStore(path / "log")) as log:
         log.open()
         log.write([local.Write(1, 0, (), HardState(left.point.term))])

@@ -1,9 +1,10 @@
-"""Reads a saved snapshot file, proves it as a whole and summarises what it holds.
+"""Loads a saved snapshot file, verifies it completely and summarizes its content.
 
-An operator who checks a file needs to know whether a node could start from it. So the whole file is read. It is good
-only if every checksum matches, the state machine can be built from it, and file and state agree on the last entry.
+The whole file is read, because an operator who checks a file needs to know whether a node could start from it. A file
+is valid only if every checksum matches, the state machine can be restored from it, and the header and the state agree
+on the last entry.
 
-`load` reads the format of the nodes. `load_any` also reads etcd's format (`etcd_file/`).
+`load` reads the native format. `load_any` also reads etcd's format (`etcd_file/`).
 
 `snapshot status`, `node recover` and `node verify` use this module. It never writes.
 """
@@ -82,17 +83,17 @@ def load_any(path: Path, report: Callable[[int], None] = lambda _: None) -> Load
 def load(
     path: Path, cluster_id: int | None = None, report: Callable[[int], None] = lambda _: None
 ) -> tuple[SnapshotMeta, Machine]:
-    """Read and prove a snapshot file, and build its state. `report` gets how many percent of that are built.
+    """Read and verify a snapshot file, and restore its state. `report` receives the progress in percent.
 
     Raises Corrupt, NewerFormat or DiskFailed, with the file's path.
     """
     meta = snapshot_file.glance(path, cluster_id)
     with _named(path), collector_paused():
-        # Only the end of the iteration proves the file; `restore` reads up to there.
+        # The file is fully verified only at the end of the iteration, which `restore` reaches.
         machine = restore(snapshot_file.read(path, cluster_id), report)
         if (machine.applied_index, machine.applied_term) != (meta.index, meta.term):
             raise Corrupt(
-                f"its header names entry {meta.index} of term {meta.term} as the last one, but its state ends with entry "
+                f"its header says that the last entry is {meta.index} of term {meta.term}, but its state ends at entry "
                 f"{machine.applied_index} of term {machine.applied_term}"
             )
         members(machine)
@@ -106,7 +107,7 @@ def members(machine: Machine) -> Configuration:
     try:
         return unpack_configuration(machine.configuration)
     except Malformed as error:
-        raise Corrupt(f"its configuration is damaged: {error}") from None
+        raise Corrupt(f"its cluster configuration is corrupt: {error}") from None
 
 
 def summary(meta: SnapshotMeta, machine: Machine) -> dict[str, Any]:

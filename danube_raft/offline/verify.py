@@ -1,12 +1,13 @@
-"""`danube-raft node verify`: finds the damaged parts of a stopped node's data directory.
+"""`danube-raft node verify`: checks the data directory of a stopped node for corruption.
 
-For each part it reports what is there, or what is wrong and what to do. Each part is checked separately, in the way a
-start would check it, so that one damaged part hides no other. Then the parts are compared. A node begins with a
-snapshot whose last entry its log holds or has just purged, and continues with the log after it.
+For each part of the directory, it reports either the content or the problem and its remedy. Each part is checked
+separately, as it would be at startup, so that one corrupt part does not hide another. The parts are then checked
+against each other: a node starts from a snapshot whose last entry is in its log or at the purge point, and replays the
+log from there.
 
-After a majority was lost, the line `last entry` shows which of the other nodes to recover.
+After quorum loss, the `last entry` line shows which of the surviving nodes to recover.
 
-This module never writes. A node repairs what it can when it starts, and logs it.
+This module never writes. A starting node repairs what it can, and logs the repairs.
 """
 
 from __future__ import annotations
@@ -29,20 +30,20 @@ from danube_raft.storage.snapshot_file import NAME, UNFINISHED_SUFFIX, SnapshotM
 from danube_raft.storage.snapshot_store import NEWER_IS_LEFT, UNREADABLE_IS_LEFT
 
 _RENEWED = frozenset(("identity", "boot epoch", "founding", "log", "mark"))
-"""If one of these parts is damaged, the node gets a new id at its next start."""
+"""If one of these parts is corrupt, the node gets a new ID at its next start."""
 _WAY_OUT = (
-    "start the node: it rejoins its cluster under a new node id; if the cluster has no leader without it, see `danube-raft "
-    "node recover`"
+    "start the node, and it will rejoin its cluster under a new node ID; if the cluster has no leader "
+    "without it, see `danube-raft node recover`"
 )
 
 READ_BYTES = 1 << 20
 
 _DAMAGE = (Corrupt, DiskFailed, NewerFormat)
-"""Errors that a part may have, the worst first."""
+"""The errors that a part can have, most severe first."""
 
 
 class Finding(NamedTuple):
-    """The result for one part: a description, or the error that a start would raise."""
+    """The result for one part: a description, or the error that the node would raise at startup."""
 
     part: str
     said: str
@@ -50,7 +51,7 @@ class Finding(NamedTuple):
 
 
 def exit_code(findings: list[Finding]) -> int:
-    """Exit code of the worst error; 0 if all parts are sound."""
+    """Exit code of the most severe error, or 0 if all parts are intact."""
     codes = [kind.exit_code for kind in _DAMAGE for each in findings if isinstance(each.error, kind)]
     return codes[0] if codes else 0
 
@@ -87,23 +88,23 @@ class _Check:
         """Name of the newest snapshot that the disk could not read."""
 
     def run(self) -> list[Finding]:
-        """Check all parts, in the order in which a start needs them."""
+        """Check all parts, in the order in which a starting node needs them."""
         with self._part("format"):
             self._data_dir.check_format()
         self._identity()
         self._snapshots()
         self._log()
-        # Of several nodes, the one with the highest term here, and then the highest entry, knows most.
+        # Among several nodes, the most up-to-date node has the highest term here, and then the highest index.
         term, index = max([self._last, *[(meta.term, meta.index) for meta in self._good]])
         if index:
             self._say("last entry", f"{index} of term {term}")
-        # A node counts a start before it writes anything.
+        # A node increments its boot epoch before it writes anything.
         if 0 < self._boot_epoch < self._newest_start:
             self._bad(
                 "boot epoch",
                 Corrupt(
-                    f"boot_epoch.json is an old copy: its last start has number {self._boot_epoch}, but start number "
-                    f"{self._newest_start} has written to the log"
+                    f"boot_epoch.json is stale: it has boot epoch {self._boot_epoch}, but the log was written in boot epoch "
+                    f"{self._newest_start}"
                 ),
             )
         return self._findings
@@ -118,7 +119,7 @@ class _Check:
                 return
             known = True
             self._cluster_id = found.cluster_id or None
-            cluster = f"of cluster {found.cluster_id}" if found.cluster_id else "of no cluster yet"
+            cluster = f"of cluster {found.cluster_id}" if found.cluster_id else "(not in a cluster yet)"
             self._say("identity", f"node {found.node_id} {cluster}")
             self._node_id = found.node_id
         if known:
@@ -135,7 +136,8 @@ class _Check:
             promise = self._data_dir.founding() if there else None
             if promise is not None:
                 self._say(
-                    "founding", f"promised node {promise.initialiser} to join cluster {promise.cluster_id}"
+                    "founding",
+                    f"agreed to bootstrap cluster {promise.cluster_id} with node {promise.initialiser}",
                 )
 
     def _snapshots(self) -> None:
@@ -146,9 +148,9 @@ class _Check:
         for name in names:
             part = f"{SNAPSHOTS_DIR}/{name}"
             if name.endswith(UNFINISHED_SUFFIX):
-                self._say(part, "was never finished; the next start deletes it")
+                self._say(part, "incomplete; the node deletes it at its next start")
             elif not NAME.fullmatch(name):
-                self._say(part, "is not named like a snapshot of a node, so the node ignores it")
+                self._say(part, "not a snapshot file name; the node ignores this file")
             else:
                 self._snapshot(part, directory / name)
 
@@ -186,7 +188,7 @@ class _Check:
             behind = f" after entry {purged.index} of term {purged.term}" if purged.index else ""
             self._say(
                 "log",
-                f"{entries}{behind}, term {term}, vote {vote or 'none'}; every checksum and the chain hold",
+                f"{entries}{behind}, term {term}, vote {vote or 'none'}; checksums and hash chain verified",
             )
             with self._part("mark"):
                 self._mark(found, log)
@@ -195,7 +197,7 @@ class _Check:
                 self._say("start", self._beginning(found, log))
 
     def _look_for_starts(self, found: Recovery, log: InspectedLog) -> None:
-        """Find the newest start of this node that has written an entry of the log."""
+        """Find the highest boot epoch of this node among the origins of the log entries."""
         index = found.purged.index + 1
         while index <= found.last.index:
             self._report()
@@ -232,42 +234,41 @@ class _Check:
         (index, term, _), (own_term, vote) = mark.point, mark.hard_state
         self._say(
             "mark",
-            f"vouches for entries up to {index} of term {term}, for term {own_term} and vote {vote or 'none'}",
+            f"covers entries up to {index} of term {term}; records term {own_term} and vote {vote or 'none'}",
         )
 
     def _beginning(self, found: Recovery, log: InspectedLog) -> str:
-        """Describe which snapshot and which entries the node would start with.
+        """Describe the snapshot and the entries that the node would start from.
 
-        Raises Corrupt if it cannot start. Raises NewerFormat or DiskFailed if a newer version, or a repaired disk,
-        could read a snapshot that fits.
+        Raises Corrupt if the node cannot start. Raises NewerFormat or DiskFailed if a matching snapshot might be
+        readable with a newer version or a repaired disk.
         """
         for meta in self._good:
             if not found.purged.index <= meta.index <= found.last.index:
                 newer = meta.index > found.last.index
-                where = "after the last entry of the log" if newer else "before the log begins"
-                self._say(f"{SNAPSHOTS_DIR}/{meta.name}", f"is not used: it ends {where}")
+                where = "after the last entry of the log" if newer else "before the start of the log"
+                self._say(f"{SNAPSHOTS_DIR}/{meta.name}", f"not used: it ends {where}")
                 continue
             here = log.point(meta.index)
             if here == Point(meta.index, meta.term, meta.chain):
-                return f"with the snapshot of entry {meta.index}, and {found.last.index - meta.index} entries after it"
+                return f"from the snapshot at entry {meta.index}, replaying {found.last.index - meta.index} log entries"
             self._bad(
                 f"{SNAPSHOTS_DIR}/{meta.name}",
-                Corrupt(
-                    f"does not fit the log: its last entry, {meta.index}, differs from entry {meta.index} of the log"
-                ),
+                Corrupt(f"does not match the log: its last entry differs from log entry {meta.index}"),
             )
         if found.purged.index == 0:
-            return f"with an empty store, and {found.last.index} entries of the log"
+            return f"from an empty store, replaying {found.last.index} log entries"
         if self._unreadable:
             raise DiskFailed(UNREADABLE_IS_LEFT.format(index=found.purged.index, name=self._unreadable))
         if self._newer:
             raise NewerFormat(NEWER_IS_LEFT.format(index=found.purged.index, newer=self._newer))
         raise Corrupt(
-            f"the log is purged up to entry {found.purged.index}, and no sound snapshot fits it. If the other nodes have a leader: "
-            "start the node, and it loads the leader's snapshot. If they have none, see `danube-raft node recover`"
+            f"the log is purged up to entry {found.purged.index}, and no intact snapshot matches it. If the other "
+            "nodes have a leader, start the node, and it will load the leader's snapshot. Otherwise, see "
+            "`danube-raft node recover`"
         )
 
-    # ---------------------------------------------------------------- what was found
+    # ---------------------------------------------------------------- findings
 
     @contextmanager
     def _part(self, part: str) -> Iterator[None]:

@@ -1,19 +1,18 @@
-"""Elections: the pre-candidate and the candidate (§5.2 of the Raft paper; pre-vote: §9.6 of the Raft dissertation).
+"""Elections: the pre-candidate and candidate roles (§5.2 of the Raft paper; Pre-Vote: §9.6 of the Raft dissertation).
 
-- A pre-candidate asks the voters whether they would vote for it in the next term. No node changes its state
-  for that. Only a quorum of granted pre-votes makes it a candidate, which enters the new term. So a node that
-  was cut off does not raise the term of the cluster.
-- A process that ends closes its connections. So a follower counts its leader as silent as soon as the connection
-  to it closes, or cannot be made (`State.lose_contact`). Where only one link fails, the pre-votes keep this
-  harmless: the other nodes have contact with the leader, and refuse.
-- If a leader hands over, its target skips the pre-votes. If that election fails, the next round begins with
-  pre-votes again.
-- Replies are kept per voter. Each round begins without the replies of the last one.
-- A candidate holds its requests until its own vote is durable, and counts that vote from then on. Until then
-  no election timeout runs, so that a slow disk does not raise the term either.
-- If a round is lost or split, the node retries after `retry_min_ms` to `retry_max_ms`. If no voter refused,
-  the voters may merely be slow: the pause doubles each time, up to an election timeout.
-- A sole voter campaigns at once. A node whose disk does not respond does not campaign.
+- A pre-candidate polls the voters on whether they would vote for it in the next term, which changes no voter's state.
+  Only with a quorum of granted pre-votes does it become a candidate and increment its term. A partitioned node
+  therefore does not drive up the cluster's term.
+- A process that exits closes its connections, so a follower treats its leader as unresponsive as soon as the connection
+  closes or is refused (`RaftState.lose_contact`). If only that one link has failed, Pre-Vote makes this harmless, because
+  the other nodes are still in contact with the leader and reject the request.
+- The target of a leadership transfer skips Pre-Vote. If that election fails, the next round starts with Pre-Vote again.
+- Replies are recorded per voter, and are cleared at the start of each round.
+- A candidate holds its RequestVote messages until its own vote is durable, and counts that vote only then. No election
+  timer runs in the meantime, so a slow disk does not drive up the term either.
+- After a lost election or a split vote, the node retries in `retry_min_ms` to `retry_max_ms`. If no voter rejected it,
+  the voters may merely be slow, so the delay doubles each time, up to an election timeout.
+- A sole voter campaigns immediately. A node with a stalled disk does not campaign.
 """
 
 from __future__ import annotations
@@ -40,7 +39,7 @@ def follower_timer(state: RaftState) -> None:
 
 
 def candidate_timer(state: RaftState) -> None:
-    """Start a new round, with pre-votes: the last one was lost or split."""
+    """Start a new round with Pre-Vote, because the previous round was lost or split."""
     if state.now < state.election_at:
         return
     if state.writes.is_stuck(state.now, state.config.election_max_ms):
@@ -52,7 +51,7 @@ def candidate_timer(state: RaftState) -> None:
 
 
 def on_durable(state: RaftState) -> None:
-    """Count the candidate's own vote once it is durable, and start the timer: the requests are sent now."""
+    """Count the candidate's own vote once it is durable, and start the timer, because the requests are sent now."""
     if state.node_id not in state.votes and state.writes.durable_seq >= state.vote_seq:
         state.votes[state.node_id] = True
         pause = state.retry_ms() << min(state.silent_elections, 8)
@@ -61,7 +60,7 @@ def on_durable(state: RaftState) -> None:
 
 
 def campaign_if_alone(state: RaftState) -> None:
-    """Start an election at once if this node is the sole voter."""
+    """Start an election immediately if this node is the sole voter."""
     if (
         state.role == FOLLOWER
         and state.membership.is_sole_voter(state.node_id)
@@ -72,7 +71,7 @@ def campaign_if_alone(state: RaftState) -> None:
 
 
 def on_timeout_now(state: RaftState, _header: peer.Header, _message: peer.TimeoutNow) -> None:
-    """Campaign at once, without pre-votes: the leader hands over to this node."""
+    """Campaign immediately and skip Pre-Vote, because the leader is transferring leadership to this node."""
     if state.can_campaign() and not state.writes.is_stuck(state.now, state.config.election_max_ms):
         _campaign(state, transfer=True)
 
@@ -81,7 +80,7 @@ def on_timeout_now(state: RaftState, _header: peer.Header, _message: peer.Timeou
 
 
 def pre_campaign(state: RaftState) -> None:
-    """Ask the other voters whether this node could win an election (pre-vote)."""
+    """Start a Pre-Vote round to find out whether this node could win an election."""
     assert state.can_campaign()
     state.role = PRE_CANDIDATE
     state.leader_id = 0
@@ -117,7 +116,7 @@ def on_pre_vote_reply(state: RaftState, header: peer.Header, message: peer.PreVo
 
 
 def on_vote_reply(state: RaftState, header: peer.Header, message: peer.VoteReply) -> None:
-    """Count a vote of this term, granted or refused. After a refusal the next round may begin sooner."""
+    """Count a granted or rejected vote of this term. A rejection may bring the next round forward."""
     state.votes[header.sender] = message.granted
     if not message.granted and state.election_at != NEVER:
         state.election_at = min(state.election_at, state.now + state.retry_ms())

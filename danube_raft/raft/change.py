@@ -1,15 +1,16 @@
-"""Changes of the members: joint consensus (§6 of the Raft paper).
+"""Membership changes by joint consensus (§6 of the Raft paper).
 
-- A change that alters who votes takes two entries. The first names the new members and, as `outgoing`, the old voters:
-  from then on every decision needs a majority of both. When it is committed, the leader appends the second, which ends
-  that, and with it the members that are leaving. Each is active as soon as it is appended. A new leader finishes what an earlier one has begun.
-- There is one change at a time, and none before an entry of the leader's own term is committed. Otherwise two leaders
-  could decide with majorities that do not overlap.
-- A leader that is no voter any more goes on until the change is committed, without counting itself. Then it hands
-  leadership over.
-- A new member is brought up to date first, outside the configuration. Otherwise a node with an empty log could be
-  needed for the next majority.
-- A member that was removed still gets the entry that removes it, and learns that it is committed.
+- A change to the set of voters takes two entries. The first (C_old,new) lists the new members and, as `outgoing`, the
+  old voters; from then on, elections and commitment require a majority of each set. Once it is committed, the leader
+  appends the second (C_new), which ends joint consensus and drops the leaving members. Each configuration takes effect
+  as soon as it is appended. A new leader completes a change that an earlier leader started.
+- Only one change is in progress at a time, and none starts before the leader has committed an entry of its own term.
+  Otherwise two leaders could act on majorities that do not overlap.
+- A leader that is no longer a voter keeps leading, without counting itself, until the change is committed. It then
+  transfers leadership.
+- A new member catches up before it is added to the configuration. Otherwise the next majority could depend on a node
+  with an empty log.
+- A removed member still receives the entry that removes it, and is notified that the entry is committed.
 """
 
 from __future__ import annotations
@@ -22,14 +23,14 @@ from danube_raft.wire import peer
 from danube_raft.wire.entry import KIND_CONFIGURATION, LEAVING, VOTER, Configuration, pack_configuration
 
 NOT_READY = Refusal("not-ready", 0)
-"""No entry of this term is committed yet: try again shortly."""
+"""No entry of this term is committed yet. Retry shortly."""
 CHANGING = Refusal("changing", 0)
-"""Another change is under way."""
+"""Another membership change is in progress."""
 NO_VOTERS = Refusal("no-voters", 0)
 
 
 def begin(state: RaftState, lead: LeaderState, wanted: Configuration, wall_ms: int) -> Refusal | None:
-    """Change the members to those of `wanted`. None: the change has begun, or nothing is to be changed."""
+    """Change the membership to `wanted`. Returns None if the change has started or there is nothing to change."""
     membership = state.membership
     if lead.transfer is not None:
         return Refusal(transfer.TRANSFERRING, lead.transfer.to)
@@ -54,7 +55,7 @@ def begin(state: RaftState, lead: LeaderState, wanted: Configuration, wall_ms: i
 
 
 def bring_up(state: RaftState, lead: LeaderState, node_id: int, *, wanted: bool) -> None:
-    """Begin to send the log to a node that is no member yet, or stop that."""
+    """Start or stop replicating to a node that is not yet a member, so that it can catch up."""
     if wanted:
         lead.joining.add(node_id)
         _track(state, lead, node_id)
@@ -64,7 +65,7 @@ def bring_up(state: RaftState, lead: LeaderState, node_id: int, *, wanted: bool)
 
 
 def advance(state: RaftState, lead: LeaderState) -> None:
-    """Take the next step of a change, if it is due. Called with every output until nothing is left to do."""
+    """Take the next step of a membership change if it is due. Called for every output until the change is complete."""
     membership = state.membership
     if state.commit_index < max(lead.first_of_term, membership.index):
         return
@@ -75,7 +76,7 @@ def advance(state: RaftState, lead: LeaderState) -> None:
         return
     lead.joining -= set(membership.others(state.node_id))
     for gone in sorted(lead.peers.keys() - set(membership.others(state.node_id)) - lead.joining):
-        # With this the member knows that it was removed.
+        # This heartbeat lets the member learn that its removal is committed.
         state.send(gone, peer.Heartbeat(lead.reads.number, state.commit_index, state.clock.time_ms))
         del lead.peers[gone]
     if state.node_id in membership.voters:

@@ -1,24 +1,23 @@
-"""Cluster time: the clock that TTLs are measured with.
+"""Cluster time: the clock against which TTLs are measured.
 
-The leader's time is a base plus what its own monotonic clock has measured since it took over. The base is the
-last time that this node knows from the newest leader (which may have been itself), and at least the last
-stamp in its log.
+The leader's cluster time is a base plus the time elapsed on its monotonic clock since its election. The base is the
+last time that this node received from the most recent leader (which may have been itself), and at least the last stamp
+in its log.
 
-- A lease never expires earlier than on the clock of the leader that granted it. An earlier leader that was
-  isolated may be ahead of the leader that the cluster followed. A node adopts the time of a newer leader, even
-  if its own clock goes back.
-- The stamps along a log never decrease, so the time of the state machines never goes back.
-- The wall clock has no influence. Without a leader, cluster time stands still.
-- If two calls on the leader are further apart than the shortest election timeout, the gap counts as zero: a
-  process that was paused expires no lease. A leader therefore calls at least once per heartbeat, even if it
-  has no peers.
+- A lease never expires earlier than it would on the clock of the leader that granted it. A partitioned former leader
+  may be ahead of the leader that the cluster followed, so a node adopts a newer leader's time even if that moves its
+  own clock backward.
+- Stamps never decrease along a log, so time never goes backward in the state machines.
+- The wall clock has no effect. Cluster time does not advance while there is no leader.
+- If two calls on the leader are further apart than the minimum election timeout, the gap counts as zero, so a process
+  pause expires no leases. A leader therefore reads the clock at least once per heartbeat, even if it has no peers.
 """
 
 from __future__ import annotations
 
 
 class ClusterClock:
-    """The cluster time as this node knows it, in ms."""
+    """This node's view of cluster time, in ms."""
 
     __slots__ = ("_called_at", "_gap_max_ms", "_leading", "_term", "time_ms")
 
@@ -45,7 +44,7 @@ class ClusterClock:
         self._called_at = now
 
     def stop(self) -> None:
-        """Stop the clock: this node no longer leads. Time stands still until a leader reports it."""
+        """Stop the clock because this node is no longer the leader. It stays stopped until a leader reports a time."""
         self._leading = False
 
     def read(self, now: int) -> int:

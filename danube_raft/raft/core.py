@@ -1,13 +1,13 @@
-"""The Raft core of one node: many inputs, one output.
+"""The Raft core of one node: a state machine that turns inputs into one batched output.
 
-- Pure and synchronous. `now` is monotonic ms and never goes back; randomness is an argument; nothing here
-  does I/O.
-- After any number of inputs the caller takes one `Output` and carries it out (see output.py). Then it sleeps
-  until `next_timer()`.
-- table.py finds the function for a message by its term, its type and the role.
-- `Invariants` asserts what must always hold, before anything leaves the core.
+- It is deterministic and synchronous, and does no I/O. `now` is monotonic time in ms, and the source of randomness is
+  an argument.
+- After any number of inputs, the caller takes one `Output` and executes it (see output.py). It then sleeps until
+  `next_timer()`.
+- table.py dispatches each message by its term, its type and the node's role.
+- `Invariants` is checked before any output leaves the core.
 
-Behaviour of a role: its own module. State of a node: state.py.
+Each role's behavior is in its own module. The node's state is in state.py.
 """
 
 from __future__ import annotations
@@ -44,20 +44,20 @@ class Core:
     # ---------------------------------------------------------------- inputs
 
     def has(self, index: int, term: int) -> bool:
-        """Whether the log holds the entry (index, term) durably, or is purged exactly up to it.
+        """Whether the log durably contains the entry (index, term), or is purged exactly up to it.
 
-        Only a snapshot that ends with such an entry may be loaded. If a crash interrupted the installation of
-        a snapshot, its file may hold entries that this log never had.
+        Only a snapshot that ends at such an entry may be loaded. If a crash interrupted a snapshot installation, the
+        snapshot file may cover entries that this log never contained.
         """
         state = self._state
         return index <= state.writes.durable_index and state.log.matches(index, term)
 
     def loaded(self, index: int, now: int) -> None:
-        """The state machine is loaded and holds everything up to `index`.
+        """Report that the state machine is loaded and includes all entries up to `index`.
 
-        It has loaded a snapshot whose last entry this log `has`; or it is empty, if nothing is purged. From
-        now on this node may campaign. Votes and acks never waited for this call. Committed entries up to
-        `index` may have been delivered before; the state machine does not need them.
+        Either it has loaded a snapshot whose last entry this log `has`, or it is empty and nothing is purged. The node
+        may campaign from now on; voting and acknowledging do not wait for this call. Committed entries up to `index`
+        may already have been delivered, and the state machine does not need them.
         """
         state = self._state
         state.enter(now)
@@ -68,7 +68,7 @@ class Core:
         candidate.campaign_if_alone(state)
 
     def bootstrap(self, configuration: Configuration, wall_ms: int, now: int) -> None:
-        """Begin an empty log with `configuration`, as entry 1 of term 1. A leader commits it later."""
+        """Initialize an empty log with `configuration` as entry 1 of term 1. A leader commits it later."""
         state = self._state
         state.enter(now)
         assert state.log.last_index == 0, "only an empty log is bootstrapped"
@@ -80,7 +80,7 @@ class Core:
         candidate.campaign_if_alone(state)
 
     def step(self, header: peer.Header, message: peer.Message, now: int) -> None:
-        """Process a Raft message of a peer (`RAFT_MESSAGES`). A message for another node has no effect."""
+        """Process a Raft message from a peer (`RAFT_MESSAGES`). A message addressed to another node is ignored."""
         state = self._state
         state.enter(now)
         kind = type(message)
@@ -103,7 +103,7 @@ class Core:
         return leader.propose(state, origin, payload, wall_ms)
 
     def change(self, wanted: Configuration, wall_ms: int, now: int) -> Refusal | None:
-        """Change the members to those of `wanted`. Returns None if the change has begun, or nothing is to be changed."""
+        """Change the membership to `wanted`. Returns None if the change has started or there is nothing to change."""
         state = self._state
         state.enter(now)
         if state.lead is None:
@@ -111,23 +111,23 @@ class Core:
         return change.begin(state, state.lead, wanted, wall_ms)
 
     def bring_up(self, node_id: int, now: int, *, wanted: bool = True) -> None:
-        """On a leader: begin to send the log to a node that is no member yet, or stop that. `followers` shows how far it is."""
+        """On a leader, start or stop replicating to a node that is not yet a member. `followers` shows its progress."""
         state = self._state
         state.enter(now)
         if state.lead is not None:
             change.bring_up(state, state.lead, node_id, wanted=wanted)
 
     def transfer(self, to: int, now: int) -> Refusal | None:
-        """Hand leadership to voter `to`. Returns None if the transfer has begun or is already under way.
+        """Transfer leadership to voter `to`. Returns None if the transfer has started or is already in progress.
 
-        `to` 0 selects the most up-to-date voter that is not low on disk space. While the transfer lasts, this
-        leader refuses proposals. It gives the transfer up after the shortest election timeout.
+        If `to` is 0, the most up-to-date voter that is not low on disk space is chosen. The leader rejects proposals
+        during the transfer, and aborts it after the minimum election timeout.
         """
         state = self._state
         state.enter(now)
         if state.role != LEADER:
             return Refusal("not-leader" if state.leader_id else "no-leader", state.leader_id)
-        # A leader that is low on disk space hands over only to a voter that has reported enough of it.
+        # A leader that is low on disk space transfers only to a voter that has reported enough space.
         to = to or transfer.successor(state, unreported=not state.low_space)
         return transfer.begin(state, to)
 
@@ -160,10 +160,10 @@ class Core:
 
     @property
     def waits_for_peers(self) -> bool:
-        """Whether nothing that the log-writer answers matters before a peer has answered."""
+        """Whether no progress is possible until a peer replies, so that the log-writer's replies can wait."""
         state = self._state
         lead = state.lead
-        # The chunks of a snapshot for a peer are read from the own disk, too.
+        # Sending a snapshot to a peer also requires reads from the local disk.
         return (
             lead is not None
             and not lead.needs_snapshot
@@ -187,13 +187,13 @@ class Core:
     def install(
         self, index: int, term: int, configuration: Configuration, stamp_ms: int, now: int
     ) -> int | None:
-        """Install a snapshot of the leader, which is on disk and ends with (index, term).
+        """Install a snapshot from the leader that is already on disk and whose last entry is (index, term).
 
-        `configuration` and cluster time `stamp_ms` are those at its end. Returns the seq under which the
-        log-writer must make the log begin behind the snapshot. The core does the same once that write is
+        `configuration` and the cluster time `stamp_ms` are as of that entry. Returns the seq of the write with which
+        the log-writer must make the log start after the snapshot; the core updates its own log once that write is
         durable. Returns None if this node cannot use the snapshot.
 
-        The caller takes the output first, so that the installation overtakes no earlier write.
+        The caller must take the pending output first, so that the installation does not overtake an earlier write.
         """
         state = self._state
         state.enter(now)
@@ -232,20 +232,20 @@ class Core:
             state.lose_contact()
 
     def timer(self, now: int) -> None:
-        """Do what is due at `now`: a heartbeat, or an election."""
+        """Run the timer that is due at `now`: a heartbeat or an election."""
         state = self._state
         state.enter(now)
         TIMERS[state.role](state)
 
     def next_timer(self) -> int:
-        """When to call `timer` next; NEVER: not before another input."""
+        """When to call `timer` next, or NEVER if no timer is pending."""
         lead = self._state.lead
         return self._state.election_at if lead is None else min(lead.heartbeat_at, lead.later_at)
 
     # ---------------------------------------------------------------- output
 
     def take_output(self) -> Output:
-        """Everything that the inputs since the last call have led to."""
+        """Return the accumulated effects of all inputs since the last call."""
         state = self._state
         if state.lead is not None:
             leader.flush(state)
@@ -269,7 +269,7 @@ class Core:
         changed = None
         if self._configuration is not state.membership.configuration:
             self._configuration = changed = state.membership.configuration
-        # Before anything leaves this node.
+        # Check before anything leaves this node.
         self._invariants.check(state)
         return Output(
             write, tuple(messages), committed, tuple(requests), tuple(answers), role, changed, lost_acks
@@ -319,7 +319,7 @@ class Core:
 
     @property
     def purged_index(self) -> int:
-        """Index of the last entry that was purged: only a snapshot holds it."""
+        """Index of the last purged entry. Entries up to here exist only in a snapshot."""
         return self._state.log.purged_index
 
     @property
@@ -334,13 +334,13 @@ class Core:
 
     @property
     def is_changing(self) -> bool:
-        """Whether a change of the members is not complete yet."""
+        """Whether a membership change is in progress."""
         membership = self._state.membership
         return bool(membership.outgoing) or membership.index > self._state.commit_index
 
     @property
     def successor(self) -> int:
-        """The node that this leader hands over to; 0: none."""
+        """The target of this leader's leadership transfer, or 0."""
         lead = self._state.lead
         return 0 if lead is None or lead.transfer is None else lead.transfer.to
 
@@ -399,8 +399,10 @@ class Core:
 
     @property
     def low_on_space(self) -> dict[int, bool | None]:
-        """On a leader: whether the disk of each other member is nearly full, by its last report; None: no report in this
-        term yet. Empty in other roles."""
+        """On a leader, whether each other member last reported that its disk is nearly full. Empty in other roles.
+
+        The value is None for a member that has not reported in this term.
+        """
         peers = {} if self._state.lead is None else self._state.lead.peers
         return {to: progress.low_space for to, progress in peers.items()}
 
@@ -412,7 +414,9 @@ class Core:
 
     @property
     def passive(self) -> bool:
-        """Whether this node only reads: its disk is full, so it writes nothing and promises nothing."""
+        """Whether this node is read-only because its disk is full. It then grants no votes and acknowledges no
+        entries.
+        """
         return self._state.passive
 
     @property
@@ -433,12 +437,12 @@ class Core:
 
 
 class Invariants:
-    """What must hold before each output, asserted in production too.
+    """The invariants that are asserted before each output, in production too.
 
         purged ≤ applied ≤ handed ≤ min(commit, durable) ≤ last
 
-    Term, commit index and applied index never decrease. The durable index decreases only if the log is
-    truncated, or begins again after a snapshot.
+    Term, commit index and applied index never decrease. The durable index decreases only when the log is truncated or
+    is reset by a snapshot.
     """
 
     def __init__(self) -> None:
@@ -446,7 +450,7 @@ class Invariants:
         self._durable = (0, 0)
 
     def check(self, state: RaftState) -> None:
-        """Raise AssertionError if an invariant is broken: to continue would only spread the damage."""
+        """Raise AssertionError if an invariant is violated, because continuing could spread the corruption."""
         log, delivery = state.log, state.delivery
         commit, durable, applied = state.commit_index, state.writes.durable_index, delivery.applied_index
         assert log.purged_index <= applied <= delivery.handed_index <= commit <= log.last_index

@@ -1,9 +1,9 @@
 """Delivers committed entries to the state machine.
 
-- Each entry after the purged index is delivered once per boot, in order, when it is committed *and* durable
-  here: `applied ≤ handed ≤ min(commit, durable)`.
+- Each entry after the purged index is delivered once per boot, in order, when it is both committed and locally durable:
+  `applied ≤ handed ≤ min(commit, durable)`.
 - A state machine that has loaded a snapshot receives only the entries after it (`jump`).
-- At most `unapplied_max_bytes`, or one larger entry, are delivered and not yet applied. `applied` returns the
+- At most `unapplied_max_bytes`, or one larger entry, may be delivered but not yet applied. `applied` returns the
   credit.
 - Entries that are not in memory are read from disk in chunks. Replay after a restart takes the same path.
 """
@@ -17,7 +17,7 @@ from danube_raft.wire.entry import ENTRY_OVERHEAD_BYTES, Entry
 
 
 class Delivery:
-    """Which entries were delivered and applied, and the credit between the two."""
+    """Tracks the delivered and applied indexes, and the flow-control credit between them."""
 
     __slots__ = (
         "_max_bytes", "_owed", "_owed_bytes", "_read_bytes", "_staged", "applied_index", "handed_index",

@@ -1,22 +1,23 @@
-"""The follower: appends the entries of its leader, and votes (§5.2 to §5.4 of the Raft paper).
+"""The follower role: appends the leader's entries and grants votes (§5.2 to §5.4 of the Raft paper).
 
-- It truncates its log only from the first entry that conflicts, never because a message ends before its log
-  does: a late message would erase acknowledged entries.
-- Committed entries match by definition: entries up to the commit index are compared and skipped, even if they
-  are purged. If one conflicts, other nodes have lost committed entries and continued without
-  them. Then this node stops: no ack may cover two histories.
-- An ack means that the entries are durable, so it is held until they are. A refusal promises nothing and
-  leaves at once. Its `match_index` is the refused index, which lets the leader detect a stale refusal. Its
-  hint is the entry to probe next, see `Log.last_at_most`.
-- An empty AppendEntries that shows no new match only carries the commit index. The follower does not reply,
-  which halves the messages per commit. If an ack is lost, the next heartbeat reply reports the same match.
-- A node votes once per term, for a log that is at least as up to date as its own, and holds the vote until it
-  is durable. Its own membership does not matter: a learner that has not yet received its promotion must vote,
-  since the candidate may need it for a majority.
-- If its unacknowledged writes are over their limit, or a snapshot is being installed, it ignores entries. The
+- The log is truncated only from the first conflicting entry, never because a message ends before the log does.
+  Otherwise a delayed message could erase acknowledged entries.
+- Committed entries must match the leader's, so entries up to the commit index are compared and skipped, even if they
+  are purged. A conflict means that other nodes have lost committed entries and continued without them. This node then
+  stops, because an ack must never cover two different histories.
+- An ack asserts that the entries are durable, so it is held until they are. A rejection asserts nothing about the disk
+  and is sent immediately. Its `match_index` is the rejected index, which lets the leader detect a stale rejection, and
+  its hint is the entry to probe next (see `Log.last_at_most`).
+- An empty AppendEntries that establishes no new match only carries the commit index. The follower does not reply to it,
+  which halves the number of messages per commit. If an ack is lost, the next heartbeat reply reports the same match.
+- A node votes for at most one candidate per term, whose log must be at least as up-to-date as its own, and holds the
+  reply until the vote is durable. Its own membership is irrelevant: a learner that has not yet received its promotion
+  must vote, because the candidate may need it for a majority.
+- A follower ignores entries while its pending disk writes exceed their limit or a snapshot is being installed. The
   leader resends them.
-- A passive node (its disk is full) appends nothing and promises nothing. It learns which of its entries are
-  committed. It refuses where the logs differ, so that the leader finds the entry where they meet.
+- A passive node (one whose disk is full) appends nothing, grants no votes and acknowledges no entries, but still learns
+  which of its entries are committed. It rejects a mismatching AppendEntries, so that the leader finds the last common
+  entry.
 """
 
 from __future__ import annotations
@@ -28,17 +29,18 @@ from danube_raft.wire import peer
 from danube_raft.wire.entry import Entry
 
 TWO_HISTORIES = (
-    "entry {index} is committed here in term {ours}, but the leader (node {leader}) has an entry of term {theirs} there: other "
-    "nodes have lost committed entries and continued without them. This node stops and has changed nothing. To make it follow "
-    "the leader, keep a copy of its data directory, move log/ and snapshots/ out of it and start the node again. To begin a new "
-    "cluster with the writes that only this node has, stop the other nodes and run `danube-raft node recover` here"
+    "log conflict: entry {index} is committed here in term {ours}, but the leader (node {leader}) has term "
+    "{theirs} at that index. Other nodes have lost committed entries and continued without them. This node "
+    "is stopping with its data unchanged. To make it follow the leader, back up its data directory, move "
+    "log/ and snapshots/ out of it and restart the node. To create a new cluster with the writes that only "
+    "this node has, stop the other nodes and run `danube-raft node recover` here"
 )
 
 # ---------------------------------------------------------------- the leader's messages
 
 
 def on_append_entries(state: RaftState, header: peer.Header, message: peer.AppendEntries) -> None:
-    """Bring the log in line with the leader's. The ack is held until the entries are durable."""
+    """Append the leader's entries, replacing any that conflict. The ack is held until the entries are durable."""
     state.leader_contact(header.sender, message.commit_index, message.time_ms)
     if state.installing is not None or state.writes.unacked_bytes >= state.config.unacked_write_max_bytes:
         return
@@ -115,9 +117,9 @@ def _refuse(state: RaftState, leader_id: int, message: peer.AppendEntries) -> No
 
 
 def _require_same(state: RaftState, leader: int, index: int, term: int) -> None:
-    """Raise Corrupt if the leader's entry at a committed index has another term than the entry here.
+    """Raise Corrupt if the leader's term at a committed index differs from the local term.
 
-    Of the purged entries only the last term is known. The terms of the entries before it are at most that.
+    For purged entries, only the last term is known. It is an upper bound for the terms of the earlier entries.
     """
     purged = state.log.purged_index
     ours = state.log.term(max(index, purged))
@@ -129,7 +131,7 @@ def _require_same(state: RaftState, leader: int, index: int, term: int) -> None:
 
 
 def on_request_vote(state: RaftState, header: peer.Header, message: peer.RequestVote) -> None:
-    """Grant the vote of this term, once, to a candidate whose log is at least as up to date."""
+    """Grant this term's single vote to a candidate whose log is at least as up-to-date as this node's."""
     free = state.vote == header.sender or (state.vote == 0 and state.leader_id == 0)
     up_to_date = state.log.is_up_to_date(message.last_index, message.last_term)
     if not (free and up_to_date and not state.passive):
@@ -143,7 +145,7 @@ def on_request_vote(state: RaftState, header: peer.Header, message: peer.Request
 
 
 def on_request_pre_vote(state: RaftState, header: peer.Header, message: peer.RequestPreVote) -> None:
-    """Report whether this node would vote for the sender. Every role replies; nothing changes here."""
+    """Reply whether this node would vote for the sender. Every role replies, and no state changes."""
     granted = (
         message.next_term > state.term
         and not state.passive
@@ -154,5 +156,5 @@ def on_request_pre_vote(state: RaftState, header: peer.Header, message: peer.Req
 
 
 def refuse_vote(state: RaftState, header: peer.Header, _message: peer.RequestVote) -> None:
-    """Refuse: this node has voted for itself in this term."""
+    """Reject the request, because this node has voted for itself in this term."""
     state.send(header.sender, peer.VoteReply(False))

@@ -1,21 +1,24 @@
-"""The leader: appends proposals, replicates the log, commits entries, confirms reads.
+"""The leader role: appends proposals, replicates the log, commits entries and confirms reads.
 
-§5.3 and §5.4 of the Raft paper, §6.4 of the Raft dissertation.
+See §5.3 and §5.4 of the Raft paper, and §6.4 of the Raft dissertation.
 
-- It appends and never truncates. It counts its own copy of an entry only once that is durable.
-- It commits only entries of its own term by counting acks. Older entries are committed together with them
-  (Figure 8 of the Raft paper).
-- It sends once per output, in `flush`: proposals that arrive together travel in one message per peer. The
-  commit index travels with them. If there are none, it travels alone: at once to the peers whose clients or
-  reads wait for it, and a few ms later to the others.
-- New entries go at once to the quorum that is ahead of the others, and to the peers whose clients wait for them. The others get them a few
-  ms later, together with what has come since. If one of that quorum is slow, the others overtake it by then, and take its place.
-- A round of reads goes only to the quorum that replied first to an earlier round. If the round is still unconfirmed a few ms later, it goes to
-  the other peers too. This changes only which peers get the heartbeat, because a round still needs the replies of a quorum.
-- It steps down if a quorum of voters was silent for an election timeout (check-quorum), or if its own disk
-  did not respond for as long. Otherwise a leader that is cut off, or whose disk hangs, would keep the other
-  nodes from electing a new one.
-- Every reply that it counts is of its own term (`Core.step` checks that) and from a member.
+- The leader only appends to its log and never truncates it. It counts its own copy of an entry only once that is
+  durable.
+- It commits only entries of its own term by counting replicas. Entries of earlier terms are committed indirectly with
+  them (Figure 8 of the Raft paper).
+- It sends once per output, in `flush`, so proposals that arrive together share one message per peer. The commit index
+  is piggybacked on them. Without new entries it is sent separately: immediately to peers whose clients or reads are
+  waiting for it, and a few ms later to the others.
+- New entries are sent immediately to the most up-to-date quorum, and to peers whose clients are waiting for them. The
+  other peers receive them a few ms later, batched with any newer entries. If a member of that quorum is slow, another
+  peer overtakes it in that time and replaces it.
+- A ReadIndex round is sent only to the quorum that replied first to an earlier round. If it is still unconfirmed a few
+  ms later, it is also sent to the other peers. This affects only which peers receive the heartbeat; a round still
+  requires replies from a quorum.
+- The leader steps down if it has not heard from a quorum of voters for an election timeout (CheckQuorum), or if its own
+  disk has stalled for as long. Otherwise a partitioned or stalled leader could prevent the other nodes from electing a
+  new leader.
+- It counts only replies of its own term (`Core.step` checks that) that come from members.
 """
 
 from __future__ import annotations
@@ -33,13 +36,13 @@ from danube_raft.wire.entry import ENTRY_OVERHEAD_BYTES, KIND_BATCH, KIND_NOOP, 
 
 OVERLOADED = Refusal("overloaded", 0)
 LATER_MS = 5
-"""Within this time a peer gets the entries that others commit sooner, and learns what is committed, if nothing there waits for it."""
+"""The longest deferral of entries and of the commit index for a peer on which nothing is waiting for them."""
 LATER_ENTRIES = 64
-"""A peer that lacks more entries gets them at once."""
+"""A peer that lags by more entries than this receives them immediately."""
 
 
 def take_over(state: RaftState) -> None:
-    """Lead this term, which a quorum has voted for, and open it with a no-op."""
+    """Become the leader of this term after winning its election, and append a no-op entry."""
     state.role = LEADER
     state.leader_id = state.node_id
     state.election_at = NEVER
@@ -57,7 +60,7 @@ def take_over(state: RaftState) -> None:
 
 
 def propose(state: RaftState, origin: tuple[int, int, int], payload: bytes, wall_ms: int) -> Refusal | None:
-    """Append one batch. Refused if a window is full or a leadership transfer is under way."""
+    """Append one batch. Rejected if a flow-control window is full or a leadership transfer is in progress."""
     config = state.config
     handing_over = state.leading.transfer
     if handing_over is not None:
@@ -75,7 +78,8 @@ def propose(state: RaftState, origin: tuple[int, int, int], payload: bytes, wall
 
 
 def read_index(state: RaftState, read: ReadId, witness: int) -> None:
-    """Confirm leadership for `read`: at once if this node and `witness` are a quorum, or else with the next round of heartbeats.
+    """Confirm leadership for `read`: immediately if this node and `witness` form a quorum, or else by a heartbeat
+    round.
 
     `witness` is a node that was in this term after the read arrived, or 0.
     """
@@ -96,7 +100,7 @@ def _answer_read(state: RaftState, lead: LeaderState, read: ReadId, index: int) 
 
 
 def timer(state: RaftState) -> None:
-    """Send heartbeats. Step down if the own disk hangs or a quorum is silent."""
+    """Send heartbeats. Step down if the local disk has stalled or a quorum has stopped replying."""
     lead = state.leading
     if state.now < lead.heartbeat_at:
         return
@@ -104,8 +108,8 @@ def timer(state: RaftState) -> None:
     if state.writes.is_stuck(state.now, limit) or state.now - quorum_replied_at(state) > limit:
         state.follow(state.term, 0)
         return
-    # Rounds of reads do not postpone this timer. If they did, a leader that is cut off would go on leading
-    # under steady reads.
+    # ReadIndex rounds do not postpone this timer. Otherwise a partitioned leader would never step down under a steady
+    # read load.
     lead.heartbeat_at = state.now + state.config.heartbeat_ms
     lead.confirmers = None
     _heartbeat(state, lead, lead.peers)
@@ -115,7 +119,7 @@ def timer(state: RaftState) -> None:
 def advance_commit(state: RaftState) -> None:
     """Commit the entries that a quorum has on disk, if the last of them is of this term."""
     index = _agreed(state, state.writes.durable_index)
-    # The no-op is the first entry of this term: all entries after it are of this term, none before it is.
+    # The no-op is the first entry of this term, so exactly the entries from its index on are of this term.
     if index > state.commit_index and index >= state.leading.first_of_term:
         state.commit_to(index)
 
@@ -128,7 +132,9 @@ def _agreed(state: RaftState, own_index: int) -> int:
 
 
 def waits_for_peers(state: RaftState) -> bool:
-    """Whether nothing can happen before a peer answers, even if the own disk does. A peer may wait for what is read from that."""
+    """Whether a completed local write could make no progress before a peer replies. False while a log read is
+    pending.
+    """
     writes = state.writes
     return (
         bool(writes.issued)
@@ -140,7 +146,7 @@ def waits_for_peers(state: RaftState) -> bool:
 
 
 def unreachable(state: RaftState, to: int) -> None:
-    """Probe `to` again: the link could not send a message, so entries in flight may be lost too."""
+    """Probe `to` again, because a send failed and entries in flight may have been lost too."""
     progress = state.leading.peers.get(to)
     if progress is not None and progress.state == REPLICATE:
         progress.probe(max(progress.match_index, state.log.purged_index) + 1)
@@ -159,7 +165,7 @@ def chunk_read(state: RaftState, entries: tuple[Entry, ...]) -> None:
 
 
 def on_append_reply(state: RaftState, header: peer.Header, message: peer.AppendReply) -> None:
-    """An ack advances the peer, and perhaps the commit index. A refusal moves the probe."""
+    """An ack advances the peer's match index and possibly the commit index. A rejection moves the probe back."""
     progress = state.leading.peers.get(header.sender)
     if progress is None:
         return
@@ -172,7 +178,7 @@ def on_append_reply(state: RaftState, header: peer.Header, message: peer.AppendR
 
 
 def on_heartbeat_reply(state: RaftState, header: peer.Header, message: peer.HeartbeatReply) -> None:
-    """Confirm a round of reads, and detect a peer that lags although it was sent everything."""
+    """Confirm a ReadIndex round, and detect a peer that lags even though all entries were sent to it."""
     progress = state.leading.peers.get(header.sender)
     if progress is None:
         return
@@ -192,15 +198,15 @@ def on_heartbeat_reply(state: RaftState, header: peer.Header, message: peer.Hear
         return
     progress.paused = False
     if message.match_index < progress.next_index - 1 and progress.state == REPLICATE:
-        # Entries or acks were lost, or the peer has restarted, or acks are still in flight. An empty
-        # AppendEntries after the last entry sent shows which: the peer acks or refuses it. That costs one
+        # Entries or acks were lost, the peer has restarted, or acks are still in flight. An empty AppendEntries after
+        # the last sent entry distinguishes these cases, because the peer either acks or rejects it. This costs one
         # small message per heartbeat.
         progress.asked_at = state.now
         _send_entries(state, header.sender, progress, ())
 
 
 def on_second_leader(state: RaftState, header: peer.Header, message: peer.Message) -> None:
-    """Fail: no other node can lead the term that this node leads."""
+    """Fail, because a second leader in this term violates Election Safety."""
     raise AssertionError(f"node {header.sender} leads term {state.term} too: {type(message).__name__}")
 
 
@@ -229,10 +235,9 @@ def _refused(state: RaftState, sender: int, progress: PeerProgress, message: pee
     else:
         stale = progress.state != PROBE or refused != progress.next_index - 1
     if progress.state != SNAPSHOT and refused == progress.match_index == progress.next_index - 1:
-        # The peer refuses an entry that it had acknowledged: its disk has lost it. The peer may
-        # not have detected that, since its durable mark is written some ms later. Or the refusal is stale:
-        # then the next ack restores the match index. Entries that were committed with the lost acks stay
-        # committed.
+        # The peer rejects an entry that it had acknowledged, so its disk has lost the entry. The peer may not have
+        # detected this, because its durable mark trails the log by a few ms. If the rejection is merely stale, the next
+        # ack restores the match index. Entries that were committed with the lost acks stay committed.
         state.lost_acks.append((sender, refused))
         progress.not_counted()
     elif stale:
@@ -249,7 +254,7 @@ def _refused(state: RaftState, sender: int, progress: PeerProgress, message: pee
 
 
 def flush(state: RaftState) -> None:
-    """Send what the inputs since the last output call for: entries, commit index, rounds of reads."""
+    """Send the entries, commit index and ReadIndex rounds that are pending since the last output."""
     lead = state.leading
     if lead.changing:
         change.advance(state, lead)
@@ -280,7 +285,7 @@ def flush(state: RaftState) -> None:
 
 
 def _may_wait(state: RaftState, lead: LeaderState, to: int, progress: PeerProgress) -> bool:
-    """Whether this peer gets its new entries later, together with the next ones."""
+    """Whether this peer's new entries may be deferred and batched with later entries."""
     if (
         progress.state != REPLICATE
         or progress.waits_for >= progress.next_index
@@ -295,10 +300,10 @@ def _may_wait(state: RaftState, lead: LeaderState, to: int, progress: PeerProgre
 
 
 def _not_needed(state: RaftState, lead: LeaderState) -> set[int]:
-    """All but the quorum that holds most of the log.
+    """All nodes except the most up-to-date quorum.
 
-    Of equals, this node comes first, then the peers whose clients wait for the next entry, then the peer that acknowledged first. So a slow
-    peer also loses its place if writes are so rare that it catches up between them.
+    Ties favor this node, then peers whose clients are waiting for the next entry, then the peer that acknowledged
+    first. A slow peer therefore drops out of the quorum even if writes are so rare that it catches up between them.
     """
     held = {state.node_id: state.writes.durable_index}
     ranks = [(each.waits_for < each.next_index, each.counted_at, to) for to, each in lead.peers.items()]
@@ -348,7 +353,7 @@ def _replicate(state: RaftState, to: int, progress: PeerProgress) -> None:
 
 
 def _let_wait(lead: LeaderState, node_id: int, index: int) -> None:
-    """A client or a read of this node waits until `index` is committed."""
+    """Record that a client or a read on node `node_id` is waiting for `index` to be committed."""
     progress = lead.peers.get(node_id)
     if progress is not None:
         progress.waits_for = max(progress.waits_for, index)
@@ -376,8 +381,8 @@ def _send_entries(state: RaftState, to: int, progress: PeerProgress, entries: tu
 
 def _heartbeat(state: RaftState, lead: LeaderState, receivers: Container[int]) -> None:
     time_ms = state.clock.time_ms
-    # Report low space only if no voter can take over. One that has not reported its space yet may be able to:
-    # wait for its reply.
+    # Report low space only if no voter can take over. A voter that has not reported its disk space yet might, so wait
+    # for its reply.
     low_space = state.low_space and not transfer.successor(state, unreported=True)
     for to, progress in lead.peers.items():
         if to in receivers:
@@ -395,11 +400,11 @@ def _prefix(entries: tuple[Entry, ...], max_bytes: int) -> tuple[Entry, ...]:
     return entries
 
 
-# ---------------------------------------------------------------- itself
+# ---------------------------------------------------------------- CheckQuorum
 
 
 def quorum_replied_at(state: RaftState) -> int:
-    """When a quorum last replied: a majority of voters has replied then or later, in this term."""
+    """The latest time such that a quorum of voters has replied at or after it in this term."""
     lead = state.leading
     replied = {to: progress.replied_at for to, progress in lead.peers.items()}
     replied[state.node_id] = state.now

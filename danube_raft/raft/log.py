@@ -1,14 +1,14 @@
-"""The log as the core sees it: the term of every entry, and the payloads of the newest ones.
+"""The core's view of the log: the term of every entry, and the payloads of the most recent entries.
 
-- `term(i)` is known for every index from `purged_index` to `last_index`. The log stores it as runs (first
-  index, term): only a handful, however long the log is.
-- Entries from `cache_first` to `last_index` are in memory: the newest `log_cache_bytes`, and all that are not
-  durable yet. Older ones are read from disk with ReadLog, one request per first index at a time. All of them
-  are durable, so the log-writer always finds them.
-- Terms never decrease along the log. (index, term) identifies one entry for ever. So a chunk that arrives
-  late is compared with the runs, and used up to the first difference.
+- `term(i)` is known for every index from `purged_index` to `last_index`. Terms are stored as runs (first index, term),
+  of which there are few regardless of the log's length.
+- Entries from `cache_first` to `last_index` are in memory: the most recent `log_cache_bytes`, and all entries that are
+  not yet durable. Older entries are read from disk with ReadLog, with at most one request in flight per first index.
+  They are all durable, so the log-writer always finds them.
+- Terms never decrease along the log, and (index, term) identifies an entry uniquely (the Log Matching Property). A
+  delayed chunk is therefore compared with the runs and used up to the first mismatch.
 
-This module does not know what is committed or durable, and does no I/O.
+This module does not track what is committed or durable, and does no I/O.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ class Log:
         self._cache_max_bytes = cache_max_bytes
         self.cache_first = self.last_index + 1
         self.asked: set[int] = set()
-        """The first index of each read from disk that is under way."""
+        """The first index of each disk read in flight."""
         self.requests: list[local.ReadLog] = []
         self.truncations = 0
         assert self.purged_index <= self.last_index
@@ -58,24 +58,24 @@ class Log:
         return self.purged_index <= index <= self.last_index and self.term(index) == term
 
     def last_at_most(self, index: int, term: int) -> int:
-        """The last index ≤ `index` whose term is ≤ `term`; the purged index if there is none.
+        """The last index ≤ `index` whose term is ≤ `term`, or the purged index if there is none.
 
-        With it a leader finds the last entry that its log shares with a follower's (probing). Each refusal
-        skips all entries of a term, so this takes one round trip per differing term instead of one per entry:
+        A leader uses this to find the last entry that its log shares with a follower's (probing). Each rejection skips
+        all entries of a term, so probing takes one round trip per differing term instead of one per entry:
 
             index       1  2  3  4  5  6  7  8
             leader      1  1  2  2  2  5  5  5     terms
             follower    1  1  2  3  3  3  4
 
             1. The leader probes index 8, term 5. The follower has no such entry.
-               It refuses, with its last entry up to there whose term is ≤ 5: index 7, term 4.
-            2. The leader's last entry up to 7 whose term is ≤ 4 is index 5, term 2: it probes that.
-               The follower has term 3 there. It refuses, with index 3, term 2.
+               It rejects, hinting at its last entry up to there whose term is ≤ 5: index 7, term 4.
+            2. The leader's last entry up to 7 whose term is ≤ 4 is index 5, term 2, so it probes that.
+               The follower has term 3 there. It rejects, hinting at index 3, term 2.
             3. The leader has the same entry at index 3 and probes it. The follower acknowledges.
-               From here on the leader sends its entries, which replace those of the follower.
+               The leader then sends its later entries, which replace the follower's.
 
-        No shared entry is skipped: terms never decrease along a log, so a log that has term t at index i has
-        no greater term before i.
+        No shared entry is skipped, because terms never decrease along a log: a log that has term t at index i has no
+        greater term before i.
         """
         index = min(index, self.last_index)
         run = bisect_right(self._first, index) - 1
@@ -126,7 +126,7 @@ class Log:
         self.purged_index = index
 
     def reset(self, index: int, term: int) -> None:
-        """Drop all entries and begin again after (index, term), where an installed snapshot ends."""
+        """Drop all entries and restart the log after (index, term), the last entry of an installed snapshot."""
         self.purged_index = self.last_index = index
         self._first, self._term, self.last_term = [index], [term], term
         self._cache.clear()
@@ -160,7 +160,7 @@ class Log:
         return tuple(found)
 
     def request(self, first: int, max_bytes: int) -> None:
-        """Request entries from `first` on from disk, unless the same request is under way."""
+        """Request a disk read of the entries from `first` on, unless the same request is in flight."""
         if first not in self.asked:
             self.asked.add(first)
             self.requests.append(local.ReadLog(first, self.cache_first - 1, max_bytes))

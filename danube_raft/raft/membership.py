@@ -1,14 +1,14 @@
-"""The members of the cluster, by log index.
+"""The cluster's configurations, by log index.
 
-- A configuration is an entry of the log. It is active as soon as it is appended, committed or not (§6 of the
+- A configuration is a log entry. It takes effect as soon as it is appended, whether or not it is committed (§6 of the
   Raft paper).
-- If the entry is truncated, the configuration before it is active again.
-- A snapshot carries the configuration at its last index, which replaces all earlier ones.
-- A node without any configuration belongs to no cluster yet: it votes and appends, but never campaigns.
-- A node may campaign if it is a voter in the newest configuration, or in an older one that may still be the
-  committed one. If the newest was never committed, the other nodes may need exactly this node as their leader.
+- If the entry is truncated, the previous configuration takes effect again.
+- A snapshot carries the configuration as of its last index, which replaces all earlier configurations.
+- A node without a configuration does not belong to a cluster yet. It votes and appends, but never campaigns.
+- A node may campaign if it is a voter in the latest configuration, or in an earlier configuration that may still be the
+  last committed configuration. If the latest was never committed, this may be the only node that can be elected.
 
-This module only knows the log. `change.py` proposes changes.
+This module only tracks the log. `change.py` proposes membership changes.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ class Membership:
         self._activate()
 
     def install(self, index: int, configuration: Configuration) -> None:
-        """Replace the configurations up to `index` by that of a snapshot. Later ones in the log stay."""
+        """Replace the configurations up to `index` with a snapshot's configuration. Later configurations are kept."""
         later = [item for item in self._history if item[0] > index]
         self._history = [(index, configuration), *later]
         self._activate()
@@ -66,7 +66,9 @@ class Membership:
         return next((item for item in reversed(self._history) if item[0] <= index), (0, Configuration()))
 
     def has(self, node_id: int) -> bool:
-        """Whether `node_id` is a member, or a voter that is being removed. Before there is a configuration, any node is."""
+        """Whether `node_id` is a member or a voter being removed. True for every node if there is no
+        configuration yet.
+        """
         return not self._ids or node_id in self._ids
 
     def is_sole_voter(self, node_id: int) -> bool:

@@ -1,13 +1,12 @@
-"""What the core needs its caller to do after an input: an `Output`, taken with `Core.take_output`.
+"""`Output`: the actions that the core requires of its caller, as returned by `Core.take_output`.
 
 Rules for the caller:
 
-- Pass `write` to the log-writer first. An output with anything to persist has exactly one, with the next seq.
-- Send `messages` at once. The core still holds every message that depends on a write which is not durable
-  yet.
-- Pass `committed` to the state machine in this order. Each index appears once per boot.
-- Answer each request in `read_log` once, through `Core.log_chunk`.
-- Never drop an output: the core repeats nothing.
+- Pass `write` to the log-writer first. An output with anything to persist has exactly one write, with the next seq.
+- Send `messages` immediately. The core holds back every message that depends on a write that is not yet durable.
+- Pass `committed` to the state machine in order. Each index appears once per boot.
+- Respond to each request in `read_log` exactly once, through `Core.log_chunk`.
+- Never drop an output, because the core does not repeat it.
 """
 
 from __future__ import annotations
@@ -18,7 +17,9 @@ from danube_raft.wire import local, peer
 from danube_raft.wire.entry import Configuration, Entry
 
 ReadId = tuple[int, int, int]
-"""(node, boot epoch, counter). Each retry of a read has a new one: a reply to an earlier attempt may be stale."""
+"""(node, boot epoch, counter). Each retry of a read has a new ID, because a reply to an earlier attempt may be
+stale.
+"""
 
 
 class RandomSource(Protocol):
@@ -37,10 +38,11 @@ class PeerMessage(NamedTuple):
 
 
 class Refusal(NamedTuple):
-    """Why a proposal or a leadership transfer was refused.
+    """The reason why a proposal, a leadership transfer or a membership change was rejected.
 
-    `reason` is not-leader, no-leader or transferring; for a proposal also overloaded, for a transfer also
-    unfit. `hint` is the node id of the leader, or of the target of the transfer, or 0.
+    `reason` is not-leader, no-leader or transferring; also overloaded for a proposal, unfit for a transfer, and the
+    reasons in `change.py` for a membership change. `hint` is the node ID of the leader or of the transfer's target, or
+    0.
     """
 
     reason: str
@@ -48,7 +50,7 @@ class Refusal(NamedTuple):
 
 
 class Output(NamedTuple):
-    """Everything that one or more inputs led to."""
+    """The accumulated effects of one or more inputs."""
 
     write: local.Write | None
     messages: tuple[PeerMessage, ...]
@@ -57,6 +59,6 @@ class Output(NamedTuple):
     read_answers: tuple[tuple[ReadId, int], ...]
     role: local.Role | None
     configuration: Configuration | None
-    """The active configuration, if it is another one than in the last output."""
+    """The active configuration, if it has changed since the last output."""
     lost_acks: tuple[tuple[int, int], ...]
-    """On a leader, (node, index): members that lost entries which they had acknowledged, up to that index."""
+    """On a leader, (node, index) for each member that has lost entries which it had acknowledged up to that index."""

@@ -1,11 +1,10 @@
-"""What a leader knows of one peer, and how much it may send to it.
+"""A leader's replication progress and flow control for one peer. The peer is in one of three states:
 
-- probe: the leader does not know where the two logs meet (see `Log.last_at_most`). It sends one
-  AppendEntries, and the next one after a reply to that or to a heartbeat.
-- replicate: the leader sends entries ahead of their acks, within a window that is counted in messages and in
-  bytes.
-- snapshot: the entries that the peer needs are purged. The leader sends it no entries until its log reaches
-  the purged index.
+- probe: the last entry that both logs share is unknown (see `Log.last_at_most`). The leader sends one AppendEntries at
+  a time, and the next only after a reply to it or to a heartbeat.
+- replicate: the leader pipelines entries without waiting for acks, within a window limited in messages and in bytes.
+- snapshot: the entries that the peer needs are purged. The leader sends no entries until the peer's log reaches the
+  purged index.
 
 `match_index < next_index` always holds.
 """
@@ -32,9 +31,9 @@ class PeerProgress:
         self.match_index = 0
         """The peer's log matches up to here. Reset if the peer loses entries, or if its acks do not count."""
         self.counted_index = 0
-        """The part of `match_index` that commits entries: 0 while the peer is passive, so that its acks do not count."""
+        """The part of `match_index` that counts toward commitment. It is 0 while the peer is passive."""
         self.counted_at = now
-        """When `counted_index` last rose."""
+        """When `counted_index` last increased."""
         self.next_index = first_of_term
         self.paused = False
         """In probe: wait for a reply before the next AppendEntries."""
@@ -44,13 +43,13 @@ class PeerProgress:
         self.commit_sent = 0
         """The commit index that the last AppendEntries carried."""
         self.waits_for = first_of_term
-        """The last index that a client or a read of the peer waits for. All wait for the first entry of the term."""
+        """The highest index that a client or read on the peer is waiting for. Initially the first entry of the term."""
         self.replied_at = now
-        """When the last reply that counts arrived; before the first one, when leadership began."""
+        """When the last counted reply arrived; initially, when tracking of the peer started."""
         self.round = 0
-        """The last round of reads that the peer has confirmed."""
+        """The last ReadIndex round that the peer has confirmed."""
         self.asked_at = now
-        """When the last probe left. Rounds of reads must not multiply the probes."""
+        """When the last probe was sent. Keeps ReadIndex heartbeats from multiplying the probes."""
         self.low_space: bool | None = None
         """Whether the peer's disk is nearly full, by its last report; None: no report in this term yet."""
 
@@ -71,7 +70,7 @@ class PeerProgress:
 
     def acked(self, match_index: int, counted: bool) -> None:
         """The peer's log matches up to `match_index`."""
-        # An ack below the probed entry is stale: it does not show where the logs meet.
+        # An ack below the probed entry is stale, and does not show where the logs diverge.
         if self.state == PROBE and match_index >= self.next_index - 1:
             self.state = REPLICATE
             self.paused = False
@@ -88,7 +87,7 @@ class PeerProgress:
         self.match_index = 0
 
     def probe(self, next_index: int) -> None:
-        """Probe from `next_index` on: the entries in flight may be lost, or were refused."""
+        """Probe from `next_index` on, because the entries in flight were rejected or may be lost."""
         self.state = PROBE
         self.next_index = max(next_index, self.match_index + 1)
         self.paused = False
@@ -96,7 +95,7 @@ class PeerProgress:
         self.inflight_bytes = 0
 
     def need_snapshot(self) -> None:
-        """Stop sending entries: those that the peer needs are purged."""
+        """Stop sending entries, because the entries that the peer needs are purged."""
         self.state = SNAPSHOT
         self.inflight.clear()
         self.inflight_bytes = 0

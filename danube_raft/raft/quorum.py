@@ -1,12 +1,11 @@
-"""Majorities, also of two overlapping sets of voters (joint consensus).
+"""Quorum calculations for simple and joint configurations.
 
 See §6 of the Raft paper and §4.3 of the Raft dissertation.
 
-- A decision needs a majority of `voters` and, while `outgoing` is not empty, a majority of `outgoing` as
-  well.
-- Nodes in neither set do not count, such as learners and removed nodes.
-- Values are per node, not per message: a duplicate message is no second vote.
-- An empty set of voters decides nothing. Otherwise a node without a configuration would be its own majority.
+- A decision requires a majority of `voters` and, if `outgoing` is not empty, also a majority of `outgoing`.
+- Nodes in neither set, such as learners and removed nodes, do not count.
+- Values are recorded per node, so a duplicate message does not count as a second vote.
+- An empty set of voters has no quorum. Otherwise a node without a configuration would be its own majority.
 """
 
 from __future__ import annotations
@@ -35,7 +34,7 @@ def tally(voters: tuple[int, ...], outgoing: tuple[int, ...], votes: Mapping[int
 
 
 def first(voters: tuple[int, ...], outgoing: tuple[int, ...], order: Sequence[int]) -> set[int]:
-    """The first nodes in `order` that are a quorum."""
+    """The earliest nodes in `order` that together form a quorum."""
     found: set[int] = set()
     for group in (voters, outgoing):
         found.update([node for node in order if node in group][: len(group) // 2 + 1])
@@ -45,7 +44,7 @@ def first(voters: tuple[int, ...], outgoing: tuple[int, ...], order: Sequence[in
 def _majority_value(voters: tuple[int, ...], values: Mapping[int, int]) -> int:
     if not voters:
         return 0
-    # In descending order, the value at place n // 2 is reached by n // 2 + 1 voters: the smallest majority.
+    # In descending order, the value at position n // 2 is reached by n // 2 + 1 voters, the smallest majority.
     return sorted([values.get(voter, 0) for voter in voters], reverse=True)[len(voters) // 2]
 
 

@@ -1,24 +1,27 @@
-"""ReadIndex: which commit index a linearizable read must wait for (§6.4 of the Raft dissertation).
+"""ReadIndex: determines the commit index that a linearizable read must wait for (§6.4 of the Raft dissertation).
 
-- A read joins the next round, which has not been sent yet. When the round starts, it takes the current commit
-  index. A quorum confirms it by replying to heartbeats that were sent after the start. So no newer leader had
-  been elected when the read arrived. No clock is involved, as one would be with a leader lease.
-- The index is at least the first index of the leader's term, and the read waits until that is committed.
-  Before that, a new leader does not know which entries its predecessors committed.
-- The caller counts replies once per voter, only those of this term, and none of a passive node.
-- When leadership ends, every waiting read is answered with -1.
+- A read joins the next round, which has not been sent yet. A round records the commit index when it starts, and is
+  confirmed when a quorum has replied to heartbeats sent after that start. This shows that no newer leader had been
+  elected when the read arrived. Unlike a leader lease, it does not depend on clocks.
+- The read index is at least the first index of the leader's term, and the read waits until that entry is committed.
+  Until then, a new leader cannot determine which entries its predecessors committed.
+- The caller counts one reply per voter, only from this term, and never from a passive node.
+- When the node loses leadership, every waiting read fails with -1.
 
-Invariant: each node of a quorum was in the leader's term at some time after the read arrived. A newer leader needs a vote from
-one of these nodes, so it was elected after the read arrived, and the commit index covers every write that was complete by then.
+Invariant: every node of some quorum was in the leader's term at some time after the read arrived. A newer leader needs
+a vote from one of these nodes, so it can only have been elected after the read arrived. The read index therefore covers
+every write that had completed by then.
 
-A follower forwards a read after the read has arrived, and the message carries its term. So the request proves what a heartbeat
-reply would prove, and the follower is the *witness* of that read. If the leader and the witness are a quorum, as with three
-voters, the read needs no round (`leader.read_index`).
+A follower forwards a read only after the read has arrived, and the message carries the follower's term. The request
+therefore proves the same as a heartbeat reply, and the follower is called the *witness* of that read. If the leader and
+the witness form a quorum, as they do with three voters, the read needs no round (`leader.read_index`).
 
-- A witness counts only for its own read. A late or duplicate request says nothing about reads that arrived after it was sent.
-- A request of any other term has no witness. A node that votes in an election or a leadership transfer enters the newer term
-  first, and a vote is durable before it is sent, so a restart cannot take the node back to the older term.
-- The quorum is that of the leader's active configuration, joint or not, as for a round. Learners and a removed leader do not count.
+- A witness counts only for its own read. A delayed or duplicate request proves nothing about reads that arrived after
+  it was sent.
+- A request from any other term has no witness. A node enters the newer term before it votes in an election or a
+  leadership transfer, and a vote is durable before it is sent, so a restart cannot return the node to the older term.
+- As for a round, the quorum is defined by the leader's active configuration, joint or not. Learners and a removed
+  leader do not count.
 """
 
 from __future__ import annotations
@@ -40,7 +43,7 @@ class Round(NamedTuple):
 
 
 class ReadRounds:
-    """The reads that wait for one leader, in rounds."""
+    """A leader's pending reads, grouped into rounds."""
 
     __slots__ = ("_first_of_term", "_max_reads", "_rounds", "_unsent", "number", "waiting")
 
@@ -51,10 +54,10 @@ class ReadRounds:
         self._unsent: list[ReadId] = []
         self._rounds: deque[Round] = deque()
         self.waiting = 0
-        """Number of reads without an answer."""
+        """The number of pending reads."""
 
     def add(self, read: ReadId) -> bool:
-        """Add `read` to the next round. False: too many reads wait."""
+        """Add `read` to the next round. Returns False if too many reads are pending."""
         if self.waiting >= self._max_reads:
             return False
         self.waiting += 1
@@ -62,7 +65,7 @@ class ReadRounds:
         return True
 
     def start(self, commit_index: int) -> bool:
-        """Start a round if reads wait for one. Then the caller must send heartbeats with `number`."""
+        """Start a round if any read needs one. If this returns True, the caller must send heartbeats with `number`."""
         if not self._unsent:
             return False
         self.number += 1
@@ -72,7 +75,7 @@ class ReadRounds:
         return True
 
     def confirmed(self, number: int, commit_index: int) -> list[tuple[ReadId, int]]:
-        """Answer the reads of all rounds up to `number`, which a quorum has confirmed."""
+        """Complete the reads of all rounds up to `number`, which a quorum has confirmed."""
         answers: list[tuple[ReadId, int]] = []
         if commit_index < self._first_of_term:
             return answers
@@ -83,6 +86,6 @@ class ReadRounds:
         return answers
 
     def fail(self) -> list[tuple[ReadId, int]]:
-        """Answer all reads with -1: leadership has ended, so none can be confirmed."""
+        """Fail all pending reads with -1, because this node is no longer the leader."""
         ids = [read for lost in self._rounds for read in lost.ids] + self._unsent
         return [(read, NOT_LEADER) for read in ids]

@@ -1,16 +1,15 @@
-"""The state of one node that the role modules work on, and the steps that all roles share.
+"""The state of one node, and the operations on it that all roles share.
 
-- Term and vote change only in `set_hard_state`, which adds them to the next write. A message that depends on
-  them is held until that write is durable (`hold`).
-- `verified_index` is the last index known to match the log of this term's leader. A follower never commits
-  beyond it, whatever the leader has committed: the entries behind it may be others than the leader's.
+- Term and vote change only in `set_hard_state`, which adds them to the next write. A message that depends on them is
+  held until that write is durable (`hold`).
+- `verified_index` is the last index known to match the log of the current term's leader. A follower never commits
+  beyond it, regardless of the leader's commit index, because its later entries may differ from the leader's.
 - `commit_index` never decreases, and committed entries are never truncated.
-- A passive node (its disk accepts no writes) writes nothing, not even a new term: none of its messages
-  depends on one. It grants no vote, appends nothing, never campaigns, and marks its replies as not counted.
-- While a snapshot is being installed, the log stays as it is and takes no entries, and this node does not
-  campaign.
+- A passive node (one whose disk accepts no writes) persists nothing, not even a new term, so none of its messages may
+  depend on a write. It grants no votes, appends nothing, never campaigns, and marks its replies as not counted.
+- While a snapshot is being installed, the log does not change and the node does not campaign.
 
-What a role decides is in follower.py, candidate.py and leader.py.
+The logic of each role is in follower.py, candidate.py and leader.py.
 """
 
 from __future__ import annotations
@@ -45,9 +44,9 @@ LEADER = "leader"
 
 
 class Installing(NamedTuple):
-    """A snapshot that ends with (index, term), which write `seq` installs.
+    """A snapshot whose last entry is (index, term), and which is being installed by write `seq`.
 
-    `configuration` and cluster time `stamp_ms` are those at its end.
+    `configuration` and the cluster time `stamp_ms` are as of that entry.
     """
 
     seq: int
@@ -58,41 +57,53 @@ class Installing(NamedTuple):
 
 
 class Transfer(NamedTuple):
-    """The target of a leadership transfer, and when the leader gives it up (monotonic ms)."""
+    """The target of a leadership transfer, and the deadline at which the leader aborts it (monotonic ms)."""
 
     to: int
     until: int
 
 
 class LeaderState:
-    """What a leader keeps while it leads one term."""
+    """The volatile state of a leader, which lasts for one term."""
 
     def __init__(
         self, peers: tuple[int, ...], first_of_term: int, max_reads: int, now: int, heartbeat_at: int
     ) -> None:
         self.peers = {peer: PeerProgress(first_of_term, now) for peer in peers}
-        """One for each other member when leadership begins."""
+        """The progress of each peer; initially the other members at the time of the election."""
         self.first_of_term = first_of_term
-        """Index of the no-op that opened the term. The leader commits nothing before it by counting acks (Figure
-        8 of the Raft paper), and answers no read before it is committed."""
+        """Index of the no-op that opened the term.
+
+        The leader never commits an earlier index by counting replicas (Figure 8 of the Raft paper), and confirms no
+        read until this entry is committed.
+        """
         self.reads = ReadRounds(first_of_term, max_reads)
         self.confirmers: set[int] | None = None
-        """The peers that get the heartbeats of a round of reads at once. None: all do, and the first quorum to reply is chosen."""
+        """The peers that receive a ReadIndex round immediately. None: all peers do, and the first quorum to reply is
+        kept.
+        """
         self.heartbeat_at = heartbeat_at
-        """Moves only with the heartbeats themselves. The leader then also checks whether it must step down, and
-        no client request may postpone that."""
+        """When the next periodic heartbeat is due.
+
+        Only that heartbeat advances it, because the leader runs CheckQuorum at the same time, and client requests must
+        not postpone the check.
+        """
         self.transfer: Transfer | None = None
         self.joining: set[int] = set()
-        """Nodes outside the configuration that the leader brings up to date before they become members."""
+        """Nodes outside the configuration that are catching up before they become members."""
         self.changing = True
-        """Whether a change of the members may have a step left to do, also one that an earlier leader has begun."""
+        """Whether a membership change, including a change started by an earlier leader, may have a step left."""
         self.needs_snapshot = False
         """Whether a peer needs entries that are purged, as of the last output."""
         self.late: set[int] | None = None
-        """The peers that get new entries later. None: to be chosen with the next entry, so that a slow node does not stay needed."""
+        """The peers whose new entries are deferred. None: choose again at the next entry, which replaces a slow
+        peer.
+        """
         self.later_at = NEVER
-        """When the peers that nothing waits for get what they have not been sent yet: entries that others commit sooner, an
-        unconfirmed round of reads, and the commit index. With steady writes the commit index travels with the next entries instead."""
+        """When deferred messages are sent: deferred entries, an unconfirmed ReadIndex round, and the commit index.
+
+        Under a steady write load, the commit index is piggybacked on the next entries instead.
+        """
 
 
 class RaftState:
@@ -126,17 +137,17 @@ class RaftState:
         self.last_stamp_ms = recovered.last_stamp_ms
         """Stamp of the last entry; 0 if a truncation left an entry at the end that is not in memory."""
         self.commit_index = max(recovered.purged_index, recovered.commit_index)
-        """Known after a restart, too: without a leader, the node still serves the reads that may be stale."""
+        """Restored after a restart, so that the node can serve stale reads without a leader."""
         self.verified_index = self.commit_index
         self.messages: list[PeerMessage] = []
         self.read_answers: list[tuple[ReadId, int]] = []
         self.lead: LeaderState | None = None
         self.lost_acks: list[tuple[int, int]] = []
-        """(node, index): members that lost entries which they had acknowledged. For the next output."""
+        """(node, index) for each member that has lost acknowledged entries. Reported in the next output."""
         self.installing: Installing | None = None
         # Whether this node's disk is nearly full; whether the leader's is, and no voter can take over.
         self.low_space = self.leader_low_space = False
-        # Elections. `election_at` NEVER: no timeout runs. A candidate waits for its disk, a learner for a leader.
+        # Elections. `election_at` is NEVER while no timer runs: a candidate awaits its disk, or a learner a leader.
         self.may_campaign = False
         self.leader_contact_at = now
         self.leader_commit = 0
@@ -168,17 +179,17 @@ class RaftState:
             self.clock.read(now)
 
     def restart_election_timer(self) -> None:
-        """Start a whole election timeout. It is random, so that nodes that start together spread out."""
+        """Start a full election timeout, randomized so that nodes that start together do not time out together."""
         config = self.config
         self.election_timeout_ms = self.random.randrange(config.election_min_ms, config.election_max_ms + 1)
         self.election_at = self.now + self.election_timeout_ms
 
     def _first_timeout_ms(self) -> int:
-        """The first election timeout after a start, which is shorter than later ones.
+        """The first election timeout after startup, which is shorter than later timeouts.
 
-        By then a running leader has connected and sent a message. If it has not, the pre-votes of this node
-        disturb no node that has contact with that leader. So a cluster that was down as a whole elects a leader
-        sooner. The value is derived from the election timeout, and spread like it.
+        A running leader will have connected and sent a message by then. Even if it has not, this node's Pre-Vote does
+        not disrupt nodes that are in contact with that leader. The shorter timeout lets a cluster elect a leader sooner
+        after a full outage. It is derived from the randomized election timeout.
         """
         config = self.config
         least = max(3 * config.heartbeat_ms, config.election_min_ms * 3 // 5)
@@ -188,7 +199,7 @@ class RaftState:
         )
 
     def resume_election_timer(self) -> None:
-        """Start the timer again, now that this node may campaign, if it has run out meanwhile."""
+        """Restart the timer if it expired while this node was unable to campaign."""
         if self.election_at == NEVER and self.role == FOLLOWER:
             self.election_at = self.now + self.retry_ms()
 
@@ -208,17 +219,19 @@ class RaftState:
         self.clock.observe(self.term, time_ms)
 
     def lose_contact(self) -> None:
-        """Count the leader as silent from now on, and campaign after a random pause.
+        """Treat the leader as unresponsive, and campaign after a random delay.
 
-        The other followers lose their connections at the same time, so the pause is random. It is longer than the time
-        between two heartbeats: if the leader still lives, its next message restores the contact first.
+        The delay is random because the other followers lose their connections at the same time. It exceeds the
+        heartbeat interval, so if the leader is still alive, its next message restores contact first.
         """
         if self.is_led():
             self.leader_contact_at = self.now - self.config.election_min_ms
             self.election_at = min(self.election_at, self.now + self.config.heartbeat_ms + self.retry_ms())
 
     def is_led(self) -> bool:
-        """Whether a leader sent a message so recently that an election would only disturb it."""
+        """Whether this node is the leader or has heard from a leader so recently that an election would be
+        disruptive.
+        """
         if self.role == LEADER:
             return True  # otherwise check-quorum would have made it step down
         return self.leader_id != 0 and self.now - self.leader_contact_at < self.config.election_min_ms
@@ -226,7 +239,7 @@ class RaftState:
     # ---------------------------------------------------------------- messages
 
     def send(self, to: int, message: peer.Message) -> None:
-        """Send `message` at once: it depends on no write that is not durable yet."""
+        """Send `message` immediately. It must not depend on a write that is not yet durable."""
         self.messages.append(PeerMessage(to, self.term, message))
 
     def hold(self, to: int, message: peer.Message) -> None:
@@ -238,7 +251,7 @@ class RaftState:
     # ---------------------------------------------------------------- term and role
 
     def follow(self, term: int, leader_id: int) -> None:
-        """Become a follower in `term`. A follower's timer runs on; other roles start a new one."""
+        """Become a follower in `term`. A follower's election timer keeps running; other roles start a new timer."""
         self._end_leadership()
         if term > self.term:
             self.set_hard_state(term, 0)
@@ -261,7 +274,7 @@ class RaftState:
         self.writes.save(HardState(term, vote))
 
     def can_campaign(self) -> bool:
-        """Whether this node may ask for votes."""
+        """Whether this node may start an election."""
         return (
             self.may_campaign
             and not self.passive
@@ -278,7 +291,7 @@ class RaftState:
     # ---------------------------------------------------------------- log
 
     def append(self, entry: Entry) -> None:
-        """Add `entry` to the log and to the next write. A configuration becomes active at once."""
+        """Add `entry` to the log and to the next write. A configuration takes effect immediately."""
         self.log.append(entry)
         self.last_stamp_ms = entry.stamp_ms
         self.writes.append(entry)
@@ -299,8 +312,8 @@ class RaftState:
         assert max(self.commit_index, self.verified_index) < first, "what is safe is never truncated"
         self.log.truncate(first)
         last = self.log.get(first - 1)
-        # If the entry is not in memory, 0 will do: the leader whose entries replace the rest has reported a
-        # later cluster time.
+        # If the entry is not in memory, 0 is sufficient, because the leader whose entries replace the suffix has
+        # reported a later cluster time.
         self.last_stamp_ms = 0 if last is None else last.stamp_ms
         self.writes.truncate(first)
         self.uncommitted.truncated(first)
@@ -320,7 +333,9 @@ class RaftState:
         self.delivery.jump(index)
 
     def finish_install(self, seq: int) -> None:
-        """Writes up to `seq` are durable. If one of them installed a snapshot, begin the log behind it."""
+        """Writes up to `seq` are durable. If they include a snapshot installation, make the log start after the
+        snapshot.
+        """
         point = self.installing
         if point is None or point.seq > seq:
             return
@@ -330,7 +345,7 @@ class RaftState:
             self.log.purge(point.index)
         else:
             self.log.reset(point.index, point.term)
-            # With the entries go their configurations. Otherwise voters of a lost entry could decide elections.
+            # Drop the configurations of the discarded entries too, or their voters could decide elections.
             self.membership.truncate(point.index)
             self.writes.reset(point.index)
             self.uncommitted.reset()

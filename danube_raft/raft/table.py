@@ -1,11 +1,11 @@
-"""Which function handles a message: first by its term, then by the tables role × message and role × timer.
+"""Message dispatch: first by term, then by the tables role × message and role × timer.
 
-- A message of a newer term makes this node a follower in that term, whatever its role (§5.1 of the Raft paper). Two
-  exceptions: a RequestPreVote changes nothing; and a RequestVote is ignored while this node has contact with a
-  leader, so that a node that was cut off does not disturb the cluster.
-- A request of an older term has no effect. The reply carries the newer term, and its receiver steps down.
-- Messages of the current term go through `TABLE`, and so do the two pre-vote messages, which are about the next
-  term. The reply carries the newer term. Without it, a node that is behind would never win an election.
+- A message with a newer term makes this node a follower in that term, whatever its role (§5.1 of the Raft paper). There
+  are two exceptions. A RequestPreVote changes nothing. A RequestVote is ignored while this node is in contact with a
+  leader, unless it is part of a leadership transfer, so that a previously partitioned node cannot disrupt the cluster.
+- A request with an older term has no effect. The reply carries the newer term, which makes the sender step down.
+- Messages of the current term go through `TABLE`. So do the two Pre-Vote messages, which concern the next term, even if
+  their sender's term is older: without the newer term in the reply, a lagging node could never win an election.
 - Every role has a row for every Raft message. `_ignore` marks a message that has no effect in that role.
 """
 
@@ -95,7 +95,7 @@ def adopt_term(state: RaftState, header: peer.Header, message: peer.Message) -> 
 
 
 def answer_older(state: RaftState, header: peer.Header, message: peer.Message) -> None:
-    """Reply to a request of an older term. Only the term in the header of the reply matters."""
+    """Reply to a request with an older term. Only the term in the reply's header matters."""
     if isinstance(message, peer.RequestVote):
         state.send(header.sender, peer.VoteReply(False))
     elif isinstance(message, peer.AppendEntries):

@@ -1,19 +1,18 @@
 """Leadership transfer (§3.10 of the Raft dissertation).
 
-- During a transfer the leader refuses proposals, so that its log stops growing, and goes on replicating. Once
-  the target has the whole log on disk, the leader sends it TimeoutNow. The target then campaigns at once,
-  without pre-votes. Its RequestVote is marked as `transfer`, so voters do not ignore it although they have
-  contact with a leader.
-- TimeoutNow may be lost, so the leader repeats it with every heartbeat. In a newer term a late TimeoutNow is
-  stale and has no effect. In the same term it only starts an election that could have happened anyway.
-- After the shortest election timeout the leader gives up and accepts proposals again. Reads are confirmed all
-  the time: a quorum that replies to heartbeats of this term has elected no other leader.
-- If the leader is low on disk space, it hands over only to a voter that has reported in this term that it has
-  enough. Otherwise leadership would go round for ever among nodes that are all low.
-- The target is never a learner, a passive peer (which must not campaign), a silent peer, or one
-  that needs a snapshot.
-- Only one transfer runs at a time. A second request for the same target joins it; one for another target is
-  refused.
+- During a transfer, the leader rejects proposals so that its log stops growing, and continues to replicate. Once the
+  target has the whole log on disk, the leader sends it TimeoutNow. The target then campaigns immediately, without
+  Pre-Vote. Its RequestVote is marked `transfer`, so voters process it even though they are in contact with a leader.
+- TimeoutNow may be lost, so the leader resends it with every heartbeat. A delayed TimeoutNow is ignored in a newer
+  term. In the same term, it only starts an election that could have happened anyway.
+- After the minimum election timeout, the leader aborts the transfer and accepts proposals again. It confirms reads
+  throughout, because a quorum that replies to a heartbeat in this term had not elected a newer leader when it was sent.
+- A leader that is low on disk space transfers only to a voter that has reported enough space in this term. Otherwise
+  leadership would circulate forever among nodes that are all low on space.
+- The target is never a learner, a passive peer (which must not campaign), an unresponsive peer, or a peer that needs a
+  snapshot.
+- Only one transfer runs at a time. A second request for the same target joins it, and a request for another target is
+  rejected.
 """
 
 from __future__ import annotations
@@ -27,7 +26,7 @@ TRANSFERRING = "transferring"
 
 
 def begin(state: RaftState, to: int) -> Refusal | None:
-    """Begin a transfer to `to`. Refused as unfit, or as transferring if one to another node is under way."""
+    """Start a transfer to `to`. Rejected as unfit, or as transferring if a transfer to another node is in progress."""
     lead = state.leading
     if lead.transfer is not None:
         return None if lead.transfer.to == to else Refusal(TRANSFERRING, lead.transfer.to)
@@ -48,7 +47,8 @@ def successor(state: RaftState, *, unreported: bool) -> int:
     fit = [
         to for to, progress in lead.peers.items() if progress.low_space in roomy and _is_fit(state, lead, to)
     ]
-    # Prefer peers that replicate. A node that stopped less than an election timeout ago still counts as fit, but the leader only probes it.
+    # Prefer peers in the replicate state. A node that stopped less than an election timeout ago still counts as fit,
+    # but is only being probed.
     return max(
         fit, key=lambda to: (lead.peers[to].state == REPLICATE, lead.peers[to].counted_index, -to), default=0
     )
@@ -62,17 +62,17 @@ def advance(state: RaftState, lead: LeaderState) -> None:
 
 
 def acked(state: RaftState, lead: LeaderState, sender: int) -> None:
-    """`sender` has acknowledged entries: it may be the target, and have the whole log now."""
+    """Handle an ack from `sender`, which may be the target and may now have the whole log."""
     if lead.transfer is not None and lead.transfer.to == sender:
         advance(state, lead)
 
 
 def tick(state: RaftState, lead: LeaderState) -> None:
-    """With every heartbeat: repeat TimeoutNow, or give the transfer up."""
+    """Called with every heartbeat: resend TimeoutNow, or abort the transfer after its deadline."""
     if lead.transfer is not None and state.now >= lead.transfer.until:
         lead.transfer = None
         if state.node_id not in state.membership.voters and not state.membership.outgoing:
-            # This leader was removed, and its target does not campaign: the voters elect one of themselves.
+            # This leader was removed and its target has not campaigned. Step down so that the voters elect a leader.
             state.follow(state.term, 0)
             return
     advance(state, lead)

@@ -1,8 +1,8 @@
-"""Counts the bytes of the log that are not known to be committed, for the leader's limit on proposals.
+"""Tracks the size of the entries that are not known to be committed, for the leader's limit on proposals.
 
-- Every role counts. A new leader inherits the uncommitted entries of its predecessors. Otherwise each change
-  of leader without a commit would allow another full quota.
-- Only entries of this boot count. Those that were on disk at the start have an unknown size and take no
+- The size is tracked in every role, so a new leader inherits the uncommitted entries of its predecessors. Otherwise
+  each leader change without a commit would allow another full quota.
+- Only entries appended since startup count. Entries that were already on disk have an unknown size and occupy no
   memory. They are committed together with the first entry of a new term.
 - `size_bytes` is 0 if every appended entry is committed.
 
@@ -35,7 +35,7 @@ class Uncommitted:
             self.size_bytes -= entries.pop()[1]
 
     def reset(self) -> None:
-        """Forget all entries: the log begins again after a snapshot."""
+        """Forget all entries, because a snapshot has reset the log."""
         self._entries.clear()
         self.size_bytes = 0
 

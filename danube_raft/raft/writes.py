@@ -1,14 +1,13 @@
-"""The next write to disk, the writes in progress, and the messages that wait for them.
+"""The next disk write, the writes in flight, and the messages that are held until they complete.
 
-- Writes are numbered 1, 2, 3 … per boot (seq) and acknowledged in that order: an ack of n covers all writes
-  up to n.
-- After ack n the durable index is the last index of write n, but always below the first entry that a later
-  write replaces, issued or not. Otherwise the ack of an entry would also cover the one that takes its
-  place, which is not on disk yet.
-- The installation of a snapshot has a seq like a write, and no write overtakes it.
-- A held message (a vote, a request for votes, an append ack) waits for the seq that makes its promise
-  durable. If the term changes, all held messages are dropped: their receivers would not count them any more.
-- One write has all entries appended since the last `take`, together with the truncation and the hard state.
+- Writes are numbered 1, 2, 3 … per boot (seq) and acknowledged in order. An ack of n covers all writes up to n.
+- After ack n, the durable index is the last index of write n, but always below the first entry that a later write
+  replaces, whether or not that write has been issued. Otherwise the ack of an entry would also cover its replacement,
+  which is not on disk yet.
+- A snapshot installation has a seq like a write, and no write overtakes it.
+- A held message (a vote, a RequestVote or an append ack) waits for the write that makes the state it reports durable.
+  When the term changes, all held messages are dropped, because their receivers would no longer count them.
+- One write contains all entries appended since the last `take`, together with any truncation and hard state.
 
 The callers decide which messages to hold.
 """
@@ -83,11 +82,11 @@ class LogWrites:
 
     @property
     def barrier(self) -> int:
-        """The seq that makes everything durable that was accepted so far."""
+        """The seq of the write after which everything accepted so far is durable."""
         return self.seq + 1 if self.is_dirty else self.seq
 
     def hold(self, send: PeerMessage) -> bool:
-        """Hold `send` until everything accepted so far is durable. False: it already is."""
+        """Hold `send` until everything accepted so far is durable. Returns False if no wait is needed."""
         seq = self.barrier
         if seq <= self.durable_seq:
             return False
@@ -125,7 +124,7 @@ class LogWrites:
         return self.seq
 
     def reset(self, index: int) -> None:
-        """An installed snapshot replaces the whole log on disk, which begins again after `index`."""
+        """An installed snapshot has replaced the whole log on disk, which now starts after `index`."""
         assert not any(write.size_bytes or write.truncate_from for write in self.issued), (
             "no entry overtakes the installation"
         )

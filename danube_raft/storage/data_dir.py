@@ -1,23 +1,23 @@
-"""The data directory of a node: its format, identity, key, promise and boot epoch.
+"""A node's data directory: its format version, identity, node key, founding promise and boot epoch.
 
-    lock            locked with flock(2) while the node runs; its text describes the holder
-    format.json     layout of the directory as a whole
-    boot_epoch.json number of the current start; it only grows
-    identity.json   node id, cluster id, and the earlier node ids of this directory
-    node.key        the node's own secret key, which belongs to its node id
-    founding.json   the cluster that this node promised to found with the others, if it was started with seeds
-    log/            the RocksDB of the log (`log_store.py`)
-    mark            what the log was known to hold (`durable_mark.py`); created before the identity
+    lock            locked with flock(2) while the node runs; its content describes the lock holder
+    format.json     format version of the directory as a whole
+    boot_epoch.json number of the current start; increases monotonically
+    identity.json   node ID, cluster ID, and the previous node IDs of this directory
+    node.key        the node's secret key, which is tied to its node ID
+    founding.json   the founding promise: the cluster that this node agreed to bootstrap, if it was started with seeds
+    log/            the RocksDB database of the log (`log_store.py`)
+    mark            what the log is known to have contained (`durable_mark.py`); created before the identity
     auth            whether authentication is enabled (`auth_marker.py`)
-    snapshots/      snapshots of the state (`snapshots.py`)
-    recovered/      `node recover` is not finished (`recovered_dir.py`); no node starts on the directory
-    set-aside/      files that the node does not use any more (`set_aside.py`)
+    snapshots/      snapshots of the state machine (`snapshot_store.py`)
+    recovered/      exists while `node recover` is incomplete (`recovered_dir.py`); prevents a node from starting
+    set-aside/      files that the node no longer uses (`set_aside.py`)
 
-A damaged file raises Corrupt. So does a missing file if the other files prove that it existed. Then, or if the log has
-lost something, the directory gets a new node id (`renew`): under the old one the node could vote twice, and the cluster
-would discard its new batches as duplicates. No id is ever used again after that.
+Reading a corrupt file raises Corrupt, as does a missing file if the other files show that it once existed. In that
+case, or if the log has lost data, the directory gets a new node ID (`renew`). Under the old ID the node could vote
+twice in one term, and the cluster would discard its new batches as duplicates. A replaced ID is never reused.
 
-`held_dir.py` locks the directory, and reads and writes the small files. This module does not read `log/`.
+`held_dir.py` locks the directory and reads and writes the small files. This module does not read `log/`.
 """
 
 from __future__ import annotations
@@ -42,20 +42,20 @@ from danube_raft.wire.credentials import KEY_BYTES, public
 from danube_raft.wire.entry import Configuration, Founding, pack_configuration
 
 FORMAT = 3
-"""Formats 1 and 2 were never released: their members have no keys."""
+"""Formats 1 and 2, in which members have no keys, were never released."""
 NODE_ID_LIMIT = 1 << 53
-"""Node ids are above 0 and below this limit, so that JSON in any language can hold them."""
+"""Node IDs are positive and below this limit, so that JSON parsers in every language represent them exactly."""
 
 FOUNDING_MAX_BYTES = 8192
-"""Maximum size of the packed configuration in a promise: seven members with the longest names that are allowed."""
+"""Maximum size of the packed configuration in a founding promise: seven members with the longest allowed names."""
 REPLACES_MAX = 16
 RENEWALS_MAX = 2
-"""A disk that costs the node more ids than this within `RENEWALS_MS` is bad."""
+"""A disk that forces more node ID changes than this within `RENEWALS_MS` is considered faulty."""
 RENEWALS_MS = 3_600_000
 RECOVERED, RECOVERED_UNFINISHED = "recovered", "recovered.tmp"
-"""Subdirectories that exist while `danube-raft node recover` is at work."""
+"""Subdirectories that exist while `danube-raft node recover` is in progress."""
 SNAPSHOTS_DIR = "snapshots"
-"""Subdirectory for snapshots: those that the kv-server writes, and those that arrive from peers."""
+"""Subdirectory for snapshots, whether written by the kv-server or received from a peer."""
 _STATE = frozenset(
     name + ending
     for name in (
@@ -70,36 +70,36 @@ _STATE = frozenset(
     )
     for ending in ("", ".tmp")
 )
-"""What a node remembers. Without it the directory is a fresh one."""
+"""The files that hold a node's persistent state. A directory without them is treated as new."""
 _OWN = _STATE | {
     "lock", "format.json", "format.json.tmp", "ballast", "run", "lost+found", RECOVERED, RECOVERED_UNFINISHED, SET_ASIDE, UNFINISHED,
 }  # fmt: skip
-"""All that a directory has if nobody but a node uses it."""
+"""Every name that can appear in a directory that only a node uses."""
 _FIRST = frozenset(
     ("format.json", "identity.json", "boot_epoch.json", durable_mark.NAME, RECOVERED, RECOVERED_UNFINISHED)
 )
-"""A node creates one of these before it creates anything but the lock. So without them, a directory `log` is not its own."""
+"""Apart from the lock, a node always creates one of these first. A `log` without any of them is not a node's."""
 _FORMAT_WAY_OUT = (
-    "put the file back from a copy, or move everything out of the directory and start the node again: it joins its "
-    "cluster as a new member"
+    "restore the file from a copy, or move everything out of the directory and restart the node, which then "
+    "joins its cluster as a new member"
 )
 
 
 class SavedIdentity(NamedTuple):
-    """Node id and cluster id. `cluster_id` is 0 until the node belongs to a cluster."""
+    """Node ID and cluster ID. `cluster_id` is 0 until the node belongs to a cluster."""
 
     node_id: int
     cluster_id: int = 0
     replaces: tuple[int, ...] = ()
-    """Earlier ids of this data directory, the newest first."""
+    """Previous node IDs of this data directory, newest first."""
     renewed_at: tuple[int, ...] = ()
-    """When the directory got its last ids (wall clock, ms), the newest first."""
+    """Times of the most recent node ID changes (wall clock, ms), newest first."""
     key: str = ""
     """The public key of the node."""
 
 
 class DataDir(HeldDir):
-    """One data directory. Call `acquire` before anything but the paths."""
+    """A data directory. Only its paths and `expect_data` may be used before `acquire`."""
 
     def __init__(self, path: str | Path) -> None:
         super().__init__(path)
@@ -111,17 +111,17 @@ class DataDir(HeldDir):
             used = any((self.path / name).exists() for name in ("identity.json", "log"))
         if not used:
             raise ConfigInvalid(
-                f"data_dir = {str(self.path)!r} is empty, but expect_data is set: mount the volume with the node's data, then "
-                "start the node again. If the data is lost, start the node once without expect_data"
+                f"data_dir = {str(self.path)!r} is empty, but expect_data is set: mount the volume with the node's data "
+                "and restart the node. If the data is lost, start the node once without expect_data"
             )
 
     def acquire(
         self, raft_address: str = "", client_address: str = "", *, wait_ms: int = 0, inheritable: bool = False
     ) -> None:
-        """Lock the directory and check its format; create it if it does not exist.
+        """Lock the directory and check its format, creating the directory if it does not exist.
 
-        If the directory is locked but the process named in the lock is dead, its children are about to end. `acquire`
-        waits for them, at most `wait_ms`.
+        If the directory is locked but the process named in the lock file is dead, its children are about to exit.
+        `acquire` waits up to `wait_ms` for them.
 
         Raises DataDirInUse, ConfigInvalid, DiskFailed, NewerFormat or Corrupt.
         """
@@ -135,7 +135,7 @@ class DataDir(HeldDir):
             self._describe_holder(0)
 
     def identity(self) -> SavedIdentity | None:
-        """Read the identity of the node; None in a fresh directory. Raises Corrupt."""
+        """Read the node's identity, or return None in a new directory. Raises Corrupt."""
         fields = self._read("identity.json")
         if fields is None:
             epoch = self._read("boot_epoch.json")
@@ -146,14 +146,14 @@ class DataDir(HeldDir):
         return SavedIdentity(fields["node_id"], fields["cluster_id"], replaces, renewed_at, fields["key"])
 
     def load_or_create_identity(self, random_below: Callable[[int], int]) -> SavedIdentity:
-        """Read the identity of the node. In a fresh directory, create one with a random node id.
+        """Read the node's identity. In a new directory, create an identity with a random node ID.
 
         `random_below(n)` returns an unpredictable integer from 0 to n-1, such as `secrets.randbelow`.
         """
         found = self.identity()
         if found is None:
             found = SavedIdentity(1 + random_below(NODE_ID_LIMIT - 1), key=self._new_key(random_below))
-            # Create epoch and mark before the identity. So if one is missing beside an identity, it was lost.
+            # Create the epoch and the mark first. If either is missing later while the identity exists, it was lost.
             self._write("boot_epoch.json", {"boot_epoch": 0})
             self._mark().create(durable_mark.slots_of(Mark()))
             self._save(found)
@@ -162,24 +162,24 @@ class DataDir(HeldDir):
         return found
 
     def secret_key(self) -> bytes:
-        """Read the secret key of the node. Needs an identity. Raises Corrupt."""
+        """Read the node's secret key. Requires an identity. Raises Corrupt."""
         fields, identity = self._read("node.key"), self.identity()
         assert identity is not None, "the key of a node is made with its identity"
         secret = b"" if fields is None else bytes.fromhex(fields["secret"])
         if not secret or public(secret) != identity.key:
-            raise self._damaged("node.key", "is missing, or does not belong to this node")
+            raise self._damaged("node.key", "is missing or does not belong to this node")
         return secret
 
     def _new_key(self, random_below: Callable[[int], int]) -> str:
-        """Write a new secret key, and return its public half for the identity, which is written afterwards."""
+        """Write a new secret key and return its public key. The caller then saves that in the identity."""
         secret = random_below(1 << 8 * KEY_BYTES).to_bytes(KEY_BYTES)
         self._write("node.key", {"secret": secret.hex()})
         return public(secret)
 
     def last_identity(self) -> SavedIdentity | None:
-        """The node and cluster that this directory belongs to, by its identity or else by its durable mark.
+        """The node and cluster that this directory belongs to, from its identity or, failing that, its durable mark.
 
-        None if neither proves it, or if the node belongs to no cluster yet. Raises DiskFailed or NewerFormat.
+        Returns None if neither identifies them or the node has no cluster yet. Raises DiskFailed or NewerFormat.
         """
         with suppress(Corrupt):
             found = self.identity()
@@ -195,16 +195,16 @@ class DataDir(HeldDir):
         random_below: Callable[[int], int],
         wall_ms: int,
     ) -> SavedIdentity:
-        """Give the directory a new node id, since its disk has lost promises of node `old`; durable on return.
+        """Assign a new node ID because the disk has lost votes or acknowledged entries of node `old`.
 
-        `configuration` is the newest one that is known. It becomes the founding promise. So consensus knows the other
-        members without a log, and never begins a log of its own. Raises DiskFailed if the disk has cost the node too
-        many ids.
+        `configuration` is the latest known configuration. It is saved as the founding promise, so that consensus can
+        reach the other members without a log and never initializes a log of its own. Durable on return. Raises
+        DiskFailed if the disk has forced too many ID changes.
         """
         recent = tuple(at for at in old.renewed_at if abs(wall_ms - at) < RENEWALS_MS)
         if len(recent) >= RENEWALS_MAX:
             raise DiskFailed(
-                f"the disk of {self.path} has lost data of this node {len(recent) + 1} times within an hour, so it is bad. "
+                f"the disk of {self.path} is faulty: it has lost this node's data {len(recent) + 1} times within an hour. "
                 "Start the node with an empty data directory on another disk"
             )
         found = SavedIdentity(
@@ -219,11 +219,11 @@ class DataDir(HeldDir):
         with suppress(Corrupt):
             before = self.founding()
             learner = before is not None and before.learner
-        # The new id first: under the old one, this promise would make the node begin an empty log.
+        # Save the new ID first, because under the old ID this promise would make the node initialize an empty log.
         self._save(found, promised=True)
         self._write_founding(Founding(old.cluster_id, old.node_id, packed, wall_ms, learner))
-        # By a mark of an earlier id the log-writer knows that the new one has promised nothing yet. If a crash prevents
-        # this, the next start finds no mark of an earlier id, and the directory gets one more id.
+        # A mark with a previous ID signals to the log-writer that the new ID has not voted or acknowledged anything. If
+        # a crash prevents this write, the next start finds no such mark and assigns yet another ID.
         mark = self._mark().known()
         if mark is None or mark.node_id not in found.replaces:
             self._mark().create(durable_mark.slots_of(Mark(node_id=old.node_id, cluster_id=old.cluster_id)))
@@ -234,10 +234,10 @@ class DataDir(HeldDir):
         return found
 
     def set_aside(self) -> None:
-        """Set aside all that nodes remember here: the directory is a fresh one then. Durable on return."""
+        """Set aside all persistent node state, so that the directory counts as new. Durable on return."""
         with self._disk("read it"):
             names = {file.name for file in self.path.iterdir()} & _STATE
-        # As long as one of the last three is there, `identity` does not take the directory for a fresh one.
+        # While any of the last three remains, `identity` does not mistake the directory for a new one.
         last = [name for name in ("identity.json", "boot_epoch.json", "log") if name in names]
         set_aside(self.path, [*sorted(names.difference(last)), *last])
 
@@ -257,14 +257,14 @@ class DataDir(HeldDir):
         return joined
 
     def founding(self) -> Founding | None:
-        """Read the promise that this node gave when its cluster was formed; None if it gave none. Raises Corrupt."""
+        """Read the promise that this node made during bootstrap, or return None if it made none. Raises Corrupt."""
         fields = self._read("founding.json")
         if fields is None:
-            # A node without this file assumes that it founded its cluster alone. Before it has learnt of the other
-            # members, it could elect itself.
+            # Without this file, the node would assume that it bootstrapped its cluster alone, and could elect itself
+            # before it discovers the other members.
             if (self._read("identity.json") or {}).get("promised"):
                 raise self._damaged(
-                    "founding.json", "is missing, but this node founded its cluster with others"
+                    "founding.json", "is missing, but this node bootstrapped its cluster with other nodes"
                 )
             return None
         configuration = base64.b64decode(fields["configuration"])
@@ -273,9 +273,9 @@ class DataDir(HeldDir):
         )
 
     def promise(self, founding: Founding) -> None:
-        """Save the promise `founding` in place of any earlier one; durable on return.
+        """Save the founding promise, replacing any earlier promise. Durable on return.
 
-        Only a node that belongs to no cluster yet may promise.
+        The node must not belong to a cluster yet.
         """
         found = self.identity()
         assert found is not None, "a node has an identity before it promises"
@@ -288,14 +288,14 @@ class DataDir(HeldDir):
         self._write("founding.json", {**founding._asdict(), "configuration": text})
 
     def boot_epoch(self) -> int:
-        """Read how often the node was started. Needs an identity. Raises Corrupt."""
+        """Read the number of times that the node has been started. Requires an identity. Raises Corrupt."""
         fields = self._read("boot_epoch.json")
         if fields is None:
             raise self._damaged("boot_epoch.json", "is missing")
         return int(fields["boot_epoch"])
 
     def next_boot_epoch(self) -> int:
-        """Count this start and return its number, greater than any before; durable on return. Needs an identity."""
+        """Increment the boot epoch and return the new value. Durable on return. Requires an identity."""
         assert self.identity() is not None, "a node has an identity before it counts its starts"
         epoch = self.boot_epoch() + 1
         self._write("boot_epoch.json", {"boot_epoch": epoch})
@@ -326,17 +326,17 @@ class DataDir(HeldDir):
         version = fields["format"]
         if version < FORMAT:
             raise ConfigInvalid(
-                f"data directory {self.path} is of a version before the first release, which this one cannot read; choose "
-                "an empty directory"
+                f"data directory {self.path} has an unsupported pre-release format; choose an empty directory"
             )
         if version > FORMAT:
             raise newer_format(f"data directory {self.path}", version, FORMAT)
 
     def _open_lock(self) -> int:
-        """Open the lock file. Creates the directory if there is none.
+        """Open the lock file, creating the directory if necessary.
 
-        Only the owner may use the directory, unless it has other files, too, or belongs to the system: a node that is
-        started on `/srv` by mistake must not lock others out. What the node creates there is private in any case.
+        The directory is restricted to its owner unless it also contains unrelated files or is a system directory: a
+        node that is started on `/srv` by mistake must not lock other users out. The node's own files are always
+        private.
         """
         DISK.make_directory(self.path)
         names = {file.name for file in self.path.iterdir()}
@@ -345,7 +345,8 @@ class DataDir(HeldDir):
         )
         if foreign:
             raise ConfigInvalid(
-                f"data_dir = {str(self.path)!r} has {foreign[0]!r}, but is not the directory of a node: choose one for this node alone"
+                f"data_dir = {str(self.path)!r} contains {foreign[0]!r} but is not a node's data directory; choose a "
+                "dedicated directory"
             )
         if names <= _OWN and not is_shared(self.path):
             make_private(self.path)

@@ -1,7 +1,7 @@
-"""Free space of the data directory, and the ballast: a file that reserves some of it.
+"""Free disk space in the data directory, and the ballast file that reserves some of it.
 
-When the disk is full, the node deletes the ballast, and the damaged files that it has set aside. That frees the room that
-it needs to open its log and to write its next boot epoch.
+When the disk is full, the node deletes the ballast and any corrupt files that it has set aside. This frees the space
+that it needs to open its log and write its next boot epoch.
 """
 
 from __future__ import annotations
@@ -21,27 +21,27 @@ def free_bytes(path: Path) -> int:
         found = os.statvfs(path)
     except OSError as error:
         raise DiskFailed(
-            f"cannot read the free space of the disk of {path}: {error.strerror or error}; check the disk"
+            f"cannot determine the free disk space at {path}: {error.strerror or error}; check the disk"
         ) from None
     return found.f_bavail * found.f_frsize
 
 
 def room(data_dir: Path, enough_bytes: int) -> int:
-    """Free space on the disk of `data_dir`. If that is not enough, delete what was set aside first. Raises DiskFailed."""
+    """Return the free bytes in `data_dir`, first deleting set-aside files if space is short. Raises DiskFailed."""
     if free_bytes(data_dir) < enough_bytes:
         shutil.rmtree(data_dir / set_aside.NAME, ignore_errors=True)
     return free_bytes(data_dir)
 
 
 class Ballast:
-    """The file `ballast` in the data directory, with `size_bytes`; 0: no ballast."""
+    """The `ballast` file in the data directory. A `size_bytes` of 0 disables it."""
 
     def __init__(self, data_dir: Path, size_bytes: int) -> None:
         self._path = data_dir / "ballast"
         self._size_bytes = size_bytes
 
     def take(self, keep_free_bytes: int) -> None:
-        """Create the ballast, if `keep_free_bytes` stay free beside it. Ignores errors: a node can start without."""
+        """Create the ballast if that leaves `keep_free_bytes` free. Ignores errors, because the ballast is optional."""
         with contextlib.suppress(OSError):
             if not self._size_bytes:
                 self._path.unlink(missing_ok=True)
@@ -58,7 +58,7 @@ class Ballast:
                     os.close(descriptor)
 
     def give_up(self) -> None:
-        """Delete the ballast and the files that were set aside, to free their room."""
+        """Delete the ballast and the set-aside files to free disk space."""
         for name in (set_aside.NAME, set_aside.UNFINISHED):
             shutil.rmtree(self._path.with_name(name), ignore_errors=True)
         with contextlib.suppress(OSError):

@@ -1,16 +1,16 @@
-"""The durable mark: what the log was known to hold, in a small file beside the database (`<data_dir>/mark`).
+"""The durable mark: a small file (`<data_dir>/mark`) that records what the log is known to have contained.
 
     format 1 | seq 8 | node id 8 | cluster id 8 | index 8 | term 8 | chain 16 | hard state: term 8, vote 8 | commit 8 | 0… | CRC32 4
 
-This is one slot of `SLOT_BYTES`; all integers are big-endian. The file has two slots, far enough apart that no torn
-write damages both. Each write replaces the older slot and syncs it. If that write fails or tears, the other slot
-still counts. The mark is the readable slot with the higher seq. If neither slot can be read, nothing shows any more
-what the log had held.
+This is one slot of `SLOT_BYTES`; all integers are big-endian. The file has two slots, far enough apart that a torn
+write cannot corrupt both. Each update overwrites the older slot and fsyncs it, so the other slot remains valid if the
+write fails or tears. The current mark is the readable slot with the higher seq. If neither slot is readable, there is
+no record of what the log contained.
 
-The mark names the node and the cluster that it belongs to. Both are 0 until the node opens its log for the first time.
+The mark includes the node ID and cluster ID. Both are 0 until the node first opens its log.
 
-The file never grows, so its sync needs no work of the file system's journal. It is created by write, fsync, rename
-and fsync of the directory. So a crash cannot leave an unreadable file: an unreadable file is damaged.
+The file never grows, so its fsync does not involve the file system's journal. It is created by write, fsync, rename and
+directory fsync. A crash therefore cannot leave it unreadable, and an unreadable file indicates corruption.
 
 `mark_keeper.py` compares the mark with the log and decides when to write it.
 """
@@ -41,9 +41,9 @@ _CRC = struct.Struct(">I")
 
 
 class Mark(NamedTuple):
-    """What the log of node `node_id` held durably: its last known `point` and its `hard_state`.
+    """What the log of node `node_id` durably contained: its last known `point` and its `hard_state`.
 
-    Everything up to `commit_index` was committed. After a restart the node may show that without a leader.
+    All entries up to `commit_index` were committed, so a restarted node may expose them before there is a leader.
     """
 
     point: Point = Point()
@@ -63,7 +63,7 @@ def encode(seq: int, mark: Mark) -> bytes:
 
 
 def decode(slot: bytes) -> tuple[int, Mark] | None:
-    """Unpack a slot into (seq, mark); None if it is damaged. Raises NewerFormat."""
+    """Unpack a slot into (seq, mark), or return None if it is corrupt. Raises NewerFormat."""
     body = slot[: -_CRC.size]
     if len(slot) != SLOT_BYTES or slot[-_CRC.size :] != _CRC.pack(crc32(body)) or body[0] == 0:
         return None
@@ -79,7 +79,7 @@ def slots_of(mark: Mark) -> tuple[bytes, bytes]:
 
 
 def newest(slots: tuple[bytes, bytes]) -> tuple[int, int, Mark] | None:
-    """Find the slot that counts: (seq, place, mark); None if neither can be read. Raises NewerFormat."""
+    """Return (seq, place, mark) of the current slot, or None if neither slot is readable. Raises NewerFormat."""
     found = [(*each, place) for place, slot in enumerate(slots) if (each := decode(slot)) is not None]
     if not found:
         return None
@@ -109,7 +109,7 @@ class MarkFile:
                 return one, file.read(SLOT_BYTES)
 
     def known(self) -> Mark | None:
-        """Read the mark; None if it is missing or both slots are damaged. Raises DiskFailed or NewerFormat."""
+        """Read the mark; None if it is missing or both slots are corrupt. Raises DiskFailed or NewerFormat."""
         slots = self.read()
         found = None if slots is None else newest(slots)
         return None if found is None else found[2]
@@ -129,7 +129,7 @@ class MarkFile:
             self._file.sync()
 
     def close(self) -> None:
-        """Close the file. May be called again."""
+        """Close the file. Idempotent."""
         self._release()
         self._failed = ""
 
@@ -140,13 +140,13 @@ class MarkFile:
 
     @contextmanager
     def _guarded(self, doing: str) -> Iterator[None]:
-        """Turn OSError into DiskFailed, and refuse everything after the first one.
+        """Convert OSError to DiskFailed, and reject all operations after the first failure.
 
-        After a failed fsync the system may have dropped the data, and a second fsync can still succeed. So no sync is
-        repeated.
+        An fsync is never retried, because the kernel may drop the data after a failed fsync and report the next fsync
+        as successful.
         """
         if self._failed:
-            raise DiskFailed(f"cannot {doing} the durable mark: it failed before ({self._failed})")
+            raise DiskFailed(f"cannot {doing} the durable mark after an earlier failure ({self._failed})")
         try:
             yield
         except OSError as error:

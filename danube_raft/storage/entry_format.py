@@ -1,15 +1,15 @@
-"""The encoding of a log entry on disk.
+"""The on-disk encoding of a log entry.
 
     format 1 | term 8 | kind 1 | stamp_ms 8 | wall_ms 8 | origin 3 × 8 | chain 16 | payload | CRC32 4
 
-All integers are big-endian. The index is the key under which the bytes are stored. It seeds the CRC, so an entry
-under a wrong index is refused.
+All integers are big-endian. The index is the database key of the entry. It seeds the CRC, so an entry stored under the
+wrong index is rejected.
 
-`chain` is the BLAKE2b hash of the complete encoding of the previous entry, including that entry's own chain. So it
-covers the whole log before the entry. Every field is replicated, and all nodes compute the same chain for the same
-log. If an entry was replaced, lost or restored from an old copy, the chain breaks at its successor.
+`chain` is the BLAKE2b hash of the previous entry's complete encoding, including that entry's own chain, so it covers
+the whole preceding log. Every field is replicated, and all nodes compute the same chain for the same log. If an entry
+was replaced, lost or restored from an old copy, the chain breaks at its successor.
 
-This module knows neither the meaning of an entry nor where its bytes are stored.
+This module neither interprets entries nor stores them.
 """
 
 from __future__ import annotations
@@ -26,12 +26,14 @@ CHAIN_BYTES = 16
 ZERO_CHAIN = bytes(CHAIN_BYTES)
 """The chain of the first entry, which has no predecessor."""
 
-NEWER_WAY_OUT = "start the version of danube-raft that wrote it, or a later one"
+NEWER_WAY_OUT = "use the danube-raft version that wrote it, or a newer one"
 
 
 def newer_format(what: str, found: int, known: int) -> NewerFormat:
-    """The error for data that a later version has written. It is no damage: an operator must not delete it."""
-    return NewerFormat(f"{what} has format {found}, this version reads up to {known}; {NEWER_WAY_OUT}")
+    """The error for data written by a newer version. The data is not corrupt, and an operator must not delete it."""
+    return NewerFormat(
+        f"{what} has format {found}, but this version supports formats up to {known}; {NEWER_WAY_OUT}"
+    )
 
 
 _HEAD = struct.Struct(f">BQBQQQQQ{CHAIN_BYTES}s")
@@ -61,14 +63,14 @@ def identity_of(encoded: bytes) -> bytes:
 def verify(index: int, data: bytes) -> tuple[int, int, int, bytes]:
     """Check a stored entry without decoding it, and return (term, kind, stamp_ms, previous chain).
 
-    It checks everything but the chain, which needs the predecessor. It copies no payload, so that the scan of a whole
-    log is fast. Raises NewerFormat or Corrupt.
+    Checks everything except the chain, which requires the predecessor. The payload is not copied, to keep a scan of the
+    whole log fast. Raises NewerFormat or Corrupt.
     """
     if not data or data[0] != FORMAT:
         _refuse_format(index, data)
     if len(data) < MIN_BYTES:
         raise Corrupt(
-            f"log entry {index} is cut short: it has {len(data)} bytes, and needs at least {MIN_BYTES}"
+            f"log entry {index} is truncated: it has {len(data)} bytes, expected at least {MIN_BYTES}"
         )
     body = memoryview(data)[: -_CRC.size]
     if crc32(body, index & 0xFFFFFFFF) != _CRC.unpack_from(data, len(data) - _CRC.size)[0]:
@@ -76,7 +78,7 @@ def verify(index: int, data: bytes) -> tuple[int, int, int, bytes]:
     _, term, kind, stamp_ms, _, _, _, _, previous_chain = _HEAD.unpack_from(data)
     if kind not in KINDS:
         raise NewerFormat(
-            f"log entry {index} has kind {kind}, which this version does not know; {NEWER_WAY_OUT}"
+            f"log entry {index} has kind {kind}, which this version does not support; {NEWER_WAY_OUT}"
         )
     return term, kind, stamp_ms, previous_chain
 

@@ -1,7 +1,7 @@
-"""The file system, as the durable mark and the snapshots use it.
+"""The file system interface that the durable mark and snapshots use.
 
-`tests/simulator/memory_files.py` has the same methods in memory, where they can fail and lose what was not synced. All
-methods raise OSError.
+`tests/simulator/memory_files.py` implements the same methods in memory, with injected failures and loss of data that
+was not fsynced. All methods raise OSError.
 """
 
 from __future__ import annotations
@@ -20,12 +20,12 @@ from danube_raft.storage.ownership import wrong_owner
 _FULL = (errno.ENOSPC, errno.EDQUOT)
 FORBIDDEN = (errno.EACCES, errno.EPERM)
 CHECK_DISK = "check the disk and its free space"
-CHECK_OWNER = "run this as the owner of the files, or give them to this user (chown)"
+CHECK_OWNER = "run this as the owner of the files, or change their owner to this user (chown)"
 """An operator who has run a command as root may have left files that the node cannot open."""
 
 
 def disk_failed(error: OSError, said: str) -> DiskFailed:
-    """Return DiskFull or DiskFailed for `error`; `said` is its text: what failed, and what to do."""
+    """Return DiskFull or DiskFailed for `error`. `said` is the message, with the failure and the remedy."""
     return DiskFull(said) if error.errno in _FULL else DiskFailed(said)
 
 
@@ -36,7 +36,7 @@ def check_owner(path: str | Path | None) -> str:
 
 
 def trouble(error: OSError) -> str:
-    """What the system reports, and what to do about it: the end of an error's text."""
+    """The last part of an error message: the operating system's reason and the remedy."""
     way_out = check_owner(error.filename) if error.errno in FORBIDDEN else CHECK_DISK
     return f"{error.strerror or error}; {way_out}"
 
@@ -54,7 +54,7 @@ class Source(Protocol):
 
 @contextlib.contextmanager
 def guarded(path: Path | Source, doing: str) -> Iterator[None]:
-    """Turn OSError into DiskFailed, with the path and what was being done."""
+    """Convert OSError to DiskFailed, with the operation and the path in the message."""
     try:
         yield
     except OSError as error:
@@ -82,7 +82,7 @@ class File:
         self.size = 0
 
     def sync(self) -> None:
-        # This includes the size, and leaves out the times, which nobody needs.
+        # fdatasync covers the file size and skips the timestamps, which are not needed.
         os.fdatasync(self._descriptor)
 
     def close(self) -> None:
@@ -98,14 +98,14 @@ class Files:
         return File(path, create=create)
 
     def source(self, path: Path) -> Source:
-        """Return the file to read it."""
+        """Return a readable handle for `path`."""
         return path
 
     def names(self, directory: Path) -> list[str]:
         return [path.name for path in directory.iterdir()]
 
     def make_directory(self, path: Path) -> None:
-        """Create a directory durably, if there is none."""
+        """Create a directory durably if it does not exist."""
         if not path.is_dir():
             path.mkdir(mode=0o700, parents=True)
             sync_directory(path.parent)
@@ -116,7 +116,7 @@ class Files:
         sync_directory(new.parent)
 
     def write_whole(self, path: Path, *parts: tuple[int, bytes]) -> None:
-        """Give a file this content, each part at its offset; durable on return. After a crash it has the old content or the new."""
+        """Atomically replace a file's content with `parts`, given as (offset, data). Durable on return."""
         unfinished = path.with_name(f"{path.name}.tmp")
         with contextlib.closing(self.open(unfinished, create=True)) as file:
             file.clear()
@@ -138,9 +138,9 @@ DISK = Files()
 
 
 def make_private(directory: Path) -> None:
-    """Let only the owner of a directory use it, also if it existed before."""
+    """Restrict a directory to its owner, even if it already existed."""
     mode = directory.stat().st_mode
-    # A directory with the sticky bit, such as /tmp, belongs to all users. What the node writes there is still private, by its umask.
+    # A sticky directory such as /tmp is shared by all users. The node's umask keeps its own files there private.
     if mode & 0o077 and not mode & stat.S_ISVTX:
         # The owner of a mounted volume may be another user. Then only the umask protects the files.
         with contextlib.suppress(PermissionError):
@@ -148,7 +148,7 @@ def make_private(directory: Path) -> None:
 
 
 def sync_directory(path: Path) -> None:
-    """Sync a directory after a file in it was created, renamed or removed: a synced file can still lose its name."""
+    """Fsync a directory after a create, rename or unlink. An fsync of the file does not persist its name."""
     descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         os.fsync(descriptor)

@@ -1,11 +1,11 @@
-"""A directory that one node uses at a time, with small files that a crash cannot tear.
+"""A directory that is locked by one node at a time, with small files that are replaced atomically.
 
-The text of the file `lock` describes the holder. The lock itself (flock(2)) belongs to the open file, not to the process. Child
-processes inherit it, so the directory stays locked until the last of them has ended.
+The content of the `lock` file describes the lock holder. The lock itself (flock(2)) belongs to the open file, not to
+the process. Child processes inherit it, so the directory stays locked until the last of them exits.
 
 Small files are JSON with a CRC32 over the other fields. After a crash, each has either its old or its new content.
 
-`data_dir.py` knows what the files mean.
+`data_dir.py` defines what the files mean.
 """
 
 from __future__ import annotations
@@ -29,10 +29,10 @@ from danube_raft.storage.files import CHECK_DISK, CHECK_OWNER, DISK, FORBIDDEN, 
 from danube_raft.storage.ownership import foreign_obstacle, is_shared, user_name, wrong_owner
 
 SMALL_FILE_MAX_BYTES = 16384
-"""Maximum size of a small file; the configuration fits in as base64."""
+"""Maximum size of a small file. Large enough for a configuration in base64."""
 LOCK_POLL_MS = 20
 START_TOLERANCE_S = 2.0
-"""If the start time of a process differs by more from the one in the lock, the system has reused the holder's pid."""
+"""If a process's start time differs from the time in the lock file by more than this, the PID has been reused."""
 
 _CHOOSE_ANOTHER = "choose a directory that this user can write to"
 _MISUSE = frozenset(
@@ -48,7 +48,7 @@ _MISUSE = frozenset(
         errno.ENOENT,
     )
 )
-"""Errors that the operator's choice of directory explains. All others are errors of the disk."""
+"""Errors caused by the operator's choice of directory. All other errors are treated as disk failures."""
 
 
 class HeldDir:
@@ -66,14 +66,14 @@ class HeldDir:
         return self._lock
 
     def release(self) -> None:
-        """Release the lock, unless child processes still hold it. May be called again."""
+        """Release the lock, unless child processes still hold it. Idempotent."""
         descriptor, self._lock = self._lock, None
         if descriptor is not None:
             os.close(descriptor)
 
     @contextmanager
     def _locked(self, descriptor: int, wait_ms: int = 0) -> Iterator[None]:
-        """Lock the directory by its open lock file. It stays locked after the `with` block, unless that raises an error."""
+        """Lock the directory through its open lock file. The lock outlasts the `with` block unless the block raises."""
         try:
             self._wait_for_lock(descriptor, wait_ms)
             self._lock = descriptor
@@ -84,7 +84,7 @@ class HeldDir:
             raise
 
     def _wait_for_lock(self, descriptor: int, wait_ms: int) -> None:
-        """If the holder is dead, its children are about to end: wait for them. Raises DataDirInUse."""
+        """Take the lock. If its holder is dead, wait for the holder's children to exit. Raises DataDirInUse."""
         deadline = time.monotonic() + wait_ms / 1000
         while True:
             try:
@@ -99,7 +99,7 @@ class HeldDir:
                 return
 
     def _describe_holder(self, node_id: int) -> None:
-        """Write into the lock file who holds it."""
+        """Record this process as the holder in the lock file."""
         raft_address, client_address = self._addresses
         pid = os.getpid()
         holder = {
@@ -110,7 +110,7 @@ class HeldDir:
             "client_address": client_address,
         }
         text = json.dumps(holder).encode() + b"\n"
-        # The lock holds without its text, which needs room on a file system that writes every change to a new place.
+        # The lock works without the description. Writing it needs free space on a copy-on-write file system.
         with suppress(DiskFull), self._disk("write its lock"):
             os.pwrite(self.lock_fd, text, 0)
             os.ftruncate(self.lock_fd, len(text))
@@ -118,7 +118,7 @@ class HeldDir:
     def _in_use(self, holder: dict[str, Any]) -> DataDirInUse:
         pid = holder.get("pid", "unknown")
         who = f"process {pid} (node {holder.get('node_id', 0)}, {holder.get('raft_address') or 'no address'})"
-        ended = "" if _alive(holder) else ", which has ended while its child processes still run"
+        ended = "" if _alive(holder) else ", which has exited while its child processes are still running"
         return DataDirInUse(
             f"data directory {self.path} is in use by {who}{ended}; stop it or choose another data_dir",
             holder,
@@ -153,7 +153,7 @@ class HeldDir:
 
     @contextmanager
     def _disk(self, doing: str) -> Iterator[None]:
-        """Turn OSError into ConfigInvalid or DiskFailed, with what was being done and the way out."""
+        """Convert OSError to ConfigInvalid or DiskFailed, with the operation and the remedy in the message."""
         try:
             yield
         except BlockingIOError:
@@ -161,7 +161,7 @@ class HeldDir:
         except OSError as error:
             said = f"data_dir = {str(self.path)!r}: cannot {doing}: {error.strerror or error}"
             used = os.path.lexists(self.path / "identity.json")
-            # If a node has run here, the directory was writable: the file system has turned read-only after an error.
+            # If a node has run here, the directory was writable, so an error has made the file system read-only.
             turned = error.errno == errno.EROFS and used
             if error.errno in _MISUSE and not turned:
                 way_out = self._ownership_advice(error) or (CHECK_OWNER if used else _CHOOSE_ANOTHER)
@@ -183,14 +183,18 @@ class HeldDir:
 
 
 class _Fields(dict[str, Any]):
-    """The fields of a small file. Its checksum does not prove its name: people and repairs of file systems put files in wrong places."""
+    """The fields of a small file.
+
+    The checksum does not cover the file name, and an operator or a file system repair can put a valid file in the wrong
+    place. A missing field therefore raises Corrupt.
+    """
 
     def __init__(self, path: Path, fields: dict[str, Any]) -> None:
         super().__init__(fields)
         self._path = path
 
     def __missing__(self, name: str) -> Any:
-        raise Corrupt(f"{self._path} has no {name}: this is another file")
+        raise Corrupt(f"{self._path} has no field {name}: it holds the content of a different file")
 
 
 def _checksum(fields: dict[str, Any]) -> int:

@@ -1,11 +1,11 @@
-"""Opens the data directory of a stopped node without writing to it.
+"""Read-only access to the data directory of a stopped node.
 
-The directory stays locked meanwhile, so that no node starts on it. RocksDB opens the log read-only, through symbolic
-links in a temporary directory. The links are needed because rocksdict rewrites a small file of its own at every
-opening, and a failing disk may refuse all writes.
+The directory stays locked during the inspection, so that no node can start on it. RocksDB opens the log read-only,
+through symbolic links in a temporary directory. The links are needed because rocksdict rewrites a small file of its own
+on every open, and a failing disk may reject all writes.
 
-`InspectedLog` checks the log as a node's start does: RocksDB replays its write-ahead log, then every entry is read and its
-CRC and chain are checked. `entries_after` reads what is intact of a damaged log.
+`InspectedLog` runs the same checks as a starting node: RocksDB replays its write-ahead log, then the CRC and chain of
+every entry are verified. `entries_after` reads the intact part of a corrupt log.
 """
 
 from __future__ import annotations
@@ -30,14 +30,16 @@ from danube_raft.storage.rocks_database import RocksDatabase
 from danube_raft.wire.entry import Entry
 
 _REWRITTEN = "rocksdict-config.json"
-"""The file that rocksdict rewrites at every opening: not linked, so that it writes a new one beside the links."""
+"""The file that rocksdict rewrites on every open. It is not linked, so rocksdict writes a new file next to the
+links.
+"""
 _WRITTEN_BYTES = 64 << 10
-"""Room that an opening needs beside the links, rounded up."""
+"""Disk space that opening the database needs in addition to the links, rounded up."""
 _MEMORY = "/dev/shm"  # noqa: S108 -- the directory that is created there has a random name, and is private
 
 
 class InspectedDir(DataDir):
-    """A data directory that is only read."""
+    """A data directory that is opened read-only."""
 
     def acquire_to_read(self) -> None:
         """Lock the directory.
@@ -47,7 +49,7 @@ class InspectedDir(DataDir):
         with self._disk("open it"):
             names = {file.name for file in self.path.iterdir()}
             if not names & {"format.json", "identity.json", "log"}:
-                raise ConfigInvalid(f"no node was ever started on {self.path}: there is nothing to check")
+                raise ConfigInvalid(f"no node has ever run on {self.path}: there is nothing to verify")
             if "lock" not in names:
                 raise Corrupt(
                     f"{self.path / 'lock'} is missing: make sure that no node runs on this directory, create the file "
@@ -83,7 +85,7 @@ class _InspectedDatabase(RocksDatabase):
             links.cleanup()
 
     def _cut(self, name: str, at: int) -> None:
-        """Note where to cut a torn file. `_connect` then copies it up to there, and leaves the original alone."""
+        """Record where to truncate a torn file. `_connect` uses a truncated copy and leaves the original unchanged."""
         self._cuts[name] = at
 
     def _connect(self, options: rocksdict.Options, families: dict[str, rocksdict.Options]) -> Rdict:
@@ -94,26 +96,26 @@ class _InspectedDatabase(RocksDatabase):
         return Rdict(self._links.name, options, families, AccessType.read_only(False))
 
     def explain(self, error: Exception, doing: str) -> Fatal | None:
-        """Explain an error with the paths of the files instead of those of the links."""
+        """Convert an error, replacing the paths of the links with the real paths."""
         found = super().explain(error, doing)
         if found is not None and self._links is not None:
             found = type(found)(found.message.replace(self._links.name, str(self.path)), found.details)
         return found
 
     def write(self, batch: WriteBatch, *, synced: bool) -> None:
-        """Write nothing. `LogStore.open` gives an empty log its format; an inspection does not."""
+        """Do nothing. `LogStore.open` writes the format number to an empty log, but an inspection must not."""
 
 
 def _link(files: list[Path], cut: dict[str, bytes]) -> tempfile.TemporaryDirectory[str]:
-    """Create a temporary directory with links to `files`; those in `cut` get this content instead. Raises DiskFailed.
+    """Create a temporary directory with links to `files`, or with the content in `cut`. Raises DiskFailed.
 
-    In a container, the usual places for temporary files are often read-only. The links also fit into memory.
+    Falls back to shared memory, because the usual temporary directories are often read-only in a container.
     """
     for place in (None, _MEMORY):
         links = None
         try:
             links = tempfile.TemporaryDirectory(prefix="danube-raft-", dir=place)
-            # A full file system still takes links, but not the small files that RocksDB writes beside them.
+            # A full file system still accepts links, but not the small files that RocksDB writes next to them.
             probe = Path(links.name, _REWRITTEN)
             probe.write_bytes(bytes(_WRITTEN_BYTES))
             probe.unlink()
@@ -130,13 +132,12 @@ def _link(files: list[Path], cut: dict[str, bytes]) -> tempfile.TemporaryDirecto
         else:
             return links
     raise DiskFailed(
-        f"cannot create temporary files, which are needed to read a log without changing it: {reason}. Set TMPDIR to a directory "
-        "that can be written"
+        f"cannot create temporary files to open the log read-only: {reason}. Set TMPDIR to a writable directory"
     )
 
 
 class InspectedLog(LogStore):
-    """The log in `path`, opened read-only. Call only what reads."""
+    """The log in `path`, opened read-only. Call only methods that read."""
 
     def __init__(self, path: str | Path, report: Callable[[], None] = lambda: None) -> None:
         super().__init__(_InspectedDatabase(path, lambda _: report()))
@@ -146,7 +147,7 @@ class InspectedLog(LogStore):
 
 
 class _DamagedDatabase(_InspectedDatabase):
-    """The database in `path`, opened read-only up to the first damaged record of its write-ahead log."""
+    """The database in `path`, opened read-only up to the first corrupt record of its write-ahead log."""
 
     def _connect(self, options: rocksdict.Options, families: dict[str, rocksdict.Options]) -> Rdict:
         options.set_wal_recovery_mode(DBRecoveryMode.point_in_time())
@@ -154,10 +155,10 @@ class _DamagedDatabase(_InspectedDatabase):
 
 
 def entries_after(path: Path, point: Point) -> Iterator[tuple[Entry, Point]]:
-    """Yield the entries of the log in `path` that continue `point`, each with its own place.
+    """Yield the entries after `point` from the log in `path`, each with its own `Point`.
 
-    `point` may be the end of a snapshot: the log need not hold that entry. Raises Corrupt where an entry is missing or
-    damaged, NewerFormat, or DiskFailed.
+    `point` may be the last entry of a snapshot, which the log need not contain. Raises Corrupt at the first missing or
+    corrupt entry, NewerFormat or DiskFailed.
     """
     database = _DamagedDatabase(path, lambda _: None)
     try:

@@ -9,27 +9,27 @@ MAX_TOTAL_WAL_BYTES = 16 << 20
 SST_BYTES = 8 << 20
 LEVEL_0_FILES = 2
 LEVEL_1_BYTES = 16 << 20
-"""Small files and low levels free the room of purged entries early.
+"""Small files and levels release the disk space of purged entries early.
 
-Purged entries stay on the disk until a compaction of level 0 meets the tombstone and drops the files that it covers
-completely. With these sizes that happens after about 16 MiB of further log; with RocksDB's defaults it took hundreds.
-Since entries arrive in order, RocksDB moves most files to the next level without rewriting them.
+Purged entries stay on disk until a level-0 compaction reaches the tombstone and drops the files that it covers
+completely. With these sizes, that happens after about 16 MiB of further writes, compared with hundreds of MiB with
+RocksDB's defaults. Because entries arrive in order, RocksDB moves most files to the next level without rewriting them.
 """
 LIBRARY_LOG_BYTES = 4 << 20
 LIBRARY_LOGS = 5
-"""RocksDB reports its own work in files named LOG: about 1.4 MiB for 1 GiB of entries. It keeps this many, each up to that size."""
+"""Size and count limits of RocksDB's diagnostic LOG files, which grow by about 1.4 MiB per GiB of entries."""
 
 MANIFEST_BYTES = 8 << 20
-"""RocksDB notes each file that it creates or deletes in a MANIFEST, and begins a new one at this size. A start reads all of it."""
+"""Size at which RocksDB starts a new MANIFEST, its record of created and deleted files. Startup reads all of it."""
 
 
 def log_options() -> rocksdict.Options:
     """Options to open or create the database."""
-    # Without the raw mode, rocksdict would write some values as pickles. To read those would run code.
+    # Without raw mode, rocksdict would pickle some values, and reading them could execute code.
     options = rocksdict.Options(raw_mode=True)
     options.create_if_missing(True)
     options.create_missing_column_families(True)
-    # RocksDB's default mode would silently drop everything after a damaged WAL record.
+    # RocksDB's default mode would silently drop everything after a corrupt WAL record.
     options.set_wal_recovery_mode(rocksdict.DBRecoveryMode.tolerate_corrupted_tail_records())
     options.set_max_total_wal_size(MAX_TOTAL_WAL_BYTES)
     options.set_write_buffer_size(WRITE_BUFFER_BYTES)

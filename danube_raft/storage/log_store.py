@@ -1,17 +1,18 @@
-"""The log on disk: entries, hard state, purge point and snapshot pointer in one key-value database.
+"""The persistent Raft log: entries, hard state, purge point and snapshot pointer in one key-value database.
 
-There are two families of keys: `log` (8-byte big-endian index → entry, see `entry_format`) and `meta` (a few small
-values, each with a CRC32, and the `chain_cache`). `write` returns when everything in the call is durable. It is one batch and one sync.
-So a crash leaves all or nothing of a batch, and never a later batch without the earlier ones.
+There are two column families: `log` (8-byte big-endian index → entry, see `entry_format`) and `meta` (a few small
+values, each with a CRC32, and the `chain_cache`). Each call of `write` is one batch and one fsync, and is durable on
+return. A crash preserves all of a batch or none of it, and never preserves a batch without the earlier batches.
 
-Invariants: purged ≤ last; the log is purged+1 … last without a gap; terms never fall; the hard state's term is at
-least the last entry's. `open` reads the whole log and checks these invariants, every CRC and the chain. If one is
-violated, it refuses the log. `repair` keeps the part before the damage, for a node that begins anew under another id.
+Invariants: purged ≤ last; the log is purged+1 … last without gaps; terms never decrease; the hard state's term is at
+least the last entry's term. `open` reads the whole log, checks these invariants, every CRC and the hash chain, and
+rejects the log on any violation. `repair` keeps the prefix before the corruption, for a node that rejoins under a new
+ID.
 
-After any failure the store refuses everything until it is closed and opened again. What a failed write has left on
-disk is unknown until then. A repeated fsync may succeed although the system has dropped the data.
+After any failure, the store rejects all operations until it is closed and reopened. Until then it is unknown what a
+failed write left on disk, and a retried fsync may succeed even though the kernel has dropped the data.
 
-The database is RocksDB (`rocks_database.py`), or in the simulator one in memory. `recovery.py` checks a log.
+The database is RocksDB (`rocks_database.py`), or an in-memory substitute in the simulator. `recovery.py` checks a log.
 """
 
 from __future__ import annotations
@@ -34,13 +35,13 @@ from danube_raft.wire import local
 from danube_raft.wire.entry import Entry, HardState, entry_bytes
 
 FORMAT = 2
-"""Layout of the database as a whole; each entry has its own format byte.
+"""Format version of the database as a whole. Each entry also has its own format byte.
 
-Format 1 did not store the beginning of a purged log.
+Format 1 did not store the `Beginning` of a purged log.
 """
 
 BEYOND_ALL = b"\xff" * 9
-"""Above the key of any entry."""
+"""Sorts after the key of every entry."""
 
 _FORMAT_KEY, _HARD_STATE_KEY, _PURGED_KEY, _SNAPSHOT_KEY = b"format", b"hard_state", b"purged", b"snapshot"
 _BEGINNING_KEY = b"beginning"
@@ -51,7 +52,7 @@ _META = {
     _BEGINNING_KEY: struct.Struct(">Q"),
 }
 _META |= {_PURGED_KEY: _POINT, _SNAPSHOT_KEY: _POINT}
-"""The fixed fields of each small value. Those of the beginning are followed by its configuration."""
+"""The fixed fields of each metadata value. In `beginning`, the configuration follows these fields."""
 
 
 def _key(index: int) -> bytes:
@@ -72,7 +73,7 @@ class LogStore:
         self._hard_state = HardState()
 
     def open(self) -> Recovery:
-        """Open the log, check all of it and return what it holds. Call it before anything else, and after `close`."""
+        """Open and check the whole log, and return a summary of it. Call this first, and again after `close`."""
         recovery, damage = self.examine()
         if damage is not None:
             self.failed = damage
@@ -81,9 +82,9 @@ class LogStore:
         return recovery
 
     def examine(self) -> tuple[Recovery, Corrupt | None]:
-        """Open the log as far as it is intact. Returns that part, and the first damage.
+        """Open the log and return a summary of its intact prefix, and the first corruption if there is any.
 
-        Raises Corrupt if nothing of it can be read.
+        Raises Corrupt if no part of the log is readable.
         """
         self.failed = None
         try:
@@ -95,10 +96,10 @@ class LogStore:
         return recovery, damage
 
     def repair(self, mark: HardState) -> Recovery:
-        """Open the log, delete everything from the first damage on, and save the newer hard state of log and `mark`.
+        """Open the log, truncate it at the first corruption, and save the newer of its hard state and `mark`.
 
-        A log of which nothing can be read is set aside, and an empty one takes its place. Durable on return. Only for a
-        node whose id has made no promise yet.
+        A completely unreadable log is set aside and replaced with an empty log. Durable on return. This is safe only if
+        the node has not voted or acknowledged entries under its current ID.
         """
         try:
             found, damage = self.examine()
@@ -116,14 +117,14 @@ class LogStore:
         with self._guarded("repair the log"):
             batch = self.database.batch()
             if first:
-                # To delete millions of entries one by one takes seconds, and so does each later scan across them.
+                # Deleting millions of entries individually takes seconds, as does every later scan across them.
                 batch.delete_range(_key(first), BEYOND_ALL, self.database.log_family)
             self._put_meta(batch, _HARD_STATE_KEY, hard_state)
             self.database.write(batch, synced=True)
             self._hard_state = hard_state
 
     def write(self, writes: Sequence[local.Write]) -> None:
-        """Do `writes` in order, all or nothing; durable on return."""
+        """Apply `writes` atomically and in order. Durable on return."""
         with self._guarded("write the log"):
             batch = self.database.batch()
             last, hard_state = self._last, self._hard_state
@@ -143,11 +144,11 @@ class LogStore:
 
     @property
     def last(self) -> Point:
-        """The last entry's place; the purge point if the log is empty."""
+        """The point of the last entry, or the purge point if the log is empty."""
         return self._last
 
     def point(self, index: int) -> Point:
-        """The place `index`, from the purge point to the last entry."""
+        """The point at `index`, which must lie between the purge point and the last entry, inclusive."""
         with self._guarded("read the log"):
             return self._point(index)
 
@@ -170,9 +171,9 @@ class LogStore:
             return tuple(entries)
 
     def purge(self, index: int, beginning: Beginning) -> None:
-        """Delete the log up to and including `index`, and save the `beginning` of the rest.
+        """Delete the log up to and including `index`, and save the `beginning` of the remaining log.
 
-        Does nothing if that is purged already. This is not synced: after a crash the entries may be there again.
+        Does nothing if `index` is already purged. There is no fsync, so the entries may reappear after a crash.
         """
         with self._guarded("purge the log"):
             assert index <= self._last.index
@@ -186,10 +187,10 @@ class LogStore:
                 self._purged = point
 
     def install_point(self, index: int, term: int, chain: bytes, beginning: Beginning) -> None:
-        """Begin the log after a snapshot, with `beginning`; durable on return.
+        """Make the log start after a snapshot, and save `beginning`. Durable on return.
 
-        Entries after the snapshot stay only if the log holds the snapshot's last entry, with the same term. Raises
-        Corrupt if that entry has another chain.
+        Entries after the snapshot are kept only if the log contains the snapshot's last entry with the same term.
+        Raises Corrupt if that entry has a different chain.
         """
         with self._guarded("install a snapshot into the log"):
             assert index >= self._purged.index
@@ -199,7 +200,7 @@ class LogStore:
             keeps = mine is not None and mine.term == term
             if keeps and mine != point:
                 raise Corrupt(
-                    f"log entry {index} has the same term as in the leader's snapshot, but another chain"
+                    f"log entry {index} has the same term as in the leader's snapshot, but a different hash chain"
                 )
             batch = self.database.batch()
             self._forget(batch, index if keeps else self._last.index)
@@ -212,15 +213,15 @@ class LogStore:
                 self._last = point
 
     def close(self) -> None:
-        """Close the log. May be called at any time, and again."""
+        """Close the log. Idempotent, and safe to call at any time."""
         with self._guarded("close the log") if self.failed is None else suppress(Exception):
             self.database.close()
 
     @contextmanager
     def _guarded(self, doing: str) -> Iterator[None]:
-        """Turn the database's errors into ours, and refuse everything after the first failure."""
+        """Convert database errors to `Fatal` errors, and reject all operations after the first failure."""
         if self.failed is not None:
-            raise type(self.failed)(f"cannot {doing}: the log failed before ({self.failed.message})")
+            raise type(self.failed)(f"cannot {doing} after an earlier failure ({self.failed.message})")
         try:
             yield
         except Fatal as error:
@@ -248,7 +249,7 @@ class LogStore:
                 )
             if not version and (recovery.last.index or hard_state != HardState()):
                 raise Corrupt(
-                    f"the log in {self.database.path} is damaged: it has entries but no format number"
+                    f"the log in {self.database.path} is corrupt: it has entries but no format number"
                 )
             if version != (FORMAT,):
                 batch = self.database.batch()
@@ -299,13 +300,13 @@ class LogStore:
         batch.put(key, data + crc32(data).to_bytes(4), self.database.meta_family)
 
     def _meta(self, key: bytes) -> tuple[Any, ...]:
-        """Read a small value: its fields, and the bytes after them if there are any. Empty if it was never written."""
+        """Read a metadata value: its fields, followed by any trailing bytes. Empty if it was never written."""
         value = self.database.get_meta(key)
         if value is None:
             return ()
         data, size = value[:-4], _META[key].size
         if crc32(data).to_bytes(4) != value[-4:] or len(data) < size:
-            raise Corrupt(f"the {key.decode()} in the log database is damaged")
+            raise Corrupt(f"the {key.decode()} record in the log database is corrupt")
         fields = _META[key].unpack_from(data)
         return (*fields, data[size:]) if len(data) > size else fields
 

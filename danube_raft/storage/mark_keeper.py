@@ -1,22 +1,22 @@
-"""Writes the durable mark, and compares it with the log when the log is opened again.
+"""Maintains the durable mark, and compares it with the log at startup to detect lost data.
 
-RocksDB opens without an error even if a part of the log, or all of it, is missing. One flipped bit in the length of a record looks
-like the torn end of the file, and everything behind it is dropped. The log alone cannot show the loss, but the mark can. A node whose
-log lacks something that the mark vouches for may have voted for, or acknowledged, something that it no longer knows. It must not use
-its node id again (PromisesLost).
+RocksDB opens without an error even if part or all of the log is missing. One flipped bit in a record's length looks
+like a torn tail, and everything after it is dropped. The log alone cannot reveal such a loss, but the mark can. If the
+log lacks something that the mark records, the node may have forgotten a vote or an acknowledged entry, and must never
+use its node ID again (PromisesLost).
 
-- The mark never vouches for more than the log holds. It is written after the log is synced, and lowered before the
-  log is cut. So no crash costs a sound node its id.
-- A new term or vote is in the mark before any message that depends on it leaves: `wrote` returns after that.
-- The mark follows new entries at most every `interval_ms`, so that a put need not wait for a second sync. A loss of
-  entries that are newer than the mark cannot be detected.
-- The mark points at the purge point of the log or after it: `before_purge` and `installed` move it. While a snapshot
-  is being installed it points at nothing, which fits the log before and after.
-- The mark names its node. If that is an earlier id of this data directory, the node has got a new id since
-  (`DataDir.renew`), which has promised nothing yet. Then the log is repaired, and the mark begins anew.
+- The mark never records more than the log contains. It advances after the log's fsync, and is lowered before the log is
+  truncated. A crash therefore never forces a node with an intact disk to change its ID.
+- A new term or vote is durable in the mark before any message that depends on it is sent: `wrote` waits for the fsync.
+- The mark advances over new entries at most once per `interval_ms`, so that a put does not wait for a second fsync. The
+  loss of entries that are newer than the mark cannot be detected.
+- The mark points at or after the log's purge point; `before_purge` and `installed` advance it. While a snapshot is
+  being installed, it points at index 0, which is consistent with both the old and the new log.
+- The mark includes its node ID. If that is a previous ID of this data directory, the node has since received a new ID
+  (`DataDir.renew`) that has not voted or acknowledged anything. The log is then repaired and the mark is recreated.
 
-The mark is created before the node's identity (`data_dir.py`). So a missing mark was lost, and nothing shows what the
-log had held.
+The mark is created before the node's identity (`data_dir.py`). A missing mark has therefore been lost, and there is no
+record of what the log contained.
 """
 
 from __future__ import annotations
@@ -31,34 +31,37 @@ from danube_raft.storage.recovery import Point, Recovery, is_older
 from danube_raft.wire import local
 from danube_raft.wire.entry import HardState
 
-MISSING = "the durable mark is missing, so a loss in the log could not be detected"
-UNREADABLE = "both copies of the durable mark are damaged, so a loss in the log could not be detected"
+MISSING = "the durable mark is missing, so data loss in the log cannot be ruled out"
+UNREADABLE = "both copies of the durable mark are corrupt, so data loss in the log cannot be ruled out"
 
 
 def judge(mark: Mark, found: Recovery, store: LogStore) -> str:
-    """Describe what the log has lost of what the mark vouches for; empty if nothing."""
+    """Describe what the mark records but the log lacks. Returns an empty string if nothing was lost."""
     point, last = mark.point, found.last
     is_empty = last == Point() and found.hard_state == HardState()
     if is_empty and (point, mark.hard_state) != (last, found.hard_state):
-        return f"the log is gone: it held entries up to {point.index} and term {mark.hard_state.term}"
+        return f"the log is empty, but previously held entries up to {point.index} and term {mark.hard_state.term}"
     if point.index > last.index:
-        return f"the log ends with entry {last.index}, but held entry {point.index} of term {point.term}"
+        return f"the log ends at entry {last.index}, but previously held entry {point.index} of term {point.term}"
     # If the log was purged beyond the mark, those entries were applied and are in a snapshot.
     if point.index >= found.purged.index:
         here = store.point(point.index)
         if here != point:
             return (
-                f"log entry {point.index} is not the one that this node wrote: it has term {here.term} and chain "
-                f"{here.chain.hex()[:8]}…, and had term {point.term} and chain {point.chain.hex()[:8]}…"
+                f"log entry {point.index} differs from the entry that this node wrote: it has term {here.term} and chain "
+                f"{here.chain.hex()[:8]}…, expected term {point.term} and chain {point.chain.hex()[:8]}…"
             )
     if is_older(found.hard_state, mark.hard_state):
         (term, vote), (had_term, had_vote) = found.hard_state, mark.hard_state
-        return f"the log holds term {term} and vote {vote or 'none'}, but held term {had_term} and vote {had_vote or 'none'}"
+        return (
+            f"the log has term {term} and vote {vote or 'none'}, but previously had term {had_term} and vote "
+            f"{had_vote or 'none'}"
+        )
     return ""
 
 
 class MarkKeeper:
-    """Opens one log, and keeps its mark up to date. `node_id` and `cluster_id` are those of the node."""
+    """Opens a log and keeps its mark up to date. `node_id` and `cluster_id` identify the local node."""
 
     def __init__(
         self, slots: MarkFile, store: LogStore, interval_ms: int, node_id: int = 0, cluster_id: int = 0
@@ -72,13 +75,13 @@ class MarkKeeper:
         self._place = 0
         self._now = self._due = 0
         self.keep_at = NEVER
-        """When to call `keep` next, at the latest; NEVER: the mark is up to date."""
+        """Deadline for the next call of `keep`, or NEVER if the mark is up to date."""
 
     def open(self, now: int, replaces: Collection[int] = (), *, read_only: bool = False) -> Recovery:
-        """Open the log, compare it with the mark, and save the mark before the node acts on it.
+        """Open the log, compare it with the mark, and save the mark before the node acts on the log.
 
-        `replaces`: the earlier ids of this data directory. `read_only`: write nothing if the log is sound, because the
-        disk is full. Raises PromisesLost, DiskFailed or NewerFormat.
+        `replaces` lists the previous node IDs of this data directory. With `read_only`, which is used when the disk is
+        full, nothing is written if the log is intact. Raises PromisesLost, DiskFailed or NewerFormat.
         """
         self._now = now
         known = self._read()
@@ -108,9 +111,9 @@ class MarkKeeper:
         return mark
 
     def _sound(self, known: Mark) -> Recovery:
-        """Open the log of a node that has kept all its promises. Raises PromisesLost."""
+        """Open the log and check that it has lost nothing that the mark records. Raises PromisesLost."""
         if known.node_id not in (0, self._mark.node_id):
-            raise PromisesLost(f"the durable mark is that of another node ({known.node_id})")
+            raise PromisesLost(f"the durable mark belongs to another node ({known.node_id})")
         try:
             found = self._store.open()
         except Corrupt as error:
@@ -122,14 +125,14 @@ class MarkKeeper:
         return found
 
     def replace(self, found: Recovery) -> None:
-        """Replace the mark by one that fits the log as it is."""
+        """Recreate the mark to match the current log."""
         self._mark = self._mark._replace(point=found.last, hard_state=found.hard_state)
         self._seq, self._place = 1, 0
         self._slots.create(slots_of(self._mark))
         self._due = self._now + self._interval_ms
 
     def before_write(self, writes: Sequence[local.Write]) -> None:
-        """Lower the mark if `writes` are about to cut the log below it."""
+        """Lower the mark if `writes` will truncate the entry that it points at."""
         for write in writes:
             if 0 < write.truncate_from <= self._mark.point.index:
                 self._save(self._mark._replace(point=self._store.point(write.truncate_from - 1)))
@@ -150,7 +153,7 @@ class MarkKeeper:
             self._save(self._mark._replace(point=self._store.last))
 
     def before_install(self) -> None:
-        """Point the mark at nothing: a snapshot is about to replace the log."""
+        """Reset the mark to index 0, because a snapshot is about to replace the log."""
         self._save(self._mark._replace(point=Point()))
 
     def installed(self) -> None:
@@ -159,16 +162,16 @@ class MarkKeeper:
 
     @property
     def commit_index(self) -> int:
-        """The log is known to be committed up to here."""
+        """The highest index that the mark records as committed."""
         return self._mark.commit_index
 
     def committed(self, index: int) -> None:
-        """The log is committed up to `index`. The mark follows when it is due."""
+        """Note that the log is committed up to `index`. The next periodic update saves it in the mark."""
         self._committed = index
         self.keep_at = min(self.keep_at, self._due)
 
     def keep(self, now: int) -> None:
-        """Move the mark to the end of the log, if it is due. Call it before anything else in a turn."""
+        """Advance the mark to the end of the log if an update is due. Call it first in each event-loop iteration."""
         self._now = now
         if now >= self.keep_at:
             self.keep_at = NEVER

@@ -1,12 +1,12 @@
-"""A data directory whose files `danube-raft node recover` replaces by those of a new cluster: all of them, or none.
+"""Atomic replacement of a data directory's files with the files of a new cluster, for `danube-raft node recover`.
 
     recovered.tmp/   the new files, while they are being written
     recovered/       all new files, while they are being moved into place
     set-aside/       the files that they have replaced (`set_aside.py`)
 
-The rename of `recovered.tmp` to `recovered` decides. If `recover` is interrupted before it, the old files are untouched, and the
-next `recover` begins again. If it is interrupted later, the next one moves the rest. Meanwhile no node starts on the directory
-(`data_dir.py`).
+The rename of `recovered.tmp` to `recovered` is the commit point. If `recover` is interrupted before it, the old files
+are untouched and the next run starts over. If it is interrupted later, the next run moves the remaining files. No node
+can start on the directory in the meantime (`data_dir.py`).
 
 If root runs `recover`, the new files get the owner of the directory, so that the node can open them.
 """
@@ -25,7 +25,7 @@ from danube_raft.storage.files import sync_directory
 from danube_raft.storage.ownership import inherit_owner
 
 _IGNORED = frozenset(("lock", "lost+found", RECOVERED_UNFINISHED))
-"""What an empty directory may have."""
+"""Names that may exist in a directory that counts as empty."""
 _NEVER_LINKS = ("lock", RECOVERED, RECOVERED_UNFINISHED, set_aside.UNFINISHED)
 """`recover` overwrites or moves their content, so a link would make it destroy files outside the data directory."""
 
@@ -34,12 +34,12 @@ class RecoveredDir(DataDir):
     """A data directory to recover. Call `hold` first, and `release` last."""
 
     def hold(self, *, empty: bool) -> bool:
-        """Lock the directory. If an earlier `recover` was interrupted, finish it, or delete what it has left.
+        """Lock the directory, and complete or roll back an interrupted `recover`.
 
-        Returns True if the directory holds a new cluster now, because an earlier `recover` was finished.
+        Returns True if an earlier `recover` was completed, so that the directory now holds a new cluster.
 
-        `empty`: it must be new or empty; else it must be the data directory of a node. Raises ConfigInvalid if it is not,
-        DataDirInUse, DiskFailed, Corrupt or NewerFormat.
+        With `empty`, the directory must be new or empty; otherwise it must be a node's data directory. Raises
+        ConfigInvalid if it is not. Also raises DataDirInUse, DiskFailed, Corrupt or NewerFormat.
         """
         with self._disk("create or open it"):
             # Check before the lock file is created: the directory may belong to something else.
@@ -73,7 +73,7 @@ class RecoveredDir(DataDir):
                 sync_directory(new)
                 _move(new, self.path / RECOVERED)
         finally:
-            # It has another name now, unless there was an error.
+            # On success the directory has been renamed, and there is nothing to discard.
             self._discard()
         self._move_in()
 
@@ -84,7 +84,8 @@ class RecoveredDir(DataDir):
         if empty and names:
             found = ", ".join(sorted(names)[:3])
             raise ConfigInvalid(
-                f"data directory {self.path} is not empty (it has {found}): recover a snapshot into a new or empty directory"
+                f"data directory {self.path} is not empty (it contains {found}): restore the snapshot into a new or empty "
+                "directory"
             )
         if not empty and not names & {"identity.json", durable_mark.NAME}:
             raise ConfigInvalid(f"{self.path} is not the data directory of a node: it has no identity.json")
@@ -97,12 +98,12 @@ class RecoveredDir(DataDir):
                 )
 
     def _move_in(self) -> None:
-        """Set the old files aside and move the new ones to their places. May be repeated after a crash at any point."""
+        """Set the old files aside and move the new files into place. Safe to rerun after a crash at any point."""
         new = self.path / RECOVERED
         with self._disk("replace its files"):
             names = sorted(file.name for file in new.iterdir())
             old = [name for name in names if (self.path / name).exists()]
-            # If all were moved before a crash, the directory for them has yet to get its name.
+            # If a crash came after all old files were moved, `set-aside.tmp` still has to be renamed.
             if old or (self.path / set_aside.UNFINISHED).exists():
                 set_aside.set_aside(self.path, old)
                 inherit_owner(self.path / set_aside.NAME)
@@ -112,7 +113,7 @@ class RecoveredDir(DataDir):
             sync_directory(self.path)
 
     def _discard(self) -> None:
-        with self._disk("delete what an interrupted `recover` left in it"):
+        with self._disk("delete the files left by an interrupted `recover`"):
             if (self.path / RECOVERED_UNFINISHED).exists():
                 shutil.rmtree(self.path / RECOVERED_UNFINISHED)
 

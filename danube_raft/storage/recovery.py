@@ -1,7 +1,7 @@
-"""What a log holds, and the check of the whole log when it is opened.
+"""The integrity check that runs when a log is opened, and the summary that it produces.
 
-A log is intact if it has every index from the purge point on, every CRC is right, each entry carries the chain of the
-one before, and terms never fall and never exceed the hard state's.
+A log is intact if it has every index after the purge point, every CRC matches, each entry carries the chain of its
+predecessor, and terms never decrease or exceed the hard state's term.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from danube_raft.wire.entry import KIND_CONFIGURATION, HardState
 
 
 class Point(NamedTuple):
-    """A place in the log: index, term, and the chain up to and including the entry there."""
+    """A position in the log: index, term, and the chain up to and including the entry at that index."""
 
     index: int = 0  # type: ignore[assignment]  # a field, not tuple.index
     term: int = 0
@@ -24,10 +24,10 @@ class Point(NamedTuple):
 
 
 class Beginning(NamedTuple):
-    """What a node needs from the purged entries before it has loaded its snapshot.
+    """The information from purged entries that a node needs before it has loaded its snapshot.
 
-    `stamp_ms` is a cluster time that was reached by the purge point. `configuration` is the payload of the
-    configuration in force there (empty: none).
+    `stamp_ms` is a cluster time that had been reached at the purge point. `configuration` is the payload of the
+    configuration in effect at that point, or empty if there is none.
     """
 
     stamp_ms: int = 0
@@ -35,7 +35,7 @@ class Beginning(NamedTuple):
 
 
 class Recovery(NamedTuple):
-    """What a log holds when it is opened.
+    """Summary of a log at the time that it is opened.
 
     `runs` and `configurations` are as in `local.Recovered`. `snapshot` is the point of the last installed snapshot,
     (0, 0) if there was none.
@@ -66,7 +66,7 @@ def recover(
     """Check the whole log, given as (index, bytes) from the first key on.
 
     `cached_chain` returns the hash of an entry with a verified CRC, or None if it must be computed (`chain_cache.py`).
-    Returns what is intact, from the beginning on, and the first damage. Raises NewerFormat.
+    Returns a summary of the intact prefix, and the first corruption if there is any. Raises NewerFormat.
     """
     last, last_stamp_ms = purged, beginning.stamp_ms
     runs: list[tuple[int, int]] = []
@@ -98,10 +98,10 @@ def check_next(last: Point, found: int, data: bytes) -> tuple[int, int, int]:
     """Check the entry that follows `last`, and return its term, kind and stamp. Raises Corrupt or NewerFormat."""
     index = last.index + 1
     if found != index:
-        raise Corrupt(f"log entry {index} is missing: the next one is entry {found}")
+        raise Corrupt(f"log entry {index} is missing: the next entry is {found}")
     term, kind, stamp_ms, previous_chain = entry_format.verify(index, data)
     if previous_chain != last.chain:
-        raise Corrupt(f"log entry {index} does not continue entry {last.index} (chain broken)")
+        raise Corrupt(f"log entry {index} does not follow entry {last.index} (hash chain broken)")
     if term < last.term:
         raise Corrupt(f"log entry {index} has term {term} after term {last.term}")
     return term, kind, stamp_ms

@@ -1,7 +1,7 @@
-"""The ordered key-value database under the log. It creates, repairs and opens RocksDB's files, and explains its errors.
+"""The RocksDB database that stores the log: creates, repairs and opens its files, and converts its errors.
 
-There are two families of keys: `log` for the entries, `meta` for a few small values. `tests/simulator/memory_log.py` has the same
-methods in memory, where the disk can lose and refuse writes.
+There are two column families: `log` for the entries and `meta` for a few small values. `tests/simulator/memory_log.py`
+implements the same methods in memory, with a simulated disk that can lose and reject writes.
 """
 
 from __future__ import annotations
@@ -22,36 +22,36 @@ from danube_raft.storage.set_aside import set_aside
 
 SCAN_REPORT_BYTES = 32 << 20
 SCAN_ENTRY_COST_BYTES = 1_024
-"""A scan reports progress after `SCAN_REPORT_BYTES`, about every 0.1 s.
+"""A scan reports progress every `SCAN_REPORT_BYTES`, which is about every 0.1 s.
 
-Each entry counts as this many bytes more, for the time that it takes regardless of its size.
+Each entry adds `SCAN_ENTRY_COST_BYTES` to the count, to account for its fixed processing cost.
 """
 SCAN_READAHEAD_BYTES = 2 << 20
 
 
 class RocksDatabase:
-    """The database in the directory `path`, which is created if there is none.
+    """The database in the directory `path`, which is created if it does not exist.
 
-    The methods may raise Fatal errors, and others that `explain` turns into these.
+    The methods raise Fatal errors, and library errors that `explain` converts to Fatal errors.
     """
 
     def __init__(self, path: str | Path, report: Callable[[str], None]) -> None:
         self.path = Path(path)
         self.log_family: rocksdict.ColumnFamily | None = None
         self.meta_family: rocksdict.ColumnFamily | None = None
-        """To be passed on to the methods of a batch. Valid until `close`."""
+        """Column family handles for the methods of a batch. Valid until `close`."""
         self._report = report
-        """Called about every 0.1 s during a long scan, with how far it is, so that the supervisor sees progress."""
+        """Called with the position about every 0.1 s during a long scan, so that the supervisor sees progress."""
         self._db: Rdict | None = None
         self._log: Rdict | None = None
         self._meta: Rdict | None = None
 
     def open(self) -> None:
-        """Open the database, or create it. Raises Corrupt if the file that names the others is missing."""
+        """Open or create the database. Raises Corrupt if data files exist but CURRENT is missing."""
         assert self._db is None, "a database is closed before it is opened again"
         try:
-            # RocksDB syncs only what is below this directory, not its name. If a crash prevents this sync, the next start
-            # makes the name durable when it writes its boot epoch into the same parent directory.
+            # RocksDB fsyncs the contents of this directory, but not its name. If a crash prevents this fsync, the next
+            # start persists the name when it writes its boot epoch to the same parent directory.
             DISK.make_directory(self.path)
             names = {file.name for file in self.path.iterdir()}
             for name, at in rocksdb_records.torn_ends(self.path):
@@ -60,7 +60,7 @@ class RocksDatabase:
             raise disk_failed(error, f"cannot use {self.path} for the log: {trouble(error)}") from None
         # Without the file CURRENT, RocksDB would create an empty database over the files of the old one.
         if "CURRENT" not in names and any(name.endswith((".sst", ".log")) for name in names):
-            raise Corrupt(f"the log database in {self.path} is damaged: its file CURRENT is missing")
+            raise Corrupt(f"the log database in {self.path} is corrupt: its CURRENT file is missing")
         families = {name: log_options() for name in ("default", "log", "meta")}
         self._db = self._connect(log_options(), families)
         self._log = self._db.get_column_family("log")
@@ -75,13 +75,13 @@ class RocksDatabase:
         return Rdict(str(self.path), options, column_families=families)
 
     def batch(self) -> WriteBatch:
-        """Begin an empty batch."""
+        """Create an empty batch."""
         return WriteBatch(raw_mode=True)
 
     def write(self, batch: WriteBatch, *, synced: bool) -> None:
-        """Make all changes of the batch or none. If `synced`, this and all earlier batches are durable on return.
+        """Apply the batch atomically. If `synced`, this batch and all earlier batches are durable on return.
 
-        A crash never loses a batch without the later ones.
+        If a crash loses a batch, it also loses all later batches.
         """
         assert self._db is not None, "the database is not open"
         self._db.write(batch)
@@ -110,7 +110,7 @@ class RocksDatabase:
         Never scan below the purge point: RocksDB's range tombstones make that slow.
         """
         assert self._log is not None, "the database is not open"
-        # rocksdict's bounds for iterators are of no use: it takes the lower one for the upper, and frees the upper one too early.
+        # rocksdict's iterator bounds are unusable: it sets the lower bound as the upper, and frees the upper too early.
         options = rocksdict.ReadOptions()
         options.set_readahead_size(SCAN_READAHEAD_BYTES)
         cursor = self._log.iter(options)
@@ -125,24 +125,24 @@ class RocksDatabase:
                 if scanned_bytes >= SCAN_REPORT_BYTES:
                     scanned_bytes = 0
                     self._report(f"checking the log: entry {int.from_bytes(key)}")
-            # An iterator also ends at a damaged block, without an error. `status` raises it.
+            # An iterator stops silently at a corrupt block. `status` raises the error.
             cursor.status()
         finally:
             # An iterator that is still alive keeps the database open after `close`.
             del cursor
 
     def explain(self, error: Exception, doing: str) -> Fatal | None:
-        """Turn an error of the database into ours; None if it is a bug."""
+        """Convert a database error to a Fatal error. Returns None for any other exception, which indicates a bug."""
         # rocksdict raises a plain Exception with RocksDB's text.
         if type(error) not in (Exception, rocksdict.DbClosedError):
             return None
         text = str(error)
         said = f"cannot {doing} in {self.path}: {' '.join(text.split())}"
         if "No space" in text or "quota exceeded" in text:
-            return DiskFull(f"{said}; make room on that disk")
+            return DiskFull(f"{said}; free up space on that disk")
         if "/LOCK:" in text and "Permission denied" not in text:
             return DataDirInUse(f"{said}; another process has the log open: stop it")
-        # A missing file stays missing: another start would not help. So this is damage.
+        # A missing file counts as corruption, because a restart would not bring it back.
         if text.startswith("Corruption:") or "No such file" in text:
             return Corrupt(f"{said}")
         way_out = CHECK_DISK
@@ -157,7 +157,7 @@ class RocksDatabase:
         set_aside(self.path.parent, [self.path.name])
 
     def close(self) -> None:
-        """Close the database, so that it can be opened again. May be called again."""
+        """Close the database, so that it can be reopened. Idempotent."""
         database = self._db
         # The column families keep the database open, so drop them first.
         self._log = self._meta = self.log_family = self.meta_family = self._db = None

@@ -1,17 +1,18 @@
-"""Finds records in RocksDB's write-ahead log and MANIFEST on which RocksDB would loop for ever.
+"""Detects records in RocksDB's write-ahead log and MANIFEST that would send RocksDB into an infinite loop.
 
     CRC32C 4 | length 2 | type 1 | payload      little-endian, in blocks of 32 KiB; a block's last 6 bytes may be unused
 
-RocksDB (seen in 9.8.4) loops for ever on a record type that only recycled log files use (`_RECYCLED_TYPES`), if any
-other record comes before it. It should report corruption, or treat the end of the file as torn. We never recycle log
-files. So such a type is either a flipped bit, or garbage that a power failure left after the synced part of the
-file. This module finds it before RocksDB opens the file.
+RocksDB (observed in 9.8.4) loops forever on a record type that only recycled log files use (`_RECYCLED_TYPES`) if any
+other record precedes it, instead of reporting corruption or a torn tail. Log recycling is never enabled here, so such a
+type is either a flipped bit or garbage that a power failure left after the fsynced part of the file. This module finds
+it before RocksDB opens the file.
 
-- If the record is longer than the rest of the file, the end is torn: the file is cut off where the record begins.
-- If the record is whole, it is damage.
+- If the record extends past the end of the file, the tail is torn, and the file is truncated at the start of the
+  record.
+- If the record is complete, the file is corrupt.
 
-The walk finds the right place only if every length before it is right. So it then checks the CRCs of all earlier
-records. That takes about 0.1 s per MiB; if no such type is found, no CRC is checked.
+The scan finds the correct offset only if all earlier lengths are correct, so it then verifies the CRCs of all earlier
+records, at about 0.1 s per MiB. If no such type is found, no CRC is verified.
 
 RocksDB checks everything else: it stops at the first record that does not match its CRC.
 """
@@ -34,9 +35,9 @@ _ALL = 0xFFFFFFFF
 
 
 def torn_ends(directory: Path) -> list[tuple[str, int]]:
-    """Find the files whose torn end RocksDB must not read: (name, offset to cut at) of each.
+    """Return (name, truncation offset) for each file with a torn tail that RocksDB must not read.
 
-    Raises Corrupt if such a record is whole or follows a damaged one, and OSError.
+    Raises Corrupt if a record of a recycled type is complete or follows a corrupt record. Also raises OSError.
     """
     found = []
     for path in sorted((*directory.glob("*.log"), *directory.glob("MANIFEST-*"))):
@@ -47,7 +48,7 @@ def torn_ends(directory: Path) -> list[tuple[str, int]]:
 
 
 def _torn_at(path: Path) -> int | None:
-    # Not mapped into memory: there a bad sector would end the process with SIGBUS.
+    # Do not use mmap, because a bad sector would then kill the process with SIGBUS.
     data = path.read_bytes()
     for kind, at, end in _records(data):
         if kind not in _RECYCLED_TYPES:
@@ -55,7 +56,7 @@ def _torn_at(path: Path) -> int | None:
         _prove(path, data, at)
         if end > len(data):
             return at
-        raise Corrupt(f"{path} is damaged: the record at byte {at} has type {kind}, which no node writes")
+        raise Corrupt(f"{path} is corrupt: the record at byte {at} has unexpected type {kind}")
     return None
 
 
@@ -78,7 +79,7 @@ def _prove(path: Path, data: bytes, upto: int) -> None:
     """Raise Corrupt if a record before `upto` does not match its CRC."""
     for _, at, end in _records(data[:upto]):
         if int.from_bytes(data[at : at + _LENGTH_AT], "little") != masked_crc(data[at + _TYPE_AT : end]):
-            raise Corrupt(f"{path} has a damaged record at byte {at}")
+            raise Corrupt(f"{path} has a corrupt record at byte {at}")
 
 
 def masked_crc(data: bytes) -> int:

@@ -1,7 +1,8 @@
-"""Files that a node cannot use any more, moved to `<data_dir>/set-aside/` for a person to look at.
+"""Moves files that a node can no longer use to `<data_dir>/set-aside/`, where an operator can inspect them.
 
-The directory holds only what was moved last. The node deletes it before the disk is low. The files arrive in
-`set-aside.tmp/`, which gets its name when all are there: if a crash interrupts the move, the next one continues it.
+The directory holds only the most recently moved files, and the node deletes it when it needs the disk space. Files are
+first moved to `set-aside.tmp/`, which is renamed once it is complete. If a crash interrupts a move, the next move
+resumes it.
 """
 
 from __future__ import annotations
@@ -17,12 +18,12 @@ UNFINISHED = "set-aside.tmp"
 
 
 def set_aside(data_dir: Path, names: Iterable[str]) -> None:
-    """Move these files and directories of `data_dir`, in this order, in place of what was set aside before.
+    """Move the named files and directories of `data_dir`, in order, replacing whatever was set aside before.
 
     Durable on return. Raises DiskFailed.
     """
     unfinished = data_dir / UNFINISHED
-    with guarded(data_dir / NAME, "move damaged files to"):
+    with guarded(data_dir / NAME, "move unusable files to"):
         unfinished.mkdir(mode=0o700, exist_ok=True)
         for name in names:
             _delete(unfinished / name)

@@ -1,18 +1,18 @@
-"""The format of a snapshot, on disk and on its way to a peer. It is written and read in one pass.
+"""The snapshot file format, used both on disk and for transfer to a peer. It is written and read in a single pass.
 
     header    magic 8 | format 1 | index 8 | term 8 | cluster id 8 | chain 16 | CRC32 4
     frame     length 4 (1 to 1 MiB) | CRC32 4 | payload           any number of them, all full but the last
     footer    zero 4 | CRC32 4 | length of the whole file 8 | number of frames 8 | SHA-256 32 of all before it
 
-All integers are big-endian. The CRC of a frame is seeded with the header's, and covers the frame's number and length.
-So a frame at a wrong place, or from another snapshot, is refused before its payload is used. The footer's CRC covers
-its two numbers in the same way. The SHA-256 identifies the snapshot. The file holds no time and no node id, so all
+All integers are big-endian. A frame's CRC is seeded with the header's CRC and covers the frame's number and length, so
+a misplaced frame or a frame from another snapshot is rejected before its payload is used. The footer's CRC covers its
+two numbers in the same way. The SHA-256 identifies the snapshot. The file contains no local time or node ID, so all
 nodes write identical files for the same entry.
 
-The file's name consists of term and index, so sorting by name sorts by age. An unfinished file has another ending; it
-is renamed after its fsync. So a file with a final name was once complete.
+The file name consists of term and index, so sorting by name sorts by age. An incomplete file has a different suffix and
+is renamed after its fsync. A file that has its final name was therefore once complete.
 
-`kv/snapshot.py` defines the payload. `snapshots.py` manages the files.
+`kv/snapshot.py` defines the payload. `snapshot_store.py` manages the files.
 """
 
 from __future__ import annotations
@@ -32,14 +32,14 @@ from danube_raft.storage.entry_format import CHAIN_BYTES, ZERO_CHAIN, newer_form
 from danube_raft.storage.files import DISK, File, Files, Source, guarded
 
 MAGIC = b"\x89DRSNAP\n"
-"""Not valid as text, and damaged by any conversion of line ends."""
+"""Not valid as text, and altered by any line-ending conversion."""
 FORMAT = 1
 SUFFIX = ".snap"
 UNFINISHED_SUFFIX = ".tmp"
 NAME = re.compile(r"\d{20}-\d{20}" + re.escape(SUFFIX))
 FRAME_BYTES = 1 << 20
 SYNC_BYTES = 8 << 20
-"""The file is synced every time this much was written, so that no single sync delays the log for long."""
+"""The file is fsynced after each interval of this size, so that no single fsync delays the log for long."""
 
 _HEADER = struct.Struct(f">8sBQQQ{CHAIN_BYTES}s")
 _CRC = struct.Struct(">I")
@@ -53,9 +53,9 @@ MIN_BYTES = HEADER_BYTES + FOOTER_BYTES
 
 
 class SnapshotMeta(NamedTuple):
-    """Identifies a snapshot by its last entry, and the chain up to and including that entry.
+    """Identifies a snapshot by its last entry and the chain up to and including that entry.
 
-    `size` (in bytes) and `sha256` are those of the finished file; 0 and empty before.
+    `size` (in bytes) and `sha256` describe the finished file. Until it is finished, they are 0 and empty.
     """
 
     index: int  # type: ignore[assignment]  # a field, not tuple.index
@@ -76,10 +76,10 @@ def _crc_of(payload: bytes | memoryview, number: int, length: int, seed: int) ->
 
 
 class Unfinished:
-    """A file that becomes the snapshot `path` when it is complete. After an error it has deleted itself."""
+    """A temporary file that becomes the snapshot `path` when it is complete. It is deleted on error."""
 
     def __init__(self, path: Path, unfinished: Path, files: Files, keep_bytes: int) -> None:
-        """Create the file `unfinished`, or go on with what it holds if that is at most `keep_bytes`. Raises DiskFailed."""
+        """Create the file `unfinished`, or resume it if it holds at most `keep_bytes`. Raises DiskFailed."""
         self.path = path
         self._unfinished = unfinished
         self._files = files
@@ -103,7 +103,7 @@ class Unfinished:
             self._synced = file.size
 
     def _publish(self) -> None:
-        """Make the file durable and give it its name."""
+        """Fsync the file and rename it to its final name."""
         self._held().sync()
         self.release()
         self._files.rename(self._unfinished, self.path)
@@ -116,8 +116,8 @@ class Unfinished:
             file.close()
 
     def abort(self) -> None:
-        """Delete the unfinished file. May be called at any time; does nothing after the snapshot has its name."""
-        # Errors are ignored here: the next start deletes the file, and reports what the disk refuses.
+        """Delete the temporary file. Safe to call at any time; does nothing once the snapshot is published."""
+        # Ignore errors here. The next start deletes the file and reports any disk failure.
         if not self._ended:
             self._ended = True
             with suppress(OSError):
@@ -140,7 +140,7 @@ class Unfinished:
 
 
 class SnapshotWriter(Unfinished):
-    """Writes one snapshot. End it with `commit` or `abort`; after an error it has aborted by itself."""
+    """Writes one snapshot. Finish with `commit` or `abort`. An error aborts it automatically."""
 
     def __init__(self, directory: Path, meta: SnapshotMeta, files: Files = DISK) -> None:
         """Create the unfinished file in `directory`, which exists. Raises DiskFailed."""
@@ -167,9 +167,9 @@ class SnapshotWriter(Unfinished):
             del self._buffer[:start]
 
     def commit(self) -> SnapshotMeta:
-        """Finish the file, durably, and give it its name. Raises DiskFailed.
+        """Complete the file, fsync it and rename it to its final name. Raises DiskFailed.
 
-        After an error the complete file may or may not have its name. An incomplete file never has it.
+        After an error, the complete file may or may not have been renamed. An incomplete file is never renamed.
         """
         with self._writing("finish"):
             if self._buffer:
@@ -194,10 +194,10 @@ class SnapshotWriter(Unfinished):
 
 
 def glance(path: Source, cluster_id: int | None = None) -> SnapshotMeta:
-    """Identify a snapshot from both ends of its file, without reading the middle.
+    """Identify a snapshot from its header and footer, without reading the frames.
 
-    It checks the header, the length of the file and, if `cluster_id` is given, the cluster. If the file has a name as
-    nodes give it, it checks that too; an operator's copy may have any other name. Raises Corrupt, NewerFormat or
+    Checks the header, the file length and, if `cluster_id` is given, the cluster. The file name is checked only if it
+    follows the nodes' naming pattern, because an operator's copy may have any name. Raises Corrupt, NewerFormat or
     DiskFailed.
     """
     with guarded(path, "read"), path.open("rb") as file:
@@ -208,19 +208,19 @@ def glance(path: Source, cluster_id: int | None = None) -> SnapshotMeta:
     meta = _meta_of(path, header, cluster_id)
     if NAME.fullmatch(path.name) and path.name != meta.name:
         raise _damaged(
-            path, f"has a wrong name: it is the snapshot of index {meta.index} and term {meta.term}"
+            path, f"has the wrong name: it contains the snapshot of index {meta.index} and term {meta.term}"
         )
     if size < MIN_BYTES:
-        raise _damaged(path, f"is cut short: it has {size} bytes")
+        raise _damaged(path, f"is truncated: it has {size} bytes")
     sha256 = _check_footer(path, footer, size, None, crc32(header))
     return meta._replace(size=size, sha256=sha256)
 
 
 def read(path: Source, cluster_id: int | None = None) -> Iterator[bytes]:
-    """Yield the payload frame by frame; each frame is checked before.
+    """Yield the payload frame by frame, verifying each frame first.
 
-    Only the end of the iteration proves the whole file: do not use the payload before. Raises Corrupt, NewerFormat or
-    DiskFailed, at any frame.
+    The file as a whole is verified only at the end of the iteration, so do not rely on the payload until then. Raises
+    Corrupt, NewerFormat or DiskFailed at any frame.
     """
     meta = glance(path, cluster_id)
     with guarded(path, "read"), path.open("rb") as file:
@@ -231,13 +231,13 @@ def read(path: Source, cluster_id: int | None = None) -> Iterator[bytes]:
         while True:
             head = file.read(_FRAME.size)
             if len(head) < _FRAME.size:
-                raise _damaged(path, f"is cut short at byte {size + len(head)}")
+                raise _damaged(path, f"is truncated at byte {size + len(head)}")
             length, crc = _FRAME.unpack(head)
             if length == 0:
                 break
             payload = file.read(length) if length <= FRAME_BYTES else b""
             if len(payload) != length or crc != _crc_of(payload, number, length, seed):
-                raise _damaged(path, f"does not match the checksum of frame {number}, at byte {size}")
+                raise _damaged(path, f"has a checksum mismatch in frame {number}, at byte {size}")
             sha.update(head)
             sha.update(payload)
             size += len(head) + length
@@ -245,7 +245,7 @@ def read(path: Source, cluster_id: int | None = None) -> Iterator[bytes]:
             yield payload
         footer = head + file.read(FOOTER_BYTES - len(head))
     if len(footer) != FOOTER_BYTES:
-        raise _damaged(path, f"is cut short at byte {size + len(footer)}")
+        raise _damaged(path, f"is truncated at byte {size + len(footer)}")
     sha.update(footer[:-SHA_BYTES])
     sha256 = _check_footer(path, footer, size + FOOTER_BYTES, number, seed)
     if sha256 != sha.digest() or sha256 != meta.sha256:
@@ -255,7 +255,7 @@ def read(path: Source, cluster_id: int | None = None) -> Iterator[bytes]:
 def verify(
     path: Source, cluster_id: int | None = None, report: Callable[[], None] = lambda: None
 ) -> SnapshotMeta:
-    """Read and prove the whole file, and identify it; calls `report` after each frame.
+    """Read and verify the whole file, and return its metadata. Calls `report` after each frame.
 
     Raises Corrupt, NewerFormat or DiskFailed.
     """
@@ -266,7 +266,7 @@ def verify(
 
 
 class Chunks:
-    """An open snapshot file, to read in chunks. It stays readable even if it is deleted meanwhile. Raises DiskFailed."""
+    """An open snapshot file that is read in chunks. It stays readable after it is deleted. Raises DiskFailed."""
 
     def __init__(self, path: Source) -> None:
         self._path = path
@@ -287,14 +287,14 @@ class Chunks:
 
 def _meta_of(path: Source, header: bytes, cluster_id: int | None) -> SnapshotMeta:
     if len(header) < HEADER_BYTES:
-        raise _damaged(path, f"is cut short: it has {len(header)} bytes")
+        raise _damaged(path, f"is truncated: it has {len(header)} bytes")
     if _CRC.unpack_from(header, _HEADER.size)[0] != crc32(header[: _HEADER.size]):
         if header.startswith(MAGIC) and header[len(MAGIC)] > FORMAT:
             raise newer_format(f"snapshot {path}", header[len(MAGIC)], FORMAT)
         raise _damaged(path, "has a header that does not match its checksum")
     magic, version, index, term, found_cluster, chain = _HEADER.unpack_from(header)
     if magic != MAGIC or version < 1:
-        raise _damaged(path, "is no snapshot: its first bytes are wrong")
+        raise _damaged(path, "is not a snapshot file: its header is invalid")
     if version > FORMAT:
         raise newer_format(f"snapshot {path}", version, FORMAT)
     if cluster_id is not None and found_cluster != cluster_id:
@@ -310,11 +310,9 @@ def _check_footer(path: Source, footer: bytes, size: int, frames: int | None, se
     numbers = footer[_FRAME.size : -SHA_BYTES]
     said_size, said_frames = _FOOTER.unpack(numbers)
     if zero != 0 or crc != _crc_of(numbers, said_frames, 0, seed):
-        raise _damaged(path, "is cut short, or its end is damaged")
+        raise _damaged(path, "is truncated or has a corrupt footer")
     if said_size != size or frames not in (None, said_frames):
-        raise _damaged(
-            path, f"has {size} bytes and {frames} frames, but should have {said_size} and {said_frames}"
-        )
+        raise _damaged(path, f"has {size} bytes and {frames} frames, expected {said_size} and {said_frames}")
     return footer[-SHA_BYTES:]
 
 

@@ -1,17 +1,16 @@
-"""The directory of a node's snapshots: finds, writes, receives and deletes them.
+"""A node's snapshot directory: lists, writes, receives and deletes snapshots.
 
     <data_dir>/snapshots/<term>-<index>.snap                     finished
     <data_dir>/snapshots/<term>-<index>.snap.tmp                 being written by this node
     <data_dir>/snapshots/<term>-<index>.snap.<SHA-256>.tmp       being received from a peer
 
-- A file gets its name without `.tmp` by a rename, when it is complete and durable. So a damaged `.snap` file was
-  damaged later, by the disk. When the node starts, it deletes every `.tmp` file.
-- `delete_before` deletes old snapshots. The node calls it when it has made or loaded two newer ones. `delete` removes one
-  that was read and proved to be damaged.
-- `newest` reports each file that it skips, with the reason, so that a node that starts from an older snapshot can log
-  why.
+- A file loses its `.tmp` suffix by a rename once it is complete and durable, so a corrupt `.snap` file was corrupted on
+  disk afterwards. The node deletes all `.tmp` files at startup.
+- `delete_before` deletes old snapshots. The node calls it once it has taken or loaded two newer snapshots. `delete`
+  removes a snapshot that was read and found to be corrupt.
+- `newest` reports each skipped file with the reason, so that a node that starts from an older snapshot can log why.
 
-`snapshot_file.py` defines the format. The processes decide when to take a snapshot and what to do with it.
+`snapshot_file.py` defines the format. The node's processes decide when to take a snapshot and how to use it.
 """
 
 from __future__ import annotations
@@ -40,21 +39,21 @@ from danube_raft.storage.snapshot_file import (
 )
 
 NONE_FITS = (
-    "the log is purged up to entry {index}, and no snapshot is left that fits it. This node is the only voter, so no other node "
-    "has its state: begin a new cluster with a backup (`danube-raft node recover`)"
+    "the log is purged up to entry {index}, and no remaining snapshot matches it. This node is the only "
+    "voter, so no other node has its state: restore a backup into a new cluster (`danube-raft node recover`)"
 )
 NEWER_IS_LEFT = (
-    "the log is purged up to entry {index}, and no snapshot that this version can read fits it; a newer version wrote "
-    f"{{newer}}: {NEWER_WAY_OUT}"
+    f"the log is purged up to entry {{index}}, and no snapshot that this version can read matches it; a newer "
+    f"version wrote {{newer}}: {NEWER_WAY_OUT}"
 )
 UNREADABLE_IS_LEFT = (
-    "the log is purged up to entry {index}, and no readable snapshot fits it; "
-    "the disk could not read {name}: check the disk"
+    "the log is purged up to entry {index}, and no readable snapshot matches it; reading {name} failed: "
+    "check the disk"
 )
 
 
 class FoundSnapshots(NamedTuple):
-    """`candidates`: snapshots that seem usable, the newest first. `skipped`: (name, reason) of all others."""
+    """`candidates` lists the snapshots that appear usable, newest first. `skipped` has (name, reason) for the rest."""
 
     candidates: list[SnapshotMeta]
     skipped: list[tuple[str, Fatal]]
@@ -69,7 +68,7 @@ class SnapshotDir:
         self._cluster_id = cluster_id
 
     def open(self) -> list[str]:
-        """Create the directory if there is none, and delete unfinished snapshots.
+        """Create the directory if it does not exist, and delete incomplete snapshots.
 
         Returns the names of the deleted files. Raises DiskFailed.
         """
@@ -83,13 +82,13 @@ class SnapshotDir:
         return self.directory / meta.name
 
     def writer(self, index: int, term: int, chain: bytes) -> SnapshotWriter:
-        """Begin to write a snapshot that ends with entry `index`. Raises DiskFailed."""
+        """Start writing a snapshot whose last entry is `index`. Raises DiskFailed."""
         return SnapshotWriter(self.directory, SnapshotMeta(index, term, self._cluster_id, chain), self._files)
 
     def incoming(self, meta: SnapshotMeta) -> IncomingSnapshot:
-        """Begin to receive a snapshot from a peer, or continue an interrupted transfer.
+        """Start receiving a snapshot from a peer, or resume an interrupted transfer.
 
-        Raises DiskFailed, or Corrupt if the snapshot belongs to another cluster or `meta` is impossible.
+        Raises DiskFailed, or Corrupt if the snapshot belongs to another cluster or `meta` is invalid.
         """
         if meta.cluster_id != self._cluster_id:
             raise Corrupt(
@@ -99,10 +98,10 @@ class SnapshotDir:
         return IncomingSnapshot(self.directory, meta, self._files)
 
     def newest(self) -> FoundSnapshots:
-        """Find the snapshots that seem usable, the newest first, and all others with the reason.
+        """List the snapshots that appear usable, newest first, and all other files with the reason for skipping them.
 
-        Only both ends of each file are read. So `read` may still fail: then try the next one. Raises DiskFailed if
-        the directory cannot be read.
+        Only the header and footer of each file are read, so `read` may still fail; the caller should then try the next
+        candidate. Raises DiskFailed if the directory cannot be read.
         """
         candidates: list[SnapshotMeta] = []
         skipped: list[tuple[str, Fatal]] = []
@@ -112,7 +111,7 @@ class SnapshotDir:
             if name.endswith(UNFINISHED_SUFFIX):
                 continue
             if not NAME.fullmatch(name):
-                skipped.append((name, Corrupt("its name is not that of a snapshot")))
+                skipped.append((name, Corrupt("not a valid snapshot file name")))
                 continue
             try:
                 candidates.append(glance(self._file(name), self._cluster_id))
@@ -133,7 +132,7 @@ class SnapshotDir:
         return snapshot_file.read(self._file(meta.name), self._cluster_id)
 
     def chunks(self, meta: SnapshotMeta) -> Chunks:
-        """Open the file to read it in chunks, even if it is deleted meanwhile. Raises DiskFailed."""
+        """Open the file for reading in chunks. It stays readable after it is deleted. Raises DiskFailed."""
         return Chunks(self._file(meta.name))
 
     def read_chunk(self, meta: SnapshotMeta, offset: int, max_bytes: int) -> bytes:
@@ -142,22 +141,22 @@ class SnapshotDir:
             return chunks.read(offset, max_bytes)
 
     def discard(self, index: int, term: int) -> None:
-        """Delete what is left of an interrupted `writer`; a finished snapshot stays. Raises DiskFailed."""
+        """Delete the temporary file of an interrupted `writer`, but not a finished snapshot. Raises DiskFailed."""
         unfinished = SnapshotMeta(index, term, self._cluster_id).name + UNFINISHED_SUFFIX
         with guarded(self.directory, "delete an unfinished snapshot in"):
             self._delete([name for name in self._names() if name == unfinished])
 
     def delete(self, meta: SnapshotMeta) -> None:
         """Delete one snapshot, durably. Raises DiskFailed."""
-        with guarded(self.directory, "delete a damaged snapshot in"):
+        with guarded(self.directory, "delete a corrupt snapshot in"):
             self._delete([name for name in self._names() if name == meta.name])
 
     def set_aside(self) -> None:
-        """Move all snapshots out of the way, durably: the next start finds none. Raises DiskFailed."""
+        """Durably set all snapshots aside, so that the next start finds none. Raises DiskFailed."""
         set_aside(self.directory.parent, [self.directory.name])
 
     def delete_before(self, oldest: SnapshotMeta) -> None:
-        """Delete all snapshots that are older than `oldest`, damaged or not. Raises DiskFailed."""
+        """Delete all snapshots that are older than `oldest`, whether or not they are intact. Raises DiskFailed."""
         with guarded(self.directory, "delete old snapshots in"):
             self._delete([name for name in self._names() if NAME.fullmatch(name) and name < oldest.name])
 
@@ -177,9 +176,8 @@ class SnapshotDir:
 class IncomingSnapshot(Unfinished):
     """Receives one snapshot from peers, in chunks and in order.
 
-    The received bytes are in a file of their own, named by the announced SHA-256. A later one for the same
-    snapshot continues where this one stopped, whichever peer sends the rest. `finish` proves the whole file; nothing
-    may use it before.
+    The received bytes go to a temporary file whose name includes the announced SHA-256. A later transfer of the same
+    snapshot resumes that file, whichever peer sends the rest. The file must not be used until `finish` has verified it.
     """
 
     def __init__(self, directory: Path, meta: SnapshotMeta, files: Files = DISK) -> None:
@@ -199,9 +197,9 @@ class IncomingSnapshot(Unfinished):
         return self._size == self.meta.size
 
     def receive(self, offset: int, chunk: bytes) -> int:
-        """Write a chunk if it is the next one, else ignore it. Returns the offset of the next chunk.
+        """Write a chunk if it is the next in sequence, or else ignore it. Returns the offset of the next chunk.
 
-        Raises DiskFailed, or Corrupt if there are more bytes than announced. Either error deletes what has arrived.
+        Raises DiskFailed, or Corrupt if there are more bytes than announced. Either error deletes the received data.
         """
         if offset != self._size:
             return self._size
@@ -214,25 +212,25 @@ class IncomingSnapshot(Unfinished):
         return self._size
 
     def finish(self, report: Callable[[], None] = lambda: None) -> SnapshotMeta:
-        """Prove the whole file, make it durable and give it its name. All bytes must have arrived.
+        """Verify the whole file, fsync it and rename it to its final name. All bytes must have arrived.
 
-        Raises DiskFailed, or Corrupt or NewerFormat if the file is not the announced one. Any error deletes what has
-        arrived.
+        Raises DiskFailed, or Corrupt or NewerFormat if the file does not match the announcement. Any error deletes the
+        received data.
         """
         assert self.complete, "a snapshot is finished only when all its chunks have arrived"
         with self._writing("finish"):
             if verify(self._files.source(self._unfinished), self.meta.cluster_id, report) != self.meta:
                 raise Corrupt(
-                    f"the snapshot of index {self.meta.index} is not the one that the peer announced"
+                    f"the received snapshot of index {self.meta.index} differs from the snapshot that the peer announced"
                 )
             self._publish()
         return self.meta
 
 
 def _check_possible(meta: SnapshotMeta) -> None:
-    """Check what a peer announces before any of it is received. Raises Corrupt if it is impossible."""
+    """Validate a peer's announcement before any data is received. Raises Corrupt if it is invalid."""
     numbers = (meta.index, meta.term, meta.size)
     if not all(0 < number < 1 << 63 for number in numbers) or meta.size < MIN_BYTES:
-        raise Corrupt(f"a peer announced a snapshot with the impossible (index, term, size) {numbers}")
+        raise Corrupt(f"a peer announced a snapshot with an invalid (index, term, size): {numbers}")
     if len(meta.sha256) != SHA_BYTES:
         raise Corrupt(f"a peer announced the snapshot of index {meta.index} without a SHA-256")

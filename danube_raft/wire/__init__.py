@@ -1,0 +1,11 @@
+"""Message formats, and the validation that clients and nodes share. Sockets do not belong here.
+
+Where to start:
+
+    client.py       requests and responses between a client and a node
+    operations.py   every client operation, with its arguments, result and required permissions
+    peer.py         messages between nodes, including Raft's
+    local.py        messages between the processes of one node
+    entry.py        log entries, hard state and configuration; `commands.py` defines the payload of a batch
+    codec.py        MessagePack encoding with limits
+"""

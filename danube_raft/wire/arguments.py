@@ -1,8 +1,10 @@
-"""Checks of single arguments of a client's request.
+"""Validators for the individual arguments of a client request.
 
-A check takes the argument's name and value, and raises InvalidArgument, KeyEmpty or RequestTooLarge. It returns None, or what to use in
-place of the value: bytes that are a key become one (`byte_key.py`).
-They are pure and the same on every replica. Their texts never quote the value, which may be of any size and depth.
+A validator takes the argument's name and value, and raises InvalidArgument, KeyEmpty or RequestTooLarge. It returns
+None or a replacement for the value: a key given as bytes is converted to its canonical form (`byte_key.py`).
+
+Validators are pure, and behave identically on every replica. Their messages never quote the value, which may be
+arbitrarily large or deeply nested.
 """
 
 from __future__ import annotations
@@ -32,11 +34,13 @@ COUNTERS = "/counters/"
 USERS = "/danube-raft/users/"
 MARKS = "/danube-raft/counters/"
 OWN = (USERS, MARKS)
-"""The store has its own records below these. The rest of /danube-raft/ is free: Danube's brokers elect their leader there."""
+"""Prefixes reserved for the store's own records. The rest of /danube-raft/ is available to clients;
+Danube's brokers use it for leader election.
+"""
 USER_COPIES = "/users/"
-"""Users are here in a cluster of feature level 1, and their copies after that (see `kv/reserved.py`)."""
+"""Holds the user records at feature level 1, and copies of them at higher levels (see `kv/reserved.py`)."""
 MAX_TEXT = 300
-"""More than the longest address has."""
+"""Longer than the longest valid address."""
 ACTIONS = ("add", "promote", "demote", "remove", "transfer")
 
 NO_SPACE_ALARM = "nospace"
@@ -54,7 +58,7 @@ _Z85 = re.compile(r"[0-9A-Za-z.:+=^!/*?&<>()\[\]{}@%$#-]{40}")
 
 def key(name: str, value: Any) -> AnyKey | None:
     """A key."""
-    # Each replica checks the key of each write, so the usual ones take the shortest way.
+    # Fast paths for common keys, because every replica validates the key of every write.
     if type(value) is bytes and 0 < len(value) <= MAX_KEY_BYTES:
         return key_of(value)
     if type(value) is str and 0 < len(value) <= MAX_KEY_BYTES and value.isascii():
@@ -66,12 +70,12 @@ def key(name: str, value: Any) -> AnyKey | None:
 
 
 def counter(name: str, value: Any) -> None:
-    """A counter's name. Together with `COUNTERS` it is a key that clients can read."""
+    """A counter name. Prefixed with `COUNTERS`, it forms a key that clients can read."""
     _text_key(name, value, MAX_KEY_BYTES - len(COUNTERS))
 
 
 def lock(name: str, value: Any) -> None:
-    """The name of a lock. With a slash and the id of a lease it is a key that clients may write."""
+    """A lock name. Followed by a slash and a lease ID, it forms a key that clients may write."""
     _text_key(name, value, MAX_KEY_BYTES - len(f"/{MAX_INTEGER}"))
 
 
@@ -83,14 +87,14 @@ def _text_key(name: str, value: Any, max_bytes: int) -> None:
 
 
 def prefix(name: str, value: Any, max_bytes: int = MAX_KEY_BYTES) -> AnyKey | None:
-    """A prefix; empty for everything."""
+    """A key prefix. The empty prefix matches all keys."""
     if type(value) is not str:
         return _bytes(name, value, max_bytes)
     try:
         size = len(value) if value.isascii() else len(value.encode())
     except UnicodeEncodeError:
-        # Half of a surrogate pair: Python makes it of undecodable bytes of a command line. It cannot be packed.
-        raise InvalidArgument(f"{name} is not valid Unicode, so it has no UTF-8") from None
+        # A lone surrogate, which Python produces for undecodable command-line bytes. It cannot be packed.
+        raise InvalidArgument(f"{name} is not valid Unicode and cannot be encoded as UTF-8") from None
     if size > max_bytes:
         raise RequestTooLarge(f"{name} is longer than {max_bytes} bytes")
     return None
@@ -110,7 +114,7 @@ def _bytes(name: str, value: Any, max_bytes: int) -> AnyKey | None:
 
 
 def optional(check: Check) -> Check:
-    """What `check` accepts, or nil."""
+    """Return a validator that accepts nil as well as everything that `check` accepts."""
 
     def check_unless_nil(name: str, value: Any) -> Any:
         return None if value is None else check(name, value)
@@ -128,7 +132,7 @@ def prefixes(name: str, value: Any) -> Any:
 
 
 def replaced(items: tuple[Any, ...], made: list[Any]) -> tuple[Any, ...] | None:
-    """The items with those in place that were made of them; None if none was."""
+    """Return `items` with each replacement in `made` that is not None applied, or None if there are none."""
     if made.count(None) == len(made):
         return None
     return tuple([item if new is None else new for item, new in zip(items, made, strict=True)])
@@ -153,9 +157,9 @@ def natural(name: str, value: Any) -> None:
 
 
 def watches(name: str, value: Any) -> None:
-    """An array of ids of watches."""
+    """An array of watch IDs."""
     if type(value) is not tuple or len(value) > MAX_POSITIONS:
-        raise InvalidArgument(f"{name} must be an array of at most {MAX_POSITIONS} ids")
+        raise InvalidArgument(f"{name} must be an array of at most {MAX_POSITIONS} IDs")
     for each in value:
         natural(name, each)
 
@@ -167,7 +171,7 @@ def positive(name: str, value: Any) -> None:
 
 
 def lease(name: str, value: Any) -> None:
-    """The id of a lease, from 1 to 2^64 - 1."""
+    """A lease ID from 1 to 2^64 - 1."""
     if type(value) is not int or not 1 <= value <= MAX_LEASE:
         raise InvalidArgument(f"{name} must be an integer from 1 to 2^64 - 1")
 
@@ -179,19 +183,19 @@ def member(name: str, value: Any) -> None:
 
 
 def lease_or_none(name: str, value: Any) -> None:
-    """The id of a lease; 0: none."""
+    """A lease ID, or 0 for no lease."""
     if type(value) is not int or value:
         lease(name, value)
 
 
 def block(name: str, value: Any) -> None:
-    """How many ids to take at once."""
+    """The number of IDs to allocate at once."""
     if type(value) is not int or not 1 <= value <= MAX_IDS:
         raise InvalidArgument(f"{name} must be an integer from 1 to {MAX_IDS}")
 
 
 def leases(name: str, value: Any) -> None:
-    """Ids of leases."""
+    """An array of lease IDs."""
     if type(value) is not tuple or not 1 <= len(value) <= MAX_EXPIRED_LEASES:
         raise InvalidArgument(f"{name} must be a list of 1 to {MAX_EXPIRED_LEASES} leases")
     for each in value:
@@ -199,13 +203,13 @@ def leases(name: str, value: Any) -> None:
 
 
 def expected(name: str, value: Any) -> None:
-    """What a swap expects: nil absent, an integer a mod_revision, bytes a value."""
+    """The expectation of a compare-and-swap: nil (the key is absent), an integer (mod_revision) or bytes (value)."""
     if value is not None and type(value) is not bytes:
         positive(name, value)
 
 
 def one_of(*names: str) -> Check:
-    """One of these names."""
+    """Return a validator that accepts only `names`."""
 
     def check_name(name: str, value: Any) -> None:
         if value not in names:
@@ -215,16 +219,16 @@ def one_of(*names: str) -> Check:
 
 
 def text(name: str, value: Any) -> None:
-    """A short text, such as an address or a node id."""
+    """A short string, such as an address or a node ID."""
     if type(value) is not str or len(value) > MAX_TEXT:
-        raise InvalidArgument(f"{name} must be a text of at most {MAX_TEXT} characters")
+        raise InvalidArgument(f"{name} must be a string of at most {MAX_TEXT} characters")
 
 
 def user_name(name: str, value: Any) -> None:
-    """The name of a user or of a holder. It appears in logs and in the names of files."""
+    """The name of a user or of a key owner (`holder`). It appears in logs and file names."""
     if type(value) is not str or not _NAME.fullmatch(value):
         raise InvalidArgument(
-            f"{name} must have 1 to 100 letters, digits or any of . _ - and begin with none of these"
+            f"{name} must be 1 to 100 letters, digits or any of . _ - and must start with a letter or digit"
         )
 
 
@@ -270,11 +274,11 @@ def permission_bound(name: str, value: Any) -> None:
 def public_key(name: str, value: Any) -> None:
     """A public key, in Z85."""
     if type(value) is not str or not _Z85.fullmatch(value):
-        raise InvalidArgument(f"{name} must be the 40 characters of a public key in Z85")
+        raise InvalidArgument(f"{name} must be a Z85-encoded public key of 40 characters")
 
 
 def paths(name: str, value: Any) -> None:
-    """The paths of a right, which are text: `/a` for that key and everything below `/a/`, `/a*` for every key that begins so."""
+    """The paths of a permission, as strings: `/a` covers that key and all keys under `/a/`; `/a*` is a plain prefix."""
     if type(value) is not tuple or len(value) > MAX_PATHS:
         raise InvalidArgument(f"{name} must be a list of at most {MAX_PATHS} paths")
     for path in value:
@@ -290,7 +294,7 @@ def token(name: str, value: Any) -> None:
 def sha256(name: str, value: Any) -> None:
     """A SHA-256 hash."""
     if type(value) is not bytes or len(value) != 32:
-        raise InvalidArgument(f"{name} must be the 32 bytes of a SHA-256")
+        raise InvalidArgument(f"{name} must be a SHA-256 hash of 32 bytes")
 
 
 def pairs(name: str, value: Any) -> None:

@@ -1,10 +1,11 @@
-"""Keys of the store: any bytes.
+"""The representation of keys, which may be arbitrary bytes.
 
-Nearly all keys are valid UTF-8, and are strings everywhere. The others are `ByteKey`s: MessagePack `bin` on the wire and on disk, and
-`bytes` for programs. Both kinds share one order, that of their bytes, because strings compare by code point, which is the order of their
-UTF-8. So an index may hold both, and a string costs nothing more than without the others.
+Nearly all keys are valid UTF-8 and are represented as strings everywhere. Other keys are `ByteKey`s: MessagePack `bin`
+on the wire and on disk, and `bytes` in applications. Both kinds sort together in byte order, because strings compare by
+code point, which matches the order of their UTF-8 encoding. An index can therefore hold both, at no extra cost for
+string keys.
 
-A string and a ByteKey do not mix in the methods of strings. The functions of this module take both.
+String methods do not accept a ByteKey. The functions in this module accept both kinds.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ LAST_CONTINUATION = 0x3F
 
 
 class ByteKey(bytes):
-    """A key that is no valid UTF-8. It can be compared with strings."""
+    """A key that is not valid UTF-8. It can be compared with strings."""
 
     __slots__ = ()
 
@@ -37,7 +38,7 @@ AnyKey: TypeAlias = str | ByteKey
 
 
 def key_of(data: bytes) -> AnyKey:
-    """The key with these bytes."""
+    """Convert bytes to a key: a string if they are valid UTF-8, or else a ByteKey."""
     try:
         return data.decode()
     except UnicodeDecodeError:
@@ -45,7 +46,7 @@ def key_of(data: bytes) -> AnyKey:
 
 
 def unpacked_key(value: Any) -> AnyKey:
-    """A key as it was packed. Raises TypeError if this is none."""
+    """Convert an unpacked MessagePack value to a key. Raises TypeError unless it is a string or bytes."""
     if type(value) is str:
         return value
     if type(value) is bytes:
@@ -59,7 +60,7 @@ def bytes_of(key: str | bytes) -> bytes:
 
 
 def size_of(key: AnyKey) -> int:
-    """The number of its bytes."""
+    """The size of a key in bytes."""
     return len(key.encode()) if isinstance(key, str) and not key.isascii() else len(key)
 
 
@@ -73,12 +74,12 @@ def begins(key: str | bytes, prefixes: str | bytes | tuple[str | bytes, ...]) ->
 
 
 def next_key(key: AnyKey) -> AnyKey:
-    """The smallest key above this one."""
+    """The smallest key that sorts after `key`."""
     return key + "\0" if isinstance(key, str) else ByteKey(key + b"\0")
 
 
 def prefix_end(prefix: AnyKey) -> AnyKey | None:
-    """The smallest key above all keys that begin with `prefix`; None: there is none."""
+    """The smallest key that sorts after all keys with `prefix`, or None if there is no such key."""
     if isinstance(prefix, str):
         if not prefix:
             return None
@@ -90,5 +91,5 @@ def prefix_end(prefix: AnyKey) -> AnyKey | None:
 
 
 def below(prefix: AnyKey) -> tuple[AnyKey, AnyKey | None]:
-    """The bounds of the keys that begin with `prefix`: from the first on, and below the second (None: no bound)."""
+    """The half-open range [start, end) of the keys with `prefix`. An end of None means unbounded."""
     return prefix, prefix_end(prefix)

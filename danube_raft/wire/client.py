@@ -1,24 +1,25 @@
 """The protocol between a client and a node.
 
-A message from a client is one frame, the body. A REQ client sends an empty frame before it, and gets one back. The body holds one or more
-requests back to back; a reply's body holds one or more replies. A REQ client sends one message at a time. A DEALER
-client may send many requests in one body, and receives the replies in any order, each when it is ready.
+A client message is a single frame, the body. A REQ client precedes it with an empty frame, and receives an empty frame
+before the response. A body holds one or more concatenated requests, or one or more replies. A REQ client sends one
+message at a time. A DEALER client may send many requests in one body, and receives each reply when it is ready, in any
+order.
 
     request  [version, op, request id, timeout_ms, consistency, min_revision, client id, serial, low_water, args…]
     reply    [version, request id, status, cluster id, node id, term, revision, result…]
 
-In a request, any field but version, op and request id may be nil, and the last arguments may be left out. A status
-other than 0 is an error code (see `danube_raft.errors`); the result is then [message, details].
+In a request, every field except version, op and request id may be nil, and trailing arguments may be omitted. A nonzero
+status is an error code (see `danube_raft.errors`), in which case the result is [message, details].
 
     consistency    nil or "session" | "linearizable" | "stale"
-    min_revision   nil | [cluster id, revision]: what this client has already seen; other clusters refuse the request
-    key            a string; bytes if it is no valid UTF-8
+    min_revision   nil | [cluster id, revision]: the latest that the client has seen; other clusters reject the request
+    key            a string, or bytes if it is not valid UTF-8
     record         [key, value, create_revision, mod_revision, version, lease, created_at_ms]
     event          [kind, record, previous record or nil]; kind 0 put, 1 delete; a deleted record has the value nil
                    and the delete's revision as mod_revision
 
-`operations.py` declares every operation: its kind, its arguments with their checks, and its result. The node that
-receives a request and the replicas that apply it check its arguments in the same way.
+`operations.py` declares every operation: its kind, its arguments with their validators, and its result. The node that
+receives a request and the replicas that apply it validate its arguments identically.
 """
 
 from __future__ import annotations
@@ -34,9 +35,9 @@ from danube_raft.wire.operations import OPERATIONS
 
 VERSION = 1
 
-# Places in a request.
+# Field positions in a request.
 OP, REQUEST_ID, TIMEOUT_MS, CONSISTENCY, MIN_REVISION, CLIENT_ID, SERIAL, LOW_WATER, ARGS = range(1, 10)
-# Places in a reply.
+# Field positions in a reply.
 R_REQUEST_ID, R_STATUS, R_CLUSTER_ID, R_NODE_ID, R_TERM, R_REVISION, R_RESULT = range(1, 8)
 
 _REPLY_TYPES = (int,) * R_RESULT
@@ -51,7 +52,7 @@ PUT_EVENT = 0
 DELETE_EVENT = 1
 
 READ_NOTHING = ("range", ("", None, None, None, False, False, False, "", ""))
-"""A read that every user may send: it asks for no key. Its answer has the revision, and proves that reads are served."""
+"""A read of an empty range, which every user may send. The response has the revision and shows that reads work."""
 
 # Watch frames: the first item of a stream reply's result.
 FRAME_EVENTS = 0
@@ -62,18 +63,16 @@ Request = tuple[Any, ...]
 
 
 def check(request: Any) -> Request:
-    """Check a request and fill in its defaults.
+    """Validate a request and fill in its defaults.
 
-    It depends on nothing but the request, so every node decides alike. Raises ProtocolVersion, InvalidArgument,
-    KeyEmpty or RequestTooLarge.
+    The result depends only on the request, so every node reaches the same decision. Raises ProtocolVersion,
+    InvalidArgument, KeyEmpty or RequestTooLarge.
     """
     if type(request) is not tuple or len(request) < 3:
-        raise InvalidArgument("a request is an array of at least version, op and request id")
+        raise InvalidArgument("a request must be an array that starts with version, op and request ID")
     # An error names the type of a wrong value, not the value: the repr of a deeply nested one raises RecursionError.
     if type(request[0]) is not int or request[0] != VERSION:
-        raise ProtocolVersion(
-            f"this node supports only protocol version {VERSION}, and the request has another one"
-        )
+        raise ProtocolVersion(f"unsupported protocol version: this node supports only version {VERSION}")
     op = request[OP]
     operation = OPERATIONS.get(op) if type(op) is str else None
     if operation is None:
@@ -83,7 +82,7 @@ def check(request: Any) -> Request:
         request += (None,) * (ARGS - len(request))
     _check_header(request)
     if operation.repeatable and request[SERIAL] is not None:
-        # With a serial, the result could be that of another write, and a session would keep it for nothing.
+        # Drop the serial: deduplication could return another write's result, and would store a result needlessly.
         request = (*request[:CLIENT_ID], None, None, None, *request[ARGS:])
     declared = operation.arguments
     given = len(request) - ARGS
@@ -107,7 +106,7 @@ def check(request: Any) -> Request:
 def _check_header(request: Request) -> None:
     _, _, request_id, timeout_ms, consistency, min_revision, client_id, serial, low_water = request[:ARGS]
     if type(request_id) is not int or not 0 <= request_id <= MAX_INTEGER:
-        raise InvalidArgument("request id must be an integer from 0 to 2^53")
+        raise InvalidArgument("request ID must be an integer from 0 to 2^53")
     if timeout_ms is not None:
         arguments.positive("timeout_ms", timeout_ms)
     if consistency is not None and consistency not in (SESSION, LINEARIZABLE, STALE):
@@ -126,14 +125,15 @@ def _check_header(request: Request) -> None:
             and 0 <= lowest <= MAX_INTEGER
         ):
             raise InvalidArgument(
-                "client id and serial must be integers from 1 to 2^53, and low_water nil or one from 0 to 2^53"
+                "client ID and serial must be integers from 1 to 2^53, and low_water must be nil or an integer from 0 to "
+                "2^53"
             )
 
 
 def check_call(
     op: str, args: tuple[Any, ...], timeout_ms: int | None = None, consistency: str | None = None
 ) -> None:
-    """Check a request as a node would, before it costs a round trip."""
+    """Validate a request as a node would, so that an invalid request costs no round trip."""
     check((VERSION, op, 0, timeout_ms, consistency, None, None, None, None, *args))
 
 
@@ -144,7 +144,7 @@ def kind_of(op: Any) -> str | None:
 
 
 def needs_serial(op: str) -> bool:
-    """Whether a client sends this operation with a serial, so that it happens once."""
+    """Whether a client sends this operation with a serial, so that it is applied exactly once."""
     operation = OPERATIONS.get(op)
     return operation is not None and operation.kind == WRITE and not operation.repeatable
 
@@ -185,6 +185,6 @@ def unpack_replies(body: bytes) -> Iterator[tuple[Any, ...]]:
             or reply[0] != VERSION
         ):
             raise codec.Malformed(
-                "a reply is [version, request id, status, cluster id, node id, term, revision, result…]"
+                "a reply must be [version, request id, status, cluster id, node id, term, revision, result…]"
             )
         yield reply

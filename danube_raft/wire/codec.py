@@ -1,12 +1,12 @@
-"""MessagePack with limits. Only this module packs and unpacks the bytes of a message.
+"""MessagePack encoding with limits. All messages are packed and unpacked through this module.
 
-Receivers limit the size of a message before they decode it. Decoding yields immutable tuples. It raises `Malformed`
-unless the bytes are exactly one well-formed object (or, for a stream, a sequence of objects). Extension types are
-refused, since no message uses them. Decoding never runs code that a message names.
+Receivers limit the size of a message before they decode it. Arrays are decoded as immutable tuples. Decoding raises
+`Malformed` unless the input is exactly one well-formed object (or, for a stream, a sequence of objects). Extension
+types are rejected because no message uses them. Decoding never executes code named by a message.
 
-An array can have as many items as its message has bytes, unless the decoder sets a lower limit. Maps are refused unless
-the decoder allows them: an empty one takes 64 times its size in memory. msgpack before 1.2.4 allocates as much as the
-header of an array claims, so this package requires a later one.
+Unless the decoder sets a lower limit, an array can have as many items as its message has bytes. Maps are rejected
+unless the decoder allows them, because an empty map takes 64 times its encoded size in memory. This package requires
+msgpack 1.2.4 or later, because earlier versions allocate as much as an array header claims.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ def _refuse(_: object) -> None:
 
 
 NO_MAPS: dict[str, Any] = {"max_map_len": 0, "object_hook": _refuse}
-"""Arguments of a decoder that refuses maps. Only the hook refuses empty ones."""
+"""Decoder arguments that reject maps. The hook is needed to reject empty maps."""
 
 
 def pack(value: object) -> bytes:
@@ -59,11 +59,11 @@ def _unpack(data: bytes, **limits: Any) -> Any:
     try:
         return msgpack.unpackb(data, use_list=False, max_ext_len=0, **limits)
     except _FAILURES as error:
-        raise Malformed(f"not one MessagePack object: {type(error).__name__}") from None
+        raise Malformed(f"invalid MessagePack, expected exactly one object: {type(error).__name__}") from None
 
 
 def unpack_stream(data: bytes) -> Iterator[Any]:
-    """Yield the objects that stand back to back in `data`. Raises `Malformed` at the first broken one."""
+    """Yield the concatenated objects in `data`. Raises `Malformed` at the first invalid object."""
     unpacker = msgpack.Unpacker(use_list=False, max_ext_len=0, max_buffer_size=max(len(data), 1))
     unpacker.feed(data)
     end = 0
@@ -71,7 +71,7 @@ def unpack_stream(data: bytes) -> Iterator[Any]:
         try:
             value = unpacker.unpack()
         except _FAILURES as error:
-            raise Malformed(f"broken MessagePack after byte {end}: {type(error).__name__}") from None
+            raise Malformed(f"invalid MessagePack after byte {end}: {type(error).__name__}") from None
         end = unpacker.tell()
         yield value
 
@@ -89,10 +89,10 @@ def array_header(size: int) -> bytes:
 
 
 class Row:
-    """Decodes objects that stand back to back, from bytes that arrive in parts of any size.
+    """Incrementally decodes concatenated objects from input that arrives in chunks of any size.
 
-    An array may have at most `max_items` items, a single value at most `max_value_bytes`. These limits bound the
-    memory that a few bytes can make the decoder allocate. Maps are refused as well.
+    An array may have at most `max_items` items, and a single value at most `max_value_bytes`. These limits bound the
+    memory that a small input can make the decoder allocate. Maps are rejected.
     """
 
     def __init__(self, max_items: int, max_value_bytes: int) -> None:
@@ -108,11 +108,11 @@ class Row:
 
     @property
     def end(self) -> int:
-        """Number of bytes that the yielded objects took."""
+        """The number of bytes consumed by the objects yielded so far."""
         return self._end
 
     def feed(self, piece: bytes) -> Iterator[Any]:
-        """Yield the objects that are complete now. Raises `Malformed` at a broken one; do not use the Row after that."""
+        """Add input and yield the completed objects. Raises `Malformed` on invalid input; the Row is then unusable."""
         for start in range(0, len(piece), PIECE_BYTES):
             part = piece[start : start + PIECE_BYTES]
             try:
@@ -124,7 +124,7 @@ class Row:
 
     def finish(self) -> None:
         """Raise `Malformed` if the last object is incomplete."""
-        expect(self._end == self._fed, f"the object that begins at byte {self._end} is cut short")
+        expect(self._end == self._fed, f"the object that starts at byte {self._end} is truncated")
 
     def _whole(self) -> Iterator[Any]:
         while self._end < self._fed:
@@ -138,7 +138,7 @@ class Row:
             yield value
 
     def _broken(self, error: Exception) -> Malformed:
-        return Malformed(f"broken MessagePack after byte {self._end}: {type(error).__name__}")
+        return Malformed(f"invalid MessagePack after byte {self._end}: {type(error).__name__}")
 
 
 def expect(condition: bool, what: str) -> None:

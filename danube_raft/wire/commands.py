@@ -1,19 +1,20 @@
-"""Commands: what log entries hold of the writes.
+"""Commands: the form in which writes are stored in log entries.
 
     payload   the commands of a batch, as one MessagePack array
-    command   [operation, session, serial, low water, arguments…]; without a serial, the last two are 0. Arguments that feature level 1
-              does not have are left out if they have their defaults
-    session   the client id, or 0. If the sender has a key of a user: [public key, client id or 0]
+    command   [operation, session, serial, low water, arguments…]; without a serial, serial and low water are 0.
+              Arguments added after feature level 1 are omitted if they have their default values
+    session   the client ID, or 0. If the sender used a user's access key: [public key, client ID or 0]
 
-A command that names no key may do everything: it is of an admin, of the node itself, or of a node without keys. The key shows the
-replicas whose rights count, at the very place of the log where they apply the command. And since it is part of the session, nobody
-can read or use up the serials of another key. A session outlives the rights and the presence of its key, so that a write happens
-once whatever becomes of these meanwhile.
+A command without an access key is unrestricted, because it comes from an admin, from the node itself, or from a node
+that runs without keys. Otherwise the access key determines whose permissions the replicas check, at the exact log
+position where they apply the command. Because the access key is part of the session, no client can read or consume the
+serials of another access key. A session outlives the removal of its access key and any change of its permissions, so a
+write is still applied exactly once.
 
-The node that takes a request checks it (`client.check`), and makes of it the command that replicas need. They decode a
-whole batch at once, and check the arguments again: an exception in apply would stop every node, and again at each start. No
-node makes a command that fails. If one is in the log all the same, it is the same error on every replica, and changes
-nothing.
+The node that receives a request validates it (`client.check`) and converts it to a command. Replicas decode a whole
+batch at once and validate the arguments again, because an exception during apply would stop every node, and would recur
+at every restart. No node produces an invalid command. If one reaches the log anyway, it yields the same error on every
+replica and changes nothing.
 """
 
 from __future__ import annotations
@@ -36,22 +37,25 @@ LOW_WATER: Final = 3
 ARGUMENTS: Final = 4
 NO_SESSION: Final = 0
 PUBLIC_KEY_CHARS: Final = 40
-"""Of a key in Z85."""
+"""Length of a Z85-encoded public key."""
 ANONYMOUS: Final = "~"
-"""In place of a public key, from feature level 3 on: a client of the etcd port, which may do everything unless authentication is enabled."""
+"""Replaces the public key, from feature level 3 on, for an anonymous client of the etcd port.
+
+Such a client is unrestricted unless authentication is enabled.
+"""
 
 _WRITES = {name: each for name, each in OPERATIONS.items() if each.kind in (WRITE, INTERNAL)}
 _EXTENDED = {name: each for name, each in _WRITES.items() if each.added}
 
 
 def command_of_key(request: client.Request, key: str) -> Command:
-    """The command of a checked request that was sent with this key of a user."""
+    """Convert a validated request that was sent with the user access key `key` to a command."""
     op, session, *rest = command_of(request)
     return op, (key, session), *rest
 
 
 def command_of(request: client.Request) -> Command:
-    """The command of a checked request. Without a low water, its client has the answers to all serials below this one."""
+    """Convert a validated request to a command. A missing low water means that all lower serials have completed."""
     session, serial, low_water = request[client.CLIENT_ID : client.ARGS]
     op, arguments = request[client.OP], request[client.ARGS :]
     if op in _EXTENDED:
@@ -74,7 +78,7 @@ def pack_batch(commands: Sequence[Command]) -> bytes:
 
 
 def unpack_batch(payload: bytes) -> list[Command | None]:
-    """The commands of an entry; None stands for one that no node has made, and for a payload that cannot be decoded."""
+    """Decode an entry's commands. None represents an invalid command, or a payload that cannot be decoded."""
     try:
         commands = codec.unpack(payload)
     except codec.Malformed:
@@ -85,7 +89,7 @@ def unpack_batch(payload: bytes) -> list[Command | None]:
 
 
 def _checked(command: Any) -> Command | None:
-    """The command with its keys as the state machine has them; None if no node has made it."""
+    """Return the command with its keys in the state machine's representation, or None if it is invalid."""
     if type(command) is not tuple or len(command) < ARGUMENTS:
         return None
     name, session, serial, low_water = command[:ARGUMENTS]

@@ -1,13 +1,14 @@
-"""Keys: their text in a file, and the keys that follow from a cluster's secret.
+"""Cluster keys and access keys: the key file format, and the keys derived from a cluster's secret.
 
-    danube-cluster:…    a cluster's secret, and the admin's public key: every node has the same
-    danube-user:…       the public key of the cluster's client ports, and a user's own secret key: one holder has it
+    danube-cluster:…    cluster key: the cluster's secret and the admin's public key; identical on all nodes
+    danube-user:…       access key: the public key of the cluster's client ports and one key owner's secret key
 
-The text after the colon is base64url of a version byte, the two fields and a CRC32. A key file has one such line, or two
-while the cluster's key is replaced: the first is used, and both are accepted. Blank lines and lines with `#` are ignored.
+The text after the colon is the base64url encoding of a version byte, the two fields and a CRC32. A key file has one
+such line, or two during a rotation of the cluster key: the first is used, and both are accepted. Blank lines and lines
+that start with `#` are ignored.
 
-All keys are Curve25519 keys of 32 bytes, as ZeroMQ uses them. Messages, configurations and records hold public keys only,
-as the 40 characters of Z85. An error never quotes a key.
+All keys are 32-byte Curve25519 keys, as used by ZeroMQ. Messages, configurations and records contain only public keys,
+as 40 characters of Z85. Error messages never quote a key.
 """
 
 from __future__ import annotations
@@ -29,15 +30,15 @@ KEY_BYTES = 32
 LINES_MAX = 2
 
 CLIENT_PORT = "danube-raft client port"
-"""Label of the key with which every client port proves that it belongs to the cluster."""
+"""Derivation label of the key that authenticates every client port as part of the cluster."""
 PEER_PORT = "danube-raft peer port"
-"""The same for peer ports."""
+"""Derivation label of the corresponding key for peer ports."""
 JOINING = "danube-raft joining"
-"""Label of the key of a node that is no member yet."""
+"""Derivation label of the key that a node uses until it is a member."""
 
 
 class ClusterKey(NamedTuple):
-    """What every node of a cluster has."""
+    """The cluster key, which all nodes of a cluster share."""
 
     secret: bytes
     admin: bytes
@@ -45,7 +46,7 @@ class ClusterKey(NamedTuple):
 
 
 class UserKey(NamedTuple):
-    """What one holder of a user's keys has."""
+    """An access key, which belongs to one key owner of a user."""
 
     port: bytes
     """The public key of the client ports."""
@@ -56,13 +57,13 @@ Key = TypeVar("Key", ClusterKey, UserKey)
 
 _PREFIXES: dict[type, str] = {ClusterKey: "danube-cluster:", UserKey: "danube-user:"}
 _WRONG_KIND: dict[type, str] = {
-    ClusterKey: "a node needs the cluster's, see `danube-raft key new`",
-    UserKey: "a client needs a user's, see `danube-raft user key add`",
+    ClusterKey: "a node needs the cluster key, see `danube-raft key new`",
+    UserKey: "a client needs an access key, see `danube-raft user key add`",
 }
 
 
 def derive(secret: bytes, label: str) -> bytes:
-    """The secret key for one purpose that follows from a cluster's secret."""
+    """Derive the secret key for the purpose `label` from a cluster's secret."""
     return blake2b(label.encode(), key=secret, digest_size=KEY_BYTES).digest()
 
 
@@ -72,31 +73,31 @@ def public(secret: bytes) -> str:
 
 
 def to_line(key: ClusterKey | UserKey) -> str:
-    """The text of a key."""
+    """Encode a key as a line of a key file."""
     data = bytes((VERSION,)) + key[0] + key[1]
     return _PREFIXES[type(key)] + base64.urlsafe_b64encode(data + crc32(data).to_bytes(4)).decode()
 
 
 def read(text: str, kind: type[Key], source: str) -> tuple[Key, ...]:
-    """The keys in the text of a key file, the one to use first. `source` names the file in errors. Raises ConfigInvalid."""
-    # Some editors begin a file with a mark for the order of its bytes.
+    """Parse the text of a key file. The active key comes first. `source` names it in errors. Raises ConfigInvalid."""
+    # Some editors start a file with a byte order mark.
     lines = [line.strip() for line in text.removeprefix("\ufeff").splitlines()]
     found = tuple(_parse(line, kind, source) for line in lines if line and not line.startswith("#"))
     if not 1 <= len(found) <= LINES_MAX:
-        raise ConfigInvalid(f"{source} must have one key, or two while the cluster's key is replaced")
+        raise ConfigInvalid(f"{source} must contain one key, or two during a rotation of the cluster key")
     return found
 
 
 def read_file(path: str | Path, kind: type[Key]) -> tuple[Key, ...]:
-    """Read the keys in a key file, the one to use first. Raises ConfigInvalid."""
+    """Read a key file. The active key comes first. Raises ConfigInvalid."""
     path = Path(path)
     try:
-        # The group may read it: secrets that are mounted into a container belong to root and a group.
+        # Group access is allowed, because secrets mounted into a container are owned by root and a group.
         if path.stat().st_mode & 0o007:
-            raise ConfigInvalid(f"{path} can be read by everybody: chmod 600 {path}")
+            raise ConfigInvalid(f"key file {path} is accessible to all users: chmod 600 {path}")
         text = path.read_text(errors="replace")
     except OSError as error:
-        raise ConfigInvalid(f"key file {path} cannot be read: {error.strerror or error}") from None
+        raise ConfigInvalid(f"cannot read key file {path}: {error.strerror or error}") from None
     return read(text, kind, str(path))
 
 
@@ -105,17 +106,19 @@ def _parse(line: str, kind: type[Key], source: str) -> Key:
     if not line.startswith(prefix):
         other = next((each for each, start in _PREFIXES.items() if line.startswith(start)), None)
         if other is None:
-            raise ConfigInvalid(f"{source} is no key file: a key begins with {prefix}")
-        name = "the cluster's key" if other is ClusterKey else "a user's key"
+            raise ConfigInvalid(
+                f"{source} is not in key file format: expected a line that starts with {prefix}"
+            )
+        name = "a cluster key" if other is ClusterKey else "an access key"
         raise ConfigInvalid(f"{source} is {name}; {_WRONG_KIND[kind]}")
     try:
         data = base64.b64decode(line.removeprefix(prefix), altchars=b"-_", validate=True)
     except (binascii.Error, ValueError):
         data = b""
     if len(data) != 1 + 2 * KEY_BYTES + 4 or crc32(data[:-4]).to_bytes(4) != data[-4:]:
-        raise ConfigInvalid(f"{source}: the key is damaged or incomplete; copy the whole line again")
+        raise ConfigInvalid(f"{source}: the key is corrupt or incomplete; copy the whole line again")
     if data[0] != VERSION:
-        raise ConfigInvalid(f"{source}: the key is of a newer version of danube-raft")
+        raise ConfigInvalid(f"{source}: the key was generated by a newer version of danube-raft")
     return kind(data[1 : 1 + KEY_BYTES], data[1 + KEY_BYTES : -4])
 
 
@@ -129,7 +132,7 @@ class NodeKeys(NamedTuple):
 
     @property
     def joining(self) -> frozenset[str]:
-        """The public keys of nodes that are no members yet, in Z85."""
+        """The public keys that nodes use until they are members, in Z85."""
         return frozenset(public(derive(key.secret, JOINING)) for key in self.cluster)
 
     @property
@@ -139,5 +142,7 @@ class NodeKeys(NamedTuple):
 
     @property
     def client_ports(self) -> tuple[str, ...]:
-        """The public keys of the client ports, in Z85: the one that they prove now, and the next or the old one."""
+        """The public keys of the client ports, in Z85: the active key, then the next or previous key if there
+        is one.
+        """
         return tuple(public(derive(key.secret, CLIENT_PORT)) for key in self.cluster)

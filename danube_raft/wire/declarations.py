@@ -1,6 +1,6 @@
-"""How an operation is declared: its kind, its arguments with their checks, its result, and which rights it needs.
+"""The types that declare an operation: its kind, arguments, validators, result and required permissions.
 
-`operations.py` declares the operations of the client protocol with this, `transactions.py` the steps of a transaction.
+`operations.py` uses them for the operations of the client protocol, and `transactions.py` for transaction steps.
 """
 
 from __future__ import annotations
@@ -14,13 +14,13 @@ READ = "read"
 WATCH = "watch"
 ADMIN = "admin"
 INTERNAL = "internal"
-"""Kinds of operations. A WRITE goes through the log. INTERNAL is a write that only a kv-server makes."""
+"""Kinds of operations. A WRITE goes through the log. INTERNAL is a write that only a kv-server proposes."""
 
 REQUIRED: Any = object()
 
 
 class Argument(NamedTuple):
-    """One argument: its name, its check, its default (without one it is required)."""
+    """An argument's name, validator and default. An argument without a default is required."""
 
     name: str
     check: arguments.Check
@@ -28,11 +28,11 @@ class Argument(NamedTuple):
 
 
 class Operation:
-    """One operation: its kind, its arguments in order, a description of its result, and which rights it needs.
+    """An operation's kind, its arguments in order, a description of its result, and the permissions that it needs.
 
-    `needs` has no default, so that no operation is declared without a decision about rights. `repeatable`: a write that
-    does no harm when it is applied twice, so clients send it without a serial. `added`: so many of the last arguments are unknown to nodes
-    of an earlier feature level, and a command leaves them out where it has their defaults.
+    `needs` has no default, so that no operation is declared without a decision about permissions. `repeatable` marks a
+    write that is safe to apply twice, which clients send without a serial. `added` is the number of trailing arguments
+    that nodes at an earlier feature level do not support; a command omits them if they have their default values.
     """
 
     __slots__ = (
@@ -63,7 +63,7 @@ class Operation:
         self.repeatable = repeatable
         self.added = added
         self.checks = [tuple(argument) for argument in arguments]
-        """The arguments for the checks of each request. Python unpacks plain tuples several times as fast, and a default needs no check."""
+        """The arguments as plain tuples, which unpack several times faster when a request is validated."""
         self.defaults = tuple(argument.default for argument in arguments)
         self.required = self.defaults.count(REQUIRED)
         """Number of required arguments; they come first."""
@@ -79,4 +79,4 @@ WATCHABLE = Argument("watchable", arguments.flag, False)
 START = Argument("start", arguments.optional(arguments.bound), None)
 END = Argument("end", arguments.optional(arguments.bound), None)
 LEASE = Argument("lease", arguments.lease_or_none, 0)
-"""0: none."""
+"""0 means no lease."""

@@ -1,11 +1,11 @@
-"""The parts of the log: entries, the hard state and the configuration.
+"""The types of the Raft log: entries, hard state and configuration.
 
-An entry is one batch of commands. It has a place in the log (term, index), the cluster time at which the leader
-appended it (`stamp_ms`, see `raft/cluster_clock.py`), the wall clock (only for `created_at_ms`) and the origin, by
-which duplicates of a batch are detected. Only the state machine reads the payload.
+An entry holds one batch of commands. It has a log position (term, index), the cluster time at which the leader appended
+it (`stamp_ms`, see `raft/cluster_clock.py`), the wall-clock time (informational, as in `created_at_ms`), and an origin
+that is used to deduplicate batches. Only the state machine reads the payload.
 
-The Raft core, the log store, the state machine and the messages between them share these types, so this module
-imports none of those. It holds types and their encodings, and no logic.
+The Raft core, the log store, the state machine and the messages between them share these types, so this module imports
+none of them. It contains only types and their encodings, and no logic.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ KINDS = (KIND_NOOP, KIND_BATCH, KIND_CONFIGURATION)
 VOTER = "voter"
 LEARNER = "learner"
 LEAVING = "leaving"
-"""A voter of the old configuration that is no member of the new one. It goes when the joint configuration ends."""
+"""A voter of the old configuration that is not in the new configuration. It is removed when joint consensus ends."""
 KINDS_OF_MEMBERS = (VOTER, LEARNER, LEAVING)
 
 NO_ORIGIN = (0, 0, 0)
@@ -34,7 +34,7 @@ ENTRY_OVERHEAD_BYTES = 64
 class Entry(NamedTuple):
     """One entry of the log.
 
-    `origin` is (node id, boot epoch, batch seq) of the kv-server that made the batch, or `NO_ORIGIN`. `stamp_ms` is
+    `origin` is (node ID, boot epoch, batch seq) of the kv-server that proposed the batch, or `NO_ORIGIN`. `stamp_ms` is
     cluster time. `wall_ms` is the leader's wall clock, which no decision depends on.
     """
 
@@ -71,7 +71,7 @@ class Member(NamedTuple):
 
 
 class Change(NamedTuple):
-    """One change of the members, for people: `action` is added, removed, replaced, promoted, demoted or moved.
+    """A membership change, recorded for operators. `action` is added, removed, replaced, promoted, demoted or moved.
 
     `wall_ms` is the leader's wall clock.
     """
@@ -89,8 +89,8 @@ HISTORY_MAX = 32
 class Configuration(NamedTuple):
     """The members of the cluster as of one log index.
 
-    `outgoing` holds the voters of the old configuration while two configurations overlap (joint consensus); else it
-    is empty. `history` lists the last changes, the newest last.
+    `outgoing` holds the voters of the old configuration during joint consensus, and is empty otherwise. `history` lists
+    the most recent changes, newest last.
     """
 
     members: tuple[Member, ...] = ()
@@ -98,7 +98,7 @@ class Configuration(NamedTuple):
     history: tuple[Change, ...] = ()
 
     def member(self, node_id: int) -> Member | None:
-        """The member with this id; None: there is none."""
+        """The member with this ID, or None."""
         return next((member for member in self.members if member.node_id == node_id), None)
 
     @property
@@ -108,10 +108,11 @@ class Configuration(NamedTuple):
 
 
 class Founding(NamedTuple):
-    """The promise of a node: it joins this cluster and no other. `configuration` (packed) is the one that it knew then.
+    """A node's founding promise to join this cluster and no other.
 
-    Only the initialiser writes that configuration into the log. `wall_ms` is the initialiser's wall clock, which no decision
-    depends on. A node that joins a running cluster becomes a voter, or a `learner`.
+    `configuration` (packed) is the configuration known at that time; only the initialiser writes it to the log.
+    `wall_ms` is the initialiser's wall clock, which no decision depends on. A node that joins a running cluster becomes
+    a voter unless `learner` is set.
     """
 
     cluster_id: int
@@ -129,11 +130,13 @@ def pack_configuration(configuration: Configuration) -> bytes:
 def unpack_configuration(payload: bytes) -> Configuration:
     """Unpack the payload of a configuration entry. Raises `codec.Malformed`.
 
-    Fields of a later version are ignored. A node that is too old for its cluster must get as far as the entry that
-    raised the feature level: there it stops and reports why.
+    Fields added by newer versions are ignored, because a node that is too old for its cluster must be able to reach the
+    entry that raised the feature level, where it stops and reports the reason.
     """
     fields = codec.unpack(payload)
-    codec.expect(isinstance(fields, tuple) and len(fields) >= 3, "a configuration has three fields")
+    codec.expect(
+        isinstance(fields, tuple) and len(fields) >= 3, "a configuration must have at least three fields"
+    )
     members, outgoing, history = fields[:3]
     codec.expect(
         isinstance(members, tuple)
@@ -141,7 +144,7 @@ def unpack_configuration(payload: bytes) -> Configuration:
         and _ids(outgoing)
         and isinstance(history, tuple)
         and all(_has_types(change, _CHANGE_TYPES) for change in history),
-        "a configuration lists members, outgoing voters and the last changes",
+        "a configuration must list members, outgoing voters and recent changes",
     )
     return Configuration(
         tuple([Member(*member[:5]) for member in members]),

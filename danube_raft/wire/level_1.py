@@ -1,10 +1,11 @@
-"""What writes may hold while the cluster has feature level 1.
+"""Restrictions on writes while the cluster is at feature level 1.
 
-Some of its nodes may still run 0.1.0 then. They take a command that they do not know for one that no node has made. So the node that gets
-such a request refuses it, and the rest of this package need not care. All of this goes when clusters of 0.1.0 are no longer updated.
+At that level some nodes may still run release 0.1.0, which would apply a newer command as an invalid command. The node
+that receives such a request therefore rejects it, and the rest of the package need not handle the case. This module can
+be removed once upgrades from 0.1.0 are no longer supported.
 
-The error is always ProtocolVersion, which holds for one node only. A node that lags refuses what others have applied already, and a
-client must not take that for the outcome of an earlier attempt.
+The error is always ProtocolVersion, which describes only the responding node. A lagging node may reject a write that
+other nodes have already applied, and the client must not mistake that rejection for the outcome of an earlier attempt.
 """
 
 from __future__ import annotations
@@ -22,14 +23,14 @@ from danube_raft.wire.transactions import SHORT, Step
 
 _WRITES_KEY = ("put", "put_with_ttl", "delete", "delete_prefix", "compare_and_swap")
 _STEPS = {"put": 4, "delete": 2, "delete_prefix": 1, "allocate_id": 2, "get": 1, "range": 3}
-"""By name: how many arguments a step may have."""
+"""The maximum number of arguments of each step."""
 
 
 def check(request: Request) -> None:
-    """Raise an error if a node of 0.1.0 would not take this write."""
+    """Raise ProtocolVersion if a node of release 0.1.0 would not accept this write."""
     op, arguments = request[OP], request[ARGS:]
     if _has_new_value(arguments):
-        raise _later("a key that is no UTF-8, and the id of a lease above 2^53,")
+        raise _later("a key that is not UTF-8, or a lease ID above 2^53,")
     if op in _WRITES_KEY:
         _check_free("a key", arguments[0])
     elif op == "lock":
@@ -42,7 +43,8 @@ def check(request: Request) -> None:
 
 def _later(what: str) -> ProtocolVersion:
     return ProtocolVersion(
-        f"{what} needs feature level 2. The cluster has level 1 until all of its nodes run this version: `danube-raft node status` shows it"
+        f"{what} needs feature level 2, but the cluster stays at level 1 until all nodes run this version; "
+        "`danube-raft node status` shows the level"
     )
 
 
@@ -56,16 +58,16 @@ def _check_free(name: str, key: str) -> None:
     if key.startswith(COUNTERS):
         raise _later(f"{name} below {COUNTERS}, which is reserved for counters,")
     if key.startswith(USER_COPIES):
-        raise _later(f"{name} below {USER_COPIES}, which only the operations on users write,")
+        raise _later(f"{name} below {USER_COPIES}, which is reserved for users,")
 
 
 def _check_txn(conditions: Sequence[Step], *branches: Sequence[Step]) -> None:
     if any(len(condition) > SHORT for condition in conditions):
-        raise _later("a condition with a relation or an end")
+        raise _later("a condition with a relation or a range end")
     for branch in branches:
         for name, *arguments in branch:
             if len(arguments) > _STEPS.get(name, 0):
-                raise _later(f"such a step {name}")
+                raise _later(f"this form of the step {name}")
             if name in _WRITES_KEY:
                 _check_free(f"a key of {name}", arguments[0])
         deleted = sorted([step[1] for step in branch if step[0] == "delete"])
@@ -75,4 +77,4 @@ def _check_txn(conditions: Sequence[Step], *branches: Sequence[Step]) -> None:
         ):
             raise _later("a transaction that deletes the same key twice")
         if any(later.startswith(earlier) for earlier, later in pairwise(prefixes)):
-            raise _later("a transaction that deletes two prefixes, of which one covers the other,")
+            raise _later("a transaction that deletes two overlapping prefixes")

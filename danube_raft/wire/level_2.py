@@ -38,7 +38,7 @@ def check(request: Request) -> None:
     if op == "user_remove" and not is_user_name(arguments[0]):
         raise _later("a user with such a name")
     if _has_large_lease(arguments):
-        raise _later("a lease ID from 2^63 on")
+        raise _later("a lease ID of 2^63 or higher")
     if op == TXN:
         if max(map(transactions.size, arguments[1:])) > MAX_STEPS:
             raise _later(f"a branch with more than {MAX_STEPS} nested items")

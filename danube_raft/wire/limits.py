@@ -1,13 +1,13 @@
-"""Limits that clients and nodes must agree on, and all nodes with each other: constants, never settings.
+"""Limits on which clients and all nodes must agree. They are constants, never settings.
 
-Nodes apply most of them to committed entries, so a change of one needs a new feature level. What only nodes must agree
-on is in `kv/limits.py`.
+Nodes enforce most of them when they apply committed entries, so changing a limit requires a new feature level. Limits
+that concern only nodes are in `kv/limits.py`.
 """
 
 from __future__ import annotations
 
 MAX_INTEGER = 2**53
-"""The numbers of every language hold integers up to this exactly. Revisions, counters and the ids that the store gives never exceed it."""
+"""Every language represents integers up to this exactly. Revisions, counters and generated IDs never exceed it."""
 
 MAX_LEASE = 2**64 - 1
 """The highest lease ID. etcd's clients choose signed 64-bit IDs, and the store holds them as unsigned numbers."""
@@ -21,9 +21,9 @@ MAX_PREFIXES = 64
 MAX_POSITIONS = 1_000
 """Watches in one `watch_positions`."""
 MAX_PATHS = 64
-"""Paths of one right of a user."""
+"""Paths in a user's read or write permission."""
 MAX_IDS = 1_000_000
-"""Ids in one block of a counter."""
+"""IDs in one allocation from a counter."""
 MAX_EXPIRED_LEASES = 1_000
 """Leases in one `expire` command, and in one `lease_keep_alive`."""
 MAX_STEPS = 128
@@ -36,32 +36,40 @@ MAX_READ_RECORDS = 100_000
 MAX_READ_BYTES = 32 << 20
 """The records that one transaction may visit, and the bytes that it may return. Every replica does this work while other writes wait."""
 
-# A setting of a node may be more generous than the next four, but not stricter.
+# A node's settings may exceed the next four limits, but must not be lower.
 
 FRAME_BYTES = 2 << 20
 """Every node accepts a frame of this size from a client."""
 FRAME_REQUESTS = 1_000
 """Every node accepts this many requests in one frame."""
 WATCH_CREDIT_BYTES = 1 << 20
-"""The usual credit of a watch. Every node lets a watch have as much."""
+"""The default credit of a watch. Every node allows at least this much."""
 WATCH_SILENCE_MS = 30_000
 """No node drops a watch before its client has been silent for this long."""
 
 REQUEST_BYTES = 1_572_864
-"""The largest request. If the limit of one node were lower, it would refuse the retry of a write that another node has
-applied, and the client would take that refusal for the outcome."""
+"""The maximum request size.
+
+If one node had a lower limit, it would reject the retry of a write that another node has applied, and the client would
+mistake that rejection for the outcome.
+"""
 
 REQUEST_MS = 60_000
-"""A node works on a request for at most this long, whatever deadline the request names."""
+"""A node works on a request for at most this long, regardless of the request's deadline."""
 
 WRITE_RETRY_MS = 180_000
-"""A client does not resend a write later than this after its first attempt."""
+"""A client does not retry a write later than this after its first attempt."""
 
 WRITE_SETTLED_MS = WRITE_RETRY_MS + REQUEST_MS + 60_000
-"""After this time, no copy of a write is still under way: the last retry, the time that a node works on it, and a minute for
-messages in the network. A session keeps its results for longer (see `kv/limits.py`)."""
+"""After this time, no duplicate of a write is still in flight.
+
+It covers the last retry, the time that a node works on it, and a minute of network delay. A session keeps its results
+for longer (see `kv/limits.py`).
+"""
 
 SESSION_SERIALS = 4_096
-"""The outstanding writes of a session span fewer serials than this. A node refuses a write whose serial is that far above
-the low water of its session, and a client does not start one. So the lowest outstanding write is never refused: only its
-end raises the low water."""
+"""The outstanding writes of a session span fewer serials than this.
+
+A node rejects a write whose serial is this far above the session's low water, and a client does not send such a write.
+The lowest outstanding write, whose completion is the only way to raise the low water, is therefore never rejected.
+"""

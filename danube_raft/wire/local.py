@@ -1,15 +1,16 @@
 """The messages between the processes of one node.
 
-A frame is `[boot epoch, [kind, field…], …]` in MessagePack, with one or more messages, since most of the cost is per
-frame. The receiving edge drops frames of another boot epoch: they were sent before a restart. Edges never lose a
-message and keep the order (`node/transport/local_edge.py`).
+A frame is `[boot epoch, [kind, field…], …]` in MessagePack. It carries one or more messages, because most of the cost
+is per frame. The receiving edge drops frames with a different boot epoch, which were sent before a restart. Edges
+deliver messages reliably and in order (`node/transport/local_edge.py`).
 
-The edges have no limit of their own. Settings limit what is under way, to 64 MiB each. If too many commands wait, the kv-server
-refuses more. If too many writes are not durable yet, a leader refuses batches, and a follower ignores entries, which the leader
-sends again. If too many entries are not applied yet, consensus hands over no more.
+The edges are unbounded. Instead, settings limit the data in flight at each stage to 64 MiB. If too many commands are
+waiting, the kv-server rejects new commands. If too many writes are not yet durable, a leader rejects batches, and a
+follower ignores entries, which the leader resends. If too many entries are not yet applied, consensus stops delivering
+entries.
 
-Only processes of the same node, all of one version, can reach the sockets. So the receiver trusts the content, and
-requires exactly the fields that are declared here.
+Only processes of the same node, which all run the same version, can reach the sockets. The receiver therefore trusts
+the content, and requires exactly the fields declared here.
 
 `seq` of a Propose counts the batches of one kv-server boot. `seq` of a Write counts the writes of one consensus boot.
 
@@ -30,9 +31,9 @@ from danube_raft.wire.entry import Entry, HardState
 
 
 class Propose(NamedTuple):
-    """A batch of commands: requests back to back.
+    """A batch of commands.
 
-    The kv-server repeats it with the same seq until it is applied or fenced.
+    The kv-server retries it with the same seq until it is applied or fenced.
     """
 
     seq: int
@@ -46,9 +47,9 @@ class ReadIndex(NamedTuple):
 
 
 class Applied(NamedTuple):
-    """The state machine has applied everything up to `index`. Returns the credit of those entries to consensus.
+    """The state machine has applied all entries up to `index`. This returns their flow-control credit to consensus.
 
-    `feature_level` is that of the cluster, as of this entry.
+    `feature_level` is the cluster's feature level as of that entry.
     """
 
     index: int  # type: ignore[assignment]  # a field, not tuple.index
@@ -56,29 +57,29 @@ class Applied(NamedTuple):
 
 
 class StatusRequest(NamedTuple):
-    """Request the part of `status` that consensus knows, or that of `diagnostics`."""
+    """Request the consensus process's part of `status`, or of `diagnostics`."""
 
     id: int
     diagnostics: bool = False
 
 
 class HandOver(NamedTuple):
-    """The node stops: if it leads, transfer leadership to another one. The reply is HandingOver."""
+    """The node is shutting down and should transfer leadership if it is the leader. The reply is HandingOver."""
 
 
 class LeaderRequest(NamedTuple):
-    """A question for the leader's consensus: a name and its arguments. The reply is LeaderResult."""
+    """A request for the leader's consensus process: a name and its arguments. The reply is LeaderResult."""
 
     id: int
     question: tuple[Any, ...]
 
 
 class SnapshotsFound(NamedTuple):
-    """The first message of a kv-server: (index, term) of the snapshots that it may load, the newest first.
+    """A kv-server's first message: (index, term) of the snapshots that it can load, newest first.
 
-    If the chosen snapshot turns out to be damaged, the kv-server sends this again with the others. `newer` is the
-    name of the newest snapshot that only a later version can read; `unreadable` is the name of the newest one that
-    the disk could not read. Both are empty if there is none.
+    If the chosen snapshot turns out to be corrupt, the kv-server sends this again with the remaining snapshots. `newer`
+    names the newest snapshot that only a newer version can read, and `unreadable` the newest snapshot that failed with
+    a disk error. Each is empty if there is no such snapshot.
     """
 
     points: tuple[tuple[int, int], ...]
@@ -96,10 +97,10 @@ class GetChain(NamedTuple):
 
 
 class SnapshotDone(NamedTuple):
-    """A snapshot of this node that ends with (index, term, chain) is complete and durable.
+    """A local snapshot whose last entry is (index, term, chain) is complete and durable.
 
-    Also sent after a snapshot was loaded. `size_bytes` and `sha256` are those of its file; `stamp_ms` and
-    `configuration` are cluster time and configuration payload at its end.
+    Also sent after a snapshot is loaded. `size_bytes` and `sha256` describe its file. `stamp_ms` and `configuration`
+    are the cluster time and configuration payload at its last entry.
     """
 
     index: int  # type: ignore[assignment]  # a field, not tuple.index
@@ -112,7 +113,7 @@ class SnapshotDone(NamedTuple):
 
 
 class SnapshotUnusable(NamedTuple):
-    """Reply to CheckSnapshot: do not send this snapshot. It is deleted, or the disk cannot read it."""
+    """Reply to CheckSnapshot: do not send this snapshot, because it has been deleted or is unreadable."""
 
     index: int  # type: ignore[assignment]  # a field, not tuple.index
     term: int
@@ -131,8 +132,8 @@ class Committed(NamedTuple):
 class ProposeRejected(NamedTuple):
     """Batch `seq` was rejected. `reason` is no-leader, not-leader, overloaded or transferring.
 
-    `hint` is the id of the leader, or of the next one during a transfer; 0: unknown. `by_other_node`: another node
-    rejected the batch, so another copy of it may still be under way.
+    `hint` is the ID of the leader, or of the target of a leadership transfer, or 0 if unknown. `by_other_node` means
+    that another node rejected the batch, so a duplicate of it may still be in flight.
     """
 
     seq: int
@@ -142,7 +143,7 @@ class ProposeRejected(NamedTuple):
 
 
 class HandingOver(NamedTuple):
-    """Reply to HandOver. `begun`: a transfer has begun. If not, this node does not lead, or no other one can."""
+    """Reply to HandOver. `begun` is false if this node is not the leader or no other node can take over."""
 
     begun: bool
 
@@ -155,9 +156,9 @@ class ReadReady(NamedTuple):
 
 
 class Role(NamedTuple):
-    """Role, term and leader (0: none) of this node, and cluster time: `time_base_ms` as of monotonic `time_at_ms`.
+    """This node's role, term and leader (0: none), and the cluster time `time_base_ms` at monotonic `time_at_ms`.
 
-    `is_member`: whether the cluster has this node as a member. Until then it forwards nothing.
+    `is_member` is true once this node is a member of the cluster. Until then it forwards nothing.
     """
 
     role: str
@@ -170,9 +171,10 @@ class Role(NamedTuple):
 
 
 class Space(NamedTuple):
-    """`low`: the disk of this node is nearly full, or that of a leader that can hand leadership to no other node.
+    """Disk space status.
 
-    `read_only_index` ≥ 0: this node takes no writes at all; its log is committed up to that index.
+    `low` means that this node's disk is nearly full, or that the leader's is and it cannot transfer leadership. If
+    `read_only_index` ≥ 0, this node accepts no writes, and its log is committed up to that index.
     """
 
     low: bool
@@ -194,7 +196,7 @@ class LeaderResult(NamedTuple):
 
 
 class LoadSnapshot(NamedTuple):
-    """Which of the found snapshots to load; its last entry is in this log. Index 0: begin with an empty state.
+    """The snapshot to load, chosen because its last entry is in this log. Index 0 means start with an empty state.
 
     The kv-server replies with its first Applied, or with SnapshotsFound again.
     """
@@ -204,7 +206,7 @@ class LoadSnapshot(NamedTuple):
 
 
 class SnapshotInstalled(NamedTuple):
-    """Load the leader's snapshot at (index, term), which is verified and durable, and after which this log continues.
+    """Load the leader's snapshot at (index, term), which is verified and durable. The log now continues after it.
 
     The committed entries after it follow.
     """
@@ -214,15 +216,15 @@ class SnapshotInstalled(NamedTuple):
 
 
 class WantSnapshot(NamedTuple):
-    """Request a new snapshot that reaches `index`, for a follower without a state."""
+    """Request a new snapshot that includes `index`, for a follower that has no state."""
 
     index: int  # type: ignore[assignment]  # a field, not tuple.index
 
 
 class CheckSnapshot(NamedTuple):
-    """Request that the snapshot at (index, term) is read and proven: a peer rejected it, or the disk could not read it.
+    """Request verification of the snapshot at (index, term), because a peer rejected it or a read failed.
 
-    The reply is SnapshotUnusable; there is none if the snapshot is undamaged.
+    The reply is SnapshotUnusable. There is no reply if the snapshot is intact.
     """
 
     index: int  # type: ignore[assignment]  # a field, not tuple.index
@@ -235,7 +237,7 @@ class CheckSnapshot(NamedTuple):
 class Write(NamedTuple):
     """One atomic write to the log.
 
-    Cut the log from `truncate_from` on (0: no cut), append `entries`, and save `hard_state` if it is given.
+    Delete the entries from `truncate_from` on (0: none), append `entries`, and save `hard_state` if it is given.
     """
 
     seq: int
@@ -245,7 +247,7 @@ class Write(NamedTuple):
 
 
 class CommitIndex(NamedTuple):
-    """Everything up to `index` is committed. Sent from time to time, for the durable mark."""
+    """All entries up to `index` are committed. Sent periodically, for the durable mark."""
 
     index: int  # type: ignore[assignment]  # a field, not tuple.index
 
@@ -264,8 +266,8 @@ class ReadLog(NamedTuple):
 class Purge(NamedTuple):
     """Delete the log up to and including `index`.
 
-    `stamp_ms` is a cluster time that was reached by then (later entries hold later ones), `configuration` the payload
-    in force there. The log-writer saves both.
+    `stamp_ms` is a cluster time that had been reached at that entry (later entries hold later times). `configuration`
+    is the configuration payload in effect there. The log-writer saves both.
     """
 
     index: int  # type: ignore[assignment]  # a field, not tuple.index
@@ -274,7 +276,7 @@ class Purge(NamedTuple):
 
 
 class InstallPoint(NamedTuple):
-    """Begin the log after the installed snapshot at (index, term, chain), in one synced write.
+    """Make the log start after the installed snapshot at (index, term, chain), in one fsynced write.
 
     `stamp_ms` and `configuration` are cluster time and configuration payload at the end of the snapshot.
     """
@@ -300,10 +302,10 @@ class ReadChunk(NamedTuple):
 
 
 class StageChunk(NamedTuple):
-    """Write one chunk of the leader's snapshot that ends with (index, term, chain). The reply is Staged.
+    """Write one chunk of the leader's snapshot whose last entry is (index, term, chain). The reply is Staged.
 
-    `size_bytes` and `sha256` are those of the whole file. After the last chunk, Staged is sent only when the file is
-    proven, durable and has its name.
+    `size_bytes` and `sha256` describe the whole file. After the last chunk, Staged is sent only once the file is
+    verified, durable and renamed.
     """
 
     index: int  # type: ignore[assignment]  # a field, not tuple.index
@@ -319,11 +321,11 @@ class StageChunk(NamedTuple):
 
 
 class Recovered(NamedTuple):
-    """What the log held when it was opened.
+    """Summary of the log at the time that it was opened.
 
-    `runs` are (first index, term) of each stretch of one term. `configurations` are (index, payload) of the
-    configuration entries. (`purged_index`, `purged_term`) is the last purged entry. Everything up to `commit_index` was
-    committed.
+    `runs` has (first index, term) for each run of entries with the same term. `configurations` has (index, payload) for
+    each configuration entry. (`purged_index`, `purged_term`) is the last purged entry. All entries up to `commit_index`
+    were committed.
     """
 
     hard_state: HardState
@@ -344,7 +346,9 @@ class Durable(NamedTuple):
 
 
 class FreeSpace(NamedTuple):
-    """Free space of the disk, measured from time to time. `syncs`: number, total ms and longest ms of those since the last one."""
+    """Free disk space, reported periodically. `syncs` is (count, total ms, longest ms) of fsyncs since the last
+    report.
+    """
 
     free_bytes: int
     syncs: tuple[int, float, float] = (0, 0.0, 0.0)
@@ -377,8 +381,8 @@ class Chunk(NamedTuple):
 class Staged(NamedTuple):
     """Reply to StageChunk: the first `offset` bytes of the snapshot at (index, term) have arrived.
 
-    `complete`: the file is proven and durable. After a chunk that was not the next one, or if the file proves
-    damaged, `offset` is where consensus has to continue.
+    `complete` means that the file is verified and durable. After an out-of-order chunk, or if the file turns out to be
+    corrupt, `offset` is where consensus must resume.
     """
 
     index: int  # type: ignore[assignment]  # a field, not tuple.index
@@ -391,16 +395,16 @@ class Staged(NamedTuple):
 
 
 class Ready(NamedTuple):
-    """The process serves now. `name` is its name."""
+    """The process `name` is ready to serve."""
 
     name: str
     pid: int
 
 
 class ProgressReport(NamedTuple):
-    """Sent every `progress_ms`, and while something takes long. `turns`: number of turns of the loop so far.
+    """Sent every `progress_ms`, and during long operations. `turns` counts event-loop iterations.
 
-    `doing`: what takes long, and how far it is, as text for people.
+    `doing` is a human-readable description of the long operation and its progress.
     """
 
     turns: int
@@ -414,14 +418,14 @@ class StatusReport(NamedTuple):
 
 
 class FailureReport(NamedTuple):
-    """The process ends with this error: wire code and one line of text."""
+    """The process is exiting with this error: its wire code and a one-line message."""
 
     code: int
     message: str
 
 
 class SupervisorReport(NamedTuple):
-    """For the kv-server: the part of `diagnostics` that only the supervisor knows."""
+    """For the kv-server: the part of `diagnostics` that only the supervisor can provide."""
 
     status: dict[str, Any]
 
@@ -437,7 +441,7 @@ class MetricsReply(NamedTuple):
 
 
 class Stop(NamedTuple):
-    """End in order."""
+    """Shut down gracefully."""
 
 
 Message = (
@@ -455,7 +459,7 @@ _KIND_OF: dict[type, int] = {cls: kind for kind, cls in enumerate(KINDS)}
 
 
 _entry = partial(tuple.__new__, Entry)
-"""Makes an Entry of its seven fields, without the checks that a node needs only for what other nodes send."""
+"""Builds an Entry from its seven fields, skipping the validation that is needed only for messages from peers."""
 
 
 def _entries(raw: tuple[Any, ...]) -> tuple[Entry, ...]:

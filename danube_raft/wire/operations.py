@@ -1,7 +1,7 @@
-"""All operations of the client protocol: kind, arguments with their checks, result, and needed rights of each.
+"""All operations of the client protocol, each with its kind, arguments, validators, result and required permissions.
 
-New arguments come last and have defaults, so that an older client may leave them out. The table in docs/protocol.md
-is made from this one, and a test compares them.
+New arguments come last and have defaults, so that older clients can omit them. The table in docs/protocol.md mirrors
+this table, and a test compares the two.
 """
 
 from __future__ import annotations
@@ -61,7 +61,7 @@ _PERMITTED = (Argument("key", arguments.permission_bound), Argument("range_end",
 _INDEX = Argument("index", arguments.natural, 0)
 
 POLLS = frozenset(("watch_poll", "leadership_poll"))
-"""Operations that wait on purpose, until something changes."""
+"""Long-poll operations, which wait until something changes."""
 
 OPERATIONS: dict[str, Operation] = {
     "put": Operation(
@@ -73,7 +73,7 @@ OPERATIONS: dict[str, Operation] = {
     "put_with_ttl": Operation(
         WRITE,
         (KEY, VALUE, _TTL, PREV),
-        "mod_revision, version, previous record or nil, whether it was only renewed",
+        "mod_revision, version, previous record or nil, whether only the TTL was renewed",
         permissions.change_key,
     ),
     "delete": STEPS["delete"],
@@ -86,7 +86,7 @@ OPERATIONS: dict[str, Operation] = {
             Argument("new", arguments.binary),
             Argument("ttl_ms", arguments.optional_positive, None),
         ),
-        "whether it was swapped, mod_revision, version, current record where it was not swapped or nil",
+        "whether the swap succeeded, mod_revision, version, current record if the swap failed or nil",
         permissions.change_key,
     ),
     "allocate_id": STEPS["allocate_id"],
@@ -97,21 +97,21 @@ OPERATIONS: dict[str, Operation] = {
             Argument("then", transactions.steps),
             Argument("else", transactions.steps, ()),
         ),
-        "whether all conditions held, result of each step of that branch. In the answer to a repeated write the results may be nil: "
-        "they were too large to be kept",
+        "whether all conditions held, result of each step of the executed branch. In the response to a retried "
+        "write, the results are nil if they were too large to retain",
         transactions.needed,
     ),
     "lease_grant": Operation(
         WRITE,
         (_TTL, Argument("id", arguments.lease_or_none, 0)),
-        "id of the lease: this one, or without it the next free one",
+        "lease ID: `id` if given, otherwise the next free ID",
         permissions.write_anything,
         added=1,
     ),
     "lease_keep_alive": Operation(
         WRITE,
         (Argument("leases", arguments.leases),),
-        "ttl_ms of each lease, which counts from now on; 0: there is no such lease",
+        "ttl_ms of each lease, counted from now; 0 if the lease does not exist",
         permissions.write_anything,
         repeatable=True,
     ),
@@ -119,7 +119,7 @@ OPERATIONS: dict[str, Operation] = {
     "lease_time_to_live": Operation(
         WRITE,
         (_LEASE, Argument("keys", arguments.flag, False)),
-        "ttl_ms, milliseconds left, number of its keys, and with `keys` the keys",
+        "ttl_ms, remaining milliseconds, number of attached keys, and the keys if `keys` is set",
         permissions.write_anything,
         repeatable=True,
         added=1,
@@ -127,7 +127,9 @@ OPERATIONS: dict[str, Operation] = {
     "lease_list": Operation(
         WRITE,
         (Argument("first", arguments.lease_or_none, 0),),
-        "[lease, ttl_ms, milliseconds left, number of its keys] of the next leases from this id on, none after the last; ids from 2^53 on only if `first` is one of them",
+        "[lease, ttl_ms, remaining milliseconds, number of attached keys] for each lease in the page that starts "
+        "at ID `first`; empty after the last lease. IDs of 2^53 and above are listed only if `first` is in that "
+        "range",
         permissions.write_anything,
         repeatable=True,
     ),
@@ -140,14 +142,14 @@ OPERATIONS: dict[str, Operation] = {
             Argument("value", arguments.binary, b""),
             Argument("seen", arguments.natural, 0),
         ),
-        "fencing token, number of those that come first: 0 if the lock is held",
+        "fencing token, queue position: 0 if the lock was acquired",
         permissions.write_lock,
         repeatable=True,
     ),
     "compact": Operation(
         WRITE,
         (Argument("revision", arguments.positive), Argument("strict", arguments.flag, False)),
-        "compaction revision. With `strict`, the present compaction revision is rejected as `Compacted`",
+        "compaction revision. With `strict`, a request for the current compaction revision fails with `Compacted`",
         permissions.admin,
         added=1,
     ),
@@ -164,7 +166,8 @@ OPERATIONS: dict[str, Operation] = {
     "digest": Operation(
         WRITE,
         (),
-        "index of the log at which every node hashes its state; digest_reports returns the hashes. A node that is already hashing returns the index of that digest",
+        "log index at which every node hashes its state; digest_reports returns the hashes. A node that is "
+        "already hashing returns the index of that digest",
         permissions.admin,
     ),
     "user_set": Operation(
@@ -199,7 +202,7 @@ OPERATIONS: dict[str, Operation] = {
     "role_grant": Operation(
         WRITE,
         (_ROLE, *_PERMITTED, Argument("access", arguments.one_of(*arguments.ACCESSES))),
-        "nothing. As in etcd, an empty `range_end` means the one key, and a zero byte means no end",
+        "nothing. As in etcd, an empty `range_end` means the single key, and a zero byte means no upper bound",
         permissions.admin,
     ),
     "role_revoke": Operation(WRITE, (_ROLE, *_PERMITTED), "nothing", permissions.admin),
@@ -227,7 +230,8 @@ OPERATIONS: dict[str, Operation] = {
     "announce": Operation(
         INTERNAL,
         (Argument("etcd_url", arguments.text), Argument("exposed", arguments.flag, False)),
-        "nothing. Where etcd's clients find the node that sends this (empty: nowhere), and whether other hosts reach it without an access key",
+        "nothing. Publishes the sending node's etcd URL (empty: none), and whether other hosts can reach the "
+        "node without an access key",
         permissions.node,
         added=1,
     ),
@@ -244,7 +248,7 @@ OPERATIONS: dict[str, Operation] = {
             Argument("then", transactions.reads),
             Argument("else", transactions.reads, ()),
         ),
-        "as txn, for steps that only read. It is served like any other read",
+        "same as txn, with read-only steps. Served like any other read",
         transactions.needed_to_read,
     ),
     "range": Operation(
@@ -260,8 +264,8 @@ OPERATIONS: dict[str, Operation] = {
             Argument("total", arguments.flag, False),
             WATCHABLE,
         ),
-        "records, continue token or nil, revision of the page, number of keys in the page; with `total` also the number of keys in the "
-        "whole range, or nil if more than 200,000 events follow that revision",
+        "records, continue token or nil, revision of the page, number of keys in the page; with `total`, also "
+        "the number of keys in the whole range, or nil if more than 200,000 events follow that revision",
         permissions.read_range,
     ),
     "get_children": Operation(
@@ -279,13 +283,15 @@ OPERATIONS: dict[str, Operation] = {
     "user_list": Operation(
         READ,
         (_ANY_NAME,),
-        "map by name, of all users or of the named one: admin, keys, read, write, roles, has_password. Any user may name itself",
+        "map from user name to admin, keys, read, write, roles, has_password, for all users or the named user. "
+        "Every user may query itself",
         permissions.admin_unless_named,
     ),
     "role_list": Operation(
         READ,
         (_ANY_NAME,),
-        "map by name, of all roles or of the named one: [key, range_end, access] of each permission. Any user may name its own roles",
+        "map from role name to [key, range_end, access] of each permission, for all roles or the named role. "
+        "Every user may query its own roles",
         permissions.admin_unless_named,
     ),
     "user_login": Operation(
@@ -297,23 +303,23 @@ OPERATIONS: dict[str, Operation] = {
     "watch": Operation(
         WATCH,
         (_PREFIXES, *_STREAM),
-        "stream of [0, events, last revision in them, whether more of that revision follows] and [1, revision]: "
-        "all up to it was delivered",
+        "stream of [0, events, their last revision, whether more events of that revision follow] and [1, "
+        "revision], which means that all events up to that revision were delivered",
         permissions.read_prefixes,
     ),
     "watch_key": Operation(
-        WATCH, (KEY, *_STREAM), "as watch, for this key and none that begins with it", permissions.read_key
+        WATCH, (KEY, *_STREAM), "same as watch, for exactly this key", permissions.read_key
     ),
     "watch_range": Operation(
         WATCH,
         (Argument("start", arguments.bound), Argument("end", arguments.optional(arguments.bound)), *_STREAM),
-        "as watch, for the keys from `start` on and below `end`; nil: no end",
+        "same as watch, for the keys from `start` (inclusive) to `end` (exclusive; nil: unbounded)",
         permissions.read_span,
     ),
     "watch_credit": Operation(
         WATCH,
         (_WATCH, Argument("credit_bytes", arguments.natural, 0)),
-        "no reply; keeps the watch alive",
+        "no response; keeps the watch alive",
         permissions.nothing,
     ),
     "watch_cancel": Operation(WATCH, (_WATCH,), "nothing", permissions.nothing),
@@ -321,50 +327,55 @@ OPERATIONS: dict[str, Operation] = {
     "watch_positions": Operation(
         WATCH,
         (Argument("watches", arguments.watches),),
-        "for each watch the revision up to which it was sent all events, or nil if it is unknown; needs no leader",
+        "for each watch, the revision up to which all its events were sent, or nil for an unknown watch; does "
+        "not require a leader",
         permissions.nothing,
     ),
     "watch_poll": Operation(
         WATCH,
         (_PREFIXES, Argument("after_revision", arguments.natural), _WAIT_MS, *_EVENTS),
-        "events, after_revision for the next request, whether more events wait already",
+        "events, after_revision for the next request, whether more events are pending",
         permissions.read_prefixes,
     ),
     "status": Operation(ADMIN, (), "map of the node's state", permissions.nothing),
     "diagnostics": Operation(
         ADMIN,
         (),
-        "map: the last minutes of this node, its last elections and restarts, its round trips, backups, memory and descriptors",
+        "map: this node's recent activity, elections and restarts, round-trip times, backups, memory and file "
+        "descriptors",
         permissions.admin,
     ),
     "usage": Operation(
         ADMIN,
         (),
-        "map: the load of the last seconds by client and by prefix, and the slowest requests. The first request starts the counting. Above 20 requests per second, counts are estimated from a sample",
+        "map: load in the last few seconds by client and by prefix, and the slowest requests. Counting starts "
+        "with the first `usage` request. Above 20 requests per second, counts are estimated from a sample",
         permissions.admin,
     ),
     "lock_list": Operation(
         ADMIN,
         (Argument("prefix", arguments.prefix, ""),),
-        "[name, record of the holder, milliseconds left of its lease, number of those that wait] of each lock, and whether that is all",
+        "[name, holder's record, remaining milliseconds of its lease, number of waiters] for each lock, and "
+        "whether the list is complete",
         permissions.read_prefix,
     ),
     "whoami": Operation(
         ADMIN,
         (),
-        "map: user, holder, admin, the paths that it may read and write, roles with their permissions if it has any, and client_port: the public keys of these ports",
+        "map: user, holder, admin, readable and writable paths, roles with their permissions if there are any, "
+        "and client_port: the public keys of the client ports",
         permissions.nothing,
     ),
     "members": Operation(
         ADMIN,
         (),
-        "list of maps, one per member, and whether they are as the leader knows them",
+        "list with one map per member, and whether this is the leader's view",
         permissions.nothing,
     ),
     "member_history": Operation(
         ADMIN,
         (),
-        "list of the last changes of the members: [wall clock in ms, action, node id, address, reason], the newest last",
+        "list of recent membership changes, newest last: [wall clock in ms, action, node ID, address, reason]",
         permissions.nothing,
     ),
     "change_members": Operation(
@@ -376,22 +387,23 @@ OPERATIONS: dict[str, Operation] = {
             Argument("replace", arguments.text, ""),
             Argument("force", arguments.flag, False),
         ),
-        "map: node_id, raft_addr, done, and while it is not done: waiting (what for, as text), entries and bytes to go or nil. "
-        "Repeat the request until it is done. After add, the kind of the member: voter or learner",
+        "map: node_id, raft_addr, done, and until it is done: waiting (the reason, as text) and the remaining "
+        "entries and bytes or nil. Repeat the request until it is done. After add, also the kind of the member: "
+        "voter or learner",
         permissions.admin,
     ),
     "digest_reports": Operation(
         ADMIN,
         (_INDEX,),
-        "index of the digest (0 requests the newest), and [node id, format, SHA-256] of each node whose report this node "
-        "has received since it started",
+        "index of the digest (0 requests the newest), and [node ID, format, SHA-256] for each node whose report "
+        "this node has received since it started",
         permissions.admin,
     ),
     "snapshot_take": Operation(
         ADMIN,
         (_INDEX,),
-        "requested index (0: the applied index), and [index, term, size in bytes, SHA-256] of a snapshot that reaches it, "
-        "or nil: repeat the request",
+        "requested index (0: the applied index), and [index, term, size in bytes, SHA-256] of a snapshot that "
+        "includes it, or nil if the request must be repeated",
         permissions.admin,
     ),
     "snapshot_chunk": Operation(
@@ -402,7 +414,7 @@ OPERATIONS: dict[str, Operation] = {
             Argument("offset", arguments.natural),
             Argument("max_bytes", arguments.positive, 1_048_576),
         ),
-        "bytes of that snapshot's file, none after its end; nil: a newer snapshot has replaced it",
+        "bytes of the snapshot file, empty past its end; nil if a newer snapshot has replaced it",
         permissions.admin,
     ),
     "leadership_poll": Operation(
@@ -412,7 +424,8 @@ OPERATIONS: dict[str, Operation] = {
             Argument("known_leader", arguments.natural, 0),
             _WAIT_MS,
         ),
-        "leader's node id or 0, term, role of this node; waits until term or leader differ from the known ones",
+        "leader's node ID or 0, term, role of this node; waits until the term or leader differs from "
+        "`known_term` or `known_leader`",
         permissions.nothing,
     ),
 }

@@ -1,19 +1,17 @@
 """The messages between nodes.
 
-Every message is one frame, `[version, kind, cluster id, from, to, term, boot epoch, field…]`. The receiver refuses
-and counts messages for another cluster or another node. Stale messages do no harm, since every reply carries its
-term.
+Every message is one frame: `[version, kind, cluster id, from, to, term, boot epoch, field…]`. The receiver rejects and
+counts messages addressed to another cluster or node. Stale messages are harmless, because every reply carries its term.
 
-During a rolling upgrade nodes of two versions exchange these messages:
+During a rolling upgrade, nodes of two versions exchange these messages, so the following rules apply:
 
 - A new field comes last in its message and has a default.
-- A receiver ignores the fields that it does not know. If an older sender left out a field, the receiver uses the
-  default.
-- Entries cannot get new fields in this way, since the chain hash covers every field. What is in a log changes with a
-  feature level only (`kv/limits.py`).
+- A receiver ignores unknown fields, and uses the default for any field that an older sender omitted.
+- Entries cannot gain fields in this way, because the hash chain covers every field. The content of the log changes only
+  with a new feature level (`kv/limits.py`).
 
 Raft messages are one-way, from the sender's DEALER to the receiver's ROUTER. Only GetNodeInfo, PrepareInit and Invite
-are answered on the ROUTER. Their cluster id and receiver may be 0 if the sender does not know them.
+get their reply through the ROUTER. Their cluster ID and receiver may be 0 if they are unknown to the sender.
 """
 
 from __future__ import annotations
@@ -91,11 +89,11 @@ class AppendEntries(NamedTuple):
 
 
 class AppendReply(NamedTuple):
-    """Reply to AppendEntries. `success`: the log matches the leader's up to `match_index`, durably.
+    """Reply to AppendEntries. With `success`, the log durably matches the leader's up to `match_index`.
 
-    Without `success`, `match_index` is the `prev_index` that was rejected; by it the leader detects a stale
-    rejection. The hint is then the last entry up to there that may match. `counted` false: the disk of the sender is
-    full, so the reply serves flow control but does not count for a quorum.
+    Otherwise `match_index` is the rejected `prev_index`, which lets the leader detect a stale rejection, and the hint
+    is the last entry up to that index that may match. If `counted` is false, the sender's disk is full, so the reply is
+    used for flow control but does not count toward a quorum.
     """
 
     success: bool
@@ -106,10 +104,10 @@ class AppendReply(NamedTuple):
 
 
 class Heartbeat(NamedTuple):
-    """Periodic message of the leader. The replies to `round` confirm its leadership for ReadIndex.
+    """The leader's periodic heartbeat. Replies to `round` confirm its leadership for ReadIndex.
 
-    `commit_index` is the leader's, however far the receiver's log reaches. `low_space`: the leader's disk is nearly
-    full, and it can hand leadership to no other node.
+    `commit_index` is the leader's commit index, which may be beyond the end of the receiver's log. `low_space` means
+    that the leader's disk is nearly full and it cannot transfer leadership.
     """
 
     round: int
@@ -119,10 +117,11 @@ class Heartbeat(NamedTuple):
 
 
 class HeartbeatReply(NamedTuple):
-    """Reply to the heartbeat of `round`. `low_space`: the sender's disk is nearly full.
+    """Reply to the heartbeat of `round`. `low_space` means that the sender's disk is nearly full.
 
     (`match_index`, `match_term`) is the last entry that is known to match the leader's log; a committed entry always
-    matches. `time_ms` is that of the heartbeat, from which the leader knows the round trip; 0: the sender does not repeat it.
+    matches. `time_ms` echoes the heartbeat's time, so that the leader can measure the round trip; 0 if it is not
+    echoed.
     """
 
     round: int
@@ -134,10 +133,10 @@ class HeartbeatReply(NamedTuple):
 
 
 class SnapshotChunk(NamedTuple):
-    """One chunk, from `offset` on, of the snapshot that ends with (index, last_term, chain).
+    """The chunk at `offset` of the snapshot whose last entry is (index, last_term, chain).
 
-    `size_bytes` and `sha256` are those of the whole file. `stamp_ms` and `configuration` are cluster time and
-    configuration payload at the end of the snapshot.
+    `size_bytes` and `sha256` describe the whole file. `stamp_ms` and `configuration` are the cluster time and
+    configuration payload at the snapshot's last entry.
     """
 
     index: int  # type: ignore[assignment]  # a field, not tuple.index
@@ -164,13 +163,13 @@ class SnapshotChunkReply(NamedTuple):
 
 
 class AskSnapshot(NamedTuple):
-    """Request of a follower without a state for a snapshot that reaches `index`. It repeats the request until it has one."""
+    """A follower that has no state requests a snapshot that includes `index`. It retries until it has the snapshot."""
 
     index: int  # type: ignore[assignment]  # a field, not tuple.index
 
 
 class TimeoutNow(NamedTuple):
-    """The leader hands leadership to the receiver, which starts an election at once."""
+    """The leader transfers leadership to the receiver, which starts an election immediately."""
 
 
 class ForwardBatch(NamedTuple):
@@ -207,17 +206,18 @@ class ForwardReadReply(NamedTuple):
 
 
 class GetNodeInfo(NamedTuple):
-    """Request the receiver's identity. The reply repeats the nonce, which proves that it is not stale."""
+    """Request the receiver's identity. The reply echoes the nonce to show that it is not stale."""
 
     nonce: int
 
 
 class NodeInfo(NamedTuple):
-    """Reply to GetNodeInfo: identity, addresses, the seeds it was started with, and whether it belongs to a cluster.
+    """Reply to GetNodeInfo: the node's identity, addresses and seeds, and whether it belongs to a cluster.
 
-    Before it belongs to one, `cluster_id` is the cluster that it has promised to join and `leader_id` that cluster's
-    initialiser; both are 0 if it has promised nothing. `initialised`: its log has the first entry. `configuration` is the
-    newest committed configuration (packed) that it knows, and `configuration_index` the index of that entry.
+    Until the node belongs to a cluster, `cluster_id` is the cluster that it has promised to join and `leader_id` is
+    that cluster's initialiser; both are 0 if it has made no promise. `initialised` means that its log has the first
+    entry. `configuration` is its latest committed configuration (packed), and `configuration_index` is the index of
+    that entry.
     """
 
     node_id: int
@@ -246,7 +246,7 @@ class PrepareInit(NamedTuple):
 
 
 class PrepareInitReply(NamedTuple):
-    """Reply to PrepareInit: the promise to join `cluster_id`, or the reason for refusing it."""
+    """Reply to PrepareInit: the promise to join `cluster_id`, or the reason for the rejection."""
 
     promised: bool
     reason: str
@@ -254,9 +254,9 @@ class PrepareInitReply(NamedTuple):
 
 
 class Invite(NamedTuple):
-    """Request of a leader to a fresh node: join this cluster, whose configuration (packed) is given. The reply is PrepareInitReply.
+    """A leader invites a new node to join the cluster with this packed configuration. The reply is PrepareInitReply.
 
-    `kind` is what the node shall become.
+    `kind` is the kind of member that the node will become.
     """
 
     cluster_id: int
@@ -268,10 +268,10 @@ class Invite(NamedTuple):
 
 
 class Join(NamedTuple):
-    """The sender is no member yet, or a member under another address. It repeats this until the configuration has it so.
+    """Sent by a node that is not yet a member, or whose address has changed, until the configuration reflects it.
 
-    `kind` is what it shall become. `replaces` lists the earlier ids of its data directory: one of them may still be a
-    member. Otherwise it replaces the member that has its address, if there is one.
+    `kind` is the kind of member that it will become. `replaces` lists the previous node IDs of its data directory, one
+    of which may still be a member. Otherwise it replaces the member with the same address, if there is one.
     """
 
     kind: str
@@ -285,16 +285,16 @@ class Join(NamedTuple):
 
 
 class LaterBoot(NamedTuple):
-    """The sender knows a later boot epoch of the receiver: an old copy of the data directory has taken its place.
+    """The sender has seen a later boot epoch of the receiver, which is therefore running on a stale data directory.
 
-    It is also sent to one of two nodes that run on copies with the same boot epoch.
+    It is also sent to one of two nodes that run on copies of a data directory with the same boot epoch.
     """
 
     boot_epoch: int
 
 
 class AskLeader(NamedTuple):
-    """A question that only the leader can answer, such as a change of the members. `id` is (node, boot epoch, counter)."""
+    """A request that only the leader can handle, such as a membership change. `id` is (node, boot epoch, counter)."""
 
     id: tuple[int, int, int]
     question: bytes
@@ -324,7 +324,7 @@ _LIMIT = 1 << 63
 
 
 class _Shape(NamedTuple):
-    """The fields of one kind of message by place, header included."""
+    """The fields of one kind of message by position, including the header."""
 
     message: type[Message]
     types: tuple[Any, ...]
@@ -332,7 +332,7 @@ class _Shape(NamedTuple):
     """`...` for a field without a default; it matches no type."""
     integers: Callable[[tuple[Any, ...]], tuple[int, ...]]
     arrays: tuple[tuple[int, Callable[[tuple[Any, ...]], bool]], ...]
-    """(place, check) of the array fields, except entries."""
+    """(position, validator) of each array field except entries."""
 
 
 def _triple(value: tuple[Any, ...]) -> bool:
@@ -385,7 +385,7 @@ def unpack(frame: bytes) -> tuple[Header, Message]:
     """Unpack a frame into (header, message). Raises `codec.Malformed` for a frame that no version could have sent."""
     fields = codec.unpack(frame)
     if type(fields) is not tuple or len(fields) < _HEADER_FIELDS:
-        raise Malformed("a peer message begins with version, kind and a header of five fields")
+        raise Malformed("a peer message must start with version, kind and a header of five fields")
     kind = fields[1]
     if fields[0] != VERSION or type(kind) is not int or not 0 <= kind < len(KINDS):
         raise Malformed("the peer message has an unknown version or kind")
@@ -396,7 +396,7 @@ def unpack(frame: bytes) -> tuple[Header, Message]:
         raise Malformed(f"a field of {message.__name__} is missing or of the wrong type")
     for place, fits in arrays:
         if not fits(fields[place]):
-            raise Malformed(f"an array in {message.__name__} has the wrong items")
+            raise Malformed(f"an array in {message.__name__} has invalid items")
     header = Header._make(fields[2:_HEADER_FIELDS])
     if min(header) < 0 or header.term >= TERM_LIMIT:
         raise Malformed("a number in the header is out of range")
@@ -408,24 +408,29 @@ def unpack(frame: bytes) -> tuple[Header, Message]:
         unpack_configuration(made.configuration)
     elif isinstance(made, AskLeader):
         question = codec.unpack(made.question)
-        expect(type(question) is tuple and len(question) > 0, "a question has a name and arguments")
+        expect(
+            type(question) is tuple and len(question) > 0,
+            "an AskLeader request must have a name and arguments",
+        )
     elif isinstance(made, LeaderReply):
         answer = codec.unpack_with_maps(made.answer)
         expect(
             type(answer) is tuple and len(answer) == 2 and type(answer[0]) is int,
-            "an answer has a code and a result",
+            "a LeaderReply must have a code and a result",
         )
     return header, made
 
 
 def _entries(body: tuple[Any, ...], term: int) -> tuple[Entry, ...]:
-    """Check and unpack entries: they follow `prev_index` without a gap; terms never fall or exceed the sender's."""
+    """Validate and unpack entries: they follow `prev_index` without gaps; terms never decrease or exceed the
+    sender's.
+    """
     last_index, last_term = body[:2]
     expect(last_index >= 0 <= last_term, "prev_index and prev_term of an AppendEntries must not be negative")
     entries = []
     for fields in body[4]:
         if type(fields) is not tuple or len(fields) != 7:
-            raise Malformed("an entry has seven fields")
+            raise Malformed("an entry must have seven fields")
         index, entry_term, kind, stamp_ms, wall_ms, origin, payload = fields
         if not (
             type(index) is type(entry_term) is type(kind) is type(stamp_ms) is type(wall_ms) is int

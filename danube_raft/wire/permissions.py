@@ -1,11 +1,12 @@
-"""Which rights an operation needs, and for which keys.
+"""The permissions that each operation needs, and on which keys.
 
-Every operation declares a function from its checked arguments to its needs (`operations.py`). It reads nothing but the
-arguments, so it gives the same answer at the node that receives a request and on every replica that applies the command.
-`kv/users.py` compares the needs with what a user may do.
+Every operation declares a function from its validated arguments to its needs (`operations.py`). The function depends
+only on the arguments, so it returns the same result on the node that receives a request and on every replica that
+applies the command. `kv/users.py` compares the needs with a user's permissions.
 
-The permissions of a user must cover the whole range of an operation, so a wide request reveals nothing that a narrow one would not. A need
-names the range exactly, and also the longest prefix that its keys share: below feature level 3, only the prefix counts.
+A user's permissions must cover the whole range of an operation, so a wide request reveals nothing that a narrow request
+would not. A need specifies both the exact range and the longest prefix that its keys share, because only the prefix is
+checked below feature level 3.
 """
 
 from __future__ import annotations
@@ -20,10 +21,10 @@ READ = "read"
 WRITE = "write"
 """A path that a user may write is also readable. A role may permit writing alone, so a write that reveals a value needs READ as well."""
 ANY_WRITE = "any write"
-"""The right to write at least one key, whichever."""
+"""Permission to write at least one key, no matter which."""
 ADMIN = "admin"
 NODE = "node"
-"""What only a node does by itself. No user has this right."""
+"""Required for operations that only a node issues. No user has this permission."""
 
 
 class Need(NamedTuple):
@@ -41,12 +42,12 @@ Needs: TypeAlias = Callable[[Arguments], tuple[Need, ...]]
 
 
 def _always(*needed: Need) -> Needs:
-    """These needs, whatever the arguments are."""
+    """Require `needed` regardless of the arguments."""
     return lambda _: needed
 
 
 def _first(right: str, *, below: bool = False) -> Needs:
-    """This right for the first argument: a key, or with `below` a prefix."""
+    """Require the permission `right` on the first argument, which is a key or, with `below`, a prefix."""
     return lambda arguments: (Need(right, arguments[0], below),)
 
 
@@ -54,7 +55,9 @@ nothing = _always()
 admin = _always(Need(ADMIN))
 node = _always(Need(NODE))
 write_anything = _always(Need(ANY_WRITE))
-"""For users who may write at least one key. All that goes through the log needs this, since it costs every node time."""
+"""Requires write permission on at least one key, as does every operation that goes through the log and so loads all
+nodes.
+"""
 read_key, read_prefix = _first(READ), _first(READ, below=True)
 write_prefix = _first(WRITE, below=True)
 
@@ -76,7 +79,7 @@ def change_key(arguments: Arguments) -> tuple[Need, ...]:
 
 
 def admin_unless_named(arguments: Arguments) -> tuple[Need, ...]:
-    """The first argument is the name of a user or role; empty: all. The node checks whether a named one is the sender's own."""
+    """The first argument names a user or role, or is empty for all. The node checks that a name is the sender's own."""
     return () if arguments[0] else admin(arguments)
 
 
@@ -91,12 +94,14 @@ def write_counter(arguments: Arguments) -> tuple[Need, ...]:
 
 
 def read_children(arguments: Arguments) -> tuple[Need, ...]:
-    """The first argument is the path above the keys."""
+    """The first argument is the parent path of the keys."""
     return (Need(READ, children_prefix(arguments[0]), below=True),)
 
 
 def span(right: str, start: AnyKey, end: AnyKey | None, prefix: AnyKey = "") -> tuple[Need, ...]:
-    """This right for the keys from `start` on, below `end` (None: no bound) and below `prefix`. Where no key can be, it needs nothing."""
+    """Require `right` on the keys with `prefix` in [start, end). An end of None is unbounded; an empty range needs
+    nothing.
+    """
     if end is not None:
         if end <= start:
             return ()
@@ -108,7 +113,7 @@ def span(right: str, start: AnyKey, end: AnyKey | None, prefix: AnyKey = "") -> 
 
 
 def read_span(arguments: Arguments) -> tuple[Need, ...]:
-    """The first argument is the first key, the second one the end."""
+    """The first two arguments are the start and the end of a range."""
     return span(READ, *arguments[:2])
 
 
@@ -144,7 +149,7 @@ def children_prefix(path: str | bytes) -> AnyKey:
 
 
 def shared_prefix(start: AnyKey, end: AnyKey) -> AnyKey:
-    """The longest prefix of all keys from `start` on and below `end`, which is above `start`."""
+    """The longest common prefix of all keys in [start, end), where start < end."""
     # The next character is not always the next byte.
     return key_of(bytes_of(start)[: _shared(bytes_of(start), bytes_of(end))])
 

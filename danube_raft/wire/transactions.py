@@ -1,9 +1,9 @@
-"""What a transaction is made of.
+"""The structure and validation of transactions.
 
     txn        compare, then, else
-    compare    conditions. All must hold; without any, they do
-    then       the steps if they hold
-    else       the steps if not
+    compare    conditions, all of which must hold; an empty list holds
+    then       the steps to execute if they hold
+    else       the steps to execute otherwise
     condition  [field, key, expected], or [field, relation, key, end, expected]
     step       [name, argument…], declared below like the operation of that name
 
@@ -13,12 +13,14 @@
     exists                                             true or false
     empty                                              true or false: whether no key begins with the prefix `key`
 
-The first form of a condition compares with "=", and the last two fields have only that one. The second form has a relation (=, !=, <, >) and
-an end. If that is not nil, every key from `key` on and below `end` must have the field; an empty `end` is no bound. Without any such key, the condition is that of a key
-which does not exist. No relation holds for a value that there is not.
+The first form of a condition compares with "=", and is the only form for `exists` and `empty`. The second form adds a
+relation (=, !=, <, >) and a range end. If `end` is not nil, the condition must hold for every key in [key, end); an
+empty `end` means unbounded. If the range contains no keys, the condition is evaluated as for a key that does not exist.
+No relation holds for the value of a missing key.
 
-All changes get one revision. All conditions compare the state before the transaction, also those of a transaction in it. Reads see the
-earlier steps. A key may be written once: not put twice, nor put and deleted. So the order of the writes has no meaning.
+All changes share one revision. All conditions, including the conditions of nested transactions, are evaluated against
+the state before the transaction. Reads see the effects of earlier steps. A key must not be put twice, or both put and
+deleted, so the order of the writes does not matter.
 """
 
 from __future__ import annotations
@@ -61,7 +63,7 @@ FIELDS: dict[str, arguments.Check] = {
     EXISTS: arguments.flag,
     EMPTY: arguments.flag,
 }
-"""By name: the check of what is expected."""
+"""The validator of the expected value, by field name."""
 EQUAL: Final = "="
 RELATIONS: dict[str, Callable[[Any, Any], bool]] = {
     EQUAL: operator.eq,
@@ -123,16 +125,17 @@ STEPS: dict[str, Operation] = {
             Argument("total", arguments.flag, False),
             WATCHABLE,
         ),
-        "records, whether more follow; with `total` also the number of keys in the range, whatever the limit and the revisions",
+        "records, whether more follow; with `total`, also the number of keys in the range, ignoring the limit "
+        "and the revision filters",
         permissions.read_step,
     ),
 }
 
 Step = tuple[Any, ...]
 SHORT, LONG = 3, 5
-"""The fields of a condition in its first and in its second form."""
+"""The number of items in the first and the second form of a condition."""
 TXN: Final = "txn"
-"""The name of a step that is a transaction itself. Its arguments are those of the operation."""
+"""The name of the step that is a nested transaction. It takes the same arguments as the `txn` operation."""
 
 
 def full(step: Step) -> Step:
@@ -150,7 +153,7 @@ def full_condition(condition: Step) -> Step:
     return field, EQUAL, key, None, expected
 
 
-# ---------------------------------------------------------------- checks, see `arguments`
+# ---------------------------------------------------------------- validators, see `arguments`
 
 
 def conditions(name: str, value: Any) -> Any:
@@ -166,11 +169,12 @@ def _condition(name: str, condition: Any) -> Any:
     field, relation, key, end, expected = full_condition(condition)
     check = FIELDS.get(field) if type(field) is str else None
     if check is None:
-        raise InvalidArgument(f"{name} has a field that is none of {', '.join(FIELDS)}")
+        raise InvalidArgument(f"{name} has an unknown field; expected one of {', '.join(FIELDS)}")
     is_simple = relation == EQUAL and end is None
     if not is_simple and (type(relation) is not str or relation not in RELATIONS or field in (EXISTS, EMPTY)):
         raise InvalidArgument(
-            f"{name} has a relation other than {', '.join(RELATIONS)}, or one that {field} does not have"
+            f"{name} has a relation other than {', '.join(RELATIONS)}, or a relation or range end that {field} does "
+            "not support"
         )
     check_key = arguments.bound if end is not None else arguments.prefix if field == EMPTY else arguments.key
     made = check_key(f"a key in {name}", key)
@@ -236,7 +240,7 @@ def _nested(name: str, step: Step, depth: int) -> Any:
     if not 2 < len(step) < 5:
         raise InvalidArgument(f"{TXN} in {name} takes 2 to 3 arguments, got {len(step) - 1}")
     if depth == MAX_NESTED:
-        raise TooManyOperations(f"{name} has transactions in each other, more than {MAX_NESTED} deep")
+        raise TooManyOperations(f"{name} has transactions nested more than {MAX_NESTED} deep")
     branches = [_branch(name, branch, depth + 1) for branch in step[2:]]
     return arguments.replaced(step, [None, conditions(name, step[1]), *branches])
 
@@ -250,7 +254,7 @@ def _items(name: str, value: Any) -> tuple[Any, ...]:
 
 
 def size(branch: tuple[Step, ...]) -> int:
-    """The number of steps, with the conditions and steps of the transactions among them."""
+    """The number of steps, including the conditions and steps of nested transactions."""
     return len(branch) + sum([len(step[1]) + sum(map(size, step[2:])) for step in branch if step[0] == TXN])
 
 
@@ -284,13 +288,14 @@ class _Written(NamedTuple):
         for start, end in others.spans:
             place = bisect_left(keys, start)
             if place < len(keys) and (end is None or keys[place] < end):
-                raise DuplicateKey(f"{name} writes a key, and deletes a range that covers it")
+                raise DuplicateKey(f"{name} writes a key and also deletes a range that contains it")
 
 
 def _written(name: str, branch: tuple[Step, ...]) -> _Written:
-    """What the branch writes. Raises DuplicateKey if it puts a key twice, or puts and deletes it.
+    """Collect what the branch writes. Raises DuplicateKey if it puts a key twice, or both puts and deletes it.
 
-    Of the two branches of a transaction in it, only one is done. So both may write the same keys."""
+    Only one branch of a nested transaction is executed, so its two branches may write the same keys.
+    """
     put = [step[1] for step in branch if step[0] == "put"]
     counters = [step[1] for step in branch if step[0] == "allocate_id"]
     spans = [below(step[1]) for step in branch if step[0] == "delete_prefix"]
@@ -310,13 +315,13 @@ def _written(name: str, branch: tuple[Step, ...]) -> _Written:
     return written
 
 
-# ---------------------------------------------------------------- rights
+# ---------------------------------------------------------------- permissions
 
 
 def needed(given: permissions.Arguments) -> tuple[Need, ...]:
-    """The needs of all conditions, and of the steps of both branches, whichever will be taken.
+    """The needs of all conditions and of the steps of both branches, regardless of which branch is executed.
 
-    And the right to write anything: a transaction goes through the log, also if it only reads.
+    ANY_WRITE is also required, because a transaction goes through the log even if it only reads.
     """
     return *_needs(given), Need(permissions.ANY_WRITE)
 

@@ -38,7 +38,7 @@ def test_a_node_whose_committed_entries_the_leader_lacks_stops(written):
     cluster = went_on_without(written)
     assert cluster[1].commit_index == KEPT
     with pytest.raises(
-        Corrupt, match=r"is committed here in term 2, but the leader \(node 2\) has an entry of term 4"
+        Corrupt, match=r"is committed here in term 2, but the leader \(node 2\) has term 4 at that index"
     ):
         cluster.run(3_000)
     cluster.down.add(1)

@@ -72,7 +72,7 @@ def test_an_entry_with_an_unusable_cached_hash_is_hashed(store, hashed, fault):
 def test_a_replaced_entry_with_a_valid_crc_breaks_the_chain(store):
     other = entry_format.encode(large(3, byte=b"b"), store.point(2).chain)
     overwrite(store, store.database.log_family, (3).to_bytes(8), other)
-    with pytest.raises(Corrupt, match="entry 4 does not continue entry 3"):
+    with pytest.raises(Corrupt, match="entry 4 does not follow entry 3"):
         reopen(store)
 
 

@@ -104,7 +104,7 @@ def test_a_directory_whose_contents_a_node_would_take_for_its_own_is_refused(pat
     """`/` and `/var` are such directories: a node deletes what it finds in `run`."""
     (path / name).mkdir(parents=True)
     path.chmod(0o755)
-    with pytest.raises(ConfigInvalid, match=f"has '{name}', but is not the directory of a node"):
+    with pytest.raises(ConfigInvalid, match=f"contains '{name}' but is not a node's data directory"):
         DataDir(path).acquire()
     assert [file.name for file in path.iterdir()] == [name]
     assert stat.S_IMODE(path.stat().st_mode) == 0o755
@@ -204,7 +204,7 @@ def test_a_promise_that_the_node_has_joined_by_is_missed(held, path):
     held.join_cluster(99)
     (path / "founding.json").unlink()
     with pytest.raises(
-        Corrupt, match=r"founding\.json is missing, but this node founded its cluster with others"
+        Corrupt, match=r"founding\.json is missing, but this node bootstrapped its cluster with other nodes"
     ):
         held.founding()
 
@@ -318,7 +318,7 @@ def test_a_format_of_before_the_first_release_is_refused(path):
     """Its log entries would be read as commands that nobody has made, and their writes would be lost in silence."""
     taken(path).release()
     (path / "format.json").write_text(seal({"format": 2}))
-    with pytest.raises(ConfigInvalid, match="before the first release"):
+    with pytest.raises(ConfigInvalid, match="unsupported pre-release format"):
         DataDir(path).acquire()
 
 
@@ -326,7 +326,7 @@ def test_a_later_format_is_named_and_the_lock_is_given_back(path):
     taken(path).release()
     (path / "format.json").write_text(seal({"format": 4}))
     for _ in range(2):
-        with pytest.raises(NewerFormat, match="has format 4, this version reads up to 3"):
+        with pytest.raises(NewerFormat, match="has format 4, but this version supports formats up to 3"):
             DataDir(path).acquire()
 
 
@@ -506,7 +506,7 @@ def orphaned(path):
 
 
 def test_orphans_keep_the_directory_and_are_waited_for_a_bounded_time(orphaned, path):
-    with pytest.raises(DataDirInUse, match="has ended while its child processes still run"):
+    with pytest.raises(DataDirInUse, match="has exited while its child processes are still running"):
         DataDir(path).acquire(wait_ms=100)
 
 
@@ -530,7 +530,7 @@ def test_the_lock_is_taken_once_the_orphans_are_gone(orphaned, path, monkeypatch
 def test_a_pid_used_again_by_another_process_counts_as_dead(orphaned, path):
     text = json.loads((path / "lock").read_text())
     (path / "lock").write_text(json.dumps({**text, "pid": os.getpid(), "started": 1.0}))
-    with pytest.raises(DataDirInUse, match="has ended"):
+    with pytest.raises(DataDirInUse, match="has exited"):
         DataDir(path).acquire()
 
 

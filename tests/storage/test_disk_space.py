@@ -15,7 +15,7 @@ MIB = 1 << 20
 def test_free_bytes_are_those_of_the_file_system(tmp_path):
     found = os.statvfs(tmp_path)
     assert abs(free_bytes(tmp_path) - found.f_bavail * found.f_frsize) < 1 << 30
-    with pytest.raises(DiskFailed, match="cannot read the free space"):
+    with pytest.raises(DiskFailed, match="cannot determine the free disk space"):
         free_bytes(tmp_path / "missing")
 
 

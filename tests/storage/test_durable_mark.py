@@ -124,7 +124,7 @@ def test_a_failed_sync_is_never_repeated(tmp_path, monkeypatch):
         patch.setattr(os, "fdatasync", calls._wrap("fdatasync", os.fdatasync, 2, OSError(5, "I/O error")))
         with pytest.raises(DiskFailed, match="I/O error"):
             file.write(1, slots(2, 2)[0])
-    with pytest.raises(DiskFailed, match="failed before"):
+    with pytest.raises(DiskFailed, match="after an earlier failure"):
         file.write(1, slots(2, 2)[0])
 
 

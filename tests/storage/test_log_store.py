@@ -253,7 +253,7 @@ def test_nothing_of_a_conflicting_log_is_left_behind_an_install(store, path):
 
 def test_an_install_with_another_chain_for_the_same_entry_is_corruption(store):
     store.write([Write(1, 0, entries(1, 5), TERM)])
-    with pytest.raises(Corrupt, match=r"log entry 3 has the same term .* but another chain"):
+    with pytest.raises(Corrupt, match=r"log entry 3 has the same term .* but a different hash chain"):
         store.install_point(3, 1, bytes(range(16)), BEGINNING)
 
 
@@ -336,7 +336,7 @@ def test_an_entry_that_was_replaced_breaks_the_chain_behind_it(store, path):
     store.write([Write(1, 0, entries(1, 5), TERM)])
     store.close()
     edit(path, "log", struct.pack(">Q", 1), encode(entry(1, payload=b"forged"), ZERO_CHAIN))
-    with pytest.raises(Corrupt, match="log entry 2 does not continue"):
+    with pytest.raises(Corrupt, match="log entry 2 does not follow"):
         reopened(path)
 
 
@@ -476,7 +476,7 @@ def test_after_a_failure_the_store_refuses_everything_but_close(store, monkeypat
         lambda: store.purge(1, BEGINNING),
         lambda: store.install_point(9, 1, ZERO_CHAIN, BEGINNING),
     ):
-        with pytest.raises(DiskFailed, match="failed before"):
+        with pytest.raises(DiskFailed, match="after an earlier failure"):
             use()
 
 
@@ -491,7 +491,7 @@ def test_a_full_disk_says_so(store, monkeypatch, said):
 
     with monkeypatch.context() as patched:
         patched.setattr(store.database, "_db", Full())
-        with pytest.raises(DiskFull, match=r"make room on that disk$"):
+        with pytest.raises(DiskFull, match=r"free up space on that disk$"):
             store.write([Write(1, 0, entries(1, 1), TERM)])
 
 

@@ -238,18 +238,18 @@ def test_no_crash_costs_a_sound_node_its_id():
 
 def test_a_log_that_ends_before_the_mark(machine):
     machine.forget(1)
-    assert machine.lost() == "the log ends with entry 2, but held entry 3 of term 1"
+    assert machine.lost() == "the log ends at entry 2, but previously held entry 3 of term 1"
 
 
 def test_a_log_that_is_gone(machine):
     machine.forget(3)
-    assert machine.lost() == "the log is gone: it held entries up to 3 and term 1"
+    assert machine.lost() == "the log is empty, but previously held entries up to 3 and term 1"
 
 
 def test_another_entry_in_the_place_of_the_mark(machine):
     machine.write(entry(3, 2), cut=3, state=HardState(2, 0))
     machine.forget(1)
-    assert re.search("it has term 1 and chain .*, and had term 2 and chain", machine.lost())
+    assert re.search("it has term 1 and chain .*, expected term 2 and chain", machine.lost())
 
 
 def test_another_past_of_the_same_entry(machine):
@@ -258,7 +258,7 @@ def test_another_past_of_the_same_entry(machine):
     other.write([Write(1, 0, (entry(1, payload=b"w"), entry(2), entry(3)), HardState(1, 5))])
     other.close()
     machine.log = other
-    assert "is not the one that this node wrote" in machine.lost()
+    assert "differs from the entry that this node wrote" in machine.lost()
 
 
 @pytest.mark.parametrize(
@@ -279,12 +279,12 @@ def test_which_hard_state_is_older(log, mark, older):
 def test_a_lost_vote(machine):
     machine.write(state=HardState(4, 2))
     machine.forget(1)
-    assert machine.lost() == "the log holds term 1 and vote 5, but held term 4 and vote 2"
+    assert machine.lost() == "the log has term 1 and vote 5, but previously had term 4 and vote 2"
 
 
 def test_a_damaged_entry(machine):
     machine.log.database.damage((2).to_bytes(8, "big"), b"\x01garbage")
-    assert "log entry 2 is cut short" in machine.lost()
+    assert "log entry 2 is truncated" in machine.lost()
 
 
 def test_a_mark_that_is_missing_or_damaged(machine):
@@ -306,7 +306,7 @@ def test_a_missing_mark_of_a_log_that_holds_nothing():
 
 def test_the_mark_of_another_node(machine):
     machine.stop()
-    with pytest.raises(PromisesLost, match=r"that of another node \(7\)"):
+    with pytest.raises(PromisesLost, match=r"belongs to another node \(7\)"):
         machine.open(RENEWED)
 
 
@@ -372,5 +372,5 @@ def test_a_new_id_can_lose_promises_as_well(machine, place):
     machine.renew()
     machine.slots.damage(place)
     machine.forget(2)
-    with pytest.raises(PromisesLost, match="the log ends with entry 2"):
+    with pytest.raises(PromisesLost, match="the log ends at entry 2"):
         machine.open(RENEWED, NODE)

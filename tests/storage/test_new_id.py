@@ -110,7 +110,7 @@ def test_a_lost_boot_epoch_begins_anew(held):
 def test_the_third_time_within_an_hour_the_disk_is_bad(held):
     for at_ms in (NOW_MS, NOW_MS + RENEWALS_MS - 2):
         kept = renew(held, at_ms)
-    with pytest.raises(DiskFailed, match="3 times within an hour, so it is bad"):
+    with pytest.raises(DiskFailed, match="is faulty: it has lost this node's data 3 times within an hour"):
         renew(held, NOW_MS + RENEWALS_MS - 1)
     assert held.identity() == kept
     assert renew(held, NOW_MS + RENEWALS_MS).replaces == (kept.node_id, *kept.replaces)

@@ -94,7 +94,7 @@ def test_a_flipped_bit_in_the_type_of_a_record_is_damage(log, kind):
     data[middle + 6] ^= 4
     file.write_bytes(data)
     for said in opened(log):
-        assert f"{file.name} is damaged: the record at byte {middle} has type 5" in said
+        assert f"{file.name} is corrupt: the record at byte {middle} has unexpected type 5" in said
 
 
 @pytest.mark.parametrize("kind", [wal, manifest])
@@ -126,7 +126,7 @@ def test_a_flipped_length_never_costs_what_comes_behind_it(tmp_path):
                 assert rocksdb_records.torn_ends(log) == []
             except Corrupt as error:
                 said = error.message
-            assert not said or f"damaged record at byte {at}" in said
+            assert not said or f"corrupt record at byte {at}" in said
             found += bool(said)
     assert found > 100
 

@@ -204,7 +204,7 @@ def test_a_footer_that_counts_wrong_is_refused(tmp_path, longer, more):
     body, frames = data[:-FOOTER_BYTES], len(frames_of(data))
     assert sealed(body, len(data), frames) == data
     why = refuses(path, sealed(body, len(data) + longer, frames + more))
-    assert f"but should have {len(data) + longer} and {frames + more}" in why
+    assert f"frames, expected {len(data) + longer} and {frames + more}" in why
 
 
 def test_a_frame_that_swallows_half_of_the_footer_leaves_one_that_is_cut_short(tmp_path):
@@ -216,7 +216,7 @@ def test_a_frame_that_swallows_half_of_the_footer_leaves_one_that_is_cut_short(t
     crc = snapshot_file._crc_of(b"abc" + swallowed, 0, 11, crc32(header))
     path.write_bytes(sealed(header + snapshot_file._FRAME.pack(11, crc) + b"abc", size, 1))
     assert glance(path).size == size
-    with pytest.raises(Corrupt, match="cut short"):
+    with pytest.raises(Corrupt, match="truncated"):
         verify(path)
 
 
@@ -225,14 +225,14 @@ def test_both_ends_alone_show_that_the_middle_is_longer_or_shorter(tmp_path):
     data = path.read_bytes()
     for middle in (data[HEADER_BYTES + 1 : -FOOTER_BYTES], data[HEADER_BYTES:-FOOTER_BYTES] + b"x"):
         path.write_bytes(data[:HEADER_BYTES] + middle + data[-FOOTER_BYTES:])
-        with pytest.raises(Corrupt, match="but should have"):
+        with pytest.raises(Corrupt, match="frames, expected"):
             glance(path)
 
 
 def test_another_snapshot_under_this_name_is_refused(tmp_path):
     path = made(tmp_path)
     other = made(tmp_path, PAYLOAD, META._replace(index=1233)).read_bytes()
-    assert "has a wrong name: it is the snapshot of index 1233 and term 5" in refuses(path, other)
+    assert "has the wrong name: it contains the snapshot of index 1233 and term 5" in refuses(path, other)
 
 
 def test_a_snapshot_of_another_cluster_is_refused(tmp_path):
@@ -247,7 +247,10 @@ def test_a_newer_format_is_told_apart_from_damage(tmp_path):
     data = bytearray(path.read_bytes())
     data[8] = 2
     path.write_bytes(data)
-    with pytest.raises(NewerFormat, match=r"has format 2, this version reads up to 1; start the version"):
+    with pytest.raises(
+        NewerFormat,
+        match=r"has format 2, but this version supports formats up to 1; use the danube-raft version",
+    ):
         verify(path)
 
 

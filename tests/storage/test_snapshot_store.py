@@ -97,11 +97,11 @@ def test_what_is_passed_over_is_named_with_the_reason(store):
     assert found.candidates == [good]
     reasons = {name: error.message for name, error in found.skipped}
     for name, reason in (
-        (cut.name, "cut short"),
+        (cut.name, "truncated"),
         (foreign.name, "belongs to cluster 98"),
-        (wrong.name, "has a wrong name: it is the snapshot of index 4"),
+        (wrong.name, "has the wrong name: it contains the snapshot of index 4"),
         (newer.name, "format 9"),
-        ("notes.txt", "its name"),
+        ("notes.txt", "not a valid snapshot file name"),
         (empty.name, "has 0 bytes"),
         (directory.name, "Is a directory"),
     ):

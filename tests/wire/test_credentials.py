@@ -44,12 +44,12 @@ def test_a_key_file_is_read_as_it_was_written():
 @pytest.mark.parametrize(
     ("text", "said"),
     [
-        ("", "must have one key"),
-        (f"{credentials.to_line(CLUSTER)}\n" * 3, "must have one key"),
-        (credentials.to_line(USER), "is a user's key; a node needs the cluster's"),
-        (credentials.to_line(CLUSTER)[:-1], "damaged or incomplete"),
-        (credentials.to_line(CLUSTER).replace("AQAB", "AQAC"), "damaged or incomplete"),
-        ("secret", "is no key file"),
+        ("", "must contain one key"),
+        (f"{credentials.to_line(CLUSTER)}\n" * 3, "must contain one key"),
+        (credentials.to_line(USER), "is an access key; a node needs the cluster key"),
+        (credentials.to_line(CLUSTER)[:-1], "corrupt or incomplete"),
+        (credentials.to_line(CLUSTER).replace("AQAB", "AQAC"), "corrupt or incomplete"),
+        ("secret", "is not in key file format"),
     ],
 )
 def test_a_wrong_key_file_is_refused_without_being_quoted(text, said):
@@ -66,9 +66,9 @@ def test_a_key_file_that_others_may_read_is_refused(tmp_path):
     path.chmod(0o640)
     assert credentials.read_file(path, UserKey) == (USER,)
     path.chmod(0o644)
-    with pytest.raises(ConfigInvalid, match=r"broker\.key can be read by everybody: chmod 600 "):
+    with pytest.raises(ConfigInvalid, match=r"broker\.key is accessible to all users: chmod 600 "):
         credentials.read_file(path, UserKey)
-    with pytest.raises(ConfigInvalid, match=r"missing\.key cannot be read: No such file"):
+    with pytest.raises(ConfigInvalid, match=r"cannot read key file .*missing\.key: No such file"):
         credentials.read_file(tmp_path / "missing.key", UserKey)
 
 

@@ -29,7 +29,7 @@ def test_what_only_level_2_has_gets_one_clear_error(command):
     ],
 )  # fmt: skip
 def test_reserved_keys_are_those_of_0_1_0(command):
-    with pytest.raises(ProtocolVersion, match=r"reserved for counters|only the operations on users"):
+    with pytest.raises(ProtocolVersion, match=r"reserved for counters|reserved for users"):
         level_1.check(request(*command))
 
 

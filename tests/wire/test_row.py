@@ -34,10 +34,10 @@ def test_an_object_is_given_out_with_the_piece_that_ends_it():
     row = Row(10, 1_000)
     packed = codec.pack((1, 2))
     assert list(row.feed(packed[:-1])) == []
-    with pytest.raises(Malformed, match="begins at byte 0 is cut short"):
+    with pytest.raises(Malformed, match="starts at byte 0 is truncated"):
         row.finish()
     assert list(row.feed(packed[-1:] + packed + packed[:1])) == [(1, 2), (1, 2)]
-    with pytest.raises(Malformed, match="begins at byte 6 is cut short"):
+    with pytest.raises(Malformed, match="starts at byte 6 is truncated"):
         row.finish()
 
 
