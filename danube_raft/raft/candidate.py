@@ -4,7 +4,7 @@
   Only with a quorum of granted pre-votes does it become a candidate and increment its term. A partitioned node
   therefore does not drive up the cluster's term.
 - A process that exits closes its connections, so a follower treats its leader as unresponsive as soon as the connection
-  closes or is refused (`RaftState.lose_contact`). If only that one link has failed, Pre-Vote makes this harmless, because
+  closes or is refused (`RaftState.lose_contact`). If only that link has failed, Pre-Vote makes this harmless, because
   the other nodes are still in contact with the leader and reject the request.
 - The target of a leadership transfer skips Pre-Vote. If that election fails, the next round starts with Pre-Vote again.
 - Replies are recorded per voter, and are cleared at the start of each round.

@@ -47,7 +47,7 @@ class Header(NamedTuple):
 
 
 class RequestPreVote(NamedTuple):
-    """Ask whether the receiver would vote for the sender in `next_term`. Changes nothing at the receiver."""
+    """Query whether the receiver would vote for the sender in `next_term`. Changes no state at the receiver."""
 
     next_term: int
     last_index: int

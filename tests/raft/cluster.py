@@ -1,12 +1,12 @@
-"""A cluster of cores whose tests are about what is said and decided, not about every step on the way.
+"""A cluster of cores, for tests of messages and outcomes that do not need to control every step.
 
-- Built from logs: terms from index 1 on, the first entry being the configuration of all voters.
-- `settle` delivers, syncs, reads and applies until nothing moves; messages over a link in `cut` are lost, a disk in
-  `silent` never answers, a node in `down` neither hears nor acts.
-- `run` lets time pass in steps of 10 ms. `hear` gives one message to one node and returns what it says to it.
-- In every moment each term has one leader at most (election safety, Figure 3 of the Raft paper).
+- It is built from logs, given as terms from index 1 on. The first entry is the configuration of all voters.
+- `settle` delivers, fsyncs, reads and applies until the cluster is quiescent. Messages on a link in `cut` are lost, a
+  disk in `silent` never responds, and a node in `down` neither receives nor acts.
+- `run` advances time in steps of 10 ms. `hear` delivers one message to one node and returns its replies.
+- Each term has at most one leader at all times (Election Safety, Figure 3 of the Raft paper).
 
-Nodes draw the shortest random time plus 10 ms times their id, as in the scripts.
+As in the scripts, a node's random timeout is the minimum plus 10 ms times its ID.
 """
 
 from dataclasses import replace
@@ -100,14 +100,14 @@ class Cluster:
         self.look(node)
 
     def answer(self, node_id, counter):
-        """The index that read `counter` of this node was answered with, if it was."""
+        """The index returned for this node's read `counter`, if it has completed."""
         node = self.world.nodes[node_id]
         return node.answers.get((node_id, node.boot, counter))
 
     # ---------------------------------------------------------------- movement
 
     def hear(self, node_id, sender, term, message):
-        """`sender` says `message` to a node, whose disk then syncs: what the node says to `sender`."""
+        """Deliver `message` from `sender` to a node, complete its disk writes, and return its replies to `sender`."""
         node = self.world.nodes[node_id]
         before = len(self.sent)
         node.core.step(peer.Header(CLUSTER, sender, node_id, term, 1), message, self.now)
@@ -160,7 +160,9 @@ class Cluster:
         raise AssertionError("the cluster does not come to rest")
 
     def move(self):
-        """All messages travel once, and every disk and state machine does its next work; False: there was nothing to do."""
+        """Deliver all messages once, and step every disk and state machine. Returns False if there was nothing
+        to do.
+        """
         moved = self.deliver()
         for node_id, node in self.world.nodes.items():
             if node_id not in self.down:
@@ -168,7 +170,7 @@ class Cluster:
         return moved
 
     def report_commits(self):
-        """The leaders report what is committed to those who do not wait for it; False: all know it."""
+        """Let leaders send their deferred commit indexes. Returns False if none was pending."""
         late = [
             node for node in self.world.nodes.values() if node.node_id not in self.down and node.owes_commit()
         ]
@@ -206,13 +208,13 @@ class Cluster:
         return [log.term(index) for index in range(log.purged_index + 1, log.last_index + 1)]
 
     def take_sent(self):
-        """What was sent since the last call, by anybody to anybody."""
+        """All messages sent since the last call."""
         sent, self.sent = self.sent, []
         return [message for _, message in sent]
 
 
 def led(size=3, configuration=None):
-    """Node 1 leads, and all others have just received a heartbeat and answered it."""
+    """Node 1 is the leader, and all other nodes have just replied to a heartbeat."""
     cluster = Cluster(size, configuration=configuration)
     cluster.elect(1)
     cluster.run(200)

@@ -1,4 +1,4 @@
-"""`--rewrite` puts what the core really says into the scripts, for review with `git diff`."""
+"""`--rewrite` writes the core's actual output into the scripts, for review with `git diff`."""
 
 import pytest
 

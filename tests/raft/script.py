@@ -1,16 +1,16 @@
-"""The language of tests/raft/scripts: commands, `----`, and what the cores said to them.
+"""The language of tests/raft/scripts: commands, `----`, and the expected output of the cores.
 
-A block is some command lines, a line `----`, the expected output, and an empty line. Lines that begin with `#` are
-comment. Every command that touches a core takes its output at once and prints it, one line per fact, so that a
-script reads as a conversation. Nodes draw the shortest random time plus 10 ms times their id.
+A block consists of command lines, a `----` line, the expected output, and an empty line. Lines that start with `#` are
+comments. Every command that touches a core takes its output immediately and prints it, one line per fact. A node's
+random timeout is the minimum plus 10 ms times its ID.
 
     nodes 1 2 3 [setting=value…]       fresh nodes, not in any cluster yet
     log N term… · term N term · purged N index
                                        what N's disk holds (terms from index 1 on), before `restart`
     bootstrap N… · allow N… · restart N…
     propose N text [count] · read N counter · applied N index · unreachable N peer
-    transfer N peer                    hand leadership over (0: to whoever fits best)
-    ack N [count] · chunk N            the disk syncs / answers ReadLogs
+    transfer N peer                    transfer leadership (0: to the best candidate)
+    ack N [count] · chunk N            the disk completes writes / serves ReadLogs
     time ms · timer N…                 the clock moves / runs what is due
     deliver|drop|duplicate [A->B] [Kind]     messages in flight; `*` is any node; all of them if nothing is named
     settle                             deliver, ack, read, apply until nothing moves; prints roles and commits only
@@ -46,7 +46,7 @@ class Drawn:
 
 
 def run(path):
-    """The script at `path` with what the cores really say in place of the expected output."""
+    """The script at `path`, with the cores' actual output in place of the expected output."""
     script = Script()
     result = []
     commands = []
@@ -323,7 +323,7 @@ class Script:
         name = type(message).__name__
         fields = message._asdict()
         entries = fields.pop("entries", None)
-        # What is hardly ever so is said only when it is.
+        # Unusual values are printed only when they occur.
         if not fields.get("low_space"):
             fields.pop("low_space", None)
         text = " ".join(f"{key}={value}" for key, value in fields.items())

@@ -1,4 +1,4 @@
-"""Changes of the members: one or several voters at a time, by joint consensus (§6 of the Raft paper)."""
+"""Membership changes of one or several voters at a time, by joint consensus (§6 of the Raft paper)."""
 
 import random
 
@@ -83,7 +83,9 @@ def test_a_leader_that_is_removed_hands_over_when_the_change_is_committed():
 
 
 def test_a_removed_leader_steps_down_if_its_target_cannot_campaign():
-    """Node 2 has restarted and acknowledges entries, but its state is not loaded. The leader tried it again and again."""
+    """Node 2 has restarted and acknowledges entries, but its state is not loaded. The leader must not retry it
+    forever.
+    """
     cluster = started((1, 2, 3))
     cluster.run(500)
     node = cluster.world.nodes[2]

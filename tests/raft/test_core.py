@@ -1,4 +1,4 @@
-"""What scripts cannot say well: the table is whole, the log's terms, membership by index, what refusals look like."""
+"""Properties that scripts express poorly: dispatch table completeness, log terms, membership by index, rejections."""
 
 import random
 import time
@@ -48,7 +48,7 @@ def leader(config=None):
 
 
 def test_every_role_answers_every_message():
-    """A cell that is missing would be a KeyError on the day the message comes."""
+    """A missing cell would raise KeyError when that message arrives."""
     assert set(TABLE) == set(TIMERS)
     for row in TABLE.values():
         assert set(row) == RAFT_MESSAGES
@@ -69,14 +69,14 @@ def test_messages_for_others_are_inert():
 
 
 def test_a_second_leader_of_a_term_is_a_bug():
-    """It must stop the node, not be believed."""
+    """Such a message must stop the node."""
     core = leader()
     with pytest.raises(AssertionError, match="leads term 2 too"):
         core.step(peer.Header(CLUSTER, 2, 1, 2, 1), peer.Heartbeat(0, 0, 0), 0)
 
 
 def test_refusals_name_the_leader():
-    """A follower knows where to go, a node without a leader says so."""
+    """A follower names the leader, and a node without a leader reports that."""
     core = Core(1, Config(), EMPTY, random.Random(1), 0)
     core.bootstrap(voters((1, 2, 3)), 0, 0)
     assert core.propose(NO_ORIGIN, b"", 0, 0) == Refusal("no-leader", 0)
@@ -109,7 +109,7 @@ def test_what_is_purged_matches():
 
 
 def test_a_configuration_goes_with_its_entry():
-    """Active at append; when another leader cuts the entry off, the one before is active again."""
+    """A configuration takes effect when appended. If another leader truncates it, the previous one applies again."""
     core = Core(1, Config(), EMPTY, random.Random(1), 0)
     core.bootstrap(voters((1, 2, 3)), 0, 0)
     change = entry(2, 1)._replace(kind=KIND_CONFIGURATION, payload=pack_configuration(voters((1, 2))))
@@ -120,7 +120,7 @@ def test_a_configuration_goes_with_its_entry():
 
 
 def test_a_vote_is_not_given_while_a_leader_is_heard():
-    """A node that was cut off, or has been removed, cannot depose a leader by a higher term."""
+    """A partitioned or removed node cannot depose a leader with a higher term."""
     core = Core(1, Config(), EMPTY, random.Random(1), 0)
     core.step(peer.Header(CLUSTER, 2, 1, 5, 1), peer.Heartbeat(0, 0, 0), 100)
     request = peer.RequestVote(9, 5, False)
@@ -138,7 +138,7 @@ def test_acks_that_were_never_asked_for_are_a_bug():
 
 
 def test_an_ack_in_the_turn_of_a_truncation_vouches_only_for_what_is_left():
-    """The ABA race within one turn: the write that cuts off is not even issued when the old write's ack comes."""
+    """The ABA race within one iteration: the old write's ack arrives before the truncating write is issued."""
     core = Core(1, Config(), EMPTY, random.Random(1), 0)
     core.bootstrap(voters((1, 2, 3)), 0, 0)
     core.step(peer.Header(CLUSTER, 2, 1, 2, 1), peer.AppendEntries(1, 1, 1, 0, (entry(2, 2), entry(3, 2))), 0)
@@ -156,7 +156,7 @@ def test_an_ack_in_the_turn_of_a_truncation_vouches_only_for_what_is_left():
 
 
 def test_removed_and_learner_nodes_do_not_campaign():
-    """A learner waits for its leader; it stops believing in it, without asking for votes."""
+    """A learner whose leader times out forgets that leader, but does not request votes."""
     core = Core(1, Config(), EMPTY, random.Random(1), 0)
     core.bootstrap(Configuration((Member(1, LEARNER, "a", "b"), Member(2, VOTER, "c", "d"))), 0, 0)
     core.loaded(0, 0)
@@ -169,7 +169,7 @@ def test_removed_and_learner_nodes_do_not_campaign():
 
 
 def test_log_terms_against_a_plain_list():
-    """Runs, truncation and the hint search against the obvious way."""
+    """Runs, truncation and the hint search, checked against a naive implementation."""
     source = random.Random(7)
     for _ in range(300):
         recovered = EMPTY._replace(purged_index=3, purged_term=2, last_index=3)
@@ -202,7 +202,7 @@ def test_probing_takes_the_steps_that_are_drawn_at_last_at_most():
 
 
 def test_cache_keeps_what_is_not_durable():
-    """What could not be read back is never dropped; the rest goes, oldest first."""
+    """Entries that are not yet durable are never evicted. The others are evicted oldest first."""
     log = Log(EMPTY, 300)
     for index in range(1, 11):
         log.append(entry(index, 1, bytes(36)))
@@ -244,8 +244,11 @@ def test_cluster_time_runs_with_the_clock_of_the_leader():
 
 
 def test_whoever_leads_goes_on_from_the_time_of_the_newest_leader():
-    """An earlier one that was alone for a while is ahead of the one that grants leases; going on from its time would end
-    them early (worlds 1543 and 1587). But stamps along a log never fall."""
+    """A partitioned former leader is ahead of the leader that grants leases, so continuing from its time would expire
+    them early.
+
+    Stamps along a log must still never decrease.
+    """
     for was_leader in (False, True):
         clock = ClusterClock(100, 1_000)
         if was_leader:
@@ -265,7 +268,7 @@ def test_whoever_leads_goes_on_from_the_time_of_the_newest_leader():
 
 
 def test_the_wall_clock_rides_along_and_moves_nothing():
-    """Otherwise leases would end whenever somebody sets the clock of a leader."""
+    """Otherwise leases would expire whenever a leader's wall clock is set."""
     core = leader()
     core.propose((1, 1, 1), b"v", 1_700_000_000_000, 40)
     write = core.take_output().write
@@ -293,7 +296,7 @@ def test_cost_of_a_proposal():
 
 
 def test_a_node_without_a_configuration_votes():
-    """A node that knows no configuration answers, and never campaigns."""
+    """A node without a configuration replies, but never campaigns."""
     core = Core(7, Config(), EMPTY, random.Random(1), 0)
     core.loaded(0, 0)
     core.timer(5_000)

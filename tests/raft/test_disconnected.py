@@ -1,6 +1,6 @@
-"""The connection to a leader closes: its followers do not wait for an election timeout.
+"""When the connection to a leader closes, its followers do not wait for an election timeout.
 
-Whether the leader's process has ended or only the connection, the follower cannot know. Pre-votes make the difference.
+A follower cannot distinguish a crashed leader from a broken connection. Pre-Vote handles both cases safely.
 """
 
 import pytest
@@ -22,7 +22,7 @@ def disconnect(cluster, node_id, from_id=1):
 
 
 def kill(cluster, node_id):
-    """The node ends, and all others learn of it."""
+    """The node exits, and all other nodes detect the disconnect."""
     cluster.down.add(node_id)
     for other in set(cluster.world.nodes) - cluster.down:
         disconnect(cluster, other, node_id)
@@ -55,7 +55,9 @@ def test_the_pause_before_the_campaign_is_random_and_leaves_time_for_a_heartbeat
 
 
 def test_another_report_of_the_same_loss_changes_nothing():
-    """One follows with every refused attempt to connect. If each drew a pause, all pauses would come to be short."""
+    """Every refused connection attempt is reported. If each report drew a new delay, the shortest delay would always
+    win.
+    """
     cluster = led()
     disconnect(cluster, 2)
     due = cluster[2].next_timer()
@@ -80,7 +82,7 @@ def test_a_message_that_was_under_way_delays_the_campaign_until_the_next_report(
 
 
 def test_a_follower_that_alone_lost_its_connection_disturbs_nobody():
-    """A link that breaks every second: the others have contact with the leader, and refuse."""
+    """A link breaks every second. The other nodes are in contact with the leader and reject the pre-votes."""
     cluster = led()
     for _ in range(10):
         disconnect(cluster, 3)

@@ -1,4 +1,4 @@
-"""What a disk has forgotten beyond what anybody can put right: no node mixes two histories."""
+"""After unrecoverable data loss on a majority, no node mixes two histories."""
 
 import pytest
 
@@ -9,12 +9,13 @@ from danube_raft.wire.entry import HardState
 from .cluster import Cluster
 
 KEPT = 6
-"""Behind this entry node 1 has purged its log; it was committed, and nodes 2 and 3 have lost it."""
+"""Node 1 has purged its log up to this entry. It was committed, and nodes 2 and 3 have lost it."""
 
 
 def went_on_without(written):
-    """Nodes 2 and 3 have lost what node 1 holds from entry 3 on, and did not notice; then they wrote so many entries. Node 1
-    comes back."""
+    """Nodes 2 and 3 silently lose the entries from 3 on and then write new entries. Node 1, which has the old entries,
+    returns.
+    """
     cluster = Cluster(
         logs={1: [1, 1, 2, 2, 2, 2, 2, 2], 2: [1, 1], 3: [1, 1]},
         hard_states={1: HardState(2, 1), 2: HardState(3, 0), 3: HardState(3, 0)},
@@ -34,7 +35,7 @@ def went_on_without(written):
 
 @pytest.mark.parametrize("written", [0, 1, 2, 3, 4, 20])
 def test_a_node_whose_committed_entries_the_leader_lacks_stops(written):
-    """Be its log longer or shorter. Before, it acknowledged what it did not have, or the leader died of what it said."""
+    """This holds whether its log is longer or shorter. It must not acknowledge entries that it does not have."""
     cluster = went_on_without(written)
     assert cluster[1].commit_index == KEPT
     with pytest.raises(
@@ -51,7 +52,7 @@ def test_a_node_whose_committed_entries_the_leader_lacks_stops(written):
 
 @pytest.mark.parametrize("written", [0, 20], ids=["shorter", "longer"])
 def test_what_it_has_committed_commits_nothing_at_a_leader_that_has_something_else_there(written):
-    """It may say so before it has seen any of the leader's entries: its heartbeat is the first that it answers."""
+    """It may report that before it has seen any of the leader's entries, because it replies to a heartbeat first."""
     cluster = went_on_without(0)
     cluster.down = {1, 3}
     before = cluster[2].commit_index
@@ -67,7 +68,7 @@ def test_what_it_has_committed_commits_nothing_at_a_leader_that_has_something_el
 
 
 def test_entries_below_what_is_committed_are_acknowledged_and_no_more():
-    """What is committed behind them was not compared with the leader's log yet."""
+    """The committed entries after them have not been compared with the leader's log yet."""
     cluster = went_on_without(0)
     more = peer.AppendEntries(0, 0, 2, 0, tuple(cluster.world.nodes[2].disk.log[index] for index in (1, 2)))
     assert cluster.hear(1, 2, cluster[2].term, more) == [

@@ -1,11 +1,10 @@
 """Claims of the Raft paper (extended version) about terms, votes and elections, one test each.
 
-Who may lead and for how long is in test_paper_leadership.py, what is about the log in test_paper_log.py.
+Leadership is tested in test_paper_leadership.py, the log in test_paper_log.py, snapshots (§7) in test_snapshots.py, and
+membership changes (§6) in test_change.py.
 
-Not here, because it does not apply yet or works otherwise:
-- §7 (snapshots); §6 (changes of membership) but for what must hold without a change.
-- §5.2 says that a follower enters a new term when its timer runs out. Here it first asks for pre-votes in its old one
-  (thesis §9.6), so "begins an election" means "asks" in the tests of timers.
+§5.2 says that a follower increments its term when its election timer expires. Here it first runs Pre-Vote in its
+current term (thesis §9.6), so in the timer tests an election starts with a RequestPreVote.
 """
 
 import random
@@ -71,7 +70,7 @@ def test_a_newer_term_makes_a_follower_of_everybody(role, message):
 
 @pytest.mark.parametrize("role", ROLES)
 def test_a_request_of_an_older_term_is_refused_with_the_newer_one(role):
-    """§5.1, Figure 2: "reply false if term < currentTerm"; the answer's term tells the sender."""
+    """§5.1, Figure 2: "reply false if term < currentTerm"; the reply carries the newer term."""
     cluster = in_role(role)
     core = cluster[1]
     before = (core.role, core.term, core.vote, core.leader_id, core.last_index, core.next_timer())
@@ -174,7 +173,7 @@ def test_a_majority_elects_and_the_new_leader_is_heard_at_once():
 
 @pytest.mark.parametrize("crash", [False, True], ids=["running", "restarted"])
 def test_one_vote_per_term_first_come_first_served(crash):
-    """§5.2, Figure 2 "votedFor": also after a restart between the two requests; the same candidate may ask again."""
+    """§5.2, Figure 2 "votedFor": also across a restart between the two requests. The same candidate may retry."""
     cluster = Cluster(3)
     assert cluster.hear(1, 2, 5, vote()) == [(5, GRANTED)]
     if crash:
@@ -185,7 +184,7 @@ def test_one_vote_per_term_first_come_first_served(crash):
 
 
 def test_no_vote_in_a_term_whose_leader_was_heard():
-    """§5.2: a term that has a leader needs none, even where this node gave no vote in it."""
+    """§5.2: a term that has a leader needs no further votes, even if this node has not voted in it."""
     cluster = Cluster(3)
     cluster.hear(1, 2, 5, peer.Heartbeat(0, 0, 0))
     assert cluster.hear(1, 3, 5, vote()) == [(5, REFUSED)]
@@ -208,7 +207,7 @@ def test_a_candidate_follows_the_leader_of_its_term_and_no_older_one(message):
 
 
 def test_a_split_vote_ends_in_a_new_term_after_a_short_random_pause():
-    """§5.2: candidates that tie ask again, not all at the same time; here after 50 to 300 ms."""
+    """§5.2: after a split vote, candidates retry at different times; here after 50 to 300 ms."""
     cluster = Cluster(4)
     for node, friend in ((1, 3), (2, 4)):
         cluster.timer(node)
@@ -235,8 +234,8 @@ def test_election_timeouts_are_drawn_at_random_from_the_whole_range():
         first.append(core.next_timer())
         core.step(peer.Header(1, 2, 1, 1, 1), peer.Heartbeat(0, 0, 0), 0)
         later.append(core.next_timer())
-    # A node that has just started asks sooner, which a pre-vote makes harmless, and never before a leader had time to
-    # make itself heard.
+    # A node that has just started campaigns sooner, which Pre-Vote makes harmless, but never before a leader has had
+    # time to contact it.
     _spread(first, config.election_min_ms * 3 // 5, config.election_min_ms)
     _spread(later, config.election_min_ms, config.election_max_ms)
 
@@ -261,7 +260,7 @@ def test_a_leader_sends_heartbeats_before_anybody_could_time_out():
 
 
 def test_election_safety():
-    """§5.2, Figure 3: at most one leader per term, whoever asks whom; `Cluster.look` checks each moment."""
+    """§5.2, Figure 3: at most one leader per term in any interleaving; `Cluster.look` checks every step."""
     source = random.Random(3)
     for _ in range(30):
         cluster = Cluster(5)
@@ -295,7 +294,7 @@ def test_votes_go_to_logs_that_are_at_least_as_up_to_date(mine, theirs):
 
 
 def test_requests_for_votes_are_repeated_until_voters_come_back():
-    """§5.5: "Raft handles these failures by retrying indefinitely"; and asking twice is harmless."""
+    """§5.5: "Raft handles these failures by retrying indefinitely"; a duplicate request is harmless."""
     cluster = Cluster(3)
     cluster.down = {2, 3}
     cluster.run(30_000)
@@ -306,7 +305,9 @@ def test_requests_for_votes_are_repeated_until_voters_come_back():
 
 
 def test_a_candidate_that_crashes_is_no_obstacle():
-    """§5.5: it has asked, and perhaps won votes; the others elect without it, and it comes back as a follower."""
+    """§5.5: it has requested and perhaps won votes. The others elect a leader without it, and it returns as a
+    follower.
+    """
     cluster = Cluster(3)
     cluster.timer(1)
     cluster.deliver()

@@ -1,8 +1,10 @@
-"""Claims about who leads and for how long, one test each: configurations (§6 of the Raft paper, extended version),
-pre-vote (thesis §9.6), check-quorum (thesis §6.2), and the dead disk that the paper does not speak of.
+"""Claims about who leads and for how long, one test each.
 
-Not here, because it does not exist yet: §6's joint consensus as a procedure, catching up of new servers, and the
-removed leader that steps down; thesis §3.10, transfer of leadership. Majorities of two sets are in test_quorum.py.
+They cover configurations (§6 of the Raft paper, extended version), Pre-Vote (thesis §9.6), CheckQuorum (thesis §6.2),
+and stalled disks, which the paper does not discuss.
+
+Membership changes are tested in test_change.py, leadership transfer in test_transfer.py, and joint quorums in
+test_quorum.py.
 """
 
 import itertools
@@ -42,7 +44,7 @@ def test_the_newest_configuration_in_the_log_is_in_force_committed_or_not():
 
 
 def test_a_learner_gets_every_entry_and_is_never_counted():
-    """§6 "non-voting members", thesis §4.2.1: neither its vote, nor its ack, nor its answer to a round counts."""
+    """§6 "non-voting members", thesis §4.2.1: its vote, its ack and its ReadIndex reply do not count."""
     members = [Member(node, VOTER, "r", "c") for node in (1, 2, 3)] + [
         Member(node, LEARNER, "r", "c") for node in (4, 5)
     ]
@@ -84,7 +86,7 @@ def test_a_leader_outside_its_own_configuration_does_not_count_itself():
 
 
 def test_a_pre_vote_changes_nothing_anywhere():
-    """Thesis §9.6: neither the asking nor the granting node enters a term or votes, and nothing is written."""
+    """Thesis §9.6: neither the requester nor the voter changes its term or vote, and nothing is written."""
     cluster = Cluster(3)
     cluster.timer(1)
     cluster.deliver()
@@ -95,7 +97,7 @@ def test_a_pre_vote_changes_nothing_anywhere():
 
 
 def test_a_node_that_was_cut_off_comes_back_without_disturbing():
-    """Thesis §9.6: its term has not grown, so that nobody steps down when it is heard again."""
+    """Thesis §9.6: its term has not increased, so no leader steps down when it reconnects."""
     cluster = Cluster(3)
     cluster.elect(1)
     cluster.isolate(3)
@@ -124,7 +126,9 @@ def test_no_pre_vote_while_a_leader_is_heard():
 
 
 def test_a_pre_candidate_of_a_lower_term_learns_the_newer_one_and_succeeds():
-    """Thesis §9.6: refusals carry the voter's term; else a node with a good log and a low term never completes."""
+    """Thesis §9.6: rejections carry the voter's term. Otherwise a node with a good log and a low term could
+    never win.
+    """
     cluster = Cluster(
         3, logs={1: [1, 1], 2: [1], 3: [1]}, hard_states={2: HardState(7, 0), 3: HardState(7, 0)}
     )
@@ -146,8 +150,10 @@ def until_it_steps_down(cluster, reading):
 @pytest.mark.parametrize("reading", [False, True], ids=["idle", "reading"])
 @pytest.mark.parametrize("direction", ["hears nobody", "both ways"])
 def test_a_leader_without_a_quorum_steps_down(direction, reading):
-    """Thesis §6.2: within an election timeout, also where it can still be heard, and however many reads wait: else
-    clients of this node would never be told, and its heartbeats would keep the others from electing."""
+    """Thesis §6.2: within an election timeout, even if it can still send, and however many reads are waiting.
+
+    Otherwise its clients would never get an error, and its heartbeats would prevent an election.
+    """
     cluster = Cluster(3)
     cluster.elect(1)
     cluster.isolate(1)
@@ -162,7 +168,7 @@ def test_a_leader_without_a_quorum_steps_down(direction, reading):
 
 @pytest.mark.parametrize("reading", [False, True], ids=["idle", "reading"])
 def test_a_leader_with_a_dead_disk_steps_down(reading):
-    """Not in the paper: §5.2 takes a leader that sends heartbeats for one that works (hashicorp/raft#503)."""
+    """Not in the paper: §5.2 assumes that a leader that sends heartbeats is healthy (hashicorp/raft#503)."""
     cluster = Cluster(3)
     cluster.elect(1)
     cluster.silent = {1}
@@ -191,7 +197,7 @@ def test_a_pre_candidate_whose_disk_falls_silent_stops_asking():
 
 
 def test_a_cluster_with_one_slow_disk_keeps_its_leader():
-    """Not in the paper: acks that come late are no silence, and the other two commit without them."""
+    """Not in the paper: a follower with slow acks is still responsive, and the other two nodes commit without it."""
     cluster = Cluster(3)
     cluster.elect(1)
     cluster.silent = {3}
@@ -232,8 +238,11 @@ def test_one_way_cuts_leave_a_leader_that_commits(cut):
 
 
 def test_voters_with_slow_disks_still_elect():
-    """Not in the paper: a vote is only good when it is durable. A candidate that nobody refuses waits longer each
-    time, else each new term would take away the vote that was just being written."""
+    """Not in the paper: a vote counts only once it is durable.
+
+    A candidate that no voter rejects backs off, because each new term would otherwise invalidate the vote that is being
+    written.
+    """
     cluster = Cluster(3)
     cluster.down = {3}
     cluster.silent = {2}
@@ -252,8 +261,10 @@ def test_voters_with_slow_disks_still_elect():
 
 
 def test_a_candidate_whose_requests_are_held_stands_in_nobodys_way():
-    """Not in the paper: its disk is silent, so nobody hears of its term from its requests; the others elect, it
-    follows, and when its disk answers the old requests do not leave any more."""
+    """Not in the paper: its disk has stalled, so its requests are never sent.
+
+    The other nodes elect a leader, which it follows. When its disk recovers, the old requests are dropped.
+    """
     cluster = Cluster(3)
     cluster.silent = {1}
     cluster.timer(1)

@@ -1,10 +1,10 @@
-"""Claims of the Raft paper (extended version) about the log, one test each: §5.3 replication, §5.4 safety, §5.5
-crashes, §8 clients, and Figure 2 rule by rule where no other test has the rule.
+"""Claims of the Raft paper (extended version) about the log, one test each.
 
-What is written "durably" here holds from the sync on, as in §10.2.1 of the Raft dissertation: the leader writes its own log in
-parallel with its followers. Figures 7 and 8 are also scripts, step by step.
+They cover §5.3 (replication), §5.4 (safety), §5.5 (crashes), §8 (clients), and the rules of Figure 2 that no other test
+covers. An entry counts as durable from its fsync on. As in §10.2.1 of the Raft dissertation, the leader writes its own
+log in parallel with its followers. Figures 7 and 8 also exist as step-by-step scripts.
 
-Not here, because it does not exist yet: §7, snapshots. §8's unique serial numbers belong to the state machine.
+Snapshots (§7) are tested in test_snapshots.py. The unique serial numbers of §8 belong to the state machine.
 """
 
 import random
@@ -133,7 +133,7 @@ def test_conflicting_entries_are_replaced_and_the_matching_ones_kept():
 
 
 def test_a_message_that_comes_late_or_twice_cuts_nothing_off():
-    """§5.3, §5.5: "if an existing entry conflicts": entries behind a shorter message stay, and so does their ack."""
+    """§5.3, §5.5: "if an existing entry conflicts": entries beyond a shorter message are kept, as is their ack."""
     cluster = Cluster(3)
     early, late = append((1, 1), 2), append((2, 2), 2, 2)
     assert cluster.hear(1, 2, 2, early) == [(2, accepted(2))]
@@ -239,7 +239,9 @@ def test_an_older_terms_entry_on_a_majority_is_not_committed_by_counting():
 
 
 def test_whoever_is_elected_has_every_committed_entry():
-    """§5.4.3, Figure 3 "Leader Completeness": an entry that two of three hold; the third asks first, and loses."""
+    """§5.4.3, Figure 3 "Leader Completeness": two of three nodes hold an entry; the third campaigns first, and
+    loses.
+    """
     for writer, slow in permutations((1, 2, 3), 2):
         cluster = Cluster(3)
         cluster.elect(writer)
@@ -262,9 +264,11 @@ def test_whoever_is_elected_has_every_committed_entry():
 
 @pytest.mark.parametrize("seed", range(5))
 def test_no_two_nodes_apply_different_entries_at_one_index(seed):
-    """§5.4.3, Figure 3 "State Machine Safety": again and again a leader that is cut off with one follower writes what
-    no quorum sees, while the others elect another and commit. What one node handed over at an index, in whatever
-    boot, is what every node hands over there."""
+    """§5.4.3, Figure 3 "State Machine Safety": all nodes deliver the same entry at each index, in every boot.
+
+    A leader is repeatedly partitioned with one follower and appends entries that no quorum sees, while the other nodes
+    elect a new leader and commit.
+    """
     source = random.Random(seed)
     cluster = Cluster(5)
     applied = {}
@@ -298,7 +302,7 @@ def test_no_two_nodes_apply_different_entries_at_one_index(seed):
 
 
 def collect(cluster, applied):
-    """What has been handed over so far, by any node; nobody may have something else in its place."""
+    """The entries delivered so far by any node. No node may deliver a different entry at the same index."""
     for node in cluster.world.nodes.values():
         for handed in node.handed:
             assert applied.setdefault(handed.index, handed) == handed, f"two entries at {handed.index}"
@@ -396,8 +400,10 @@ def test_a_read_waits_until_the_term_has_committed_something():
 
 
 def test_a_read_waits_for_a_majority_that_was_asked_after_it():
-    """§8 "exchange heartbeat messages with a majority of the cluster before responding": else a deposed leader that
-    does not know it yet would answer from the past."""
+    """§8 "exchange heartbeat messages with a majority of the cluster before responding".
+
+    Otherwise a deposed leader that has not noticed yet would serve stale reads.
+    """
     cluster = led()
     cluster.isolate(1)
     cluster.run(1_900)

@@ -1,4 +1,4 @@
-"""A node that cannot write (its disk is full): it promises nothing, changes nothing, and shows only what is committed."""
+"""A node with a full disk grants no votes, acknowledges nothing, writes nothing, and exposes only committed entries."""
 
 from danube_raft.raft.core import Core
 from danube_raft.wire import peer
@@ -9,7 +9,7 @@ from .world import CLUSTER
 
 
 def made_passive(cluster, node_id):
-    """Started again as one."""
+    """Restart a node as passive."""
     node = cluster.world.nodes[node_id]
     cluster.boot(node_id)
     for what_the_other_core_did in (node.disk.pending, node.reads, node.handed):
@@ -75,7 +75,7 @@ def test_it_votes_for_nobody_and_campaigns_not_even_when_told():
 
 
 def test_a_tail_that_is_not_the_leaders_is_never_shown():
-    """It may have been overwritten by the others: durable here is not committed."""
+    """The other nodes may have overwritten the entry. Being durable here does not make it committed."""
     cluster = Cluster(3, logs={1: [1, 1, 3, 3], 2: [1, 1, 3, 3], 3: [1, 1, 2, 2, 2]})
     cluster.isolate(3)
     cluster.elect(1)
@@ -100,7 +100,7 @@ def test_a_matching_heartbeat_commits_no_more_than_was_compared():
 
 
 def test_the_only_voter_there_ever_was_knows_its_whole_log_to_be_committed():
-    """Nobody else could ever lead, so nobody else can have overwritten it."""
+    """No other node could ever lead, so no other node can have overwritten its log."""
     cluster = Cluster(1)
     cluster.settle()
     cluster.propose(1)

@@ -1,6 +1,6 @@
-"""Majorities against brute force: every configuration of up to five nodes, alone and in joint consensus.
+"""Quorum calculations checked against brute force, for every simple and joint configuration of up to five nodes.
 
-Who is who plays no part, so a configuration is how many nodes are in the one set, in the other, and in both.
+Node identity is irrelevant, so a configuration is defined by how many nodes are in each set and in both.
 """
 
 from itertools import combinations, product
@@ -11,7 +11,7 @@ from danube_raft.raft import quorum
 
 NODES_MAX = 5
 IDS = (40, 7, 300, 1, 52)
-"""In no order that could help."""
+"""Deliberately unordered."""
 
 
 def configurations():
@@ -36,7 +36,7 @@ def subsets(nodes):
 
 @pytest.mark.parametrize(("voters", "outgoing"), CONFIGURATIONS, ids=str)
 def test_agreed(voters, outgoing):
-    """The highest value that some quorum has reached; a node outside, however far ahead, plays no part."""
+    """The highest value that some quorum has reached. Non-voters do not count, however far ahead they are."""
     nodes = tuple(sorted({*voters, *outgoing}))
     for values in product(range(len(nodes) + 1), repeat=len(nodes)):
         reached = dict(zip(nodes, values, strict=True))
@@ -53,7 +53,7 @@ def test_agreed(voters, outgoing):
 
 @pytest.mark.parametrize(("voters", "outgoing"), CONFIGURATIONS, ids=str)
 def test_tally(voters, outgoing):
-    """Won when the granted are a quorum; lost when even all who have not refused would be none."""
+    """Won if the granted votes form a quorum; lost if even all voters that have not rejected would not."""
     nodes = tuple(sorted({*voters, *outgoing}))
     for answers in product((None, True, False), repeat=len(nodes)):
         votes = {node: answer for node, answer in zip(nodes, answers, strict=True) if answer is not None}
@@ -69,7 +69,7 @@ def test_tally(voters, outgoing):
 
 
 def test_two_quorums_share_a_node():
-    """What all of Raft rests on, also for the old against the joint and the joint against the new voters."""
+    """Raft's safety rests on this, including between old and joint, and between joint and new configurations."""
     for new, old in CONFIGURATIONS:
         if not new or not old:
             continue
@@ -81,6 +81,6 @@ def test_two_quorums_share_a_node():
 
 
 def test_no_voters_decide_nothing():
-    """A node without a configuration is no majority of none."""
+    """A node without a configuration does not form a quorum."""
     assert quorum.agreed((), (), {1: 5}) == 0
     assert quorum.tally((), (), {1: True}) != quorum.WON

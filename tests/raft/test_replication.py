@@ -1,7 +1,7 @@
-"""What replication costs, how soon it recovers, and that it stays within its windows.
+"""Replication: its cost, its recovery time, and its flow-control windows.
 
-The cost that matters is per message, so messages are counted. Time stands still while a cluster settles, but for the report
-of a commit: what comes about in `settle` needed no heartbeat.
+The dominant cost is per message, so the tests count messages. While a cluster settles, time advances only for deferred
+commit notifications, so nothing that happens in `settle` depends on a heartbeat.
 """
 
 import random
@@ -39,7 +39,9 @@ def kinds(cluster):
 
 @pytest.mark.parametrize("proposals", [1, 64])
 def test_messages_of_one_turn_of_proposals(proposals):
-    """One follower gets the entries at once, and the commit index later, which needs no answer. The other gets both together."""
+    """One follower gets the entries immediately and the commit index later, without replying. The other gets both
+    together.
+    """
     cluster = led()
     node = cluster.world.nodes[1]
     for seq in range(proposals):
@@ -120,7 +122,7 @@ def test_a_follower_whose_clients_wait_learns_the_commit_at_once_though_newer_en
 
 
 def test_the_other_follower_takes_over_from_a_slow_one():
-    """It costs one entry 5 ms. Then the slow one is the one that waits."""
+    """One entry is delayed by 5 ms. After that, the slow follower is the deferred peer."""
     cluster = led()
     cluster.silent = {2}
     cluster.propose(1)
@@ -156,7 +158,7 @@ def test_under_load_the_commit_index_rides_on_entries():
     cluster = led()
     node = cluster.world.nodes[1]
     for seq in range(50):
-        # The acks of the entries before arrive in the turn that takes the next proposal.
+        # The acks of the previous entries arrive in the same iteration as the next proposal.
         flight, cluster.world.flight = cluster.world.flight, []
         for header, message in flight:
             cluster.world.deliver(header, message)
@@ -173,7 +175,7 @@ def test_under_load_the_commit_index_rides_on_entries():
 
 
 def test_messages_of_a_round_of_reads():
-    """One heartbeat and its answer per follower, however many reads wait; the regular heartbeats go on beside."""
+    """One heartbeat and reply per follower, however many reads are waiting. Periodic heartbeats continue as well."""
     cluster = led()
     node = cluster.world.nodes[1]
     for counter in range(100):
@@ -185,7 +187,7 @@ def test_messages_of_a_round_of_reads():
 
 
 def test_an_empty_message_is_answered_only_if_it_tells_where_the_logs_meet():
-    """Once: a follower that has restarted learns by it that its log matches; after that it only tells the commit."""
+    """Only once: it shows a restarted follower that its log matches. Later ones only carry the commit index."""
     cluster = Cluster(3, logs={1: [1, 2, 2]})
     empty = peer.AppendEntries(3, 2, 3, 0, ())
     assert cluster.hear(1, 2, 2, empty) == [(2, peer.AppendReply(True, 3, 0, 0, True))]
@@ -196,7 +198,7 @@ def test_an_empty_message_is_answered_only_if_it_tells_where_the_logs_meet():
 
 
 def test_an_idle_cluster_only_has_heartbeats():
-    """Two messages and their answers per heartbeat, and nothing else."""
+    """Two messages and their replies per heartbeat, and nothing else."""
     cluster = led()
     cluster.run(10 * HEARTBEAT_MS)
     assert kinds(cluster) == {"Heartbeat": 20, "HeartbeatReply": 20}
@@ -220,7 +222,7 @@ def test_a_new_leader_pipelines_after_one_probe_per_peer():
 
 @pytest.mark.parametrize("lost", ["entries", "ack", "commit", "probe"])
 def test_a_lost_message_costs_one_heartbeat(lost):
-    """Nothing was sent behind it that would have shown the gap."""
+    """No later message was sent that would have revealed the gap."""
     cluster = Cluster(3)
     if lost == "probe":
         cluster.timer(1)
@@ -262,7 +264,9 @@ def test_an_unreachable_peer_is_back_within_two_heartbeats(after_ms):
 
 
 def test_a_follower_that_restarts_with_what_it_had_synced_is_brought_up():
-    """What it had not synced was never acknowledged; a heartbeat shows where it stands, round trips do the rest."""
+    """Entries that it had not fsynced were never acknowledged. A heartbeat reveals its position, and round trips do the
+    rest.
+    """
     cluster = led(inflight_max_messages=4, append_max_bytes=200)
     cluster.silent = {3}
     for _ in range(30):
@@ -276,7 +280,7 @@ def test_a_follower_that_restarts_with_what_it_had_synced_is_brought_up():
 
 
 def test_a_follower_far_behind_is_streamed_from_disk_at_full_window():
-    """Older than what is in memory: a chunk per answer of the own disk, not one per heartbeat or round trip."""
+    """Entries that are not in memory are sent one chunk per disk read, not one per heartbeat or round trip."""
     cluster = led(log_cache_bytes=500, append_max_bytes=300, inflight_max_messages=8)
     cluster.isolate(3)
     for _ in range(200):
@@ -326,7 +330,7 @@ def test_a_peers_window_is_counted_in_bytes_too():
 
 
 def test_a_follower_over_its_credit_for_writes_ignores_entries():
-    """Its memory stays bounded while its disk is slow; it says nothing, and the leader repeats."""
+    """Its memory stays bounded while its disk is slow. It does not reply, and the leader resends."""
     cluster = Cluster(3, unacked_write_max_bytes=200)
     cluster.silent = {1}
     four = tuple(entry(index, 2) for index in range(2, 6))
@@ -363,8 +367,10 @@ def test_a_peer_with_a_full_disk_counts_for_nothing():
 
 @pytest.mark.parametrize("idle", [True, False])
 def test_a_member_that_lost_what_it_acknowledged_without_noticing_is_sent_it_again(idle):
-    """Its disk lied, or all that a mark is too young to vouch for is gone: in the same term, under its own id. No storm of
-    probes, it does not count for what it has not, and the next failure costs nothing."""
+    """A follower loses entries that its mark did not cover yet, and keeps its term and ID.
+
+    There is no storm of probes, it does not count for entries that it lacks, and the next failure loses nothing.
+    """
     cluster = led()
     for _ in range(6):
         cluster.propose(1)
@@ -407,7 +413,7 @@ def test_a_member_that_lost_what_it_acknowledged_does_not_count_for_it():
 
 
 def test_a_new_leader_counts_the_uncommitted_tail_that_it_inherits():
-    """Else each change of leader would allow another full window of entries that nobody can commit."""
+    """Otherwise each leader change would allow another full window of entries that cannot be committed."""
     cluster = led(uncommitted_max_bytes=1_000)
     cluster.silent = {2, 3}
     payload = bytes(300 - ENTRY_OVERHEAD_BYTES)
@@ -447,7 +453,9 @@ def test_what_is_cut_off_or_committed_is_uncommitted_no_more():
 
 
 def test_a_peer_that_needs_a_snapshot_is_shown_and_left_alone():
-    """Nothing can be sent yet: heartbeats go on, no message of its crashes the leader, and the others commit."""
+    """Nothing can be sent yet. Heartbeats continue, the peer's messages do not crash the leader, and the others
+    commit.
+    """
     cluster = Cluster(3, logs={1: [1, 1, 1, 1], 2: [1, 1, 1, 1], 3: [1]})
     node = cluster.world.nodes[1]
     node.disk.purged = (3, 1)
@@ -477,7 +485,7 @@ def test_a_peer_that_needs_a_snapshot_is_shown_and_left_alone():
 
 
 def test_followers_hear_the_leaders_time_and_a_new_leader_goes_on_from_there():
-    """It comes with heartbeats and with entries, never goes back, and stands still while nobody leads."""
+    """Cluster time arrives with heartbeats and entries, never goes backward, and stops while there is no leader."""
     cluster = led()
     cluster.run(5_000)
     heard = cluster[2].cluster_time(cluster.now)

@@ -1,4 +1,4 @@
-"""The scripts of tests/raft/scripts: what a reader can follow step by step. `--rewrite` regenerates the output."""
+"""Runs the step-by-step scripts in tests/raft/scripts. `--rewrite` regenerates their expected output."""
 
 from pathlib import Path
 
@@ -11,7 +11,7 @@ SCRIPTS = sorted((Path(__file__).parent / "scripts").glob("*.txt"))
 
 @pytest.mark.parametrize("path", SCRIPTS, ids=lambda path: path.stem)
 def test_script(path, rewrite):
-    """The cores say what the script expects."""
+    """The cores produce the output that the script expects."""
     said = script.run(path)
     if rewrite:
         path.write_text(said)

@@ -1,4 +1,4 @@
-"""Logs that begin behind a snapshot: what a node forgets, what it takes instead of entries, and what a crash leaves."""
+"""Logs that start after a snapshot: purging, snapshot installation, and crashes."""
 
 import random
 
@@ -28,7 +28,7 @@ def led(size=3, batches=4):
 
 
 def lagging():
-    """As `led`, but node 3 was away meanwhile and the leader has purged what it lacks."""
+    """Like `led`, but node 3 was down and the leader has purged the entries that it lacks."""
     cluster = led()
     cluster.isolate(3)
     for _ in range(5):
@@ -92,8 +92,11 @@ def test_a_log_that_is_reset_has_nothing_but_its_beginning():
 
 
 def test_what_was_handed_over_and_lies_in_the_loaded_snapshot_counts_as_applied():
-    """Found by seed 300243: entries were handed over before the snapshot that holds them was loaded. The state machine
-    leaves them out and says nothing of them, so their credit never came back, and nothing more was handed over."""
+    """Entries are delivered before the snapshot that contains them is loaded.
+
+    The state machine skips them without reporting them as applied. Their credit must still be returned, or delivery
+    would stop.
+    """
     filled = log(1)
     for index in range(2, 6):
         filled.append(entry(index, 1, b"x" * 50))
@@ -140,7 +143,7 @@ def test_only_what_is_applied_is_purged():
 
 
 def test_a_follower_within_the_window_that_is_overtaken_by_the_purge_needs_a_snapshot():
-    """The entries that it needs are purged while others are on the way to it."""
+    """The entries that it needs are purged while others are in flight to it."""
     cluster = led()
     cluster.isolate(3)
     cluster.propose(1)
@@ -158,7 +161,7 @@ def test_a_follower_within_the_window_that_is_overtaken_by_the_purge_needs_a_sna
 
 
 def test_a_follower_whose_window_is_closed_while_the_log_is_purged_needs_a_snapshot():
-    """The leader does not know the terms before the purged index any more, and must not ask its log for one."""
+    """The leader no longer has the terms before the purged index, and must not look them up."""
     cluster = Cluster(3, inflight_max_messages=1)
     cluster.elect(1)
     cluster.run(2 * HEARTBEAT_MS)
@@ -212,7 +215,7 @@ def test_nothing_is_appended_and_nobody_campaigns_while_a_snapshot_is_being_inst
 
 
 def test_a_node_whose_leader_died_during_the_installation_campaigns_after_it():
-    """Its election timer ran out when it might not: nobody else need be there to begin."""
+    """Its election timer expired while it could not campaign, and there may be no other node to start an election."""
     cluster = lagging()
     node = cluster.world.nodes[3]
     cluster.silent = {3}
@@ -314,7 +317,7 @@ def test_a_crash_during_the_installation_is_the_old_state_or_the_new_one(synced)
 
 
 def test_a_snapshot_that_a_crash_kept_from_being_installed_is_not_loaded():
-    """The log may hold other entries there, which are not committed: the state would not be theirs."""
+    """The log may hold different, uncommitted entries at that index, which the snapshot would not match."""
     cluster = Cluster(3, logs={1: [1, 1, 2, 2, 2], 2: [1], 3: [1]})
     node = cluster.world.nodes[1]
     node.disk.snapshots.append(node.point(4)._replace(term=3))

@@ -1,4 +1,4 @@
-"""Handing leadership over (§3.10 of the Raft dissertation): what is not in scripts/three_transfer.txt."""
+"""Leadership transfer (§3.10 of the Raft dissertation): the cases that scripts/three_transfer.txt does not cover."""
 
 import pytest
 
@@ -22,7 +22,7 @@ def told(cluster):
 
 
 def test_it_takes_a_round_trip_and_no_pre_votes():
-    """Pre-votes would be refused: everybody hears the leader."""
+    """Pre-votes would be rejected, because all nodes are in contact with the leader."""
     cluster = led()
     assert transfer(cluster, 2) is None
     cluster.settle()
@@ -33,7 +33,7 @@ def test_it_takes_a_round_trip_and_no_pre_votes():
 
 
 def test_a_candidate_that_nobody_asked_gets_no_vote_from_those_who_hear_a_leader():
-    """Only the flag lets a request pass; without it a cut-off node would depose leaders (raft-rs #165)."""
+    """Only the flag lets a request through. Otherwise a partitioned node could depose leaders (raft-rs #165)."""
     for flag, role in ((False, "leader"), (True, "follower")):
         cluster = led()
         cluster.hear(1, 3, cluster[1].term + 1, peer.RequestVote(99, 99, flag))
@@ -41,7 +41,7 @@ def test_a_candidate_that_nobody_asked_gets_no_vote_from_those_who_hear_a_leader
 
 
 def test_an_election_that_fails_is_repeated_with_pre_votes_and_without_the_flag():
-    """The permission to disturb is for one election."""
+    """The transfer flag is valid for one election only."""
     cluster = led()
     assert transfer(cluster, 2) is None
     cluster.deliver()
@@ -57,7 +57,7 @@ def test_an_election_that_fails_is_repeated_with_pre_votes_and_without_the_flag(
 
 
 def test_never_to_a_learner():
-    """It would win without being one of those who count (hashicorp GH-570)."""
+    """It would win without being a voter (hashicorp GH-570)."""
     members = (Member(1, VOTER, "a", "a"), Member(2, VOTER, "b", "b"), Member(3, LEARNER, "c", "c"))
     cluster = led(configuration=Configuration(members))
     assert transfer(cluster, 3) == UNFIT
@@ -101,7 +101,7 @@ def test_a_target_whose_disk_fills_up_meanwhile_is_not_told():
 
 
 def test_a_target_that_lags_is_brought_up_to_date_first():
-    """Told too early it would lose, and nobody would lead for a while (hashicorp GH-581)."""
+    """A target that campaigns too early would lose, leaving the cluster without a leader (hashicorp GH-581)."""
     cluster = led()
     cluster.silent.add(2)
     for _ in range(5):
@@ -130,7 +130,7 @@ def test_a_target_that_dies_costs_an_election_timeout_and_no_leadership():
 
 
 def test_after_it_was_given_up_another_one_may_be_chosen():
-    """The first target must not be told any more: two elections at once would help nobody."""
+    """The first target must receive no further TimeoutNow, because two concurrent elections would compete."""
     cluster = led()
     cluster.cut.add((1, 2))
     assert transfer(cluster, 2) is None
@@ -164,7 +164,7 @@ def test_a_late_timeout_now_of_an_older_term_is_inert():
 
 
 def test_a_doubled_timeout_now_makes_one_election():
-    """Or the second one would end what the first one began (a candidate waits: hashicorp GH-413)."""
+    """Otherwise the second would abort the election that the first started (hashicorp GH-413)."""
     cluster = led()
     term = cluster[1].term
     for _ in range(2):
@@ -187,7 +187,7 @@ def test_who_may_not_campaign_does_not_because_it_is_told_to(state):
 
 
 def test_reads_are_confirmed_while_it_runs_and_never_after_it():
-    """Whoever confirms a round of this term has not voted in a newer one."""
+    """A node that confirms a round of this term has not voted in a newer term."""
     cluster = led()
     cluster.down.add(2)
     assert transfer(cluster, 2) is None
@@ -218,7 +218,7 @@ def test_it_goes_round_and_nothing_is_lost():
 
 
 def test_whoever_is_low_on_space_is_not_chosen_and_may_be_named():
-    """Leadership would only wander on; an administrator knows what he does."""
+    """Leadership would only move on again, but an administrator's explicit choice is respected."""
     cluster = led()
     cluster[2].low_space = True
     cluster.run(200)
@@ -243,7 +243,9 @@ def test_a_node_that_has_just_stopped_is_not_chosen(gone, chosen):
 
 
 def test_among_nodes_that_are_all_low_leadership_stays_where_it_is():
-    """A fresh leader knows nothing of the others' disks, and would pass it on at once: it went round for ever."""
+    """A new leader has no disk reports from its peers. If it transferred immediately, leadership could circulate
+    forever.
+    """
     cluster = Cluster(3)
     for node_id in cluster.world.nodes:
         cluster[node_id].low_space = True
@@ -260,7 +262,7 @@ def test_among_nodes_that_are_all_low_leadership_stays_where_it_is():
 
 
 def test_a_fresh_leader_with_room_hands_over_to_whom_it_has_not_heard_of_its_disk():
-    """An administrator asks: nothing is known against the others."""
+    """An administrator requests the transfer, and no peer is known to be low on space."""
     cluster = Cluster(3)
     cluster.elect(1)
     cluster.settle()
@@ -268,7 +270,7 @@ def test_a_fresh_leader_with_room_hands_over_to_whom_it_has_not_heard_of_its_dis
 
 
 def test_a_leader_that_is_low_says_so_only_while_nobody_else_has_room():
-    """Else clients of the others would be refused for the moment that handing over takes."""
+    """Otherwise the other nodes would reject their clients' writes for the duration of the transfer."""
     cluster = led()
     cluster[1].low_space = True
     cluster.run(200)

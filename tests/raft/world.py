@@ -1,9 +1,9 @@
-"""Cores in a world of paper: disks that forget what was not acknowledged, and a network that is a list.
+"""Cores in a simulated environment: disks that lose unacknowledged writes, and a network that is a list.
 
-A snapshot is a point of the log with its configuration: what it would hold is what the entries up to it have said.
+A snapshot is just a log position with its configuration. Its state is implied by the entries up to that position.
 
-Nothing happens by itself. A write lies in `Disk.pending` until it is acknowledged, a message in `World.flight` until
-somebody delivers it. A script moves these by hand, a `Cluster` until nothing is left to do.
+Nothing happens automatically. A write stays in `Disk.pending` until it is acknowledged, and a message in `World.flight`
+until it is delivered. A script advances them manually, and a `Cluster` until it is quiescent.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ def voters(ids):
 
 
 class Snapshot(NamedTuple):
-    """The state after the entry (index, term), written down. `configuration`: the payload that is in force there."""
+    """The state after the entry (index, term). `configuration` is the payload in effect there."""
 
     index: int  # a field, not tuple.index
     term: int
@@ -41,7 +41,7 @@ class Snapshot(NamedTuple):
 
 
 class Install(NamedTuple):
-    """A write that makes the log begin behind a snapshot."""
+    """A write that makes the log start after a snapshot."""
 
     seq: int
     snapshot: Snapshot
@@ -81,14 +81,14 @@ class Disk:
         return write.seq
 
     def _install(self, snapshot):
-        """In one piece: the log behind it stays only if it goes on from that very entry."""
+        """Atomic. The log after the snapshot is kept only if it contains the snapshot's last entry."""
         own = self.log.get(snapshot.index)
         if own is None or own.term != snapshot.term:
             self.log.clear()
         self.purge(snapshot)
 
     def purge(self, snapshot):
-        """Forget the log up to the end of `snapshot`, and keep what it says of that end."""
+        """Purge the log up to the snapshot's last entry, and keep that entry's metadata."""
         index = snapshot.index
         if index > self.purged[0]:
             self.purged = (index, snapshot.term)
@@ -98,7 +98,7 @@ class Disk:
                 del self.log[old]
 
     def read(self, request):
-        """As the log-writer answers: what is there now, at most `max_bytes` or one entry."""
+        """Reply as the log-writer does, from the current log, with at most `max_bytes` or one entry."""
         found = []
         size = 0
         for index in range(request.first, request.last + 1):
@@ -136,7 +136,7 @@ class Disk:
 
 
 class Node:
-    """One core, its disk, and what it has said so far in this boot."""
+    """One core, its disk, and its output since it started."""
 
     def __init__(self, world, node_id, config, random):
         self.world = world
@@ -154,7 +154,7 @@ class Node:
         self.reads = deque()
         self.handed = []
         self.handed_from = self.disk.purged[0]
-        """The state machine holds everything up to here from a snapshot; `handed` goes on behind it."""
+        """The index of the state machine's snapshot. `handed` continues after it."""
         self.answers = {}
         self.lost_acks = []
         self.core = Core(self.node_id, self.config, self.disk.recovered(), self.random, self.world.now)
@@ -165,7 +165,7 @@ class Node:
         return lead is not None and lead.later_at != NEVER
 
     def load(self):
-        """The state machine has loaded the newest snapshot that the log agrees with; others are thrown away."""
+        """Load the newest snapshot that matches the log, and discard the others."""
         fit = [each for each in self.disk.snapshots if self.core.has(each.index, each.term)]
         self.disk.snapshots = fit
         index = max([each.index for each in fit], default=self.disk.purged[0])
@@ -173,7 +173,7 @@ class Node:
         self.jump(index)
 
     def jump(self, index):
-        """The state machine holds a snapshot up to `index`: what it was handed before plays no part any more."""
+        """The state machine holds a snapshot up to `index`, which supersedes the entries delivered earlier."""
         if index > self.handed_from + len(self.handed):
             self.handed_from = index
             self.handed.clear()
@@ -191,7 +191,7 @@ class Node:
         self.core.purge(index, self.world.now)
 
     def install(self, snapshot):
-        """A snapshot of the leader's has arrived."""
+        """Receive a snapshot from the leader."""
         self.absorb()
         configuration = unpack_configuration(snapshot.configuration)
         seq = self.core.install(
@@ -223,7 +223,7 @@ class Node:
         self.synced(self.disk.sync())
 
     def synced(self, seq):
-        """The disk is done up to `seq`."""
+        """Complete the disk writes up to `seq`."""
         self.core.durable(seq, self.world.now)
         if not self.core.installing:
             self.jump(self.disk.purged[0])
@@ -233,7 +233,7 @@ class Node:
         self.core.log_chunk(request.first, self.disk.read(request), self.world.now)
 
     def work(self):
-        """Answer a read of the log, else apply what was handed over; False: there is neither."""
+        """Serve a log read, or else apply delivered entries. Returns False if neither is pending."""
         if self.reads:
             self.answer_read()
         elif self.handed and self.core.applied_index < self.handed[-1].index:

@@ -1,7 +1,7 @@
-"""A sample of `scripts/corruption`: one file of one node of three is damaged, and nothing is read wrong or lost in
-silence. See `corrupt_trial.py` for what must hold.
+"""A sample of `scripts/corruption`: corrupting one file on one of three nodes causes no wrong read or silent loss.
 
-It runs as a program: it forks, which a process that has had a RocksDB open must not.
+See `corrupt_trial.py` for the properties. The sweep runs as a subprocess because it forks, which is unsafe in a process
+that has opened RocksDB.
 """
 
 import os
@@ -14,7 +14,7 @@ import pytest
 ROOT = Path(__file__).parents[2]
 LIMIT_S = 170
 SAMPLE = 9
-"""Each so many of the files and damages; the script tries all, several times."""
+"""The sampling interval over files and kinds of corruption. The script tests all of them, several times."""
 
 pytestmark = pytest.mark.timeout(LIMIT_S + 10)
 
@@ -75,7 +75,7 @@ def test_a_damaged_file_is_read_right_or_not_at_all():
     ],
 )
 def test_a_node_that_does_not_check_is_noticed(patch, kind, damage, outcome):
-    """The sweep itself: without the mark's verdict, and with a log that gives out other bytes than it was given."""
+    """Test the sweep itself, by disabling the mark's check and by making the log return wrong bytes."""
     program = BROKEN.format(patch=patch)
     code, said = swept("--per-kind", "1", "--kind", kind, "--damage", damage, program=program)
     assert code == 1, said

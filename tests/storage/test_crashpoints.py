@@ -8,7 +8,7 @@ from crash_trial import BEFORE, Crash, build_shim, find, judge, run
 from crash_workload import numbered, states
 
 SAMPLE = 17
-"""Each so many calls; the script tries all."""
+"""The sampling interval over the calls. The script tests all of them."""
 
 
 @pytest.fixture(scope="module")
@@ -37,7 +37,7 @@ def test_what_was_promised_survives_a_crash_at_any_call(shim, tmp_path):
 
 
 def test_a_promise_that_was_not_kept_is_noticed(shim, tmp_path):
-    """The harness itself: more is claimed to have been promised than was done."""
+    """Test the harness itself, by claiming that more was acknowledged than was written."""
     crash = Crash(60, BEFORE)
     promised, _ = run(shim, tmp_path / "work", crash)
     problems = judge(tmp_path / "work", crash, promised + 3)

@@ -1,6 +1,6 @@
-"""The data directory: one holder, one identity for ever, an epoch that only grows, and damage told apart from new.
+"""The data directory: exclusive locking, a stable identity, a monotonic boot epoch, and corruption detection.
 
-Holders are real processes where it matters, since the lock's life is a matter of file descriptors.
+Lock holders are real processes where necessary, because the lock's lifetime depends on file descriptors.
 """
 
 import errno
@@ -56,7 +56,7 @@ def seal(fields):
 
 @pytest.mark.parametrize("mode", [None, 0o755, 0o750, 0o1777])
 def test_other_users_cannot_open_the_directory(path, mode):
-    """One with the sticky bit, such as /tmp, is not the node's own."""
+    """A directory with the sticky bit, such as /tmp, does not belong to the node."""
     if mode is not None:
         path.mkdir(parents=True)
         path.chmod(mode)
@@ -66,7 +66,7 @@ def test_other_users_cannot_open_the_directory(path, mode):
 
 @pytest.mark.parametrize("mode", [0o755, 0o2775])
 def test_a_directory_that_others_use_keeps_its_mode_and_the_node_its_secrets(path, mode):
-    """A node that is started on `/srv` by mistake must not lock everybody else out of it."""
+    """A node that is started on `/srv` by mistake must not lock other users out of it."""
     path.mkdir(parents=True)
     (path / "website").mkdir(mode=0o755)
     path.chmod(mode)
@@ -121,7 +121,7 @@ def test_a_fresh_directory_gets_one_identity_and_keeps_it(held, path):
 
 
 def test_a_directory_that_has_to_have_data_is_not_touched_without(path):
-    """It may be the place where a volume is mounted later: what a node writes there now would be hidden then."""
+    """A volume may be mounted there later, which would hide whatever the node writes now."""
     with pytest.raises(ConfigInvalid, match="is empty, but expect_data is set"):
         DataDir(path).expect_data()
     assert not path.exists()
@@ -152,7 +152,7 @@ def test_a_node_joins_one_cluster_for_ever(held, path):
 
 
 def test_the_secret_key_belongs_to_the_node_id(held):
-    """The members know its public half, so a copy of another node's file, or a lost one, costs the id."""
+    """The members hold the public key, so a lost key file or another node's key file forces a new ID."""
     first = held.load_or_create_identity(secrets.randbelow)
     assert public(held.secret_key()) == first.key
     file = held.path / "node.key"
@@ -198,7 +198,7 @@ def test_a_promise_is_kept_as_it_was_given_and_replaced_until_the_node_joins(hel
 
 
 def test_a_promise_that_the_node_has_joined_by_is_missed(held, path):
-    """Without it the node would begin a cluster of its own under the id of the one that it belongs to."""
+    """Without the promise, the node would bootstrap its own cluster under the ID of the cluster that it belongs to."""
     held.load_or_create_identity(secrets.randbelow)
     held.promise(founding_of(3))
     held.join_cluster(99)
@@ -216,7 +216,7 @@ def test_a_node_that_has_promised_nothing_misses_nothing(held):
 
 
 def test_the_mark_is_there_before_the_identity(path, monkeypatch):
-    """So that a missing one was lost, even if there is no log (yet, or any more)."""
+    """A missing file then indicates a loss, even if there is no log."""
     directory = taken(path)
     made = []
     rename = Path.replace
@@ -315,7 +315,7 @@ def test_a_log_without_an_identity_is_refused(path):
 
 
 def test_a_format_of_before_the_first_release_is_refused(path):
-    """Its log entries would be read as commands that nobody has made, and their writes would be lost in silence."""
+    """Its log entries would be treated as invalid commands, and their writes would be lost silently."""
     taken(path).release()
     (path / "format.json").write_text(seal({"format": 2}))
     with pytest.raises(ConfigInvalid, match="unsupported pre-release format"):
@@ -335,7 +335,7 @@ class DiedError(Exception):
 
 
 def test_every_step_of_making_a_directory_may_be_the_last(path, monkeypatch):
-    """Whatever rename the first start dies before, the next start succeeds and finds or makes one identity."""
+    """After a crash before any rename of the first start, the next start succeeds and has exactly one identity."""
     real = Path.replace
     renames = 5
     for survived in range(renames + 1):
@@ -424,7 +424,7 @@ def test_what_the_disk_refuses_is_one_clear_line(held, monkeypatch, number, kind
 
 
 def test_a_disk_without_room_for_the_text_of_the_lock_is_held_all_the_same(path, monkeypatch):
-    """Otherwise the node ended before it could delete its ballast."""
+    """Otherwise the node would exit before it could delete its ballast."""
     first = DataDir(path)
     first.acquire()
     first.release()
@@ -464,7 +464,7 @@ def test_a_lock_with_unreadable_text_is_still_a_lock(held, path):
 
 
 def test_without_permission_to_inherit_the_lock_ends_with_its_process(held, path):
-    """The child speaks first: until its exec is over it shares every descriptor of its parent."""
+    """Wait for the child's output, because it shares all of its parent's descriptors until exec completes."""
     assert not os.get_inheritable(held.lock_fd)
     code = "import sys; print(1, flush=True); sys.stdin.read()"
     with subprocess.Popen(
@@ -491,7 +491,9 @@ sys.stdin.read()
 
 @pytest.fixture
 def orphaned(path):
-    """A directory whose supervisor was killed while its child lives; gives what keeps the child."""
+    """A directory whose supervisor was killed while its child still runs. Provides the handle that keeps the child
+    alive.
+    """
     reading, writing = os.pipe()
     supervisor = subprocess.Popen(
         [sys.executable, "-c", SUPERVISOR, str(path)], stdin=reading, stdout=subprocess.PIPE
@@ -511,7 +513,7 @@ def test_orphans_keep_the_directory_and_are_waited_for_a_bounded_time(orphaned, 
 
 
 def test_the_lock_is_taken_once_the_orphans_are_gone(orphaned, path, monkeypatch):
-    """The orphan ends during the wait: at the first pause of the poll, which here lasts until it is gone."""
+    """The orphan exits during the first polling delay, which this test extends until the orphan is gone."""
     paused = []
 
     def pause(seconds):

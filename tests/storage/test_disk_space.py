@@ -1,4 +1,4 @@
-"""Room on the disk, and the file that is given up when there is none."""
+"""Free disk space, and the ballast file that is deleted when the disk is full."""
 
 import os
 
@@ -20,7 +20,7 @@ def test_free_bytes_are_those_of_the_file_system(tmp_path):
 
 
 def test_ballast_takes_real_room_once_and_gives_it_back(tmp_path):
-    """A file with a hole in it would free nothing."""
+    """Deleting a sparse file would free nothing."""
     ballast = Ballast(tmp_path, 2 * MIB)
     for _ in range(2):
         ballast.take(0)

@@ -1,7 +1,7 @@
-"""The mark on disk: two slots, one synced write each, and whatever happens to one of them the other one counts.
+"""The mark on disk: two slots, one fsync per write, and either slot survives the loss of the other.
 
-A mark that a torn write could take away would cost sound nodes their ids after a power failure; one that is not synced, or
-that lies about its seq, would let a node that forgot its vote vote again.
+If a torn write could destroy the mark, a power failure would force healthy nodes to change their IDs. If the mark were
+not fsynced or had a wrong seq, a node that forgot its vote could vote again.
 """
 
 import errno
@@ -37,7 +37,7 @@ def store(request, tmp_path):
 
 
 def test_the_bytes_of_a_slot():
-    """A format that changed by accident would cost every node its id at the next start."""
+    """An accidental format change would force every node to change its ID at the next start."""
     slot = encode(5, MARK)
     assert len(slot) == SLOT_BYTES
     numbers = (
@@ -93,7 +93,7 @@ def test_the_higher_seq_counts_and_a_damaged_slot_does_not():
 
 
 def test_a_write_is_one_pwrite_and_one_sync(tmp_path, monkeypatch):
-    """The cost that a put may have to wait for; and without the sync a vote would not be safe."""
+    """A put may have to wait for this cost, and a vote would be unsafe without the fsync."""
     file = MarkFile(tmp_path / "mark")
     file.create(slots(1, 0))
     file.write(1, slots(2, 2)[0])
@@ -104,7 +104,7 @@ def test_a_write_is_one_pwrite_and_one_sync(tmp_path, monkeypatch):
 
 
 def test_a_mark_is_made_whole(tmp_path, monkeypatch):
-    """Half a mark after a crash would be taken for damage."""
+    """A half-written mark after a crash would be mistaken for corruption."""
     calls = Calls(monkeypatch)
     MarkFile(tmp_path / "mark").create(slots(1, 0))
     assert [name for name in calls.made if "sync" in name or name == "replace"] == [
@@ -116,7 +116,7 @@ def test_a_mark_is_made_whole(tmp_path, monkeypatch):
 
 
 def test_a_failed_sync_is_never_repeated(tmp_path, monkeypatch):
-    """The second one may say "fine" about a page that is gone."""
+    """A second fsync may report success for a page that was dropped."""
     file = MarkFile(tmp_path / "mark")
     file.create(slots(1, 0))
     with monkeypatch.context() as patch:
@@ -130,7 +130,7 @@ def test_a_failed_sync_is_never_repeated(tmp_path, monkeypatch):
 
 @pytest.mark.parametrize(("number", "kind"), [(errno.ENOSPC, DiskFull), (errno.EIO, DiskFailed)])
 def test_a_disk_without_room_is_told_apart_from_a_broken_one(tmp_path, monkeypatch, number, kind):
-    """The node goes on read-only with the one, and gives the other one more chance."""
+    """The node continues read-only after DiskFull, and retries once after DiskFailed."""
     file = MarkFile(tmp_path / "mark")
     file.create(slots(1, 0))
     calls = Calls(monkeypatch)
@@ -143,7 +143,7 @@ def test_a_disk_without_room_is_told_apart_from_a_broken_one(tmp_path, monkeypat
 
 @pytest.mark.parametrize(("when", "left"), [(BEFORE, 1), (AFTER, 2)])
 def test_a_failed_write_may_have_taken_effect_and_ends_all_others(when, left):
-    """As pwrite and then an error of the sync: whoever is told so knows nothing."""
+    """As when pwrite succeeds and the fsync fails, the caller cannot tell whether the write took effect."""
     mark = MemoryMark()
     mark.create(slots(1, 0))
     mark.folder.syncs_take_time = True

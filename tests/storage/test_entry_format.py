@@ -1,6 +1,6 @@
-"""The stored form of an entry: what it is, byte for byte, and that nothing else is taken for one.
+"""The on-disk encoding of an entry: its exact bytes, and the rejection of everything else.
 
-The golden bytes guard data that lies on disks already: when this test fails, the format number must rise.
+The golden bytes protect existing data. If they change, the format number must be incremented.
 """
 
 import pytest

@@ -1,4 +1,4 @@
-"""A snapshot that arrives from a peer in chunks: whole and as announced, or not at all."""
+"""A snapshot received in chunks is accepted only if it is complete and matches the announcement."""
 
 import errno
 import os

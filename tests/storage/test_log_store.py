@@ -1,6 +1,6 @@
-"""The RocksDB log on a real disk: damage, death and misuse.
+"""The RocksDB log on a real disk: corruption, crashes and misuse.
 
-The bar for damage: a store either refuses, or holds a prefix of what was written. It never holds anything else.
+After corruption, a store must either reject the log or hold a prefix of what was written.
 """
 
 import errno
@@ -30,7 +30,7 @@ from danube_raft.wire.local import Write
 ALL = 1 << 30
 MIB = 1 << 20
 ROOM_MIB = 24
-"""What RocksDB may take beside the entries that are kept, once it has done its work."""
+"""The disk space that RocksDB may use in addition to the retained entries, after compaction."""
 TERM = HardState(1, 5)
 BEGINNING = Beginning(90, b"members")
 
@@ -67,7 +67,7 @@ def reopened(path):
 
 
 def edit(path, family, key, value):
-    """Change one stored value behind the store's back."""
+    """Change one stored value, bypassing the store."""
     options = rocksdict.Options(raw_mode=True)
     families = {name: rocksdict.Options(raw_mode=True) for name in ("default", "log", "meta")}
     database = rocksdict.Rdict(str(path), options, column_families=families)
@@ -80,7 +80,7 @@ def edit(path, family, key, value):
     database.close()
 
 
-# ---------------------------------------------------------------- what is written is there
+# ---------------------------------------------------------------- writing and reading
 
 
 def test_a_new_log_is_empty_and_stays_so(path):
@@ -134,7 +134,7 @@ def test_recovery_tells_runs_configurations_and_the_last_stamp(store, path):
 
 
 def test_cut_append_and_hard_state_are_one_record_of_the_wal(store, path):
-    """Cutting the WAL anywhere inside the last write brings back the state before it, whole."""
+    """Truncating the WAL anywhere inside the last write restores exactly the previous state."""
     store.write([Write(1, 0, entries(1, 6), TERM)])
     wal = max(path.glob("*.log"))
     before = wal.stat().st_size
@@ -174,7 +174,7 @@ def test_purged_entries_are_gone_and_the_chain_goes_on(store, path):
 
 
 def test_what_a_purged_log_has_said_of_members_and_time_stays_with_it(store, path):
-    """A node votes before it has loaded its snapshot, and must know of whom."""
+    """A node votes before it has loaded its snapshot, so it needs the configuration."""
     conf = entry(6, payload=b"newer", kind=KIND_CONFIGURATION)
     store.write([Write(1, 0, (*entries(1, 5), conf), TERM)])
     store.purge(4, Beginning(40, b"older"))
@@ -243,7 +243,7 @@ def test_an_install_over_another_term_or_past_the_end_begins_anew(store, path, i
 
 
 def test_nothing_of_a_conflicting_log_is_left_behind_an_install(store, path):
-    """Entries behind the snapshot's index would come back at the next start, from another history."""
+    """Entries after the snapshot's index, from a different history, would reappear at the next start."""
     store.write([Write(1, 0, entries(1, 9), HardState(2, 0))])
     store.install_point(3, 2, bytes(range(16)), BEGINNING)
     store.close()
@@ -278,7 +278,7 @@ def test_a_write_that_breaks_an_invariant_is_a_bug_and_leaves_no_trace(store, wr
     assert store.read(3, 9, ALL) == entries(3, 6)
 
 
-# ---------------------------------------------------------------- damage
+# ---------------------------------------------------------------- corruption
 
 
 def test_a_repaired_log_keeps_what_is_before_the_damage(store, path):
@@ -295,7 +295,7 @@ def test_a_repaired_log_keeps_what_is_before_the_damage(store, path):
 
 
 def test_a_repair_deletes_all_damaged_entries_in_one_go(store, path, monkeypatch):
-    """There may be millions. One by one they would keep the process from reporting progress, now and at the next start."""
+    """Deleting millions of entries individually would block progress reports, now and at the next start."""
     store.write([Write(1, 0, entries(1, 99, 3), HardState(3, 2))])
     store.close()
     edit(path, "log", (6).to_bytes(8, "big"), b"\x01damaged")
@@ -391,10 +391,10 @@ def flipped(source, target, name, bit):
 
 @pytest.mark.parametrize("kind", ["wal", "sst"])
 def test_a_flipped_bit_is_refused_or_costs_a_tail_but_changes_nothing(store, path, kind):
-    """A WAL is copied while the store is open, as after a kill; closing turns it into SST files.
+    """The WAL is copied while the store is open, as after a kill, because closing converts it to SST files.
 
-    A flip in the length of a WAL record looks like a torn tail to RocksDB, wherever it is: it then recovers what is
-    before. So any prefix must be expected here; that it is too short is for the durable mark to notice.
+    To RocksDB, a flipped bit in the length of any WAL record looks like a torn tail, and it recovers the preceding
+    records. Any prefix is therefore acceptable here. Detecting that it is too short is the durable mark's job.
     """
     for index in range(1, 13):
         store.write([Write(index, 0, entries(index, index), TERM if index == 1 else None)])
@@ -418,7 +418,9 @@ def test_a_flipped_bit_is_refused_or_costs_a_tail_but_changes_nothing(store, pat
 
 
 def test_a_log_that_could_not_be_opened_is_closed(store, path):
-    """Also while its error is still known, whose traceback keeps the local variables of all that it passed."""
+    """This holds even while the exception is alive, although its traceback retains the local variables of every
+    frame.
+    """
     store.write([Write(1, 0, entries(1, 12), TERM)])
     store.close()
     errors = []
@@ -434,7 +436,7 @@ def test_a_log_that_could_not_be_opened_is_closed(store, path):
 
 
 def test_every_file_of_the_database_may_be_garbage_or_empty(store, path):
-    """Each must end in an error of ours or in the true log, or in an empty one where the whole WAL was lost."""
+    """Each case must yield a danube-raft error, the correct log, or an empty log if the whole WAL was lost."""
     store.write([Write(1, 0, entries(1, 12), TERM)])
     for name in sorted(file.name for file in path.iterdir() if file.name != "LOCK"):
         for garbage in (b"", b"\xff\x00garbage\n" * 9):
@@ -449,7 +451,7 @@ def test_every_file_of_the_database_may_be_garbage_or_empty(store, path):
             shutil.rmtree(copy)
 
 
-# ---------------------------------------------------------------- failure, locks, death
+# ---------------------------------------------------------------- failures, locks, crashes
 
 
 def test_after_a_failure_the_store_refuses_everything_but_close(store, monkeypatch):
@@ -504,7 +506,7 @@ def directory_mib(path):
 
 
 def test_what_was_purged_is_soon_given_back(store, path):
-    """After some MiB more, which bring about a compaction: RocksDB left to itself lets hundreds gather first."""
+    """A few more MiB must trigger a compaction. With its defaults, RocksDB would first accumulate hundreds."""
 
     def write(first, last):
         for index in range(first, last + 1):
@@ -578,5 +580,5 @@ def test_what_a_killed_process_had_confirmed_is_there(path):
         assert found.last.index >= confirmed
         assert read == entries(1, found.last.index)
         assert found.hard_state == TERM
-        # Three writes are one batch: a part of a group is never there.
+        # Three writes form one batch, so a group is never partially present.
         assert found.last.index % 3 == 0

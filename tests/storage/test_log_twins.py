@@ -49,7 +49,7 @@ class Twins(RuleBasedStateMachine):
         return self.log[index].term if index in self.log else self.purged_term
 
     def make(self, truncate, sizes, new_term, vote):
-        """A write that consensus could order, applied to the model."""
+        """Generate a write that consensus could issue, and apply it to the model."""
         first = max(self.purged + 1, self.last + 1 - truncate) if truncate else 0
         if first:
             for index in range(first, self.last + 1):

@@ -1,7 +1,7 @@
-"""The mark and the log in step: whatever a crash leaves of both is sound, and what is lost beyond that costs the node its id.
+"""The mark and the log stay consistent across any crash, and any further loss forces a new node ID.
 
-Without the first, a power failure would replace sound nodes. Without the second, a node that forgot its vote or its acks
-would vote and ack again, and committed entries would be lost .
+Without the first property, a power failure would replace healthy nodes. Without the second, a node that forgot its vote
+or its acks could vote and ack again, and committed entries could be lost.
 """
 
 import re
@@ -27,7 +27,7 @@ def entry(index, term=1, payload=b"v"):
 
 
 class Machine:
-    """One disk with both on it, and a log-writer's hands."""
+    """A disk with a log and a mark, and the log-writer's operations on them."""
 
     def __init__(self):
         self.log = MemoryLog()
@@ -48,7 +48,7 @@ class Machine:
         self.log.close()
 
     def lost(self):
-        """What the next start finds that the disk has lost. It changes nothing."""
+        """The data loss that the next start would detect. Changes nothing."""
         self.stop()
         before = self.slots.read()
         with pytest.raises(PromisesLost) as raised:
@@ -73,7 +73,7 @@ class Machine:
         self.keeper.keep(self.now)
 
     def forget(self, changes):
-        """The last changes of the log are gone."""
+        """Drop the most recent changes of the log."""
         self.stop()
         disk = self.log.database
         self.log = MemoryLog(disk.older(disk.age - changes))
@@ -103,7 +103,7 @@ def test_a_fresh_log_begins_with_a_mark_that_names_its_node():
 
 
 def test_entries_are_followed_when_it_is_time_and_not_before():
-    """One sync in `INTERVAL_MS` is all that a stream of puts pays."""
+    """A stream of puts costs only one extra fsync per `INTERVAL_MS`."""
     machine = Machine()
     machine.write(entry(1), state=HardState(1, 5))
     assert machine.keeper.keep_at == NEVER
@@ -162,7 +162,7 @@ def test_a_purge_does_not_overtake_the_mark():
 
 @pytest.mark.parametrize("at", [2, 3, 9])
 def test_an_install_is_sound_whenever_it_is_interrupted(machine, at):
-    """With another chain than the log's, so that all of it goes; the last entry of the log is 3."""
+    """The snapshot's chain differs from the log's, so the whole log is dropped. The log ends at entry 3."""
     machine.keeper.before_install()
     machine.reopen()
     machine.keeper.before_install()
@@ -174,11 +174,11 @@ def test_an_install_is_sound_whenever_it_is_interrupted(machine, at):
     machine.reopen()
 
 
-# ---------------------------------------------------------------- what a crash may leave
+# ---------------------------------------------------------------- crashes
 
 
 class Power:
-    """Goes off at the n-th write to log or mark, which is not done; a slot of the mark is torn instead."""
+    """Crashes instead of the n-th write to the log or the mark. A write to the mark leaves a torn slot."""
 
     def __init__(self, machine, at):
         self.left = at
@@ -210,7 +210,7 @@ class Power:
 
 
 def test_no_crash_costs_a_sound_node_its_id():
-    """At every single write to log and mark, in their order, with a mark torn that was being written."""
+    """Crash at each write to the log and the mark in turn, tearing any mark slot that is being written."""
     for at in range(1, 100):
         machine = Machine()
         power = Power(machine, at)
@@ -233,7 +233,7 @@ def test_no_crash_costs_a_sound_node_its_id():
     raise AssertionError("it never ends")
 
 
-# ---------------------------------------------------------------- what is lost beyond that
+# ---------------------------------------------------------------- data loss
 
 
 def test_a_log_that_ends_before_the_mark(machine):
@@ -311,7 +311,7 @@ def test_the_mark_of_another_node(machine):
 
 
 def test_a_loss_younger_than_the_mark_goes_unnoticed(machine):
-    """What docs/guarantees.md says cannot be detected."""
+    """This is the loss that docs/guarantees.md describes as undetectable."""
     machine.write(entry(4))
     machine.forget(1)
     assert machine.open().last.index == 3
@@ -328,7 +328,7 @@ def test_a_disk_that_cannot_be_read_is_no_loss(machine):
 
 
 def test_a_new_id_keeps_the_intact_part_of_the_log(machine):
-    """From the first damaged entry on everything goes, and what is written then stays."""
+    """All entries from the first corrupt entry on are dropped, and later writes are kept."""
     machine.log.database.damage((3).to_bytes(8, "big"), b"\x01garbage")
     found = machine.renew()
     assert (found.last.index, found.hard_state) == (2, HardState(1, 5))
@@ -340,7 +340,7 @@ def test_a_new_id_keeps_the_intact_part_of_the_log(machine):
 
 @pytest.mark.parametrize(("state", "lost", "kept"), [((4, 2), 1, (4, 2)), ((1, 5), 0, (1, 5))])
 def test_a_new_id_keeps_the_newest_vote_that_is_known(machine, state, lost, kept):
-    """Log and mark may each have the newer one."""
+    """Either the log or the mark may have the newer hard state."""
     machine.write(state=HardState(*state))
     machine.forget(lost)
     assert machine.renew().hard_state == kept
@@ -368,7 +368,7 @@ def test_a_crash_before_the_new_mark_repeats_the_repair(machine):
 
 @pytest.mark.parametrize("place", [0, 1])
 def test_a_new_id_can_lose_promises_as_well(machine, place):
-    """Once the mark names the new id, nothing is repaired in silence any more, whichever slot is damaged."""
+    """Once the mark has the new ID, nothing is repaired silently, whichever slot is corrupt."""
     machine.renew()
     machine.slots.damage(place)
     machine.forget(2)

@@ -1,6 +1,6 @@
-"""A data directory gets a new node id when its disk has lost something, and no crash on the way lets the old one act again.
+"""A data directory gets a new node ID after data loss, and no crash during the change reactivates the old ID.
 
-The old id may have voted or acknowledged entries that the disk no longer holds.
+Under the old ID, the node may have cast votes or acknowledged entries that the disk no longer holds.
 """
 
 import secrets
@@ -38,7 +38,7 @@ def renew(held, at_ms=NOW_MS, configuration=MEMBERS):
 
 
 def opened(held):
-    """What the log-writer finds."""
+    """Open the log as the log-writer does."""
     found = held.identity()
     log, slots = RocksLogStore(held.log_path), MarkFile(held.path / "mark")
     try:
@@ -62,7 +62,7 @@ def test_the_identity_names_the_earlier_ids_and_the_log_stays(held):
 
 
 def test_the_new_id_knows_the_members_and_never_begins_a_log(held):
-    """The log may be gone, and only the initialiser begins one."""
+    """The log may be lost, and only the initialiser may create a new log."""
     assert held.founding() is None
     renew(held)
     founding = held.founding()
@@ -123,17 +123,17 @@ def test_only_the_newest_ids_are_kept(held):
 
 
 def start(held):
-    """What a start reads before the node sends anything."""
+    """Read what a starting node reads before it sends anything."""
     held.boot_epoch()
     opened(held)
 
 
 class DiedError(Exception):
-    """The power is gone."""
+    """A simulated power failure."""
 
 
 def dying(monkeypatch, method, survived):
-    """Let `survived` renames happen, and no more."""
+    """Allow only the first `survived` renames."""
     real = getattr(Path, method)
     left = [survived]
 
@@ -148,7 +148,7 @@ def dying(monkeypatch, method, survived):
 
 @pytest.mark.parametrize("lost", ["mark", "boot_epoch.json"])
 def test_a_crash_never_lets_the_old_id_act_again(held, monkeypatch, lost):
-    """Founding, identity, mark, boot epoch: whatever came last, the next start detects the loss or has a new id."""
+    """Whichever file was written last, the next start either detects the loss or has a new ID."""
     (held.path / lost).unlink()
     for survived in range(3):
         with monkeypatch.context() as patch:
@@ -168,7 +168,7 @@ def test_a_crash_never_lets_the_old_id_act_again(held, monkeypatch, lost):
 
 
 def test_an_interrupted_move_is_continued(held, monkeypatch):
-    """Until all is moved, the directory is never taken for a fresh one."""
+    """The directory is not mistaken for a new one until all files are moved."""
     (held.path / "identity.json").write_text("damaged")
     names = {"snapshots", "mark", "node.key", "identity.json", "boot_epoch.json", "log"}
     for survived in (1, 1, 1, 1, 1, 1):

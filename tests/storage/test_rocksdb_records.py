@@ -1,8 +1,7 @@
-"""What RocksDB never comes back from: a record type of files that are used again, behind any other record (found by
-`scripts/corruption`).
+"""RocksDB loops forever on a recycled-log record type that follows any other record.
 
-Without the walk before it, opening such a log spins for ever: the node in a loop of watchdog and restart, `node verify`
-without an answer. Both openings are tried in a process that can be ended.
+Without the preliminary scan, opening such a log would put the node into a cycle of watchdog restarts and hang `node
+verify`. Both ways of opening the log are tested in a process that can be killed.
 """
 
 import errno
@@ -68,7 +67,7 @@ def manifest(log):
 
 
 def records(data):
-    """Where each begins; all are in the first block."""
+    """The offset of each record. All records are in the first block."""
     found, at = [], 0
     while at < len(data):
         found.append(at)
@@ -77,7 +76,7 @@ def records(data):
 
 
 def opened(log):
-    """What the two openings say, the reading one first."""
+    """The results of opening the log read-only and then normally."""
     done = subprocess.run(
         [sys.executable, "-c", OPEN, str(log)], capture_output=True, text=True, timeout=LIMIT_S, check=True
     )
@@ -100,7 +99,7 @@ def test_a_flipped_bit_in_the_type_of_a_record_is_damage(log, kind):
 @pytest.mark.parametrize("kind", [wal, manifest])
 @pytest.mark.parametrize("type_", USED_AGAIN)
 def test_garbage_behind_what_was_synced_is_a_torn_end(log, kind, type_):
-    """As with garbage of any other type: a power failure leaves such ends."""
+    """As with garbage of any other type, a power failure can leave such a tail."""
     assert callable(kind)
     file = kind(log)
     data = file.read_bytes()
@@ -111,7 +110,7 @@ def test_garbage_behind_what_was_synced_is_a_torn_end(log, kind, type_):
 
 
 def test_a_flipped_length_never_costs_what_comes_behind_it(tmp_path):
-    """The walk goes on within payloads then, which may look like the beginning of any record."""
+    """The scan then continues inside payloads, which may look like the start of any record."""
     log = killed(tmp_path, [bytes((5 + index % 4,)) * 300 for index in range(60)])
     file = wal(log)
     whole = file.read_bytes()
@@ -155,7 +154,7 @@ def record(payload):
 
 
 def test_blocks_are_walked_as_the_library_does(tmp_path):
-    """The end of a block that no header fits into is skipped, as is the rest of one from a zero on."""
+    """The scan skips a block tail that is too short for a header, and the rest of a block after a zero type."""
     whole = rocksdb_records.BLOCK_BYTES
     length = whole - 7 - 5
     first = record(bytes(length)) + bytes(5)
@@ -171,7 +170,7 @@ def test_blocks_are_walked_as_the_library_does(tmp_path):
 
 
 def test_a_log_of_many_records_is_no_concern_of_the_walk(tmp_path):
-    """None of those that a real store writes is taken for damage, in records over several blocks either."""
+    """No record that a real store writes is mistaken for corruption, including records that span blocks."""
     log = killed(tmp_path, [bytes((index,)) * (index * 997) for index in range(1, 40)])
     assert wal(log).stat().st_size > 20 * rocksdb_records.BLOCK_BYTES
     assert rocksdb_records.torn_ends(log) == []

@@ -1,4 +1,4 @@
-"""What was set aside: only the latest, and only as long as there is room."""
+"""Only the most recent set-aside files are kept, and only while there is enough disk space."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""What the disk does to a snapshot that is written: the order of its calls, errors at each of them, parts of writes."""
+"""Writing a snapshot to disk: the order of system calls, an error at each call, and partial writes."""
 
 import errno
 import os
@@ -21,7 +21,7 @@ def small_frames(monkeypatch):
 def test_the_file_is_durable_before_it_has_its_name_and_the_name_before_anybody_hears_of_it(
     tmp_path, monkeypatch
 ):
-    """A name promises a whole file."""
+    """A file that has its final name must be complete."""
     with monkeypatch.context() as patch:
         calls = Calls(patch)
         made(tmp_path)

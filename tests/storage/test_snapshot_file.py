@@ -1,6 +1,6 @@
-"""One snapshot on disk: what was written is read, and any damage is noticed before its end.
+"""A snapshot file reads back as written, and any corruption is detected before the read completes.
 
-Frames are made tiny here, so that every byte and every length can be tried.
+Frames are tiny here, so that every byte and every length can be tested.
 """
 
 import hashlib
@@ -33,10 +33,12 @@ def small_frames(monkeypatch):
 
 
 def refuses(path, data):
-    """Put `data` in the file, which must be refused; why. What is read of it before is a prefix of what was written."""
+    """Write `data`, expect a rejection and return the reason. Anything read before it must be a prefix of the
+    payload.
+    """
     path.write_bytes(data)
     seen = b""
-    with pytest.raises((Corrupt, NewerFormat)) as caught:  # what comes before the refusal counts
+    with pytest.raises((Corrupt, NewerFormat)) as caught:  # the data read before the rejection is checked
         for frame in read(path):
             seen += frame
             assert PAYLOAD.startswith(seen)
@@ -113,7 +115,7 @@ def test_chunks_make_the_file(tmp_path):
         Chunks(tmp_path / "none")
 
 
-# ---------------------------------------------------------------- damage
+# ---------------------------------------------------------------- corruption
 
 
 def test_every_bit_of_every_byte_counts(tmp_path):
@@ -168,7 +170,9 @@ def test_a_frame_at_another_place_is_refused_before_it_is_given_out(tmp_path):
 
 
 def test_a_frame_of_another_snapshot_is_refused(tmp_path):
-    """Of the entry before: same place, same length, a good checksum where it comes from."""
+    """A frame from the previous entry's snapshot, with the same position and length and a checksum that is
+    valid there.
+    """
     path = made(tmp_path)
     data = path.read_bytes()
     other = made(tmp_path, PAYLOAD, META._replace(index=1233)).read_bytes()
@@ -182,7 +186,7 @@ def test_a_frame_of_another_snapshot_is_refused(tmp_path):
 
 
 def test_two_frames_less_with_a_footer_that_says_so_still_fail_by_the_hash(tmp_path):
-    """The footer's numbers are made to fit; only SHA-256 is left to notice it."""
+    """The footer's numbers are adjusted to match, so only the SHA-256 can detect the change."""
     path = made(tmp_path)
     data = path.read_bytes()
     short = made(tmp_path, PAYLOAD[:-5]).read_bytes()
@@ -190,7 +194,7 @@ def test_two_frames_less_with_a_footer_that_says_so_still_fail_by_the_hash(tmp_p
 
 
 def sealed(body, size, frames):
-    """`body` with a footer whose checksums are right, whatever its numbers say."""
+    """`body` with a footer that has valid checksums, whatever its numbers are."""
     numbers = snapshot_file._FOOTER.pack(size, frames)
     crc = snapshot_file._crc_of(numbers, frames, 0, crc32(body[:HEADER_BYTES]))
     body += snapshot_file._FRAME.pack(0, crc) + numbers
@@ -208,7 +212,7 @@ def test_a_footer_that_counts_wrong_is_refused(tmp_path, longer, more):
 
 
 def test_a_frame_that_swallows_half_of_the_footer_leaves_one_that_is_cut_short(tmp_path):
-    """All checksums are right, so only the length of what is left tells."""
+    """All checksums are valid, so only the remaining length reveals the corruption."""
     path = made(tmp_path, b"")
     header = path.read_bytes()[:HEADER_BYTES]
     size = HEADER_BYTES + 11 + FOOTER_BYTES

@@ -1,4 +1,4 @@
-"""The directory of snapshots: two good ones kept, the last never deleted, and the old set or the new one after any death."""
+"""The snapshot directory keeps two good snapshots, never deletes the last, and has the old or new set after a crash."""
 
 import pytest
 from disk_calls import Calls
@@ -11,7 +11,7 @@ from danube_raft.storage.snapshot_store import SnapshotDir
 
 
 class Crash(Exception):
-    """The node dies at this call."""
+    """The node crashes at this call."""
 
 
 @pytest.fixture(autouse=True)
@@ -134,11 +134,11 @@ def test_a_directory_that_cannot_be_used_is_said(tmp_path):
         SnapshotDir(tmp_path / "none", CLUSTER).newest()
 
 
-# ---------------------------------------------------------------- deaths
+# ---------------------------------------------------------------- crashes
 
 
 def every_death(tmp_path, monkeypatch, prepare, act):
-    """Let the node die at each call of `act` that changes the disk: (calls made before, what the next start finds)."""
+    """Crash at each disk-changing call of `act`. Gives (calls made before the crash, what the next start finds)."""
     found = []
     failing, died = 0, True
     while died:

@@ -1,5 +1,8 @@
-"""Snapshots on a disk and in memory, through the same random operations: the same answers, the same errors, the same bytes
-afterwards. So files in memory behave as real ones do. What a crash leaves of them is what a real disk could have left."""
+"""Differential test of snapshots on disk and in memory, using the same random operations.
+
+Results, errors and file contents must be equal, which shows that in-memory files behave like real files. A simulated
+crash must leave a state that a real disk could have left.
+"""
 
 import random
 import shutil
@@ -79,7 +82,7 @@ class Twins(RuleBasedStateMachine):
     @precondition(lambda self: self.metas)
     @rule(data=st.data(), chunk=st.integers(1, 80), most=st.integers(1, 9), lie=st.booleans())
     def receive(self, data, chunk, most, lie):
-        """Of one that was there once: what arrives is kept, and goes on the next time."""
+        """Receive a snapshot that existed earlier. Partial data is kept, and the next transfer resumes it."""
         meta = data.draw(st.sampled_from(self.metas))
         content = outcome(lambda: self.real.read_chunk(meta, 0, 1 << 20))
         if not isinstance(content, bytes):
@@ -174,7 +177,7 @@ def made(folder, index=5):
     ("doing", "when"), [(WRITE, BEFORE), (COMMIT, BEFORE), (COMMIT, AFTER), (READ, BEFORE)]
 )
 def test_it_fails_once_where_it_was_told_to(folder, doing, when):
-    """A failed commit leaves the whole file or nothing; nobody may count on either."""
+    """A failed commit leaves either the whole file or nothing, and callers must handle both."""
     meta = made(folder)
     folder.fail_next(doing, when)
     store = MemorySnapshots(folder, CLUSTER)
@@ -215,7 +218,7 @@ def test_what_was_told_to_fail_can_be_mended(folder):
 
 
 def test_a_crash_keeps_what_is_whole_and_keeps_cuts_or_loses_what_is_not(folder):
-    """All three must come about, or worlds would never see them."""
+    """All three outcomes must occur, or the simulator would never exercise them."""
     made(folder)
     store = MemorySnapshots(folder, CLUSTER)
     fates = set()
@@ -245,7 +248,7 @@ def test_a_file_that_got_its_name_too_early_may_be_cut_by_a_crash(folder, monkey
 
 
 def test_what_was_staged_before_a_crash_is_proven_again(folder):
-    """Half of a file that is taken for the whole."""
+    """Half of a file is mistaken for the whole."""
     meta = made(folder)
     content = bytes(folder.files[meta.name])
     other = MemoryFolder()

@@ -1,7 +1,7 @@
-"""Requests and replies of clients: the places of their fields, and what the checks say to everything else.
+"""Client requests and replies: field positions, and the validation of invalid input.
 
-The checks run on every replica while it applies, so for any input they give an answer or one of four errors, and the
-same one everywhere. The exact bytes are in `tests/data/` (see `test_recordings.py`).
+Validation runs on every replica during apply, so any input must deterministically yield a result or one of four errors.
+The exact bytes are in `tests/data/` (see `test_recordings.py`).
 """
 
 import random
@@ -124,7 +124,7 @@ def test_another_version_is_refused(version):
 
 @pytest.mark.parametrize("place", range(11))
 def test_deep_nesting_is_refused_like_any_other_wrong_type(place):
-    """A repr in an error text once turned it into a RecursionError, which no client may cause."""
+    """A repr in the error message would raise RecursionError, which a client must not be able to cause."""
     fields = [codec.pack(field) for field in _request("put", "/a", b"v")]
     fields[place] = b"\x91" * 1_015 + b"\x01"
     with pytest.raises((InvalidArgument, ProtocolVersion)):

@@ -1,4 +1,4 @@
-"""Key files: what is written is read, and what is damaged, mixed up or cut short is refused without being quoted."""
+"""Key files round-trip, and corrupt, mismatched or truncated keys are rejected without being quoted."""
 
 import secrets
 
@@ -15,7 +15,7 @@ USER = UserKey(bytes(range(64, 96)), bytes(range(96, 128)))
 
 
 def test_the_text_of_a_key_stays_as_it_is():
-    """Files of today must be readable for ever."""
+    """Existing key files must remain readable in all later versions."""
     assert credentials.to_line(CLUSTER) == (
         "danube-cluster:AQABAgMEBQYHCAkKCwwNDg8QERITFBUWFxgZGhscHR4fICEiIyQlJicoKSorLC0uLzAxMjM0NTY3ODk6Ozw9Pj_4pAgr"
     )

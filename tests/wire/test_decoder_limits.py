@@ -15,7 +15,7 @@ NESTED = b"\xdd\x00\x1f\xff\xff" * 128
 
 
 def peak_bytes(body):
-    """The most memory that it takes to refuse this body."""
+    """The peak memory needed to reject this body."""
     bodies = Bodies(Config())
     tracemalloc.start()
     try:

@@ -1,4 +1,4 @@
-"""What a node refuses while the cluster has feature level 1: all that a node of 0.1.0 would take for no command."""
+"""At feature level 1, a node rejects every write that release 0.1.0 would treat as an invalid command."""
 
 import pytest
 from kv_driver import request

@@ -1,7 +1,7 @@
-"""Messages between processes and between nodes: what the decoders make of other versions, and of garbage.
+"""Messages between processes and between nodes: how decoders handle other versions and garbage.
 
-The exact bytes of messages between processes are written down here, those of messages between nodes in `tests/data/`
-(see `test_recordings.py`). A kind that is missing fails the test that counts them.
+The golden bytes of local messages are in this file, and the bytes of peer messages in `tests/data/` (see
+`test_recordings.py`). A test fails if any kind of message lacks them.
 """
 
 import random
@@ -83,7 +83,7 @@ def test_every_local_message_comes_back_as_it_was():
 
 @pytest.mark.parametrize("message", PEER, ids=lambda message: type(message).__name__)
 def test_fields_of_a_later_version_are_ignored(message):
-    """Else the first node of a rolling upgrade would be refused by all others."""
+    """Otherwise all other nodes would reject the first node of a rolling upgrade."""
     frame = peer.pack(HEADER, message)
     assert peer.unpack(frame) == (HEADER, message)
     assert peer.unpack(pack((*unpack(frame), 7, ("new", (b"", None))))) == (HEADER, message)
@@ -91,7 +91,7 @@ def test_fields_of_a_later_version_are_ignored(message):
 
 @pytest.mark.parametrize("message", [peer.Heartbeat(5, 7, 1_000), peer.HeartbeatReply(5, 9, 4, True)])
 def test_fields_that_an_older_version_does_not_send_take_their_defaults(message):
-    """Else the last node of a rolling upgrade would be refused by all others. `low_space` plays a new field."""
+    """Otherwise all other nodes would reject the last node of a rolling upgrade. `low_space` acts as a new field."""
     older = unpack(peer.pack(HEADER, message))[: -len(message._field_defaults)]
     assert peer.unpack(pack(older)) == (HEADER, message)
     with pytest.raises(Malformed):
@@ -164,7 +164,7 @@ def test_what_is_not_one_plain_object_is_malformed(data):
 
 
 def test_a_deep_array_instead_of_the_version_is_malformed():
-    """An error text that quoted it ended the process with a RecursionError."""
+    """An error message that quoted the value would crash the process with a RecursionError."""
     with pytest.raises(Malformed):
         peer.unpack(b"\x97" + b"\x91" * 1_015 + b"\x01" * 7)
 

@@ -1,4 +1,4 @@
-"""Which rights a range needs."""
+"""The permissions that a range needs."""
 
 import pytest
 
@@ -12,7 +12,7 @@ from danube_raft.wire.permissions import shared_prefix
         ("/t/", "/t0", "/t/"),
         ("/t/a", "/t/c", "/t/"),
         ("/a", "/b", "/a"),
-        # Between these two are keys that are no UTF-8.
+        # The range between these two includes keys that are not UTF-8.
         ("/x\x7f", "/x\x80", "/x"),
         ("/é", "/ê", "/é"),
         ("/é", "/í", ByteKey(b"/\xc3")),

@@ -46,7 +46,7 @@ CALLS = (
 
 
 class Unsent(Exception):
-    """Ends a call before it is sent."""
+    """Aborts a call before it is sent."""
 
 
 def readers():
@@ -117,7 +117,7 @@ def test_the_frames_are_understood(recording):
 
 @every_recording
 def test_the_maps_of_a_node_keep_their_fields(recording, danube_store):
-    """Programs and monitors look them up by name."""
+    """Clients and monitoring systems look them up by name."""
     frames = read(recording)
     (member, *_) = danube_store.members()
     for op, now in (

@@ -1,4 +1,4 @@
-"""A row of objects that comes in pieces: given out as soon as they are whole, refused before they cost much."""
+"""Incremental decoding: objects are yielded as soon as they are complete, and bad input is rejected cheaply."""
 
 import msgpack
 import pytest

@@ -1,9 +1,9 @@
-"""`scripts/corruption`: damages one file of one node of three, in every way and over and over, and starts the node.
+"""`scripts/corruption`: repeatedly corrupts one file on one of three nodes, in every way, and starts that node.
 
-With `--real` the nodes are real processes, clients write meanwhile, and there are fewer trials.
+With `--real`, the nodes are real processes, clients write concurrently, and there are fewer trials.
 
-A line per trouble, with the command that repeats it; then the table of outcomes. Exit codes: 0 no wrong read, no silent
-loss, nothing else that must not be; 1 there was; 2 wrong usage.
+Prints one line per failure, with the command that reproduces it, and then a table of outcomes. Exit codes: 0 no wrong
+read, silent loss or other violation; 1 a violation; 2 usage error.
 """
 
 import argparse
@@ -30,7 +30,7 @@ def main():
 
 
 def _stepped(scratch, given):
-    """Node 1 on real disks, stepped by hand, with the others in memory; a process for each trial."""
+    """Run each trial in its own process, with node 1 on a real disk, stepped manually, and the others in memory."""
     _make_origin(scratch)
     origin = corrupt_origin.load(scratch)
     trials = _plan(origin, given)
@@ -44,8 +44,8 @@ def _stepped(scratch, given):
 
 
 def _real(scratch, given):
-    """Three real nodes under load, a trial after the other."""
-    # Not above: no process with threads may fork, and this one is full of them.
+    """Run the trials sequentially on three real nodes under load."""
+    # Imported late, because a process with threads must not fork.
     from corrupt_cluster import REAL, RealTrials
 
     outcomes = {}
@@ -109,7 +109,7 @@ def _arguments():
 
 
 def _make_origin(scratch):
-    """In a child: no process that has had a RocksDB open may fork."""
+    """Runs in a child process, because a process that has opened RocksDB must not fork."""
     pid = os.fork()
     if pid == 0:
         code = 1
@@ -124,13 +124,13 @@ def _make_origin(scratch):
 
 
 def _plan(origin, given):
-    """Round by round, so that whoever ends it early has seen a bit of everything."""
+    """Ordered by round, so that an interrupted run still covers every kind of trial."""
     found = [
         (age, kind, name)
         for age in AGES
         for kind, paths in corrupt_damage.kinds(origin.of(age)[0]).items()
         for name in corrupt_damage.names(kind, paths, origin.of(age)[0], origin.old)
-        # A young node has no past.
+        # A new node has no history.
         if (age, name) != (YOUNG, corrupt_damage.OLD_COPY)
         if given.kind.lower() in f"{age} {kind}".lower() and given.damage.lower() in name.lower()
     ]

@@ -1,7 +1,7 @@
-"""`scripts/crashpoints`: ends the log-writer's work at every call that makes something durable, before and after it, and
-opens what each kind of power failure would leave.
+"""`scripts/crashpoints`: crashes the log-writer before and after every call that makes data durable.
 
-One line per trouble, counts at the end. Exit codes: 0 nothing was lost, 1 something was, 2 wrong usage or no C compiler.
+It then opens the files that each kind of power failure would leave. Prints one line per failure, and counts at the end.
+Exit codes: 0 no data loss, 1 data loss, 2 usage error or no C compiler.
 """
 
 import argparse
