@@ -16,7 +16,8 @@ from pathlib import Path
 
 import pytest
 from packaging.version import Version
-from real_cluster import Guard, quiet_base
+from ports import free_ports
+from real_cluster import Guard
 
 pytestmark = pytest.mark.process
 
@@ -131,7 +132,7 @@ def test_a_later_commit_makes_a_later_version(checkout, wheels):
 
 
 def test_everything_runs_outside_the_checkout(installed, tmp_path):
-    guard, port = Guard(), quiet_base(9)
+    guard, port = Guard(), free_ports(9)[0]
     here = {"PYTHONPATH": str(installed), "DANUBE_RAFT_ENDPOINTS": f"127.0.0.1:{port}"}
 
     def python(*arguments, **variables):

@@ -29,7 +29,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 import pytest
-from real_cluster import ClusterNode, Guard, quiet_base
+from ports import free_ports
+from real_cluster import ClusterNode, Guard
 
 from danube_raft import errors
 from danube_raft.config import Config
@@ -240,7 +241,7 @@ def test_programs_and_commands_do_what_the_pages_say(tmp_path):
 @pytest.mark.process
 @pytest.mark.timeout(300)
 def test_the_readme_starts_a_cluster_and_uses_it(tmp_path):
-    port = quiet_base(9)
+    port = free_ports(9)[0]
     # The ports that it takes by default may be in use here.
     replacements = {"scripts/run\n": f"scripts/run cluster start --base-port {port}\n", "7750": str(port)}
     shell = Shell(tmp_path, replacements, {"DANUBE_RAFT_ENDPOINTS": f"127.0.0.1:{port}"})

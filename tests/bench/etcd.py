@@ -9,7 +9,8 @@ import urllib.request
 from typing import Any
 
 import psutil
-from real_cluster import FORM_WAIT_S, Guard, quiet_ports
+from ports import free_ports
+from real_cluster import FORM_WAIT_S, Guard
 from real_node import until
 
 from tests.bench.programs import go_program
@@ -26,7 +27,7 @@ class Etcd(System):
 
     def _start(self) -> None:
         go_program("server")  # A build may take minutes, so it precedes the choice of free ports.
-        addresses = [f"127.0.0.1:{port}" for port in quiet_ports(2 * NODES)]
+        addresses = [f"127.0.0.1:{port}" for port in free_ports(2 * NODES)]
         self.etcd_endpoints = self.native_endpoints = addresses[:NODES]
         self._listening = addresses[NODES:]
         self._peers = self._advertised(self._listening)

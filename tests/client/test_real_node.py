@@ -5,7 +5,7 @@ import time
 
 import psutil
 import pytest
-from real_node import free_ports
+from ports import free_ports
 
 from danube_raft import (
     AsyncMetadataStore,

@@ -4,7 +4,8 @@ import os
 from pathlib import Path
 
 import pytest
-from real_node import START_S, RealNode, free_ports, until
+from ports import free_ports
+from real_node import START_S, RealNode, until
 
 from danube_raft.node.embed.local_cluster import ClusterPlan, running
 from danube_raft.pytest_plugin import SMALL, Cluster, held_ports

@@ -2,7 +2,8 @@
 
 import subprocess
 
-from real_cluster import Guard, quiet_ports
+from ports import free_ports
+from real_cluster import Guard
 from real_node import START_S, until
 
 from tests.etcd.gateway import ask, await_another_leader, leader_of, leaders
@@ -13,7 +14,7 @@ class RealEtcd:
 
     def __init__(self, server, directory, nodes):
         self._guard = Guard()
-        ports = [f"127.0.0.1:{port}" for port in quiet_ports(2 * nodes)]
+        ports = [f"127.0.0.1:{port}" for port in free_ports(2 * nodes)]
         self.addresses, peers = ports[:nodes], ports[nodes:]
         cluster = ",".join(f"{peer}=http://{peer}" for peer in peers)
         self._nodes = []

@@ -5,7 +5,8 @@ from base64 import b64encode
 from contextlib import closing
 
 import pytest
-from real_node import RealNode, free_ports, until
+from ports import free_ports
+from real_node import RealNode, until
 
 from danube_raft.node.etcd.messages import METHODS
 from danube_raft.wire.passwords import hash_password

@@ -7,7 +7,8 @@ from http.client import HTTPConnection, HTTPSConnection
 
 import pytest
 from certificates import client_context, issue, settings
-from real_node import RealNode, free_ports, until
+from ports import free_ports
+from real_node import RealNode, until
 
 from danube_raft.config import load
 from danube_raft.errors import ConfigInvalid, NoLeader, PermissionDenied, Unauthenticated, Uncertain

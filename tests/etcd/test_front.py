@@ -12,7 +12,8 @@ from urllib.parse import unquote
 import pytest
 from h2.settings import SettingCodes
 from http2_client import REQUEST, Client
-from real_node import free_ports, until
+from ports import free_ports
+from real_node import until
 
 from danube_raft.errors import NoLeader, Overloaded, Unauthenticated, Uncertain
 from danube_raft.grpc.exchange import Caller

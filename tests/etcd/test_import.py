@@ -12,7 +12,8 @@ from contextlib import ExitStack, closing, suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
-from real_cluster import Guard, quiet_ports
+from ports import free_ports
+from real_cluster import Guard
 from real_node import START_S, at_newest_level, own_node, until
 
 import danube_raft_cli.migrate
@@ -82,7 +83,7 @@ def start_etcd(program, tmp_path):
     with ExitStack() as stack:
 
         def start(*flags, tls=False):
-            client, peer = quiet_ports(2)
+            client, peer = free_ports(2)
             url, variables = f"{'https' if tls else 'http'}://127.0.0.1:{client}", {}
             if tls:
                 subprocess.run(

@@ -7,7 +7,8 @@ from contextlib import closing, contextmanager, suppress
 
 import psutil
 import pytest
-from real_node import RealNode, free_ports, until
+from ports import free_ports
+from real_node import RealNode, until
 
 from danube_raft.errors import NoLeader
 from danube_raft.node.etcd import cluster

@@ -8,7 +8,8 @@ import sys
 
 import pytest
 from http2_client import REQUEST, Client
-from real_node import free_ports, until
+from ports import free_ports
+from real_node import until
 
 from danube_raft.config import Config
 from danube_raft.grpc.frames import Code

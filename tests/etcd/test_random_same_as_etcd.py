@@ -10,7 +10,8 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
-from real_node import START_S, RealNode, free_ports, until
+from ports import free_ports
+from real_node import START_S, RealNode, until
 
 from tests.etcd import differences
 from tests.etcd.calls import call, start

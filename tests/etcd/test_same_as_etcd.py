@@ -109,7 +109,6 @@ txn -w fields < create("/a") != "1"||get /a||||
 txn < ver("/a") > "0"||put /t 1|put /t 2||||
 watch / --prefix --rev 2 --prev-kv -w json
 watch /a /c --rev 2
-lease grant 1
 lease grant 100
 put /l 1 --lease LEASE
 get /l -w json
@@ -148,6 +147,7 @@ lease keep-alive --once LEASE
 lease revoke LEASE
 lease revoke LEASE
 lease timetolive LEASE
+lease grant 1
 get /l
 lock name echo locked
 member list

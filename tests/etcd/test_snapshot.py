@@ -6,8 +6,9 @@ from base64 import b64decode, b64encode
 from contextlib import ExitStack, contextmanager
 
 import pytest
+from ports import free_ports
 from real_cluster import Guard
-from real_node import START_S, RealNode, free_ports, until
+from real_node import START_S, RealNode, until
 
 from danube_raft.node.etcd.snapshot import CALLS_MAX
 from danube_raft.offline.saved_snapshot import load_any

@@ -9,7 +9,9 @@ from contextlib import nullcontext
 
 import pytest
 from fake_names import FakeNames, has_ipv6
-from real_node import WAIT_S, free_ports
+from ports import free_ports
+from real_node import WAIT_S
+from skip_policy import NO_IPV6
 
 from danube_raft.config import load
 from danube_raft.errors import PortInUse
@@ -60,7 +62,7 @@ def test_a_stop_in_the_first_moment_is_logged_as_any_other(tmp_path):
 @pytest.mark.parametrize(("taken", "is_free"), [("::1", True), ("127.0.0.1", False)])
 def test_a_port_is_checked_at_the_address_where_the_node_will_listen(monkeypatch, taken, is_free):
     if not has_ipv6():
-        pytest.skip("there is no IPv6 here")
+        pytest.skip(NO_IPV6)
     FakeNames(monkeypatch).addresses["host1"] = ["::1", "127.0.0.1"]
     family = socket.AF_INET6 if taken == "::1" else socket.AF_INET
     with (

@@ -6,7 +6,7 @@ from contextlib import closing
 from http.client import HTTPSConnection
 
 from certificates import client_context, issue, settings
-from real_cluster import quiet_ports
+from ports import free_ports
 from real_node import START_S, until
 
 from danube_raft.errors import PermissionDenied
@@ -39,7 +39,7 @@ class Matrix:
 
     def __init__(self, directory, etcd_nodes):
         self._directory = directory
-        self._ports = quiet_ports(len(etcd_nodes))
+        self._ports = free_ports(len(etcd_nodes))
         issue(directory, "ca", is_ca=True)
         for name in ("host1", *ALLOWED):
             issue(directory, name, "ca")

@@ -8,9 +8,10 @@ from http.client import HTTPConnection
 
 import pytest
 from cluster_keys import ClusterKeys
+from ports import free_ports
 from prometheus_client.parser import text_string_to_metric_families
 from real_cluster import RealCluster
-from real_node import WAIT_S, RealNode, at_newest_level, free_ports, until
+from real_node import WAIT_S, RealNode, at_newest_level, until
 
 from danube_raft.node.supervisor.backups import backups_in, name_of
 

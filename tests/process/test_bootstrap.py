@@ -8,7 +8,8 @@ import time
 from contextlib import ExitStack, contextmanager
 
 import pytest
-from real_cluster import ClusterNode, Guard, quiet_ports
+from ports import free_ports
+from real_cluster import ClusterNode, Guard
 from real_node import WAIT_S, until
 
 from danube_raft import Node, errors
@@ -21,7 +22,7 @@ pytestmark = [pytest.mark.process, pytest.mark.timeout(60, method="signal")]
 def family(directory, count=3):
     """Nodes that have each other as seeds; none is started. Whatever happens, nothing of them is left."""
     guard = Guard()
-    ports = iter(quiet_ports(2 * count))
+    ports = iter(free_ports(2 * count))
     nodes = [ClusterNode(number, directory / f"n{number}", guard) for number in range(count)]
     for node in nodes:
         node.endpoint, node.raft_endpoint = (f"127.0.0.1:{next(ports)}" for _ in range(2))
@@ -55,10 +56,10 @@ def test_three_nodes_wait_for_each_other_by_name_and_found_one_cluster(tmp_path)
     with family(tmp_path) as nodes:
         one, two, three = nodes
         one.spawn()
-        says(one, f"waiting for {two.raft_endpoint} and {three.raft_endpoint} to answer")
+        says(one, f"waiting for {two.raft_endpoint} and {three.raft_endpoint} to respond")
         two.spawn()
-        says(two, f"waiting for {three.raft_endpoint} to answer")
-        says(one, f"waiting for {three.raft_endpoint} to answer")
+        says(two, f"waiting for {three.raft_endpoint} to respond")
+        says(one, f"waiting for {three.raft_endpoint} to respond")
         assert not any((node.data_dir / "founding.json").exists() for node in nodes)
         assert [len(node.family()) for node in (one, two)] == [1, 1]
         three.spawn()
@@ -92,7 +93,7 @@ def test_a_waiting_node_that_is_killed_starts_again_and_takes_part(tmp_path):
     with family(tmp_path) as nodes:
         for node in nodes[:2]:
             node.spawn()
-        says(nodes[0], f"waiting for {nodes[2].raft_endpoint} to answer")
+        says(nodes[0], f"waiting for {nodes[2].raft_endpoint} to respond")
         identity = small_file(nodes[0], "identity.json")
         nodes[0].kill_all()
         nodes[2].spawn()
@@ -121,7 +122,7 @@ def test_the_directory_is_held_and_a_taken_port_is_told_during_the_wait_too(tmp_
 
 @pytest.mark.parametrize("threads", [False, True])
 def test_an_embedded_node_that_waits_ends_when_its_program_wants_it_to(tmp_path, threads):
-    raft, client, nobody = (f"127.0.0.1:{port}" for port in quiet_ports(3))
+    raft, client, nobody = (f"127.0.0.1:{port}" for port in free_ports(3))
     node = Node(
         data_dir=str(tmp_path / "data"),
         raft_listen=raft,
@@ -139,7 +140,7 @@ def test_an_embedded_node_that_waits_ends_when_its_program_wants_it_to(tmp_path,
 
 
 def test_three_nodes_in_threads_found_a_cluster(tmp_path):
-    ports = [f"127.0.0.1:{port}" for port in quiet_ports(6)]
+    ports = [f"127.0.0.1:{port}" for port in free_ports(6)]
     nodes = [
         Node(
             data_dir=str(tmp_path / str(n)),

@@ -9,8 +9,9 @@ from pathlib import Path
 import pytest
 import yaml
 from certificates import issue, settings
+from ports import free_ports
 from prometheus_client.parser import text_string_to_metric_families
-from real_cluster import RealCluster, quiet_ports
+from real_cluster import RealCluster
 from real_node import ran, until
 
 from danube_raft.errors import LeaseNotFound
@@ -48,7 +49,7 @@ def samples(tmp_path_factory):
     directory = tmp_path_factory.mktemp("contrib")
     issue(directory, "host1")
     cluster = RealCluster(directory, nodes=2, backup_dir=directory, **settings(directory, authority="host1"))
-    ports = iter(quiet_ports(4))
+    ports = iter(free_ports(4))
     for node in cluster.nodes:
         for name in ("HEALTH", "ETCD"):
             node.environment[f"DANUBE_RAFT_{name}_LISTEN"] = f"127.0.0.1:{next(ports)}"

@@ -7,8 +7,9 @@ import urllib.request
 
 import pytest
 from certificates import issue, settings
+from ports import free_ports
 from prometheus_client.parser import text_string_to_metric_families
-from real_cluster import RealCluster, quiet_ports
+from real_cluster import RealCluster
 from real_node import RealNode, until
 
 from danube_raft import MetadataStore
@@ -70,7 +71,7 @@ def assert_crash_loop_is_reported(node, words, cause):
 
 def test_crash_loops_of_the_etcd_process_are_reported_with_their_cause(tmp_path):
     issue(tmp_path, "host1")
-    health, etcd = quiet_ports(2)
+    health, etcd = free_ports(2)
     node = RealNode(
         tmp_path / "data",
         progress_ms=100,
@@ -95,7 +96,7 @@ def test_crash_loops_of_the_etcd_process_are_reported_with_their_cause(tmp_path)
 
 
 def test_a_restarted_etcd_process_does_not_block_an_upgrade_at_feature_level_1(tmp_path):
-    health, etcd = (f"127.0.0.1:{port}" for port in quiet_ports(2))
+    health, etcd = (f"127.0.0.1:{port}" for port in free_ports(2))
     node = RealNode(tmp_path / "data", progress_ms=100, digest_ms=0, health_listen=health, etcd_listen=etcd)
     with node:
         node.kill_child("etcd")
@@ -106,7 +107,7 @@ def test_a_restarted_etcd_process_does_not_block_an_upgrade_at_feature_level_1(t
 def test_doctor_names_client_advertise_while_writes_succeed(tmp_path):
     cluster = RealCluster(tmp_path)
     good, *wrong = cluster.nodes
-    for node, port in zip(wrong, quiet_ports(2), strict=True):
+    for node, port in zip(wrong, free_ports(2), strict=True):
         node.environment["DANUBE_RAFT_CLIENT_ADVERTISE"] = f"127.0.0.1:{port}"
 
     def names_both(*endpoints):

@@ -9,7 +9,8 @@ from http.client import HTTPSConnection
 
 import pytest
 from certificates import as_documented, client_context, issue, settings
-from real_node import RealNode, free_ports, until
+from ports import free_ports
+from real_node import RealNode, until
 
 from danube_raft_cli.diagnostics import checks
 from danube_raft_cli.diagnostics.survey import Surveyor

@@ -4,7 +4,8 @@ import socket
 from contextlib import suppress
 
 import pytest
-from real_cluster import RealCluster, quiet_ports
+from ports import free_ports
+from real_cluster import RealCluster
 from real_node import WAIT_S, at_newest_level, until
 
 pytestmark = pytest.mark.process
@@ -17,7 +18,7 @@ def listens(port):
 
 
 def test_the_port_listens_after_a_restart_without_a_quorum(tmp_path):
-    cluster, (port,) = RealCluster(tmp_path, nodes=2), quiet_ports(1)
+    cluster, (port,) = RealCluster(tmp_path, nodes=2), free_ports(1)
     node, other = cluster.nodes
     node.environment["DANUBE_RAFT_ETCD_LISTEN"] = f"127.0.0.1:{port}"
     with cluster:

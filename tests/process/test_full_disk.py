@@ -7,7 +7,9 @@ import threading
 from http.client import HTTPConnection, HTTPException
 
 import pytest
-from real_node import WAIT_S, RealNode, free_ports, until
+from ports import free_ports
+from real_node import WAIT_S, RealNode, until
+from skip_policy import NO_MOUNT
 
 from danube_raft.errors import DanubeRaftError, NoSpace
 from danube_raft.node.supervisor.restarts import NO_ROOM_MS
@@ -31,7 +33,7 @@ def small(tmp_path):
         check=False,
     )
     if made.returncode:
-        pytest.skip("this user may not mount file systems")
+        pytest.skip(NO_MOUNT)
     yield place
     subprocess.run(["umount", "-l", str(place)], timeout=WAIT_S, check=True)
 

@@ -7,9 +7,10 @@ import subprocess
 from http.client import HTTPConnection
 
 import pytest
+from ports import free_ports
 from prometheus_client.parser import text_string_to_metric_families
-from real_cluster import RealCluster, quiet_ports
-from real_node import RealNode, free_ports, until
+from real_cluster import RealCluster
+from real_node import RealNode, until
 
 pytestmark = pytest.mark.process
 
@@ -117,7 +118,7 @@ def test_a_stopped_process_is_killed_and_the_node_is_neither_healthy_nor_ready_m
         process = until(lambda: node.child("consensus"), "consensus")
         process.send_signal(signal.SIGSTOP)
         said = until(lambda: (told := reasons(node, "/ready"))[0] == 503 and told[1], "it not to be ready")
-        assert "no leader confirmed the read" in said or "no progress" in said
+        assert "a leader to confirm the read" in said or "no progress" in said
         until(lambda: "made no progress" in reasons(node, "/health")[1], "health to say what was wrong")
         until(lambda: ask(node, "/ready")[0] == 200, "the node to be ready again")
         assert ask(node, "/health")[0] == 200
@@ -158,7 +159,7 @@ def test_the_port_answers_while_a_process_is_dead(tmp_path):
 
 def test_a_node_without_a_majority_is_healthy_but_not_ready_and_names_the_missing_members(tmp_path):
     cluster = RealCluster(tmp_path)
-    for node, port in zip(cluster.nodes, quiet_ports(3), strict=True):
+    for node, port in zip(cluster.nodes, free_ports(3), strict=True):
         node.environment["DANUBE_RAFT_HEALTH_LISTEN"] = f"127.0.0.1:{port}"
     with cluster:
         until(lambda: {ask(node, "/ready")[0] for node in cluster.nodes} == {200}, "every node to be ready")

@@ -12,7 +12,8 @@ from urllib.request import urlopen
 import psutil
 import pytest
 from cluster_keys import ClusterKeys
-from real_cluster import Guard, quiet_base
+from ports import free_ports
+from real_cluster import Guard
 from real_node import WAIT_S, runs, until
 
 from danube_raft import MetadataStore
@@ -84,7 +85,7 @@ def ask(*arguments):
 
 
 def test_a_cluster_serves_on_its_ports_survives_a_node_and_is_the_same_again(tmp_path, started):
-    base = quiet_base(9)
+    base = free_ports(9)[0]
     ports = [f"127.0.0.1:{base + place}" for place in range(3)]
     cluster = Cluster(tmp_path / "c", base)
     started.append(cluster)
@@ -120,7 +121,7 @@ def test_a_cluster_serves_on_its_ports_survives_a_node_and_is_the_same_again(tmp
     assert gone["node_id"] == leader["node_id"]
     assert cluster.stop() == 0
     said = cluster.process.stderr.read().decode()
-    assert "has ended" in said
+    assert "has exited" in said
     assert "node start --config" in said
     assert not any(map(runs, cluster.seen))
 
@@ -138,7 +139,7 @@ def test_a_cluster_serves_on_its_ports_survives_a_node_and_is_the_same_again(tmp
 
 def test_a_cluster_with_a_key_and_each_node_by_itself_later(tmp_path, started):
     """`node start --config` continues a node, in whatever directory it is called."""
-    base = quiet_base(3)
+    base = free_ports(3)[0]
     keys = ClusterKeys(tmp_path / "cluster.key")
     admin = keys.write_admin(tmp_path / "admin.key")
     one = ("--nodes", "1", "--cluster-key-file", os.path.relpath(keys.path))
@@ -152,23 +153,23 @@ def test_a_cluster_with_a_key_and_each_node_by_itself_later(tmp_path, started):
 
 
 def test_a_directory_keeps_its_number_of_nodes_and_its_ports(tmp_path, started):
-    base = quiet_base(3)
+    base = free_ports(3)[0]
     cluster = Cluster(tmp_path / "c", base, "--nodes", "1")
     started.append(cluster)
     assert cluster.first_line().startswith("ready endpoints=")
     assert cluster.stop() == 0
     refused = run("cluster", "start", "--data-dir", str(tmp_path / "c"), "--nodes", "3")
     assert refused.returncode == 2
-    assert "made with --nodes 1 " in refused.stderr
+    assert "created with --nodes 1 " in refused.stderr
     with socket.create_server(("127.0.0.1", base)):
         again = Cluster(tmp_path / "c", base)
         started.append(again)
         assert again.process.wait(WAIT_S) == PortInUse.exit_code
-    assert again.process.stderr.read().endswith(b"since a cluster keeps its ports\n")
+    assert again.process.stderr.read().endswith(b"because an existing cluster keeps its ports\n")
 
 
 def test_a_port_that_is_taken_stops_the_whole_cluster_and_is_named(tmp_path, started):
-    base = quiet_base(9)
+    base = free_ports(9)[0]
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", base + 1))
         taken.listen()
@@ -181,6 +182,6 @@ def test_a_port_that_is_taken_stops_the_whole_cluster_and_is_named(tmp_path, sta
     assert said.endswith("choose other ports with `cluster start --base-port PORT`\n")
     assert cluster.process.returncode == PortInUse.exit_code
     # No node has begun anything: the directory is not bound to the port that was taken.
-    other = Cluster(tmp_path / "c", quiet_base(3), "--nodes", "1")
+    other = Cluster(tmp_path / "c", free_ports(3)[0], "--nodes", "1")
     started.append(other)
     assert other.first_line().startswith("ready endpoints=")

@@ -13,7 +13,8 @@ from urllib.request import urlopen
 import pytest
 from history import History
 from history_checks import check_history
-from real_cluster import RealCluster, quiet_ports
+from ports import free_ports
+from real_cluster import RealCluster
 from real_node import WAIT_S, until
 
 from danube_raft import MetadataStore
@@ -28,7 +29,7 @@ REMOVED = 17
 
 def observe(*nodes):
     """From its next start on, each has an HTTP port."""
-    for node, port in zip(nodes, quiet_ports(len(nodes)), strict=True):
+    for node, port in zip(nodes, free_ports(len(nodes)), strict=True):
         node.environment["DANUBE_RAFT_HEALTH_LISTEN"] = f"127.0.0.1:{port}"
 
 

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 from own_names import SILENT_DNS, enter, needs_namespaces, run_inside
-from real_node import free_ports
+from ports import free_ports
 
 NAMES = ("host1", "host2", "host3")
 PUTS = 20

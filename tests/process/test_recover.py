@@ -4,8 +4,9 @@ import json
 from contextlib import closing
 
 import pytest
+from ports import free_ports
 from real_cluster import RealCluster
-from real_node import RealNode, at_newest_level, free_ports
+from real_node import RealNode, at_newest_level
 
 from danube_raft.errors import Compacted
 from danube_raft.kv.relocation import STEP

@@ -8,7 +8,8 @@ from base64 import b64encode
 from itertools import islice
 
 import pytest
-from real_node import RealNode, at_newest_level, free_ports, until
+from ports import free_ports
+from real_node import RealNode, at_newest_level, until
 
 from danube_raft import Prefix, when
 from danube_raft.client.core.operation import Request

@@ -13,7 +13,8 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
-from real_node import WAIT_S, free_ports, own_node, until
+from ports import free_ports
+from real_node import WAIT_S, own_node, until
 
 from danube_raft import MetadataStore, MetaOptions, Node, errors
 

@@ -17,7 +17,8 @@ from types import SimpleNamespace
 
 import pytest
 from cluster_keys import ClusterKeys
-from real_cluster import RealCluster, quiet_ports
+from ports import free_ports
+from real_cluster import RealCluster
 from real_node import PROCESSES, START_S, RealNode, at_newest_level, until
 from recording import RECORDINGS
 from release import RELEASES, TODAY, NoRelease, take_out
@@ -262,7 +263,7 @@ def old(request, released):
 @contextmanager
 def programs(directory, release, nodes):
     """A shell with the programs of one release, and a node of another, with keys that those programs have made."""
-    client, raft = quiet_ports(2)
+    client, raft = free_ports(2)
     node = RealNode(directory / "node", cluster_key_file=directory / "cluster.key")
     node.release = nodes.variables
     environment = {

@@ -8,8 +8,9 @@ import shutil
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
+from ports import free_ports
 from proxy import TO_TARGET
-from real_cluster import PROCESSES, RealCluster, quiet_ports
+from real_cluster import PROCESSES, RealCluster
 
 NEXT_WRITE_MAX_S = 3.0
 SLOW_NEXT_WRITE_MAX_S = 6.0
@@ -163,7 +164,7 @@ def move_at_once(cluster):
 
 def stop_to_move(node):
     node.stop()
-    (port,) = quiet_ports(1)
+    (port,) = free_ports(1)
     node.raft_endpoint = f"127.0.0.1:{port}"
 
 

@@ -4,9 +4,6 @@ Each node is a `RealNode` on its own data directory and ports. With `proxied=Tru
 of its own (advertised address: the proxy's; listening address: the node's), which tells the connections of the other
 nodes apart by the process that owns them: one fault per directed link.
 
-Ports are taken from below the range of ephemeral ports. Within it, a peer that reconnects to a node that is down
-could be given that node's own port as its source, and the node would not get it back.
-
 `with RealCluster(tmp_path) as cluster:` starts all nodes and waits until they serve; at the end, whatever happened,
 all their processes are killed and seen to be gone. Should this process itself be killed, a guard kills them.
 """
@@ -15,13 +12,13 @@ import contextlib
 import itertools
 import random
 import signal
-import socket
 import subprocess
 import sys
 import time
 from pathlib import Path
 
 import psutil
+from ports import free_ports
 from proxy import Proxy
 from real_node import PROCESSES, START_S, WAIT_S, RealNode, runs, until
 
@@ -32,26 +29,6 @@ FORM_WAIT_S = START_S
 STATUS_MS = 500
 NOBODY = "nobody"
 """Source of a connection whose owner has gone before it could be found."""
-
-
-def quiet_base(count):
-    """The first of so many ports in a row that nobody listens on and that no outgoing connection is given. Where the
-    search begins is left to chance: two runs on one machine are to look in different places."""
-    ephemeral = int(Path("/proc/sys/net/ipv4/ip_local_port_range").read_text().split()[0])
-    while True:
-        base = random.randrange(10_000, ephemeral - count)
-        with contextlib.ExitStack() as probes, contextlib.suppress(OSError):
-            for port in range(base, base + count):
-                probes.enter_context(socket.socket()).bind(("127.0.0.1", port))
-            return base
-
-
-def quiet_ports(count):
-    """So many of them, each for itself."""
-    found = set()
-    while len(found) < count:
-        found.add(quiet_base(1))
-    return list(found)
 
 
 GUARD = """
@@ -171,7 +148,7 @@ class RealCluster:
         self.nodes = [
             ClusterNode(number, tmp_path / f"n{number}", self._guard, **settings) for number in range(nodes)
         ]
-        ports = iter(quiet_ports(4 * nodes))
+        ports = iter(free_ports(4 * nodes))
         for node in self.nodes:
             node.endpoint, node.raft_endpoint = (f"127.0.0.1:{next(ports)}" for _ in range(2))
         self.proxies = {
@@ -354,7 +331,5 @@ __all__ = [
     "Guard",
     "RealCluster",
     "has_voters",
-    "quiet_base",
-    "quiet_ports",
     "waited",
 ]

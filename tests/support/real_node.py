@@ -5,12 +5,12 @@ import re
 import select
 import selectors
 import signal
-import socket
 import subprocess
 import sys
 import time
 
 import psutil
+from ports import free_ports
 
 from danube_raft import MetadataStore, Node
 from danube_raft.kv.limits import FEATURE_LEVEL
@@ -18,17 +18,6 @@ from danube_raft.kv.limits import FEATURE_LEVEL
 WAIT_S = 20.0
 START_S = 30.0
 PROCESSES = ("log-writer", "consensus", "kv-server")
-
-
-def free_ports(count):
-    """Ports that nobody listens on now."""
-    probes = [socket.socket() for _ in range(count)]
-    for probe in probes:
-        probe.bind(("127.0.0.1", 0))
-    ports = [int(probe.getsockname()[1]) for probe in probes]
-    for probe in probes:
-        probe.close()
-    return ports
 
 
 def own_node(data_dir, threads=True, **settings):

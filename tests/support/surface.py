@@ -31,7 +31,7 @@ from types import SimpleNamespace
 from typing import Any, get_args, get_type_hints
 from unittest.mock import patch
 
-from real_node import free_ports
+from ports import free_ports
 
 import danube_raft
 from danube_raft import errors

@@ -6,7 +6,8 @@ from contextlib import ExitStack
 
 import psutil
 import pytest
-from real_node import free_ports, runs, until
+from ports import free_ports
+from real_node import runs, until
 
 from danube_raft import MetadataStore, Node
 
@@ -57,7 +58,7 @@ def test_a_broken_lock_ends_even_a_command_that_ignores_sigterm(live, tell, star
     assert done.out.startswith("taken away from b1, who held it since 2")
     out, err = it.communicate(timeout=LIMIT_S)
     assert (it.returncode, out) == (1, "")
-    assert err == "error: LeaseNotFound: lost /lock/broken: somebody has deleted or changed its key\n"
+    assert err == "error: LeaseNotFound: lost /lock/broken: its key was deleted or modified\n"
     assert not any(map(runs, family))
 
 

@@ -7,7 +7,8 @@ import time
 from types import SimpleNamespace
 
 import pytest
-from real_node import at_newest_level, free_ports, own_node, until
+from ports import free_ports
+from real_node import at_newest_level, own_node, until
 
 from danube_raft import MetadataStore
 from danube_raft.errors import NoConnection

@@ -6,7 +6,8 @@ import threading
 from contextlib import closing
 
 import pytest
-from real_node import free_ports, own_node, until
+from ports import free_ports
+from real_node import own_node, until
 
 from danube_raft import MetadataStore
 from danube_raft_cli.migrate import etcd_copy, live_import

@@ -8,7 +8,7 @@ from time import monotonic
 import pytest
 import zmq
 from cluster_keys import ClusterKeys
-from real_node import free_ports
+from ports import free_ports
 from stepped_consensus import CLUSTER, FIRST, MEMBERS, SteppedConsensus
 from wire_samples import PEER
 

@@ -8,7 +8,8 @@ from http.client import HTTPConnection
 
 import pytest
 from fake_node import LOST, FakeNode
-from real_node import free_ports, until
+from ports import free_ports
+from real_node import until
 
 from danube_raft.config import Config
 from danube_raft.errors import NoLeader, Overloaded, PortInUse, Timeout
@@ -162,7 +163,7 @@ def test_what_a_client_is_told_is_the_reason(seen, error):
 def test_a_port_that_does_not_answer_in_time_is_not_ready(seen, monkeypatch):
     monkeypatch.setattr("danube_raft.node.supervisor.health.ANSWER_MS", 50)
     seen.node.script.append(LOST)
-    assert seen.reasons() == [f"the client port {seen.node.endpoint} did not answer within 50 ms"]
+    assert seen.reasons() == [f"the client port {seen.node.endpoint} did not respond within 50 ms"]
 
 
 def test_a_node_without_a_leader_names_the_members_that_it_waits_for(seen):

@@ -6,7 +6,8 @@ import time
 from contextlib import suppress
 
 import pytest
-from real_node import WAIT_S, RealNode, free_ports, own_node
+from ports import free_ports
+from real_node import WAIT_S, RealNode, own_node
 
 from danube_raft.node.supervisor.systemd import Systemd
 

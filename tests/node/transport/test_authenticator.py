@@ -9,7 +9,7 @@ from contextlib import closing
 import pytest
 import zmq
 from cluster_keys import ClusterKeys
-from real_node import free_ports
+from ports import free_ports
 
 from danube_raft.config import Config
 from danube_raft.errors import Fatal

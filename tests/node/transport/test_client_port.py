@@ -10,7 +10,9 @@ from contextlib import closing, contextmanager
 import pytest
 import zmq
 from fake_names import FakeNames, has_ipv6
-from real_node import WAIT_S, free_ports, until
+from ports import free_ports
+from real_node import WAIT_S, until
+from skip_policy import NO_IPV6
 
 from danube_raft.config import Config
 from danube_raft.errors import NoConnection, PortInUse, Timeout
@@ -34,7 +36,7 @@ def client_port(listen):
 def test_a_node_reaches_its_own_port_wherever_it_listens(host):
     """A wildcard address cannot be connected to."""
     if host.startswith("[") and not has_ipv6():
-        pytest.skip("there is no IPv6 here")
+        pytest.skip(NO_IPV6)
     listen = f"{host}:{free_ports(1)[0]}"
     with client_port(listen) as port, closing(OwnPort(listen)) as own:
         assert_answered(port, own)
@@ -63,7 +65,7 @@ def test_a_node_reaches_its_own_port_while_the_name_server_is_down(monkeypatch):
 
 def test_a_node_listens_on_a_name_with_an_ipv6_address_only(monkeypatch):
     if not has_ipv6():
-        pytest.skip("there is no IPv6 here")
+        pytest.skip(NO_IPV6)
     FakeNames(monkeypatch).addresses["host1"] = ["::1"]
     number = free_ports(1)[0]
     with client_port(f"host1:{number}"), socket.create_connection(("::1", number), WAIT_S):

@@ -12,6 +12,8 @@ from collections import Counter
 
 import pytest
 import zmq
+from ports import free_ports
+from skip_policy import NO_IPV6
 
 from danube_raft.config import NEVER, Config
 from danube_raft.errors import DiskFailed, DiskFull, Fatal, PortInUse
@@ -36,9 +38,7 @@ WAIT_MS = 5_000
 
 
 def free_address():
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        return f"127.0.0.1:{probe.getsockname()[1]}"
+    return f"127.0.0.1:{free_ports(1)[0]}"
 
 
 @pytest.fixture
@@ -647,7 +647,7 @@ def test_a_port_listens_on_an_ipv6_address(context):
             probe.bind(("::1", 0))
             address = f"[::1]:{probe.getsockname()[1]}"
     except OSError:
-        pytest.skip("this machine has no IPv6 loopback")
+        pytest.skip(NO_IPV6)
     port = ClientPort(context, Config(client_listen=address), Counter())
     port.send([OpenPort()])
     client = context.socket(zmq.DEALER)

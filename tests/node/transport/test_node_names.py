@@ -7,7 +7,9 @@ from contextlib import ExitStack, closing, suppress
 
 import pytest
 from fake_names import FakeNames, has_ipv6
-from real_node import free_ports, until
+from ports import free_ports
+from real_node import until
+from skip_policy import NO_IPV6
 
 from danube_raft.config import Config
 from danube_raft.errors import PortInUse
@@ -59,7 +61,7 @@ def arrives(sender, messages, port):
 @pytest.mark.parametrize("addresses", [[DEAD, "127.0.0.1"], ["::1", "127.0.0.1"], ["::1"]])
 def test_a_node_is_reached_at_the_address_that_answers(context, names, listen, kind, addresses):
     if addresses == ["::1"] and not has_ipv6():
-        pytest.skip("there is no IPv6 here")
+        pytest.skip(NO_IPV6)
     (number,) = free_ports(1)
     address, names.addresses["host1"] = f"host1:{number}", addresses
     port = listen(f"[::1]:{number}" if addresses == ["::1"] else f"127.0.0.1:{number}")

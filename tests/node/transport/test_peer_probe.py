@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 import zmq
 from cluster_keys import ClusterKeys
-from real_node import free_ports
+from ports import free_ports
 
 from danube_raft.config import Config
 from danube_raft.errors import ConfigInvalid, PortInUse

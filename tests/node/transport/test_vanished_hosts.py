@@ -8,7 +8,8 @@ from contextlib import closing
 import psutil
 import pytest
 import zmq
-from real_node import free_ports, until
+from ports import free_ports
+from real_node import until
 
 from danube_raft.client.core.keyring import Keyring
 from danube_raft.client.core.link import Link
