@@ -9,6 +9,8 @@ from concurrent.futures import ThreadPoolExecutor
 import hypothesis
 import pytest
 
+pytest_plugins = ["skip_policy"]
+
 # Children inherit what is ignored: under nohup no node would end by SIGHUP, as nohup wants it.
 signal.signal(signal.SIGHUP, signal.SIG_DFL)
 

@@ -40,7 +40,7 @@ MAY_IMPORT = {
     "__init__": {"node", "client", "errors", "config", "wire", "version"},
     "__main__": {"cli"},
     "pytest_plugin": {"__init__", "node"},
-    "cli": BASE | {"raft", "kv", "storage", "node", "offline", "client", "cli"},
+    "cli": BASE | {"net", "raft", "kv", "storage", "node", "offline", "client", "cli"},
 }
 PURE = {"raft", "kv"}
 IMPURE_MODULES = {

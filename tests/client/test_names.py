@@ -13,6 +13,7 @@ import zmq
 from fake_names import FakeNames, has_ipv6
 from fake_node import put_event
 from real_node import until
+from skip_policy import NO_IPV6
 
 from danube_raft import errors
 from danube_raft.client.core.keyring import Keyring
@@ -58,7 +59,7 @@ def test_a_stopped_node_is_passed_over(node, make, names):
 
 def test_a_name_may_have_only_an_ipv6_address(node, make, names):
     if not has_ipv6():
-        pytest.skip("there is no IPv6 here")
+        pytest.skip(NO_IPV6)
 
     def listen():
         node._socket.setsockopt(zmq.IPV6, 1)

@@ -62,7 +62,7 @@ class Pod(ClusterNode):
 
     def waits(self):
         """Whether it is not ready because it cannot find the others."""
-        return "to answer" in (self._obstacle() or "")
+        return "to respond" in (self._obstacle() or "")
 
     def _obstacle(self):
         """Why it is not ready; empty: it is, None: it does not answer yet."""

@@ -22,7 +22,7 @@ SETTINGS = {
 }
 
 
-WITHOUT_STATE = "no snapshot fits it: this node serves no clients until"
+WITHOUT_STATE = "no local snapshot matches it: this node serves no clients until"
 
 
 def write(cluster, count):
@@ -104,7 +104,12 @@ def test_a_node_with_a_wrong_state_is_named_and_loads_the_leaders(cluster):
     assert len(diverged) == 1
     assert diverged[0].startswith(f"{victim.node_id} "), found
     cluster.until(lambda: victim.logged(WITHOUT_STATE), "a start without the wrong state")
-    assert victim.logged("the state of this node is wrong: at index .*; restarting all three in 0 ms") == 1
+    assert (
+        victim.logged(
+            "the state of this node has diverged: its digest at index .*; restarting all three in 0 ms"
+        )
+        == 1
+    )
     assert list((victim.data_dir / "set-aside" / "snapshots").glob("*.snap"))
     check_not_wrong(victim)
     check_right(cluster, victim)

@@ -26,7 +26,7 @@ def test_a_cluster_with_keys_serves_those_who_have_one(tmp_path):
     with node:
         done = danube_raft(node, tmp_path, "put", "/topics/orders", "{}")
         assert (done.returncode, done.stdout) == (4, "")
-        assert "needs a key" in done.stderr
+        assert "requires an access key" in done.stderr
         done = danube_raft(node, tmp_path, "put", "/topics/orders", "{}", DANUBE_RAFT_KEY_FILE="admin.key")
         assert (done.returncode, done.stderr) == (0, "")
         home = tmp_path / ".config" / "danube-raft"
@@ -40,7 +40,7 @@ def test_a_cluster_with_keys_serves_those_who_have_one(tmp_path):
         danube_raft(node, other, "key", "new")
         with (
             node.store(key_file=other / "admin.key") as store,
-            pytest.raises(errors.Unauthenticated, match="does not prove"),
+            pytest.raises(errors.Unauthenticated, match="failed to authenticate"),
         ):
             store.get("/topics/orders")
 

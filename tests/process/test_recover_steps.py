@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 from other_user import USER, needs_root, public_directory
 from real_node import RealNode, at_newest_level
+from skip_policy import PRIVATE_CHECKOUT
 
 PAGE = Path(__file__).parents[2] / "docs" / "recover.md"
 AS_USER = ("setpriv", f"--reuid={USER.pw_uid}", f"--regid={USER.pw_gid}", "--clear-groups")
@@ -54,7 +55,7 @@ def steps(node, config):
 def test_the_documented_restore_works_for_the_user_of_the_node(place):
     node, config, home = Service(place / "data"), place / "node.yaml", place / "home"
     if node.run("--help", cwd=place).returncode:
-        pytest.skip("other users cannot read this checkout or its Python")
+        pytest.skip(PRIVATE_CHECKOUT)
     config.write_text(
         f"data_dir: {node.data_dir}\nraft_listen: {node.raft_endpoint}\nclient_listen: {node.endpoint}\n"
     )

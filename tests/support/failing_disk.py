@@ -10,6 +10,7 @@ import subprocess
 from functools import cache
 
 from real_node import WAIT_S, until
+from skip_policy import NO_TRACING
 
 
 @cache
@@ -20,7 +21,7 @@ def why_not():
     tried = subprocess.run(
         ["strace", "-qq", "-e", "trace=none", "true"], capture_output=True, timeout=WAIT_S, check=False
     )
-    return "" if tried.returncode == 0 else "this user may not trace processes"
+    return "" if tried.returncode == 0 else NO_TRACING
 
 
 @contextlib.contextmanager

@@ -131,7 +131,7 @@ def fail_snapshots(chosen):
     return strike
 
 
-FAILED_SNAPSHOT = r"no snapshot of index \d+: .*nput/output error"
+FAILED_SNAPSHOT = r"failed to take a snapshot at index \d+: .*nput/output error"
 
 
 def ask_for_snapshot(node):

@@ -11,6 +11,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from skip_policy import NO_NAMESPACES
 
 SILENT_DNS = "127.0.0.53"
 """The only name server. Whoever binds port 53 there decides how lookups fail."""
@@ -34,7 +35,7 @@ def run_inside(file, directory, wait_s):
         check=False,
     )
     if "Operation not permitted" in done.stderr:
-        pytest.skip("namespaces are not allowed here")
+        pytest.skip(NO_NAMESPACES)
     assert done.returncode == 0, done.stdout + done.stderr
     return done.stdout
 

@@ -41,6 +41,8 @@ class Plan(NamedTuple):
 
     tests: tuple[str, ...] = UNIT
     seeds: int = 300
+    first_seed: int | None = None
+    """None: start at 1, after trying the seed that has caught the mutant before."""
 
 
 class Verdict(NamedTuple):
@@ -135,7 +137,7 @@ def attempt(mutant, plan, children):
             if what:
                 return Verdict(mutant, "unit", what)
         if plan.seeds:
-            what = _simulator(plan.seeds, copy, children)
+            what = _simulator(plan.seeds, copy, children, plan.first_seed or 1)
             if what:
                 return Verdict(mutant, "simulator", what)
     return Verdict(mutant, "", "")
@@ -144,7 +146,7 @@ def attempt(mutant, plan, children):
 def _again(mutant, plan, copy, children):
     """What has caught the mutant before does so in seconds."""
     kind, _, seed = mutant.caught_by.partition(" ")
-    if kind == "seed" and plan.seeds:
+    if kind == "seed" and plan.seeds and plan.first_seed is None:
         what = _simulator(1, copy, children, int(seed))
         return Verdict(mutant, "simulator", what) if what else None
     if kind.startswith("tests/") and plan.tests:
@@ -201,7 +203,7 @@ def _last_test(output):
 # ---------------------------------------------------------------- simulator
 
 
-def _simulator(seeds, copy, children, first=1):
+def _simulator(seeds, copy, children, first):
     """What a world raised and its seed, empty if all passed."""
     program = copy / "tests" / "support" / "mutant_worlds.py"
     arguments = [str(program), str(first), str(seeds), str(SEED_LIMIT_S)]

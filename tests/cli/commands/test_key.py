@@ -146,7 +146,7 @@ def test_every_command_takes_a_key(run, made, monkeypatch):
             assert run("bench", "put", "--total", "10", *at, "--key-file", "admin.key").code == 0
         done = run("get", "/a", *at)
         assert (done.code, done.out) == (4, "")
-        assert done.err.endswith("needs a key: set DANUBE_RAFT_KEY_FILE or --key-file\n")
+        assert done.err.endswith("requires an access key: set DANUBE_RAFT_KEY_FILE or --key-file\n")
         assert run("bench", "put", *at).code == 4
         monkeypatch.setenv("DANUBE_RAFT_KEY_FILE", "admin.key")
         assert run("get", "/a", *at).out == "1\n"

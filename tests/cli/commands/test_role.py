@@ -106,7 +106,7 @@ def test_authentication_needs_root(typed, endpoint):
             await store.create_user("root", "secret")
             await store.grant_role("root", "root")
 
-    assert "needs the user root" in typed("auth", "enable", code=2).err
+    assert "requires the user root" in typed("auth", "enable", code=2).err
     asyncio.run(add_root())
     for command, is_enabled in (("enable", True), ("disable", False)):
         typed("auth", command)

@@ -155,7 +155,7 @@ def test_a_damaged_snapshot_is_replaced_byte_for_byte(tmp_path, caplog):
     before = newest.read_bytes()
     spoil(newest, len(before) // 2)
     assert check(node, 20) == [local.SnapshotUnusable(20, 1)]
-    assert "check the disk; deleted this snapshot, making another one" in caplog.text
+    assert "deleted the corrupt snapshot, taking a new one; check the disk" in caplog.text
     assert node.held() == [(10, 1)]
     made = node.snapshot()
     assert (made.index, made.size_bytes) == (20, len(before))
@@ -175,7 +175,7 @@ def test_the_replacement_holds_what_was_applied_since(tmp_path):
 def test_an_undamaged_snapshot_stays_whatever_a_peer_reports(tmp_path, caplog):
     node = grown(tmp_path, 10, 20)
     assert check(node, 20) == check(node, 10) == []
-    assert "is undamaged, although" in caplog.text
+    assert "is intact, although" in caplog.text
     assert node.take(local.GetChain) == [], "no other one is made"
     assert node.held() == [(20, 1), (10, 1)]
 
@@ -191,7 +191,7 @@ def test_a_snapshot_that_the_disk_cannot_read_stays(tmp_path, monkeypatch, caplo
     node.commit(*puts(21, 25))
     monkeypatch.setattr(node.store, "read", fail)
     assert check(node, 20) == [local.SnapshotUnusable(20, 1)]
-    assert "the snapshot of index 20 cannot be checked: input/output error" in caplog.text
+    assert "failed to verify the snapshot at index 20: input/output error" in caplog.text
     assert node.held() == [(20, 1), (10, 1)]
     assert node.snapshot().index == 25
     assert node.held() == [(25, 1), (20, 1), (10, 1)]
@@ -316,4 +316,4 @@ def test_a_node_is_brought_up_though_all_snapshots_of_an_idle_leader_have_rotted
     assert cluster.leader() is leader
     assert behind.machine.applied_index >= last
     assert whole(behind.machine) == whole(leader.machine)
-    assert 1 <= caplog.text.count("deleted this snapshot") <= 2
+    assert 1 <= caplog.text.count("deleted the corrupt snapshot") <= 2

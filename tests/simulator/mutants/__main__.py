@@ -26,6 +26,7 @@ def main(arguments=None):
         plan = Plan(
             () if given.only == "simulator" else tuple(given.tests or UNIT),
             0 if given.only == "unit" else given.seeds,
+            given.seed,
         )
         return _judge(_try_all(chosen, plan, given.jobs))
     except BadMutant as error:
@@ -48,7 +49,17 @@ def _parse(arguments):
         help="13b-name, its number 13b, or the path of a .toml file (default: all)",
     )
     parser.add_argument(
-        "--seeds", type=int, default=300, metavar="N", help="worlds at most, from seed 1 (300)"
+        "--seeds",
+        type=int,
+        default=300,
+        metavar="N",
+        help="maximum number of simulated runs per mutant (300)",
+    )
+    parser.add_argument(
+        "--seed",
+        type=int,
+        metavar="N",
+        help="first seed (default: the recorded seed of a mutant, then from 1)",
     )
     parser.add_argument("--only", choices=("unit", "simulator"), help="ask only these whether they notice it")
     parser.add_argument(

@@ -1,0 +1,57 @@
+"""CI cannot pass by skipping a test or a tool."""
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+import skip_policy
+
+ROOT = Path(__file__).parent.parent
+SKIPS = {
+    "call": "def test():\n    pytest.skip({reason!r})",
+    "marker": "@pytest.mark.skipif(True, reason={reason!r})\ndef test():\n    pass",
+    "module": "pytest.skip({reason!r}, allow_module_level=True)",
+}
+
+
+def run(*command, ci, **options):
+    variables = {"CI": ci, "PYTHONPATH": str(ROOT / "tests/support"), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+    return subprocess.run(
+        command,
+        env=os.environ | variables,
+        capture_output=True,
+        text=True,
+        timeout=60,
+        check=False,
+        **options,
+    )
+
+
+@pytest.mark.parametrize(
+    ("ci", "reason", "summary"),
+    [
+        ("true", "no etcd", "1 failed, 2 errors"),
+        ("true", skip_policy.NO_IPV6, "3 skipped"),
+        ("", "no etcd", "3 skipped"),
+    ],
+)
+def test_a_skip_fails_in_ci_unless_it_is_allowed(tmp_path, ci, reason, summary):
+    for name, code in SKIPS.items():
+        (tmp_path / f"test_{name}.py").write_text(f"import pytest\n{code.format(reason=reason)}\n")
+    options = "-q", "-p", "skip_policy", "--continue-on-collection-errors"
+    done = run(sys.executable, "-m", "pytest", *options, ci=ci, cwd=tmp_path)
+    assert done.stdout.splitlines()[-1].startswith(summary), done.stdout
+    assert done.returncode == ("failed" in summary)
+
+
+def test_this_run_enforces_the_skip_policy(pytestconfig):
+    assert pytestconfig.pluginmanager.is_registered(skip_policy)
+
+
+@pytest.mark.parametrize(("ci", "code", "word"), [("true", 1, "error"), ("", 0, "skipped")])
+def test_a_missing_tool_fails_in_ci(ci, code, word):
+    script = "source scripts/_environment; if available no-such-tool linting; then exit 3; fi"
+    done = run("bash", "-euc", script, ci=ci, cwd=ROOT)
+    assert (done.returncode, done.stderr.partition(":")[0]) == (code, word)
