@@ -1,0 +1,68 @@
+"""The reference page of the command line, from the same texts as `--help`."""
+
+from __future__ import annotations
+
+import inspect
+import textwrap
+from collections.abc import Iterator
+from typing import Any
+
+from danube_raft_cli import main
+from scripts.reference.markdown import code, escape, table
+
+INTRODUCTION = """\
+This page lists every command with its arguments and options. The options of `danube-raft` itself can also follow a command that
+accepts them; such a command names them under "Shared options". See the [command-line guide](../guides/command-line.md) for examples
+and exit codes."""
+
+
+def blocks() -> Iterator[str]:
+    """The blocks of the page."""
+    root = main.get_command(main.app)
+    contexts = list(_contexts(root, None, main.NAME))
+    shared = {tuple(option.opts): option.help for option in root.params}
+    yield from ("# Command reference", INTRODUCTION)
+    top = (context for context in contexts if context.parent is contexts[0])
+    yield table(("Command", "Description"), map(_summary, top))
+    for context in contexts:
+        yield from _command(context, shared if context.parent else {})
+
+
+def _contexts(command: Any, parent: Any, name: str) -> Iterator[Any]:
+    context = command.context_class(command, parent=parent, info_name=name, **command.context_settings)
+    yield context
+    for child_name, child in getattr(command, "commands", {}).items():
+        if not child.hidden:
+            yield from _contexts(child, context, child_name)
+
+
+def _summary(context: Any) -> tuple[str, str]:
+    anchor = context.command_path.replace(" ", "-")
+    return f"[`{context.info_name}`](#{anchor})", context.command.get_short_help_str(200)
+
+
+def _command(context: Any, shared: dict[tuple[str, ...], str]) -> Iterator[str]:
+    command, path = context.command, context.command_path
+    yield f"{'###' if path.count(' ') > 1 else '##'} {path}"
+    yield code(" ".join([path, *command.collect_usage_pieces(context)]))
+    yield from _paragraphs(command.help or "")
+    rows, names = [], []
+    for parameter in command.params:
+        if record := parameter.get_help_record(context):
+            if shared.get(tuple(parameter.opts), ...) == parameter.help:
+                names.append(f"`{max(parameter.opts, key=len)}`")
+            else:
+                rows.append((f"`{record[0]}`", record[1]))
+    yield table(("Argument or option", "Description"), rows)
+    if names:
+        yield f"Shared options: {', '.join(names)}."
+    yield from _paragraphs(command.epilog or "")
+
+
+def _paragraphs(text: str) -> Iterator[str]:
+    """A paragraph that starts with a backspace character is preformatted, as in `--help`."""
+    for paragraph in inspect.cleandoc(text).partition("\f")[0].split("\n\n"):
+        if paragraph.lstrip(" ").startswith("\b"):
+            yield code(textwrap.dedent(paragraph.partition("\n")[2]))
+        else:
+            yield escape(" ".join(paragraph.split()))

@@ -1,0 +1,183 @@
+"""The reference page of the Python API, from the docstrings of the public names.
+
+Generation fails if a public member has no docstring. An asyncio class shows only the signatures of members that its synchronous
+counterpart documents.
+"""
+
+from __future__ import annotations
+
+import ast
+import inspect
+import itertools
+import re
+import textwrap
+from collections.abc import Iterator
+from functools import cache
+from typing import Any, NamedTuple
+
+import danube_raft
+from danube_raft import errors, pytest_plugin
+from scripts.reference.markdown import code, escape, table
+
+SECTIONS = {
+    "Client": ("MetadataStore",),
+    "Results": (
+        "Record", "Event", "Written", "Swapped", "Listing", "Versioned", "Revision", "LeaseInfo", "LockInfo", "Place",
+        "MetaOptions",
+    ),
+    "Transactions": ("when", "Txn", "Key", "Keys", "Prefix", "Counter", "Outcome"),
+    "Watches and mirrors": ("Watch", "Mirror", "Connection", "State"),
+    "Leases, locks and elections": ("Lease", "Lock", "Election", "LeadershipHandle", "Leadership"),
+    "asyncio": tuple(name for name in danube_raft.__all__ if name.startswith("Async")),
+    "Embedded node": ("Node",),
+}  # fmt: skip
+CONSTRUCTED = {
+    "MetadataStore",
+    "AsyncMetadataStore",
+    "LeadershipHandle",
+    "Node",
+    "Key",
+    "Keys",
+    "Prefix",
+    "Counter",
+}
+"""Classes that applications instantiate. A store creates the others."""
+INTERNAL = {"of", "arguments", "outcome", "conditions", "steps", "others"}
+"""Members without a leading underscore that only the client itself uses."""
+INTRODUCTION = """\
+Import these names from `danube_raft`, and the exceptions from `danube_raft.errors`. `danube_raft.__version__` is the installed version.
+Other modules are internal. The [Python guide](../guides/python.md) has examples."""
+
+
+class Member(NamedTuple):
+    """A method, property or field. Only a method has a signature."""
+
+    name: str
+    doc: str
+    signature: str = ""
+
+
+def blocks() -> Iterator[str]:
+    """The blocks of the page."""
+    public = {name: getattr(danube_raft, name) for name in danube_raft.__all__}
+    public["Txn"] = type(danube_raft.when())
+    listed = {"errors", "__version__", *vars(errors), *itertools.chain(*SECTIONS.values())}
+    assert public.keys() <= listed, f"add {public.keys() - listed} to SECTIONS"
+    yield from ("# Python API reference", INTRODUCTION)
+    for title, names in SECTIONS.items():
+        yield f"## {title}"
+        for name in names:
+            yield from _item(name, public[name])
+    yield from ("## Errors", table(("Exception", "Base class", "Description"), _errors()))
+    yield "## pytest plugin"
+    fixtures = (name for name in vars(pytest_plugin) if name.startswith("danube_") and name != "danube_raft")
+    yield table(
+        ("Fixture", "Description"), ((f"`{name}`", _doc(getattr(pytest_plugin, name))) for name in fixtures)
+    )
+    yield from _item("Cluster", pytest_plugin.Cluster)
+
+
+def _errors() -> Iterator[tuple[str, str, str]]:
+    for name, kind in vars(errors).items():
+        if inspect.isclass(kind) and issubclass(kind, errors.DanubeRaftError):
+            yield f"`{name}`", ", ".join(f"`{base.__name__}`" for base in kind.__bases__), _doc(kind)
+
+
+def _item(name: str, value: Any) -> Iterator[str]:
+    yield f"### {name}"
+    if not inspect.isclass(value) or name in CONSTRUCTED:
+        yield code(_signature(name, value))
+    yield from _paragraphs(_doc(value))
+    if not inspect.isclass(value):
+        return
+    members = list(_members(value))
+    if name.startswith("Async"):
+        twin = name.removeprefix("Async")
+        documented = {member.name for member in _members(getattr(danube_raft, twin))}
+        yield f"These members are documented under [{twin}](#{twin.lower()}):"
+        yield code("\n".join(each.signature or each.name for each in members if each.name in documented))
+        members = [member for member in members if member.name not in documented]
+    attributes = (member for member in members if not member.signature)
+    yield table(("Attribute", "Description"), ((f"`{each.name}`", each.doc) for each in attributes))
+    for member in members:
+        if member.signature:
+            yield from (f"#### {name}.{member.name}", code(member.signature), *_paragraphs(member.doc))
+
+
+def _members(kind: type) -> Iterator[Member]:
+    """The public members in source order, starting with those of the class itself."""
+    seen = set(INTERNAL)
+    for base in kind.__mro__:
+        if base.__module__.startswith("danube_raft"):
+            for name, field_doc in _declarations(base):
+                if name not in seen and not name.startswith("_"):
+                    seen.add(name)
+                    value = inspect.getattr_static(kind, name, None)
+                    if field_doc is not None:
+                        yield Member(name, field_doc)
+                    elif inspect.isfunction(value):
+                        yield Member(name, _doc(value), _signature(name, value))
+                    else:
+                        yield Member(name, _doc(getattr(kind, name)))
+
+
+@cache
+def _declarations(kind: type) -> list[tuple[str, str | None]]:
+    """The names that a class body or its `__init__` declares. A field comes with its type and docstring, a function with None."""
+    (tree,) = ast.parse(textwrap.dedent(inspect.getsource(kind))).body
+    assert isinstance(tree, ast.ClassDef)
+    functions = [node for node in tree.body if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)]
+    statements = [*tree.body, *(node for each in functions if each.name == "__init__" for node in each.body)]
+    found: list[tuple[str, str | None]] = []
+    for node, following in itertools.pairwise([*statements, None]):
+        if isinstance(node, ast.AnnAssign | ast.Assign):
+            target = node.target if isinstance(node, ast.AnnAssign) else node.targets[0]
+            parts = [f"`{ast.unparse(node.annotation)}`."] if isinstance(node, ast.AnnAssign) else []
+            if isinstance(following, ast.Expr) and isinstance(following.value, ast.Constant):
+                parts.append(str(following.value.value))
+            if isinstance(target, ast.Attribute) or (isinstance(target, ast.Name) and node in tree.body):
+                found.append((ast.unparse(target).removeprefix("self."), " ".join(parts)))
+    return found + [(function.name, None) for function in functions]
+
+
+def _doc(value: Any) -> str:
+    doc = inspect.getdoc(value)
+    assert doc, f"{getattr(value, 'fget', value)} is public and has no docstring"
+    return doc
+
+
+def _signature(name: str, value: Any) -> str:
+    """The signature as it is written in the source, without `self`."""
+    function = value.__init__ if inspect.isclass(value) else value
+    (node,) = ast.parse(textwrap.dedent(inspect.getsource(function))).body
+    assert isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)
+    arguments = re.sub(r"^self(, )?", "", ast.unparse(node.args))
+    returns = f" -> {ast.unparse(node.returns)}" if node.returns and function is value else ""
+    text = f"{'async ' * isinstance(node, ast.AsyncFunctionDef)}{name}({arguments}){returns}"
+    return ",\n    ".join(_wrapped(text.split(", ")))
+
+
+def _wrapped(parts: list[str], width: int = 110) -> list[str]:
+    lines = [parts[0]]
+    for part in parts[1:]:
+        if len(lines[-1]) + len(part) < width:
+            lines[-1] += f", {part}"
+        else:
+            lines.append(part)
+    return lines
+
+
+def _paragraphs(doc: str) -> Iterator[str]:
+    """Convert the `Args:`, `Returns:` and `Raises:` sections of a docstring to Markdown, and its indented blocks to code."""
+    for paragraph in re.split(r"\n\n+(?=\S)|(?<=\S)\n(?=(?:Args|Returns|Yields|Raises):\n)", doc):
+        title, _, body = paragraph.partition(":\n")
+        if title in ("Args", "Raises", "Attributes"):
+            items = (" ".join(item.split()) for item in re.split(r"\n(?=\S)", textwrap.dedent(body)))
+            yield f"**{title}:**"
+            yield "\n".join("- " + escape(re.sub(r"^([\w*, .]+):", r"`\1`:", item)) for item in items)
+        elif title in ("Returns", "Yields"):
+            yield f"**{title}:** {escape(' '.join(body.split()))}"
+        else:
+            text, *example = re.split(r"\n\n(?= )|(?<=:)\n(?=    )", paragraph, maxsplit=1)
+            yield escape(text)
+            yield from (code(textwrap.dedent(each)) for each in example)
