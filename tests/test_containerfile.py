@@ -227,8 +227,8 @@ def test_the_example_for_kubernetes_fits_the_image():
 
 
 def test_the_command_that_runs_the_image_fits_it():
-    """The command from docs/deployment.md, with the configuration and the cluster key that its unit uses."""
-    text = (ROOT / "docs" / "deployment.md").read_text()
+    """The command from docs/guides/deployment.md, with the configuration and the cluster key that its unit uses."""
+    text = (ROOT / "docs" / "guides" / "deployment.md").read_text()
     (command,) = re.findall(r"^docker run (.*?)\n```$", text, re.DOTALL | re.MULTILINE)
     words = shlex.split(command.replace("\\\n", ""))
     mounted = {after.split(":")[1] for word, after in pairwise(words) if word == "--volume"}

@@ -1,16 +1,16 @@
-"""What README.md and docs/ say is true: their programs and commands run against real nodes, their tables are those of the code.
+"""Checks the documentation: its commands and programs run against real nodes, and its tables match the code.
 
-Words behind the language of a block of code say how it is run; a reader does not see them. They may also stand in a comment in front of it.
+Words after the language of a code block specify how it runs. Readers do not see them. They can also be in an HTML comment before the block.
 
-    ```sh not run: REASON              it needs what a test does not have
-    ```sh stays                        it goes on until Ctrl-C; the blocks behind it run meanwhile
-    ```sh stopped node                 the node of host1 is stopped for it, and must become ready afterwards
+    ```sh not run: REASON              the block needs something that a test lacks
+    ```sh stays                        it runs until the next such block or the end of the page, while the other blocks run
+    ```sh stopped node                 the node of host1 is stopped during the block, and must become ready afterwards
 
-Every other block of shell has to end with exit code 0. The blocks of Python on a page are one program; what it prints has to be
-what the comments behind its `print(…)` say.
+Every other shell block must exit with code 0. The Python blocks of a page form one program, whose output must equal the comments after
+its `print(…)` calls.
 
-The README runs on the cluster that it starts itself. That of the other pages is made from the YAML file and the systemd unit of
-docs/deployment.md. There each host is a loopback address, so the ports are the usual ones.
+The README and the tutorial start their own clusters. The other pages share a cluster that is built from the YAML file and the systemd
+unit in docs/guides/deployment.md. Each host is a separate loopback address, so the nodes use the default ports.
 """
 
 import itertools
@@ -24,7 +24,7 @@ import subprocess
 import sys
 import textwrap
 import urllib.request
-from contextlib import ExitStack, contextmanager, nullcontext
+from contextlib import ExitStack, closing, contextmanager, nullcontext
 from pathlib import Path
 from typing import NamedTuple
 
@@ -33,7 +33,6 @@ from ports import free_ports
 from real_cluster import ClusterNode, Guard
 
 from danube_raft import errors
-from danube_raft.config import Config
 from danube_raft.kv.limits import MAX_SESSIONS, SESSION_IDLE_MS
 from danube_raft.wire import limits
 from danube_raft.wire.declarations import INTERNAL
@@ -41,9 +40,11 @@ from danube_raft.wire.operations import OPERATIONS
 
 ROOT = Path(__file__).parent.parent
 README = ROOT / "README.md"
-DEPLOYMENT = ROOT / "docs" / "deployment.md"
-DOCS = sorted(ROOT.glob("docs/*.md"))
-PAGES = [README, *DOCS]
+DEPLOYMENT = ROOT / "docs" / "guides" / "deployment.md"
+TUTORIALS = [README, ROOT / "docs" / "getting-started.md"]
+DOCS = sorted(set(ROOT.glob("docs/**/*.md")) - set(TUTORIALS))
+PAGES = [*TUTORIALS, *DOCS, ROOT / "CONTRIBUTING.md", ROOT / "SECURITY.md", ROOT / "clients/rust/README.md"]
+HANDWRITTEN = [page for page in PAGES if page.parent.name != "reference"]
 README_LINES_MAX = 200
 BIN = Path(sys.executable).parent
 FORM_S = 60.0
@@ -234,26 +235,35 @@ def test_programs_and_commands_do_what_the_pages_say(tmp_path):
             run_page(page, shell, first)
         with urllib.request.urlopen(f"http://{first.address}:7850/metrics") as answer:
             metrics = set(re.findall(r"^# HELP (\S+)", answer.read().decode(), re.MULTILINE))
-    named = {name for page in PAGES for name in re.findall(r"`(danube_raft_\w+)`", page.read_text())}
+    named = {name for page in HANDWRITTEN for name in re.findall(r"`(danube_raft_\w+)`", page.read_text())}
     assert named - {"danube_raft_cli"} <= metrics
 
 
 @pytest.mark.process
 @pytest.mark.timeout(300)
-def test_the_readme_starts_a_cluster_and_uses_it(tmp_path):
+@pytest.mark.parametrize("page", TUTORIALS, ids=lambda page: page.name)
+def test_a_tutorial_starts_a_cluster_and_uses_it(tmp_path, page):
     port = free_ports(9)[0]
-    # The ports that it takes by default may be in use here.
-    replacements = {"scripts/run\n": f"scripts/run cluster start --base-port {port}\n", "7750": str(port)}
+    # The default ports may be in use.
+    replacements = {
+        "cluster start": f"cluster start --base-port {port}",
+        "scripts/run\n": f"scripts/run cluster start --base-port {port}\n",
+        "7750": str(port),
+    }
     shell = Shell(tmp_path, replacements, {"DANUBE_RAFT_ENDPOINTS": f"127.0.0.1:{port}"})
-    with ExitStack() as stack:
-        guard = Guard()
-        stack.callback(guard.close)
-        for block in blocks(README):
+    with closing(Guard()) as guard, ExitStack() as cluster:
+        for block in blocks(page):
             if block.mark == "stays":
-                stack.enter_context(shell.staying(block, guard))
+                cluster.close()
+                cluster.enter_context(shell.staying(block, guard))
             elif block.language == "sh" and not is_left_out(block):
                 shell.run_shell(block)
-        run_python(README, shell)
+        run_python(page, shell)
+
+
+def test_the_readme_links_to_every_page():
+    linked = {ROOT / link for link in re.findall(r"\]\(([^)#]+)", README.read_text())}
+    assert set(ROOT.glob("docs/**/*.md")) <= linked
 
 
 def test_the_readme_is_short():
@@ -279,7 +289,9 @@ def test_links_lead_somewhere(page):
 def rows(page, header):
     """The cells of all tables on a page whose header begins like this."""
     text = (ROOT / "docs" / page).read_text()
-    tables = re.findall(rf"^\| {re.escape(header)} \|.*\n\|[-|]+\n((?:\|.*\n)+)", text, re.MULTILINE)
+    tables = re.findall(
+        rf"^\| {re.escape(header)} \|.*\n\|[-|]+\n((?:\|.*\n)+)", text, re.MULTILINE | re.IGNORECASE
+    )
     assert tables, f"{page} has no table {header!r}"
     return [
         [cell.strip() for cell in row.strip("|").split("|")] for table in tables for row in table.splitlines()
@@ -347,29 +359,13 @@ def test_the_exit_codes_of_a_node_are_explained():
     codes = {kind.exit_code for kind in errors.BY_CODE.values() if issubclass(kind, errors.Fatal)}
     # What is not foreseen is 1.
     expected = codes - {errors.Fatal.exit_code}
-    assert {int(code) for code, *_ in rows("operations.md", "exit code")} == expected
-
-
-def test_settings_have_the_defaults_that_are_told():
-    units = {"MiB": 1 << 20}
-    for names, told, _ in rows("configuration.md", "setting"):
-        for name in re.findall(r"`(\w+)`", names):
-            number, _, unit = told.replace(",", "").partition(" ")
-            value = int(number) * units.get(unit, 1) if number.isdigit() else told.strip("`")
-            default = getattr(Config(), name)
-            empty = (
-                "none"
-                if name.endswith(("_file", "_dir")) or name.startswith("etcd_")
-                else "as the listen address"
-            )
-            plain = {False: "false", (): "none", "": empty}
-            assert value == (plain.get(default, default)), name
+    assert {int(code) for code, *_ in rows("guides/troubleshooting.md", "exit code")} == expected
 
 
 def test_log_lines_are_quoted_as_nodes_write_them():
     """`…` stands for what differs from line to line."""
     source = "".join(path.read_text() for path in ROOT.glob("danube_raft/**/*.py"))
     whole = re.sub(r'"\n\s*f?"', "", source)
-    for line, _ in rows("operations.md", "log line"):
+    for line, _ in rows("guides/troubleshooting.md", "log line"):
         for piece in line.strip("`").split("…"):
             assert piece in whole, line

@@ -1,4 +1,4 @@
-"""The systemd unit of docs/deployment.md: after each end of a node, systemd does what the exit code asks for.
+"""The systemd unit of docs/guides/deployment.md: after each end of a node, systemd does what the exit code asks for.
 
 What systemd does is computed from the unit by the rules of systemd.service(5). Other tests end real nodes with these codes.
 """
@@ -17,7 +17,7 @@ from danube_raft import errors
 from danube_raft.node.supervisor import restarts
 
 ROOT = Path(__file__).parent.parent
-PAGE = ROOT / "docs" / "deployment.md"
+PAGE = ROOT / "docs" / "guides" / "deployment.md"
 
 STARTS_AGAIN_AFTER = {
     "no": (),
@@ -72,7 +72,7 @@ def test_a_node_stays_down_if_a_start_cannot_help():
 
 
 def test_the_table_of_exit_codes_says_what_systemd_does():
-    text = (ROOT / "docs" / "operations.md").read_text()
+    text = (ROOT / "docs" / "guides" / "troubleshooting.md").read_text()
     told = dict(re.findall(r"^\| (\d+) \| [^|]+ \| ((?:leaves|starts) it \w+) \|", text, re.MULTILINE))
     assert len(told) == len(re.findall(r"^\| \d+ \|", text, re.MULTILINE))
     words = {True: "starts it again", False: "leaves it stopped"}

@@ -93,7 +93,7 @@ def test_the_key_may_come_through_a_pipe_because_only_the_start_reads_it(tmp_pat
 
 
 def test_the_example_of_the_manual_is_a_configuration():
-    page = Path(__file__).parents[2] / "docs" / "configuration.md"
+    page = Path(__file__).parents[2] / "docs" / "guides" / "configuration.md"
     example = page.read_text().split("```yaml\n")[1].split("```")[0]
     with piped(example.encode()) as path:
         config = load(path)

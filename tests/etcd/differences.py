@@ -1,4 +1,4 @@
-"""The differences from etcd that the comparisons tolerate. Each is named after its row in the table in docs/etcd.md."""
+"""The differences from etcd that the comparisons tolerate. Each is named after its row in the table in docs/guides/etcd.md."""
 
 from copy import deepcopy
 

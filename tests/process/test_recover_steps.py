@@ -1,4 +1,4 @@
-"""The restore steps of docs/recover.md, run by root for a node that has its own user, as docs/deployment.md sets it up."""
+"""The restore steps of docs/guides/recover.md, run by root for a node that has its own user, as docs/guides/deployment.md sets it up."""
 
 import os
 import re
@@ -13,7 +13,7 @@ from other_user import USER, needs_root, public_directory
 from real_node import RealNode, at_newest_level
 from skip_policy import PRIVATE_CHECKOUT
 
-PAGE = Path(__file__).parents[2] / "docs" / "recover.md"
+PAGE = Path(__file__).parents[2] / "docs" / "guides" / "recover.md"
 AS_USER = ("setpriv", f"--reuid={USER.pw_uid}", f"--regid={USER.pw_gid}", "--clear-groups")
 
 pytestmark = [

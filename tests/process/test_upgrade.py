@@ -319,7 +319,7 @@ def test_programs_of_today_work_with_a_node_of_the_release(old, tmp_path):
     with programs(tmp_path, TODAY, old) as (shell, node):
         assert sources(node) == {old.variables["PYTHONPATH"]}
         page = tmp_path / "python.md"
-        text = (ROOT / "docs/python.md").read_text()
+        text = (ROOT / "docs/guides/python.md").read_text()
         for level in range(old.feature_level + 1, TODAY.feature_level + 1):
             text = text.replace(
                 f"```python with feature level {level}", "```python not run: needs a later node"

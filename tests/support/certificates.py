@@ -5,7 +5,7 @@ import ssl
 import subprocess
 from pathlib import Path
 
-PAGE = Path(__file__).parents[2] / "docs" / "etcd-tls.md"
+PAGE = Path(__file__).parents[2] / "docs" / "guides" / "etcd-tls.md"
 
 
 def _run(directory, *command):

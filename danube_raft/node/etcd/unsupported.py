@@ -9,7 +9,7 @@ from typing import Final
 
 from danube_raft.node.etcd.messages import METHODS
 
-_DOWNGRADE: Final = "Downgrade is not supported: danube-raft has feature levels instead of etcd's storage versions; see docs/upgrade.md"
+_DOWNGRADE: Final = "Downgrade is not supported: danube-raft has feature levels instead of etcd's storage versions; see docs/guides/upgrade.md"
 _UPDATE: Final = "MemberUpdate is not supported: restart the node with a new raft_advertise, and it updates its own address"
 _REFLECTION: Final = "gRPC reflection is not supported, as in etcd; give the client etcd's .proto files"
 

@@ -11,7 +11,7 @@
 //! # Ok(()) }
 //! ```
 //!
-//! `docs/danube.md` in the danube-raft repository explains how to integrate this module into a broker.
+//! `docs/guides/danube.md` in the danube-raft repository explains how to integrate this module into a broker.
 
 mod assignment;
 mod leadership;
