@@ -286,8 +286,8 @@ def test_variables_may_have_quotes_and_a_tilde(tmp_path, monkeypatch):
 def test_a_bad_key_is_told_when_the_store_is_opened(make, tmp_path):
     path = write(tmp_path / "broker.key", line(OLD))
     path.chmod(0o644)
-    with pytest.raises(errors.ConfigInvalid, match="can be read by everybody: chmod 600"):
+    with pytest.raises(errors.ConfigInvalid, match="is accessible to all users: chmod 600"):
         make(NOWHERE, key_file=path)
-    with pytest.raises(errors.ConfigInvalid, match="the given key is no key file"):
+    with pytest.raises(errors.ConfigInvalid, match="the given key is not in key file format"):
         make(NOWHERE, key="secret")
     assert MetadataStore(NOWHERE, key_file="").close() is None

@@ -269,13 +269,13 @@ def test_a_key_file_that_is_of_no_use_is_explained(tmp_path):
     keys = ClusterKeys(tmp_path / "cluster.key")
     flags = {"cluster_key_file": str(keys.path)}
     keys.path.chmod(0o644)
-    with pytest.raises(ConfigInvalid, match=r"can be read by everybody: chmod 600 .*cluster\.key"):
+    with pytest.raises(ConfigInvalid, match=r"is accessible to all users: chmod 600 .*cluster\.key"):
         load(flags=flags)
     keys.path.chmod(0o640)
     load(flags=flags)
     keys.path.write_text(to_line(UserKey(keys.admin, keys.admin)))
-    with pytest.raises(ConfigInvalid, match="is a user's key; a node needs the cluster's"):
+    with pytest.raises(ConfigInvalid, match="is an access key; a node needs the cluster key"):
         load(flags=flags)
     keys.path.unlink()
-    with pytest.raises(ConfigInvalid, match="cannot be read: No such file"):
+    with pytest.raises(ConfigInvalid, match="cannot read key file .*: No such file"):
         load(flags=flags)

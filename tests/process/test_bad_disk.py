@@ -54,7 +54,7 @@ def test_after_an_io_error_the_node_starts_once_more_and_has_everything(tmp_path
         assert after["term"] > before["term"]
         assert (
             node.logged(
-                r"log-writer .*ended: exit code 12: cannot write the (log|durable mark).*restarting all three in 0 ms"
+                r"log-writer .*terminated: exit code 12: cannot write the (log|durable mark).*restarting the core processes in 0 ms"
             )
             == 1
         )
@@ -91,7 +91,7 @@ def test_a_disk_that_fails_again_much_later_gets_another_chance(tmp_path):
                 write_in_vain(node)
                 until(lambda first=first: was_replaced(node, first), "another log-writer")
             store.put("/after", number)
-        assert node.logged("restarting all three") == 2
+        assert node.logged("restarting the core processes") == 2
 
 
 def test_consensus_has_no_file_that_could_fail(tmp_path):

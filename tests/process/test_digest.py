@@ -106,7 +106,7 @@ def test_a_node_with_a_wrong_state_is_named_and_loads_the_leaders(cluster):
     cluster.until(lambda: victim.logged(WITHOUT_STATE), "a start without the wrong state")
     assert (
         victim.logged(
-            "the state of this node has diverged: its digest at index .*; restarting all three in 0 ms"
+            "the state of this node has diverged: its digest at index .*; restarting the core processes in 0 ms"
         )
         == 1
     )

@@ -154,7 +154,10 @@ def test_a_node_survives_a_program_that_takes_all_space_again_and_again(small, t
         store.put("/k", 1)
         with filling(small):
             put_until_refused(store)
-            until(lambda: node.logged(f"restarting all three in {NO_ROOM_MS} ms"), "a node without any room")
+            until(
+                lambda: node.logged(f"restarting the core processes in {NO_ROOM_MS} ms"),
+                "a node without any room",
+            )
         assert node.process.poll() is None
         until(lambda: written(store), "the node to write again")
         assert store.get("/k").value == 1

@@ -42,7 +42,7 @@ def fill(node, count=30):
 
 @pytest.mark.parametrize(
     ("damage", "why"),
-    [(truncate_wal, "the log ends with entry"), (delete_identity, "identity.json is missing")],
+    [(truncate_wal, "the log ends at entry"), (delete_identity, "identity.json is missing")],
 )
 def test_a_node_without_others_stops_and_names_the_way_out(tmp_path, damage, why):
     with RealNode(tmp_path / "data") as node:

@@ -83,6 +83,6 @@ def test_a_failed_write_may_have_taken_effect_and_the_log_refuses_all_use(log, w
     log.database.fail_next_write(when)
     with pytest.raises(DiskFailed):
         log.write([Write(2, 0, entries(6, 6), None)])
-    with pytest.raises(DiskFailed, match="failed before"):
+    with pytest.raises(DiskFailed, match="after an earlier failure"):
         log.read(1, 1, ALL)
     assert after_crash(log, surviving=1) == entries(1, left)

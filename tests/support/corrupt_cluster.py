@@ -167,7 +167,7 @@ class RealTrials:
         )
 
     def _refused(self, node, ended, backup):
-        file = re.search(r"(\S+\.json) .*; put the file back from a copy", ended.said)
+        file = re.search(r"(\S+\.json) .*; restore the file from a copy", ended.said)
         if file is not None:
             shutil.copy(backup / Path(file[1]).name, node.data_dir)
         elif "move log/ out of it and start the node again" in ended.said:

@@ -148,7 +148,7 @@ def _boot(path, now):
 
 def _refused(error, path, source, truth, others):
     said = f"{type(error).__name__}: {error.message}"
-    file = re.match(r"(\S+\.json) .*; put the file back from a copy", error.message)
+    file = re.match(r"(\S+\.json) .*; restore the file from a copy", error.message)
     if file is not None:
         shutil.copy(source / Path(file[1]).name, path)
         wanted = CLEAN

@@ -42,7 +42,7 @@ def stop_role(chosen, role):
             assert not runs(stopped), (
                 f"{role} of {node.name} was stopped for {STOPPED_S} s, and is still there"
             )
-            said = rf"{role} \(pid {stopped.pid}\) made no progress for \d+ ms; restarting all three"
+            said = rf"{role} \(pid {stopped.pid}\) made no progress for \d+ ms; restarting the core processes"
             assert node.logged(said) == 1, f"{node.name} never said that its {role} was stuck"
             await_restart(cluster, node, before)
 

@@ -127,7 +127,7 @@ def test_a_log_of_another_history_is_left_out(run, tmp_path):
     writer.commit()
     out, machine = recovered(run, path)
     assert_state(machine, state(30))
-    assert "left out: log entry 31 does not continue entry 30 (chain broken)" in out
+    assert "left out: log entry 31 does not follow entry 30 (hash chain broken)" in out
 
 
 def test_a_damaged_entry_between_snapshot_and_end_ends_the_log(run, tmp_path, monkeypatch):
@@ -136,8 +136,8 @@ def test_a_damaged_entry_between_snapshot_and_end_ends_the_log(run, tmp_path, mo
     out, machine = recovered(run, path)
     assert_state(machine, state(34))
     assert "last entry: 34 of term 3\n" in out
-    assert "left out: log entry 35 does not match its checksum; so the log is used up to entry 34\n" in out
-    assert "left out: entries up to 40: this node had stored them, and has lost them" in out
+    assert "left out: log entry 35 does not match its checksum; using the log up to entry 34\n" in out
+    assert "left out: entries up to 40, which this node had stored but has lost" in out
 
 
 def damaging(real, damaged):
@@ -158,7 +158,7 @@ def test_a_damaged_log_file_is_used_up_to_the_damage(run, tmp_path):
     spoil(file, file.stat().st_size // 2)
     out, machine = recovered(run, path)
     assert_state(machine, state(30))
-    assert "left out: entries up to 40: this node had stored them" in out
+    assert "left out: entries up to 40, which this node had stored" in out
 
 
 def test_nothing_is_begun_with_nothing(run, tmp_path):
@@ -168,8 +168,8 @@ def test_nothing_is_begun_with_nothing(run, tmp_path):
     before = sorted(path.rglob("*"))
     done = run("node", "recover", "--data-dir", str(path), "--yes", str(NODE))
     assert done.code == 11
-    assert "holds no state to begin with; snapshot " in done.err
-    assert "log entry 1 is missing: the next one is entry 21" in done.err
+    assert "contains no recoverable state; snapshot " in done.err
+    assert "log entry 1 is missing: the next entry is 21" in done.err
     assert sorted(path.rglob("*")) == before
 
 

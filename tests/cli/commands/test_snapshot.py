@@ -66,7 +66,7 @@ def test_a_file_that_speaks_of_another_entry_than_its_state_is_damaged(run, tmp_
     writer.commit()
     done = run("snapshot", "status", str(writer.path))
     assert done.code == 11
-    assert f"its header names entry {machine.applied_index + 1}" in done.err
+    assert f"its header says that the last entry is {machine.applied_index + 1}" in done.err
 
 
 def test_what_is_no_file_is_wrong_usage(run, tmp_path):

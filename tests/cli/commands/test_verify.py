@@ -83,8 +83,8 @@ def test_a_sound_directory_is_shown_and_not_touched(run, data):
     assert parts["log"][1].startswith(
         f"entries 21 to {ENTRIES} after entry 20 of term 3, term 3, vote {NODE};"
     )
-    assert parts["mark"][1] == f"vouches for entries up to {ENTRIES} of term 3, for term 3 and vote {NODE}"
-    assert parts["start"][1] == "with the snapshot of entry 30, and 10 entries after it"
+    assert parts["mark"][1] == f"covers entries up to {ENTRIES} of term 3; records term 3 and vote {NODE}"
+    assert parts["start"][1] == "from the snapshot at entry 30, replaying 10 log entries"
     assert sum(part.startswith("snapshots/") for part in parts) == 2
     done = run("node", "verify", "--data-dir", str(data))
     assert done.out.endswith("\nsound\n")
@@ -94,7 +94,7 @@ def test_a_log_whose_end_lies_in_the_write_ahead_log_is_replayed_and_not_written
     """A killed node leaves it so; and opening it in the ordinary way would move it into a table."""
     path = made(tmp_path / "data", (), 0, killed=True)
     assert any(file.stat().st_size > 4_000 for file in (path / "log").glob("*.log"))
-    assert shown(run, path, 0)["start"][1] == f"with an empty store, and {ENTRIES} entries of the log"
+    assert shown(run, path, 0)["start"][1] == f"from an empty store, replaying {ENTRIES} log entries"
 
 
 def test_a_damaged_snapshot_is_named_and_the_one_before_it_is_found(run, data):
@@ -103,7 +103,7 @@ def test_a_damaged_snapshot_is_named_and_the_one_before_it_is_found(run, data):
     state, said = parts[f"snapshots/{snapshot(data, 30).name}"]
     assert state == "Corrupt"
     assert "checksum" in said
-    assert parts["start"] == ("ok", "with the snapshot of entry 20, and 20 entries after it")
+    assert parts["start"] == ("ok", "from the snapshot at entry 20, replaying 20 log entries")
     done = run("node", "verify", "--data-dir", str(data))
     assert f"snapshots/{snapshot(data, 30).name}: CORRUPT: " in done.out
     assert done.out.endswith("\ndamaged: see above\n")
@@ -116,7 +116,7 @@ def test_no_whole_snapshot_and_a_purged_log_is_no_beginning(run, data):
     state, said = shown(run, data, 11)["start"]
     assert state == "Corrupt"
     assert "is purged up to entry 20" in said
-    assert "start the node, and it loads the leader's snapshot" in said
+    assert "start the node, and it will load the leader's snapshot" in said
 
 
 def test_what_only_a_later_version_can_begin_with_is_no_damage(run, data):
@@ -127,11 +127,11 @@ def test_what_only_a_later_version_can_begin_with_is_no_damage(run, data):
     newest.write_bytes(content)
     parts = shown(run, data, 14)
     assert parts[f"snapshots/{newest.name}"][0] == "NewerFormat"
-    assert parts["start"] == ("ok", "with the snapshot of entry 20, and 20 entries after it")
+    assert parts["start"] == ("ok", "from the snapshot at entry 20, replaying 20 log entries")
     snapshot(data, 20).unlink()
     state, said = shown(run, data, 14)["start"]
     assert state == "NewerFormat"
-    assert f"a newer version wrote {newest.name}: start the version of danube-raft that wrote it" in said
+    assert f"a newer version wrote {newest.name}: use the danube-raft version that wrote it" in said
     done = run("node", "verify", "--data-dir", str(data))
     assert done.out.endswith("\nwritten by a newer version: see above\n")
 
@@ -147,7 +147,7 @@ def test_what_the_disk_could_not_read_is_no_damage(run, data, monkeypatch):
     monkeypatch.setattr(verify, "load", load)
     state, said = shown(run, data, 12)["start"]
     assert state == "DiskFailed"
-    assert f"the disk could not read {newest}" in said
+    assert f"reading {newest} failed" in said
     done = run("node", "verify", "--data-dir", str(data))
     assert done.out.endswith("\nthe disk could not be read: see above\n")
 
@@ -189,7 +189,7 @@ def test_a_log_that_is_gone_with_its_mark_is_not_taken_for_one_that_never_was(ru
     state, said = shown(run, data, 11)["mark"]
     assert state == "Corrupt"
     assert "is missing" in said
-    assert "it rejoins its cluster under a new node id" in said
+    assert "it will rejoin its cluster under a new node ID" in said
 
 
 def test_a_log_that_has_lost_its_end_is_found_by_the_mark(run, data, tmp_path):
@@ -204,8 +204,8 @@ def test_a_log_that_has_lost_its_end_is_found_by_the_mark(run, data, tmp_path):
     parts = shown(run, data, 11)
     assert parts["log"][0] == "ok"
     assert parts["mark"][0] == "Corrupt"
-    assert f"the log ends with entry 35, but held entry {ENTRIES}" in parts["mark"][1]
-    assert "it rejoins its cluster under a new node id" in parts["mark"][1]
+    assert f"the log ends at entry 35, but previously held entry {ENTRIES}" in parts["mark"][1]
+    assert "it will rejoin its cluster under a new node ID" in parts["mark"][1]
 
 
 def test_a_mark_that_is_missing_or_unreadable_is_told(run, data):
@@ -234,10 +234,7 @@ def test_an_old_copy_of_the_boot_epoch_is_found(run, tmp_path, purged):
     data = made(tmp_path / "data", (20, 30) if purged else (), purged, boot_epoch=2)
     state, said = shown(run, data, 11)["boot epoch"]
     assert state == "Corrupt"
-    assert (
-        "boot_epoch.json is an old copy: its last start has number 1, but start number 2 has written to the log"
-        in said
-    )
+    assert "boot_epoch.json is stale: it has boot epoch 1, but the log was written in boot epoch 2" in said
 
 
 def test_a_snapshot_of_another_history_is_found(run, data):
@@ -249,8 +246,8 @@ def test_a_snapshot_of_another_history_is_found(run, data):
         writer.write(frame)
     writer.commit()
     parts = shown(run, data, 11)
-    assert parts["start"][1].startswith("with the snapshot of entry 20")
-    assert any("does not fit the log" in said for _, said in parts.values())
+    assert parts["start"][1].startswith("from the snapshot at entry 20")
+    assert any("does not match the log" in said for _, said in parts.values())
 
 
 def test_a_snapshot_of_another_cluster_is_damage(run, data):
@@ -270,8 +267,8 @@ def test_leftovers_are_told_and_are_no_damage(run, data):
     (data / "snapshots" / "x.snap.tmp").write_bytes(b"")
     (data / "snapshots" / "notes").write_bytes(b"")
     parts = shown(run, data, 0)
-    assert parts["snapshots/x.snap.tmp"][1].startswith("was never finished")
-    assert parts["snapshots/notes"][1].startswith("is not named like a snapshot")
+    assert parts["snapshots/x.snap.tmp"][1].startswith("incomplete")
+    assert parts["snapshots/notes"][1].startswith("not a snapshot file name")
 
 
 def test_a_directory_in_use_is_left_alone(run, data):

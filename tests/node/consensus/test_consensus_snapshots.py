@@ -100,11 +100,11 @@ def test_what_a_later_version_has_written_is_no_damage(points):
     node = SteppedConsensus(recovered=recovered(purged=4), points=((8, 1), (4, 1)), load=False)
     with pytest.raises(
         NewerFormat,
-        match=r"a newer version wrote newer\.snap: start the version of danube-raft that wrote it",
+        match=r"a newer version wrote newer\.snap: use the danube-raft version that wrote it",
     ):
         node.receive(KV, found)
     node = SteppedConsensus(recovered=recovered(purged=4), points=((8, 1), (4, 1)), load=False)
-    with pytest.raises(DiskFailed, match=r"the disk could not read bad\.snap"):
+    with pytest.raises(DiskFailed, match=r"reading bad\.snap failed"):
         node.receive(KV, found._replace(unreadable="bad.snap"))  # The next start may read it.
     node = SteppedConsensus(recovered=recovered(purged=4), points=((8, 1), (4, 1)), load=False)
     node.sent.clear()

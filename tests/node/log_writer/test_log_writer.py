@@ -349,7 +349,9 @@ def test_a_loss_ends_the_start_and_a_new_id_begins_with_what_is_left(log):
     forgetful = CountingLog()
     forgetful.mark = log.mark
     writer = over(forgetful)
-    with pytest.raises(PromisesLost, match="the log is gone: it held entries up to 1 and term 4"):
+    with pytest.raises(
+        PromisesLost, match="the log is empty, but previously held entries up to 1 and term 4"
+    ):
         writer.start(1)
     assert writer.outbox == []
     writer.close()
@@ -373,7 +375,7 @@ def test_on_a_full_disk_the_mark_is_read_and_never_written(log):
     assert writer.next_timer() == NEVER
     assert log.mark.read() == before
     writer.close()
-    with pytest.raises(PromisesLost, match="the log is gone"):
+    with pytest.raises(PromisesLost, match="the log is empty"):
         LogWriter(boot(read_only=True), CountingLog(), log.mark, stage()).start(9_000)
 
 

@@ -121,7 +121,9 @@ def test_an_address_that_is_none_is_one_line_in_the_log(context, caplog):
         for _ in range(2):
             assert LinkDown(6) in until(links.receive, "a refused attempt")
     (text,) = caplog.messages
-    assert text.startswith("cannot connect to no host:1 (node 6): this is no host name; check raft_advertise")
+    assert text.startswith(
+        "cannot connect to no host:1 (node 6): not a valid host name; check raft_advertise"
+    )
 
 
 def test_a_name_server_that_does_not_answer_cuts_off_nobody_else(context, names, listen):
