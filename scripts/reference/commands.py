@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from danube_raft_cli import main
+from danube_raft_cli.options import hide_variables
 from scripts.reference.markdown import code, escape, table
 
 INTRODUCTION = """\
@@ -18,7 +19,7 @@ and exit codes."""
 
 def blocks() -> Iterator[str]:
     """The blocks of the page."""
-    root = main.get_command(main.app)
+    root = hide_variables(main.get_command(main.app))
     contexts = list(_contexts(root, None, main.NAME))
     shared = {tuple(option.opts): option.help for option in root.params}
     yield from ("# Command reference", INTRODUCTION)
@@ -52,7 +53,7 @@ def _command(context: Any, shared: dict[tuple[str, ...], str]) -> Iterator[str]:
             if shared.get(tuple(parameter.opts), ...) == parameter.help:
                 names.append(f"`{max(parameter.opts, key=len)}`")
             else:
-                rows.append((f"`{record[0]}`", record[1]))
+                rows.append((f"`{record[0].removesuffix(' <str>')}`", record[1]))
     yield table(("Argument or option", "Description"), rows)
     if names:
         yield f"Shared options: {', '.join(names)}."

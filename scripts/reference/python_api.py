@@ -12,20 +12,24 @@ import itertools
 import re
 import textwrap
 from collections.abc import Iterator
+from enum import Enum
 from functools import cache
 from typing import Any, NamedTuple
 
 import danube_raft
 from danube_raft import errors, pytest_plugin
+from danube_raft.client.core.operation import NodeDigest, SavedMeta
+from danube_raft.client.transaction import RangeResult, Txn
+from danube_raft.client.value import JSON, Codec
 from scripts.reference.markdown import code, escape, table
 
 SECTIONS = {
-    "Client": ("MetadataStore",),
+    "Client": ("MetadataStore", "Codec"),
     "Results": (
         "Record", "Event", "Written", "Swapped", "Listing", "Versioned", "Revision", "LeaseInfo", "LockInfo", "Place",
-        "MetaOptions",
+        "MetaOptions", "SavedMeta", "NodeDigest",
     ),
-    "Transactions": ("when", "Txn", "Key", "Keys", "Prefix", "Counter", "Outcome"),
+    "Transactions": ("when", "Txn", "Key", "Keys", "Prefix", "Counter", "Outcome", "RangeResult"),
     "Watches and mirrors": ("Watch", "Mirror", "Connection", "State"),
     "Leases, locks and elections": ("Lease", "Lock", "Election", "LeadershipHandle", "Leadership"),
     "asyncio": tuple(name for name in danube_raft.__all__ if name.startswith("Async")),
@@ -46,7 +50,8 @@ INTERNAL = {"of", "arguments", "outcome", "conditions", "steps", "others"}
 """Members without a leading underscore that only the client itself uses."""
 INTRODUCTION = """\
 Import these names from `danube_raft`, and the exceptions from `danube_raft.errors`. `danube_raft.__version__` is the installed version.
-Other modules are internal. The [Python guide](../guides/python.md) has examples."""
+Other modules are internal, so `Txn`, `Codec`, `RangeResult`, `SavedMeta` and `NodeDigest` only describe arguments and results.
+The [Python guide](../guides/python.md) has examples."""
 
 
 class Member(NamedTuple):
@@ -60,7 +65,7 @@ class Member(NamedTuple):
 def blocks() -> Iterator[str]:
     """The blocks of the page."""
     public = {name: getattr(danube_raft, name) for name in danube_raft.__all__}
-    public["Txn"] = type(danube_raft.when())
+    public |= {kind.__name__: kind for kind in (Codec, NodeDigest, RangeResult, SavedMeta, Txn)}
     listed = {"errors", "__version__", *vars(errors), *itertools.chain(*SECTIONS.values())}
     assert public.keys() <= listed, f"add {public.keys() - listed} to SECTIONS"
     yield from ("# Python API reference", INTRODUCTION)
@@ -135,8 +140,9 @@ def _declarations(kind: type) -> list[tuple[str, str | None]]:
             parts = [f"`{ast.unparse(node.annotation)}`."] if isinstance(node, ast.AnnAssign) else []
             if isinstance(following, ast.Expr) and isinstance(following.value, ast.Constant):
                 parts.append(str(following.value.value))
-            if isinstance(target, ast.Attribute) or (isinstance(target, ast.Name) and node in tree.body):
-                found.append((ast.unparse(target).removeprefix("self."), " ".join(parts)))
+            pattern = r"(\w+)" if node in tree.body else r"self\.(\w+)"
+            if parts and (match := re.fullmatch(pattern, ast.unparse(target))):
+                found.append((match[1], " ".join(parts)))
     return found + [(function.name, None) for function in functions]
 
 
@@ -147,14 +153,34 @@ def _doc(value: Any) -> str:
 
 
 def _signature(name: str, value: Any) -> str:
-    """The signature as it is written in the source, without `self`."""
+    """The signature without `self`, with annotations as the source spells them and with defaults resolved."""
     function = value.__init__ if inspect.isclass(value) else value
-    (node,) = ast.parse(textwrap.dedent(inspect.getsource(function))).body
-    assert isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)
-    arguments = re.sub(r"^self(, )?", "", ast.unparse(node.args))
-    returns = f" -> {ast.unparse(node.returns)}" if node.returns and function is value else ""
-    text = f"{'async ' * isinstance(node, ast.AsyncFunctionDef)}{name}({arguments}){returns}"
+    signature = inspect.signature(function)
+    parameters = [
+        each.replace(annotation=_verbatim(each.annotation), default=_default(each.default))
+        for each in signature.parameters.values()
+        if each.name != "self"
+    ]
+    returns = _verbatim(signature.return_annotation) if function is value else signature.empty
+    is_async = inspect.iscoroutinefunction(function)
+    text = f"{'async ' * is_async}{name}{signature.replace(parameters=parameters, return_annotation=returns)}"
     return ",\n    ".join(_wrapped(text.split(", ")))
+
+
+class _Verbatim(str):
+    """Text that `inspect.Signature` prints without quotes."""
+
+    __repr__ = str.__str__
+
+
+def _verbatim(annotation: Any) -> Any:
+    return _Verbatim(annotation) if isinstance(annotation, str) else annotation
+
+
+def _default(value: Any) -> Any:
+    return (
+        _Verbatim("JSON" if value is JSON else value) if value is JSON or isinstance(value, Enum) else value
+    )
 
 
 def _wrapped(parts: list[str], width: int = 110) -> list[str]:
@@ -168,8 +194,11 @@ def _wrapped(parts: list[str], width: int = 110) -> list[str]:
 
 
 def _paragraphs(doc: str) -> Iterator[str]:
-    """Convert the `Args:`, `Returns:` and `Raises:` sections of a docstring to Markdown, and its indented blocks to code."""
-    for paragraph in re.split(r"\n\n+(?=\S)|(?<=\S)\n(?=(?:Args|Returns|Yields|Raises):\n)", doc):
+    """Convert the `Args:`, `Returns:` and `Raises:` sections of a docstring to Markdown."""
+    # Without its language, an example is not run by the tests of the documentation.
+    for paragraph in re.findall(
+        r"^```.*?^```$|\S.*?(?=\n\n+\S|\Z)", doc.replace("```python", "```"), re.DOTALL | re.MULTILINE
+    ):
         title, _, body = paragraph.partition(":\n")
         if title in ("Args", "Raises", "Attributes"):
             items = (" ".join(item.split()) for item in re.split(r"\n(?=\S)", textwrap.dedent(body)))
@@ -178,6 +207,4 @@ def _paragraphs(doc: str) -> Iterator[str]:
         elif title in ("Returns", "Yields"):
             yield f"**{title}:** {escape(' '.join(body.split()))}"
         else:
-            text, *example = re.split(r"\n\n(?= )|(?<=:)\n(?=    )", paragraph, maxsplit=1)
-            yield escape(text)
-            yield from (code(textwrap.dedent(each)) for each in example)
+            yield paragraph if paragraph.startswith("```") else escape(paragraph)

@@ -21,8 +21,8 @@ defaults in production, unless an error message or a guide tells you to change o
 
 def blocks() -> Iterator[str]:
     """The blocks of the page."""
-    sections = defaultdict(list)
-    unstable = []
+    sections: dict[str, list[tuple[str, ...]]] = defaultdict(list)
+    unstable: list[tuple[str, ...]] = []
     for setting in fields(Config):
         rows = unstable if setting.metadata["unstable"] else sections[setting.metadata["section"]]
         rows.append(_row(setting))
