@@ -1,5 +1,5 @@
 # A three-node cluster as a StatefulSet. The pods start in parallel and discover each other by DNS name, so their IP
-# addresses may change. A pod that loses its volume rejoins automatically.
+# addresses may change. A pod that loses its volume rejoins automatically. See docs/guides/kubernetes.md.
 #
 # To scale up, raise `replicas` and run the command that the new pod logs; the seed nodes can stay unchanged.
 # To scale down, first run `danube-raft members remove` for each pod that will be removed.

@@ -227,13 +227,16 @@ def test_the_example_for_kubernetes_fits_the_image():
 
 
 def test_the_command_that_runs_the_image_fits_it():
-    """The command from docs/guides/deployment.md, with the configuration and the cluster key that its unit uses."""
-    text = (ROOT / "docs" / "guides" / "deployment.md").read_text()
+    """The command in docs/guides/containers.md uses the arguments and the configuration of the systemd guide."""
+    text = (ROOT / "docs" / "guides" / "containers.md").read_text()
+    systemd = (ROOT / "docs" / "guides" / "deployment.md").read_text()
+    (configuration,) = re.findall(r"^```yaml\n.*?^```$", systemd, re.DOTALL | re.MULTILINE)
+    assert configuration in text
     (command,) = re.findall(r"^docker run (.*?)\n```$", text, re.DOTALL | re.MULTILINE)
     words = shlex.split(command.replace("\\\n", ""))
     mounted = {after.split(":")[1] for word, after in pairwise(words) if word == "--volume"}
     start = words[words.index("danube-raft", words.index("--network")) :]
-    assert f"{start[0]} {' '.join(start[1:])}" in text.partition("ExecStart=")[2].partition("\n")[0]
+    assert f"{start[0]} {' '.join(start[1:])}" in systemd.partition("ExecStart=")[2].partition("\n")[0]
     (key,) = re.findall(r"^cluster_key_file: (.*)$", text, re.MULTILINE)
     assert mounted == {last("VOLUME"), start[-1], key}
     assert f"-o {last('USER').partition(':')[0]} cluster.key {key}" in text

@@ -1,6 +1,7 @@
-"""The systemd unit of docs/guides/deployment.md: after each end of a node, systemd does what the exit code asks for.
+"""Checks that the systemd unit in docs/guides/deployment.md restarts a node only when a restart can help.
 
-What systemd does is computed from the unit by the rules of systemd.service(5). Other tests end real nodes with these codes.
+The behavior of systemd is derived from the unit by the rules of systemd.service(5). Other tests check that real nodes
+exit with these codes.
 """
 
 import re
@@ -28,10 +29,10 @@ STARTS_AGAIN_AFTER = {
     "on-abort": ("signal",),
     "on-watchdog": (),
 }
-"""The table of the settings of `Restart=`, without timeouts."""
+"""The exit causes that trigger a restart for each value of `Restart=`, excluding timeouts."""
 CLEAN_SIGNALS = {signal.SIGHUP, signal.SIGINT, signal.SIGTERM, signal.SIGPIPE}
 START_LIMIT_S, STARTS_MAX = 10, 5
-"""After so many starts within this time systemd gives up, unless somebody has changed its defaults."""
+"""systemd's default start rate limit."""
 
 
 def unit_text():
@@ -64,8 +65,7 @@ def test_a_node_that_was_killed_is_started_again_and_one_that_was_stopped_is_not
 
 
 def test_a_node_stays_down_if_a_start_cannot_help():
-    """The supervisor knows which errors these are: it ends the node at once. It also keeps a node down whose disk has failed twice, and
-    systemd must not undo that."""
+    """systemd must not restart a node after an error that the supervisor treats as final, or a second disk failure."""
     codes = {kind.exit_code for kind in errors.BY_CODE.values() if issubclass(kind, errors.Fatal)}
     final = {kind.exit_code for kind in (*restarts._NO_RESTART, errors.DiskFailed)}
     assert {code for code in codes if not starts_again(code)} == final
