@@ -1,4 +1,4 @@
-"""What `scripts/bench --compare` and `--curves` make of their figures: medians, ranges, ratios, targets, and pictures."""
+"""The reports of `scripts/bench --compare` and `--curves`: medians, ranges, ratios, targets and charts."""
 
 from xml.etree import ElementTree as ET
 
@@ -16,7 +16,7 @@ PUT = Step(0, "go", "put-1")
 
 
 def recorded(own, etcd, figure, path=None, step=PUT):
-    """A record with one round for each value. None stands for a failed run."""
+    """Return a record with one round for each value. None stands for a failed run."""
     record = Record(path)
     for system, values in (("danube-raft", own), ("etcd", etcd)):
         for number, value in enumerate(values, 1):
@@ -26,7 +26,7 @@ def recorded(own, etcd, figure, path=None, step=PUT):
 
 
 def cells(text):
-    """Of the first row below the head."""
+    """Return the cells of the first row below the table header."""
     return [cell.strip() for cell in text.splitlines()[2].strip("|").split("|")]
 
 
@@ -82,7 +82,7 @@ def test_a_record_is_the_same_after_it_was_read_again(tmp_path):
 
 
 def test_every_row_has_a_case_and_every_case_a_row():
-    """Else a figure would be measured for nobody, or a row would stay empty."""
+    """Otherwise a figure would be measured but never shown, or a row would stay empty."""
     planned = comparison.steps(comparison.CASES, table.TITLES, comparison.PLAN)
     assert {step.case for step in planned} == set(comparison.CASES)
     assert len(planned) == sum(

@@ -1,4 +1,4 @@
-"""The differences from etcd that the comparisons tolerate. Each is named after its row in the table in docs/guides/etcd.md."""
+"""The differences from etcd that the comparisons tolerate, each named after its row in docs/etcd-compatibility.md."""
 
 from copy import deepcopy
 
@@ -9,7 +9,7 @@ SORTED_BY = ("key", "version", "create_revision", "mod_revision", "value")
 
 
 def operations(kind, request):
-    """The kind and the request of every operation in all branches."""
+    """Yield the kind and the request of every operation in all branches."""
     yield kind, request
     for operation in (*request.get("success", ()), *request.get("failure", ())):
         for nested in operation.items():
@@ -63,7 +63,7 @@ def is_rejected_only_here(method, request, ours):
 
 
 def for_etcd(request):
-    """The request with 0 for each negative revision in a transaction, which is how the port reads it."""
+    """Return the request with 0 for each negative revision in a transaction, which is how the port reads it."""
     request = deepcopy(request)
     for kind, each in operations("", request):
         if kind == "request_range" and each.get("revision", 0) < 0:
@@ -87,12 +87,12 @@ def _lease_of_key(request, response):
             kv.pop("lease", None)
 
 
-RANGES = {"Keys only": _lease_of_key, "Ties": _ties, "Limit without an order": _limit_without_order}
+RANGES = {"Keys only": _lease_of_key, "Sort ties": _ties, "Limit without an order": _limit_without_order}
 """Functions that remove the tolerated differences from a range response."""
 
 
 def _ranges(request, response):
-    """The request and the response of every range that was executed."""
+    """Yield the request and the response of every range that was executed."""
     if "kvs" in response:
         yield request, response
     branch = request.get("success" if response.get("succeeded") else "failure", ())
@@ -101,7 +101,7 @@ def _ranges(request, response):
 
 
 def _blurred(request, response):
-    """A copy of the response without what may differ."""
+    """Return a copy of the response without the tolerated differences."""
     response = deepcopy(response)
     for asked, found in _ranges(request, response):
         for blur in RANGES.values():
@@ -163,7 +163,7 @@ COMMANDS = {
     "member update": "Membership",
     "downgrade": "Downgrade",
 }
-"""By the start of an etcdctl command."""
+"""The differences of etcdctl commands, by command prefix."""
 NAMES = {
     *REJECTIONS,
     *RANGES,
@@ -171,6 +171,6 @@ NAMES = {
     *COMMANDS.values(),
     "Lock errors",
     "Negative revisions",
-    "Several errors",
+    "Multiple errors",
     "Compaction at 0 or 1",
 }

@@ -232,6 +232,6 @@ def test_a_replaced_store_does_not_reuse_lease_ids(tmp_path):
 
 
 def test_each_tolerated_difference_is_documented():
-    page = (Path(__file__).parents[2] / "docs" / "guides" / "etcd.md").read_text()
-    section = page.partition("\n## What differs\n")[2].partition("\n## ")[0]
+    page = (Path(__file__).parents[2] / "docs" / "etcd-compatibility.md").read_text()
+    section = page.partition("\n## Differences in behavior\n")[2].partition("\n## ")[0]
     assert set(re.findall(r"^\| (.+?) \|", section, re.MULTILINE)) >= differences.NAMES

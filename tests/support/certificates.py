@@ -1,4 +1,4 @@
-"""Certificates for tests, made with `openssl`: those that the documentation creates, and others."""
+"""Creates test certificates with `openssl`, using either the documented commands or custom parameters."""
 
 import re
 import ssl
@@ -32,7 +32,7 @@ def issue(directory, name, by=None, *, days=30, is_ca=False):
 
 
 def settings(directory, name="host1", authority="ca"):
-    """The settings of a node with these certificates."""
+    """Return the settings of a node that uses these certificates."""
     return {
         "etcd_cert_file": str(directory / f"{name}.pem"),
         "etcd_key_file": str(directory / f"{name}-key.pem"),
@@ -41,7 +41,7 @@ def settings(directory, name="host1", authority="ca"):
 
 
 def client_context(directory, name=None):
-    """A client that trusts ca.pem, and verifies as strictly as Python 3.13."""
+    """Return a client context that trusts ca.pem and verifies as strictly as Python 3.13."""
     context = ssl.create_default_context(cafile=directory / "ca.pem")
     context.verify_flags |= ssl.VERIFY_X509_STRICT
     if name:
