@@ -1,11 +1,13 @@
-"""The restore steps of docs/guides/recover.md, run by root for a node that has its own user, as docs/guides/deployment.md sets it up."""
+"""Runs the restore steps of docs/guides/recover.md: as root for a node with its own user, and as a trial on one machine."""
 
 import os
 import re
+import shlex
 import shutil
 import subprocess
 import sys
 import textwrap
+from contextlib import chdir
 from pathlib import Path
 
 import pytest
@@ -16,11 +18,7 @@ from skip_policy import PRIVATE_CHECKOUT
 PAGE = Path(__file__).parents[2] / "docs" / "guides" / "recover.md"
 AS_USER = ("setpriv", f"--reuid={USER.pw_uid}", f"--regid={USER.pw_gid}", "--clear-groups")
 
-pytestmark = [
-    pytest.mark.process,
-    needs_root,
-    pytest.mark.skipif(not shutil.which("runuser") or not shutil.which("setpriv"), reason="needs util-linux"),
-]
+pytestmark = pytest.mark.process
 
 
 class Service(RealNode):
@@ -28,6 +26,22 @@ class Service(RealNode):
 
     def command(self, *arguments):
         return [*AS_USER, *super().command(*arguments)]
+
+
+class Trial(RealNode):
+    """A node that starts with the page's command line, on this test's ports."""
+
+    def __init__(self, data_dir):
+        super().__init__(data_dir)
+        del self.environment["DANUBE_RAFT_HEALTH_LISTEN"]
+        text = PAGE.read_text().partition("## Test a restore on one machine")[2]
+        text = text.replace("127.0.0.1:7660", self.raft_endpoint).replace("127.0.0.1:7760", self.endpoint)
+        self.config = textwrap.dedent(re.findall(r"```yaml\n(.*?) *```", text, re.DOTALL)[0])
+        lines = re.findall(r"^ +danube-raft (.*)$", text, re.MULTILINE)
+        self.recover, self._start, self.get = map(shlex.split, lines)
+
+    def command(self, *arguments):
+        return super().command(*(self._start if arguments[:2] == ("node", "start") else arguments))
 
 
 @pytest.fixture
@@ -52,6 +66,8 @@ def steps(node, config):
     return code
 
 
+@needs_root
+@pytest.mark.skipif(not shutil.which("runuser") or not shutil.which("setpriv"), reason="needs util-linux")
 def test_the_documented_restore_works_for_the_user_of_the_node(place):
     node, config, home = Service(place / "data"), place / "node.yaml", place / "home"
     if node.run("--help", cwd=place).returncode:
@@ -80,3 +96,20 @@ def test_the_documented_restore_works_for_the_user_of_the_node(place):
     assert "owned by root" not in done.stdout
     with node, node.store() as store:
         assert store.get("/k").value == "saved"
+
+
+def test_the_documented_trial_restores_a_backup_beside_the_running_cluster(tmp_path):
+    live = RealNode(tmp_path / "live", cluster_key_file=tmp_path / "cluster.key")
+    trial = Trial(tmp_path / "trial-data")
+    (tmp_path / "trial.yaml").write_text(trial.config)
+    as_admin = ("--endpoints", live.endpoint, "--key-file", "admin.key")
+    with chdir(tmp_path):
+        trial.run("key", "new", check=True)
+        with live:
+            live.run("put", "/k", '"saved"', *as_admin, check=True)
+            live.run("snapshot", "save", "backup.snap", *as_admin, check=True)
+            live.run("put", "/k", '"later"', *as_admin, check=True)
+            trial.run(*trial.recover, check=True)
+            with trial:
+                assert trial.run(*trial.get, check=True).stdout == '/k\t"saved"\n'
+            assert "later" in live.run("get", "/k", *as_admin, check=True).stdout
