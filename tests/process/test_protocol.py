@@ -1,4 +1,4 @@
-"""The protocol as docs/protocol.md tells it to the writers of clients: bare REQ sockets, and the bytes on the page."""
+"""Checks docs/protocol.md against a real node, with plain REQ sockets and the example bytes from the page."""
 
 import ast
 import re
@@ -27,7 +27,7 @@ from danube_raft.wire.operations import OPERATIONS
 PAGE = Path(__file__).parents[2] / "docs" / "protocol.md"
 ANSWER_MS = 20_000
 STREAMS = ("watch", "watch_key", "watch_range", "watch_credit", "watch_cancel", "watch_progress")
-"""They need a DEALER socket."""
+"""Operations that need a DEALER socket."""
 ONLY_ONCE = ("user_create", "role_add", "user_revoke_role", "role_revoke", "role_remove")
 """Operations that are rejected the second time."""
 REFUSED = {
@@ -37,19 +37,22 @@ REFUSED = {
     "user_key_add": InvalidArgument,  # there is no such user
     "change_members": MemberNotFound,
 }
-"""What a new node says to some of the recorded requests."""
+"""The errors with which a new node rejects some of the recorded requests."""
 
 
 @pytest.fixture(scope="module")
 def node(tmp_path_factory):
-    """A new one. The test of the page comes first, because the page shows revisions."""
+    """A new node. The test of the examples must run first, because they contain revisions."""
     with RealNode(tmp_path_factory.mktemp("protocol") / "data") as started:
         yield started
 
 
 @contextmanager
 def req(node, relaxed=False):
-    """Sends a frame and returns the answer to it. `relaxed`: each time it first sends a request whose answer it does not await."""
+    """Yield a function that sends a frame and returns the response.
+
+    With `relaxed`, the function first sends another request and abandons its response.
+    """
     with zmq.Context() as context, context.socket(zmq.REQ) as socket:
         socket.linger = 0
         socket.rcvtimeo = ANSWER_MS
@@ -62,21 +65,21 @@ def req(node, relaxed=False):
                 socket.send(client.pack_request("status", REQUEST_ID + 1))
             socket.send(frame)
             answer = socket.recv()
-            # A node makes one digest at a time.
+            # A node computes one digest at a time.
             return ask(frame) if msgpack.unpackb(answer)[client.R_STATUS] == Overloaded.code else answer
 
         yield ask
 
 
 def value_of(text):
-    """The value that the page writes like this."""
+    """Parse a value in the notation of the page."""
     for theirs, ours in (("nil", "None"), ("false", "False"), ("true", "True")):
         text = text.replace(theirs, ours)
     return ast.literal_eval(text)
 
 
 def lasting(answer):
-    """The answer without ids and times, which are large numbers."""
+    """Return the response without IDs and timestamps, which are the large numbers in it."""
     if isinstance(answer, list):
         return [lasting(item) for item in answer]
     return None if isinstance(answer, int) and answer > 10**9 else answer
@@ -92,7 +95,7 @@ def test_a_new_node_gives_the_answers_on_the_page(node):
             assert msgpack.unpackb(bytes.fromhex(received)) == value_of(answer)
             got = ask(bytes.fromhex(sent))
             assert lasting(msgpack.unpackb(got)) == lasting(value_of(answer)), got.hex()
-            assert ask(bytes.fromhex(sent)) == got, "sent again, it happens once"
+            assert ask(bytes.fromhex(sent)) == got, "a retry must return the same response"
 
 
 def test_every_operation_that_has_one_answer_works_with_a_req_socket(node):
@@ -109,11 +112,11 @@ def test_every_operation_that_has_one_answer_works_with_a_req_socket(node):
             answers = list(client.unpack_replies(ask(frame) + ask_relaxed(frame)))
             assert [answer[client.R_REQUEST_ID] for answer in answers] == [REQUEST_ID] * 2
             if op == "lease_revoke":
-                # The second time there is no such lease any more.
+                # The first request has revoked the lease.
                 assert answers.pop()[client.R_STATUS] == LeaseNotFound.code
             if op in ONLY_ONCE:
                 assert answers.pop()[client.R_STATUS] == InvalidArgument.code
-            if op != "snapshot_chunk":  # The node may still be making its first snapshot.
+            if op != "snapshot_chunk":  # The node may still be taking its first snapshot.
                 assert {answer[client.R_STATUS] for answer in answers} == {expected}, (op, answers)
 
 

@@ -56,6 +56,7 @@ pytestmark = [pytest.mark.process, pytest.mark.timeout(300, method="signal")]
 ROOT = Path(__file__).parents[2]
 HOSTS = "host1:7750,host2:7750,host3:7750"
 """The endpoints in the pages."""
+PYTHON_GUIDES = ("python.md", "python-recipes.md", "python-testing.md", "python-porting.md")
 SESSION = """
 $ put /config/limits '{"topics": 1000}'
 OK
@@ -283,14 +284,15 @@ def programs(directory, release, nodes):
         yield shell, node
 
 
-def check_programs(shell, page):
-    """The command line prints what the release prints, and the Python page is true."""
+def check_programs(shell, *pages):
+    """The command line prints what the release prints, and the examples in the Python guides work."""
     commands = re.findall(r"^\$ (.*\n)", SESSION, re.MULTILINE)
     (shell.directory / "commands").write_text("".join(commands))
     printed = shell.run("the session", "bash", "-c", 'python -c "$0" < commands', COMMAND_LINE)
     assert OutputChecker().check_output(SESSION, printed, ELLIPSIS), printed
     needs_no_host = None
-    run_page(page, shell, needs_no_host)
+    for page in pages:
+        run_page(page, shell, needs_no_host)
 
 
 def sources(node):
@@ -318,14 +320,14 @@ def test_programs_of_the_release_work_with_a_node_of_today(old, tmp_path):
 def test_programs_of_today_work_with_a_node_of_the_release(old, tmp_path):
     with programs(tmp_path, TODAY, old) as (shell, node):
         assert sources(node) == {old.variables["PYTHONPATH"]}
-        page = tmp_path / "python.md"
-        text = (ROOT / "docs/guides/python.md").read_text()
-        for level in range(old.feature_level + 1, TODAY.feature_level + 1):
-            text = text.replace(
-                f"```python with feature level {level}", "```python not run: needs a later node"
-            )
-        page.write_text(text)
-        check_programs(shell, page)
+        for name in PYTHON_GUIDES:
+            text = (ROOT / "docs/guides" / name).read_text()
+            for level in range(old.feature_level + 1, TODAY.feature_level + 1):
+                text = text.replace(
+                    f"```python with feature level {level}", "```python not run: needs a later node"
+                )
+            (tmp_path / name).write_text(text)
+        check_programs(shell, *(tmp_path / name for name in PYTHON_GUIDES))
         # Feature level 2 adds the mark of the counter and a second record of the user.
         keys = 4 if old.feature_level == 1 else 6
         assert f"keys: {keys}" in shell.run(
