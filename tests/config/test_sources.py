@@ -277,5 +277,5 @@ def test_a_key_file_that_is_of_no_use_is_explained(tmp_path):
     with pytest.raises(ConfigInvalid, match="is an access key; a node needs the cluster key"):
         load(flags=flags)
     keys.path.unlink()
-    with pytest.raises(ConfigInvalid, match="cannot read key file .*: No such file"):
+    with pytest.raises(ConfigInvalid, match=r"cannot read key file .*: No such file"):
         load(flags=flags)
