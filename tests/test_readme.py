@@ -300,7 +300,7 @@ def rows(page, header):
 
 def operations_table():
     """As it has to be in docs/protocol.md."""
-    lines = ["| op | arguments | result |", "|---|---|---|"]
+    lines = ["| Operation | Arguments | Result |", "|---|---|---|"]
     for name, operation in OPERATIONS.items():
         if operation.kind == INTERNAL:
             continue
@@ -330,7 +330,7 @@ def test_the_protocol_page_has_the_limits_of_the_code():
     mib = 1 << 20
     for told in (
         f"up to {limits.FRAME_REQUESTS:,} requests",
-        f"A request may have {limits.REQUEST_BYTES / mib:g} MiB, a frame {limits.FRAME_BYTES // mib} MiB",
+        f"{limits.REQUEST_BYTES / mib:g} MiB for a request and {limits.FRAME_BYTES // mib} MiB for a frame",
         f"a serial that is {limits.SESSION_SERIALS:,} or more above it",
         f"strings of 1 to {limits.MAX_KEY_BYTES:,} bytes",
         f"at least every {limits.WATCH_SILENCE_MS // 1_000} s",
@@ -338,7 +338,7 @@ def test_the_protocol_page_has_the_limits_of_the_code():
         f"until {SESSION_IDLE_MS // 60_000} minutes after your last write",
         f"only {limits.WRITE_SETTLED_MS // 60_000} minutes if more than {MAX_SESSIONS:,} clients write",
         f"more than {limits.MAX_STEPS} conditions",
-        f"at most {limits.MAX_READ_RECORDS:,} records and {limits.MAX_READ_BYTES // mib} MiB together",
+        f"at most {limits.MAX_READ_RECORDS:,} records and {limits.MAX_READ_BYTES // mib} MiB in total",
     ):
         assert told in text, told
 
