@@ -25,13 +25,14 @@ from ..progress import ProgressBar
 if TYPE_CHECKING:
     from danube_raft.client.sync.store import MetadataStore
     from danube_raft.kv.digests import Report
+    from danube_raft.wire.status import MemberStatus
+
+    Members = dict[int, MemberStatus]
 
 ASK_AGAIN_S = 0.1
 """Interval at which the reports are polled."""
 RETRY_S = 1.0
 """Another digest is requested after this time without a new report. The time doubles with each new digest."""
-
-Members = dict[int, dict[str, Any]]
 
 
 @with_settings()

@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import replace
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
@@ -22,6 +22,13 @@ from .node import UNKNOWN, ask_all
 
 if TYPE_CHECKING:
     from danube_raft.client.sync.store import MetadataStore
+    from danube_raft.wire.status import MemberAnswer, MemberStatus
+
+    class ListedMember(MemberStatus):
+        """A member with the version that it runs, if known."""
+
+        version: str | None
+
 
 app = typer.Typer(name="members", rich_markup_mode=None)
 
@@ -30,7 +37,7 @@ CHANGE_TIMEOUT = "10m"
 REQUEST_MS = 5_000
 """A command fails if no node responds for this long, regardless of the timeout of the change."""
 
-_COLUMNS = (
+_COLUMNS: Final = (
     "raft_addr", "node_id", "client_addr", "kind", "is_leader", "reachable", "match_index", "lag_entries", "version",
 )  # fmt: skip
 VERSIONS_MS = 1_000
@@ -135,7 +142,7 @@ def transfer(
     _change(settings, "is the leader now", lambda store, **wait: store.transfer_leadership(node, **wait))
 
 
-def _change(settings: Settings, outcome: str, change: Callable[..., dict[str, Any]]) -> None:
+def _change(settings: Settings, outcome: str, change: Callable[..., MemberAnswer]) -> None:
     """Run a membership change with progress output, and print one line when it completes.
 
     `outcome` is the end of that line, and may contain format fields of the response.
@@ -148,7 +155,7 @@ def _change(settings: Settings, outcome: str, change: Callable[..., dict[str, An
 
 
 @contextmanager
-def _progress() -> Iterator[Callable[[dict[str, Any]], None]]:
+def _progress() -> Iterator[Callable[[MemberAnswer], None]]:
     """Yield a callback that shows progress responses on stderr.
 
     A terminal gets a single line, which is cleared at the end. Otherwise, each new reason for waiting gets a line.
@@ -163,7 +170,7 @@ def _progress() -> Iterator[Callable[[dict[str, Any]], None]]:
         with suppress(OSError):
             print(text, end="", file=sys.stderr, flush=True)
 
-    def progress(answer: dict[str, Any]) -> None:
+    def progress(answer: MemberAnswer) -> None:
         nonlocal shown
         text = _waiting(answer)
         if terminal:
@@ -179,7 +186,7 @@ def _progress() -> Iterator[Callable[[dict[str, Any]], None]]:
             write("\r\x1b[K")
 
 
-def _waiting(answer: dict[str, Any]) -> str:
+def _waiting(answer: MemberAnswer) -> str:
     """Describe what a change is waiting for, and how much data remains to be sent."""
     parts, entries, size = [f"{_name(answer)}: {answer['waiting']}"], answer["entries"], answer["bytes"]
     if entries is not None:
@@ -189,7 +196,7 @@ def _waiting(answer: dict[str, Any]) -> str:
     return printable(", ".join(parts))
 
 
-def _name(answer: dict[str, Any]) -> str:
+def _name(answer: MemberAnswer) -> str:
     """Format a node as its address and ID. The ID is 0, and omitted, until the node has responded."""
     address, node_id = answer["raft_addr"], answer["node_id"]
     return f"{address} (node {node_id})" if node_id else str(address)
@@ -200,14 +207,14 @@ def _show_members(store: MetadataStore, settings: Settings) -> None:
     if not any(row.get("is_leader") and row.get("match_index") is not None for row in rows):
         warn("the leader did not respond, so this member list comes from another node and may be stale")
     versions = _versions(rows, settings)
-    rows = [{**row, "version": versions.get(row["client_addr"])} for row in rows]
-    shown = [{**row, "version": row["version"] or UNKNOWN} for row in rows]
+    listed: list[ListedMember] = [{**row, "version": versions.get(row["client_addr"])} for row in rows]
+    shown: list[ListedMember] = [{**row, "version": row["version"] or UNKNOWN} for row in listed]
     cells = [[_cell(row.get(name)) for name in _COLUMNS] for row in shown]
     lines = (" ".join(map("{}={}".format, _COLUMNS, row)) for row in cells)
-    show(settings.format(Format.TABLE), rows, heading(_COLUMNS), cells, lines)
+    show(settings.format(Format.TABLE), listed, heading(_COLUMNS), cells, lines)
 
 
-def _versions(rows: list[dict[str, Any]], settings: Settings) -> dict[str, str]:
+def _versions(rows: list[MemberStatus], settings: Settings) -> dict[str, str]:
     """Return the version of each responding node, by client address."""
     addresses = [
         row["client_addr"] for row in rows if row["client_addr"] and row.get("reachable") is not False

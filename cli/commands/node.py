@@ -7,7 +7,7 @@ import shlex
 import sys
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any, Final, cast
 
 import typer
 
@@ -30,6 +30,14 @@ if TYPE_CHECKING:
     from danube_raft.client.sync.store import MetadataStore
     from danube_raft.config import Config
     from danube_raft.offline.recover import Left
+    from danube_raft.wire.status import NodeStatus
+
+    class EndpointStatus(NodeStatus, total=False):
+        """The status of the node at an endpoint, or the reason why there is none."""
+
+        endpoint: str
+        error: str
+
 
 app = command_group("node", "Start, inspect, verify or recover a node.")
 
@@ -68,7 +76,7 @@ def status(settings: Settings) -> None:
 
     names = Endpoints.parse(settings.endpoints).names
     how = settings.format(Format.TABLE)
-    entries: list[dict[str, Any]] = []
+    entries: list[EndpointStatus] = []
     shown = 0
     with settings.store() as store:
         for entries in ask_all(store, names):
@@ -241,7 +249,7 @@ def _confirm(node_id: int, typed: str | None) -> None:
         )
 
 
-def ask_all(store: MetadataStore, endpoints: Sequence[str]) -> Iterator[list[dict[str, Any]]]:
+def ask_all(store: MetadataStore, endpoints: Sequence[str]) -> Iterator[list[EndpointStatus]]:
     """Query the status of all endpoints concurrently, and yield two lists of entries.
 
     The first list has the endpoints that finished within `AT_ONCE_S` of the fastest. The second has the same entries,
@@ -252,12 +260,12 @@ def ask_all(store: MetadataStore, endpoints: Sequence[str]) -> Iterator[list[dic
 
     from danube_raft.errors import DanubeRaftError, NoConnection, Timeout
 
-    answers: dict[int, dict[str, Any]] = {}
+    answers: dict[int, EndpointStatus] = {}
     answered = threading.Event()
 
     def ask(place: int, endpoint: str) -> None:
         try:
-            answers[place] = {"endpoint": endpoint, **store.status(endpoint)}
+            answers[place] = cast("EndpointStatus", {"endpoint": endpoint, **store.status(endpoint)})
         except DanubeRaftError as error:
             said = f"{type(error).__name__}: {error.message}"
             said = f"no response ({said})" if isinstance(error, NoConnection | Timeout) else said
@@ -319,20 +327,20 @@ def verify(
     raise typer.Exit(code)
 
 
-_COLUMNS = (
+_COLUMNS: Final = (
     "endpoint", "node_id", "role", "term", "leader_id", "commit_index", "applied_index", "revision", "keys", "version",
 )  # fmt: skip
 UNKNOWN = "unknown"
 """Nodes of release 0.1.0 do not report their version."""
 
 
-def _lines(entries: Sequence[dict[str, Any]], how: Format) -> list[str]:
+def _lines(entries: Sequence[EndpointStatus], how: Format) -> list[str]:
     if how is Format.SIMPLE:
         return [" ".join(f"{name}={_cell(value)}" for name, value in entry.items()) for entry in entries]
     rows = [
         [entry["endpoint"], entry["error"]]
         if "error" in entry
-        else [_cell(({"version": UNKNOWN} | entry).get(name)) for name in _COLUMNS]
+        else [_cell(entry.get(name, UNKNOWN if name == "version" else None)) for name in _COLUMNS]
         for entry in entries
     ]
     return table_lines(heading(_COLUMNS), rows)

@@ -82,11 +82,14 @@ def learners(survey: Survey) -> list[Remark]:
 
 def lag(survey: Survey) -> list[Remark]:
     """Report running nodes that lag in replicating or applying the log."""
-    found, known = [], [node for node in survey.answering if node.member.get("lag_entries") is not None]
-    for node in known:
+    found = []
+    known = [
+        (node, behind) for node in survey.answering if (behind := node.member.get("lag_entries")) is not None
+    ]
+    for node, entries in known:
         unapplied = node.status.get("commit_index", 0) - node.status.get("applied_index", 0)
-        if node.member["lag_entries"] > LAG_ENTRIES:
-            text = f"{node.name} lags the leader by {node.member['lag_entries']:,} entries"
+        if entries > LAG_ENTRIES:
+            text = f"{node.name} lags the leader by {entries:,} entries"
             found.append(Remark(WARNING, text, "if the lag does not shrink, check its disk and its network"))
         elif unapplied > LAG_ENTRIES:
             found.append(
@@ -203,22 +206,18 @@ def space(survey: Survey) -> list[Remark]:
                 "save a backup, then delete unused keys or compact the history that you no longer need",
             )
         ]
-    return [
-        Remark(
-            OK,
-            f"{text}; the fullest disk has {shown_bytes(min(status['disk_free_bytes'] for status in known))} free",
-        )
-    ]
+    free = min(status["disk_free_bytes"] or 0 for status in known)
+    return [Remark(OK, f"{text}; the fullest disk has {shown_bytes(free)} free")]
 
 
 def memory(survey: Survey) -> list[Remark]:
     """Check that each node has enough memory for a snapshot, which may copy the whole state."""
-    found, known = (
-        [],
-        [node for node in _diagnosed(survey) if node.diagnostics["memory_left_bytes"] is not None],
-    )
-    for node in known:
+    found, available = [], []
+    for node in _diagnosed(survey):
         left, used = node.diagnostics["memory_left_bytes"], node.diagnostics["memory_bytes"]
+        if left is None:
+            continue
+        available.append(left)
         if left < MEMORY_BYTES + used:
             text = f"{node.name} has {shown_bytes(max(0, left))} of memory available, and a snapshot may need {shown_bytes(used)}"
             found.append(
@@ -228,11 +227,8 @@ def memory(survey: Survey) -> list[Remark]:
                     "give its host or container more memory",
                 )
             )
-    if not known:
-        return []
-    return or_else(
-        found,
-        f"each node has at least {shown_bytes(min(node.diagnostics['memory_left_bytes'] for node in known))} available",
+    return (
+        or_else(found, f"each node has at least {shown_bytes(min(available))} available") if available else []
     )
 
 
@@ -250,12 +246,8 @@ def descriptors(survey: Survey) -> list[Remark]:
     fullest = max(_diagnosed(survey), key=lambda node: node.diagnostics["descriptors"], default=None)
     if fullest is None:
         return []
-    return or_else(
-        found,
-        "at most {descriptors:,} of {descriptors_max:,} file descriptors are in use".format_map(
-            fullest.diagnostics
-        ),
-    )
+    used, limit = fullest.diagnostics["descriptors"], fullest.diagnostics["descriptors_max"]
+    return or_else(found, f"at most {used:,} of {limit:,} file descriptors are in use")
 
 
 def clocks(survey: Survey) -> list[Remark]:
@@ -361,12 +353,11 @@ def jobs(survey: Survey) -> list[Remark]:
             "its log shows the cause; check its memory and its disk",
         )
         for node in _diagnosed(survey)
-        for field, work in (
-            ("snapshots_failed_at_ms", "write a snapshot"),
-            ("digests_failed_at_ms", "compute a digest"),
+        for failed_at_ms, work in (
+            (node.diagnostics.get("snapshots_failed_at_ms"), "write a snapshot"),
+            (node.diagnostics.get("digests_failed_at_ms"), "compute a digest"),
         )
-        if field in node.diagnostics
-        and (age_ms := node.diagnostics["wall_ms"] - node.diagnostics[field]) < RECENT_MS
+        if failed_at_ms is not None and (age_ms := node.diagnostics["wall_ms"] - failed_at_ms) < RECENT_MS
     ]
 
 
@@ -438,16 +429,16 @@ def certificates(survey: Survey) -> list[Remark]:
         if error := told.get("etcd_reload_error"):
             text = f"{node.name} cannot reload its certificates: {error}"
             found.append(Remark(WARNING, text, "fix the files before the node restarts"))
-        for field, setting in (
-            ("etcd_certificate_expiry_seconds", "etcd_cert_file"),
-            ("etcd_client_ca_expiry_seconds", "etcd_client_ca_file"),
+        for expiry, setting in (
+            (told.get("etcd_certificate_expiry_seconds"), "etcd_cert_file"),
+            (told.get("etcd_client_ca_expiry_seconds"), "etcd_client_ca_file"),
         ):
-            if field not in told:
+            if expiry is None:
                 continue
-            days.append(left := (told[field] - told["wall_ms"] / 1_000) / 86_400)
+            days.append(left := (expiry - told["wall_ms"] / 1_000) / 86_400)
             if left < EXPIRY_DAYS:
                 level, verb = (WARNING, "expires") if left > 0 else (PROBLEM, "expired")
-                when = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(told[field]))
+                when = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(expiry))
                 text = f"a certificate in {setting} of {node.name} {verb} on {when}"
                 found.append(Remark(level, text, "replace it; the node reloads the file automatically"))
     return or_else(found, f"the next certificate expires in {int(min(days)):,} days") if days else found

@@ -13,12 +13,13 @@ from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
-from typing import Any, TypeVar
+from typing import TypeVar, cast
 
 from danube_raft.client.core.endpoints import Endpoints
 from danube_raft.client.sync.store import MetadataStore
 from danube_raft.errors import DanubeRaftError, NoConnection, Timeout
 from danube_raft.wire.entry import Change
+from danube_raft.wire.status import MemberStatus, NodeDiagnostics, NodeStatus
 
 T = TypeVar("T")
 R = TypeVar("R")
@@ -34,11 +35,11 @@ class SeenNode:
     """A cluster member, or a bare endpoint if the membership is unknown."""
 
     endpoint: str
-    member: dict[str, Any] = field(default_factory=dict)
-    """The node's row in the result of `members`."""
-    status: dict[str, Any] = field(default_factory=dict)
+    member: MemberStatus = field(default_factory=lambda: cast("MemberStatus", {}))
+    """The node's row in the result of `members`; empty for a bare endpoint."""
+    status: NodeStatus = field(default_factory=NodeStatus)
     """The node's status response; empty if it did not respond."""
-    diagnostics: dict[str, Any] = field(default_factory=dict)
+    diagnostics: NodeDiagnostics = field(default_factory=NodeDiagnostics)
     error: str = ""
     silence: str = ""
     """For an unresponsive node, the result of probing its port: REFUSES, HANGS, UNREACHABLE or UNRESOLVED."""
@@ -143,7 +144,7 @@ class Surveyor:
         self._store = store
         self._endpoints = Endpoints.parse(endpoints).names
         self._wants_diagnostics = diagnostics
-        self._members: list[dict[str, Any]] = []
+        self._members: list[MemberStatus] = []
 
     def take(self) -> Survey:
         """Query all nodes."""
@@ -189,7 +190,7 @@ class Surveyor:
             reachable = {row["node_id"]: row["reachable"] for row in rows}
             self._members = [row | {"reachable": reachable.get(row["node_id"])} for row in self._members]
 
-    def _find_members(self, survey: Survey) -> list[dict[str, Any]]:
+    def _find_members(self, survey: Survey) -> list[MemberStatus]:
         """Return the members as reported by the leader, or else by any node, or else from the previous survey."""
         best = survey.leader or max(
             survey.answering,
@@ -218,7 +219,7 @@ class Surveyor:
             node.silence = _knock(endpoint) if isinstance(error, NoConnection | Timeout) else ""
             return node
         # Only admins receive the counters. 0.1.0 nodes report no version and do not support diagnostics.
-        if self._wants_diagnostics and {"counters", "version"} <= node.status.keys():
+        if self._wants_diagnostics and "counters" in node.status and "version" in node.status:
             began = time.time()
             with suppress(DanubeRaftError):
                 node.diagnostics = self._store.diagnostics(endpoint)

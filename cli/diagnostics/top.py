@@ -10,10 +10,10 @@ import shutil
 import sys
 import time
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from enum import StrEnum
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any, Final, TypedDict
 
 import typer
 
@@ -23,11 +23,27 @@ from .doctor import LOOK_TIMEOUT
 
 if TYPE_CHECKING:
     from danube_raft.client.sync.store import MetadataStore
+    from danube_raft.wire.status import NodeUsage, SlowRequest, UsageCounts
 
     from .survey import Survey
 
+    class NodeSlowRequest(SlowRequest):
+        """A slow request, with the node that served it."""
+
+        node: str
+
+    class ClusterLoad(TypedDict):
+        """The load on all nodes. A row of `clients` or `prefixes` has a `<name>_per_s` key for each of RATES."""
+
+        window_ms: int
+        missing: list[str]
+        clients: list[dict[str, Any]]
+        prefixes: list[dict[str, Any]]
+        slowest: list[NodeSlowRequest]
+
+
 AGAIN_S = 2.0
-RATES = ("requests", "writes", "errors", "received_bytes", "sent_bytes")
+RATES: Final = ("requests", "writes", "errors", "received_bytes", "sent_bytes")
 HOME = "\x1b[H\x1b[J"
 """The escape sequence that clears the screen."""
 
@@ -49,13 +65,13 @@ def _weight(row: dict[str, Any], order: Order) -> tuple[float, float, int]:
     return first, size, row["watches"]
 
 
-def gather(store: MetadataStore, survey: Survey, order: Order = Order.REQUESTS) -> dict[str, Any]:
+def gather(store: MetadataStore, survey: Survey, order: Order = Order.REQUESTS) -> ClusterLoad:
     """Return the combined load of all responding nodes. If no node reports its load, raise one node's error."""
     from danube_raft.errors import DanubeRaftError, NoConnection, PermissionDenied
 
     from .survey import SeenNode, at_once
 
-    def ask(node: SeenNode) -> dict[str, Any] | DanubeRaftError:
+    def ask(node: SeenNode) -> NodeUsage | DanubeRaftError:
         try:
             if node.status and "version" not in node.status:
                 return DanubeRaftError(f"{node.name} runs 0.1.0, which does not report its load: upgrade it")
@@ -67,44 +83,59 @@ def gather(store: MetadataStore, survey: Survey, order: Order = Order.REQUESTS) 
             return error
 
     answers = dict(zip([node.name for node in survey.nodes], at_once(ask, survey.nodes), strict=True))
-    told = {name: answer for name, answer in answers.items() if isinstance(answer, dict)}
+    told = {name: answer for name, answer in answers.items() if not isinstance(answer, DanubeRaftError)}
     if not told:
         raise min(
-            (each for each in answers.values() if not isinstance(each, dict)),
+            (each for each in answers.values() if isinstance(each, DanubeRaftError)),
             key=lambda each: isinstance(each, NoConnection),
         )
-    slowest = [each | {"node": name} for name, answer in told.items() for each in answer["slowest"]]
+    slowest: list[NodeSlowRequest] = [
+        {**each, "node": name} for name, answer in told.items() for each in answer["slowest"]
+    ]
+    clients = [
+        ({name: row[name] for name in ("host", "user", "is_etcd")}, _rates(row, answer), row["port"])
+        for answer in told.values()
+        for row in answer["clients"]
+    ]
+    prefixes = [
+        ({"prefix": row["prefix"]}, _rates(row, answer), None)
+        for answer in told.values()
+        for row in answer["prefixes"]
+    ]
     return {
         "window_ms": max(answer["window_ms"] for answer in told.values()),
         "missing": [name for name in answers if name not in told],
-        "clients": _summed(told.values(), "clients", ("host", "user", "is_etcd"), order),
-        "prefixes": _summed(told.values(), "prefixes", ("prefix",), order),
+        "clients": _summed(clients, order),
+        "prefixes": _summed(prefixes, order),
         "slowest": sorted(slowest, key=lambda each: -each["took_ms"]),
     }
 
 
+def _rates(counts: UsageCounts, usage: NodeUsage) -> dict[str, float]:
+    seconds = max(usage["window_ms"], 1_000) / 1_000
+    return {f"{name}_per_s": counts[name] / seconds for name in RATES} | {"watches": counts["watches"]}
+
+
 def _summed(
-    answers: Iterable[dict[str, Any]], table: str, names: Sequence[str], order: Order
+    given: Iterable[tuple[Mapping[str, object], dict[str, float], int | None]], order: Order
 ) -> list[dict[str, Any]]:
-    """Sum a table over all nodes, grouped by `names`. A client row gets its busiest connection's port."""
-    rows: dict[tuple[Any, ...], dict[str, Any]] = {}
-    ports: dict[tuple[Any, ...], Counter[int]] = {}
-    for answer in answers:
-        seconds = max(answer["window_ms"], 1_000) / 1_000
-        for given in answer[table]:
-            key = tuple(given[name] for name in names)
-            own = {f"{name}_per_s": given[name] / seconds for name in RATES} | {"watches": given["watches"]}
-            row = rows.setdefault(key, dict(zip(names, key, strict=True)) | dict.fromkeys(own, 0))
-            row.update({name: row[name] + figure for name, figure in own.items()})
-            if given.get("port"):
-                ports.setdefault(key, Counter())[given["port"]] += round(1_000 * _weight(own, order)[0])
-    for key, row in rows.items() if table == "clients" else ():
-        row["connections"] = len(ports.get(key, ()))
-        row["port"] = ports[key].most_common(1)[0][0] if key in ports else 0
+    """Sum (group, rates, port) rows by group. A prefix has no port; a client gets its busiest connection's port."""
+    rows: dict[tuple[object, ...], dict[str, Any]] = {}
+    ports: dict[tuple[object, ...], Counter[int]] = {}
+    for group, rates, port in given:
+        key = tuple(group.values())
+        row = rows.setdefault(key, {**group, **dict.fromkeys(rates, 0)})
+        row.update({name: row[name] + figure for name, figure in rates.items()})
+        if port is not None:
+            weights = ports.setdefault(key, Counter())
+            if port:
+                weights[port] += round(1_000 * _weight(rates, order)[0])
+    for key, weights in ports.items():
+        rows[key] |= {"connections": len(weights), "port": weights.most_common(1)[0][0] if weights else 0}
     return sorted(rows.values(), key=lambda row: _weight(row, order), reverse=True)
 
 
-def _client(row: dict[str, Any]) -> str:
+def _client(row: Mapping[str, Any]) -> str:
     host = f"[{row['host']}]" if ":" in row["host"] else row["host"] or "(closed)"
     address = f"{host}:{row['port']}" if row["port"] else host
     more = f" +{row['connections'] - 1}" if row.get("connections", 0) > 1 else ""
@@ -119,7 +150,7 @@ def _figures(row: dict[str, Any]) -> list[str]:
     return [*counts, *(shown_bytes(row[f"{name}_per_s"]) for name in RATES[3:]), f"{row['watches']:,}"]
 
 
-def lines_of(load: dict[str, Any], limit: int) -> list[str]:
+def lines_of(load: ClusterLoad, limit: int) -> list[str]:
     """Format the client, prefix and slowest-request tables."""
     figures = ("REQ/S", "WRITES/S", "ERR/S", "IN/S", "OUT/S", "WATCHES")
     missing = f"; no data from {', '.join(load['missing'])}" if load["missing"] else ""

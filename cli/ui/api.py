@@ -23,6 +23,7 @@ from danube_raft.kv.permissions import Rights
 from danube_raft.wire import permissions
 from danube_raft.wire.arguments import WRITE_ACCESS
 from danube_raft.wire.byte_key import bytes_of, key_of, prefix_end
+from danube_raft.wire.status import CLIENT_CONNECTIONS
 
 from ..diagnostics.checks import HANGS_MS, LEVELS, Result, run_all
 from ..diagnostics.election_log import election_lines
@@ -84,7 +85,7 @@ def _node(node: SeenNode) -> dict[str, Any]:
         "is_stuck": told.get("sync_waits_ms", 0) > HANGS_MS,
         "low_space": bool(status.get("low_space") or status.get("read_only")),
         "version": status.get("version", "0.1.0") if status else None,
-        "connections": status.get("counters", {}).get("client_connections"),
+        "connections": status.get("counters", {}).get(CLIENT_CONNECTIONS),
         **{name: told.get(name, ()) for name in ("requests", "syncs")},
     }
 
@@ -164,7 +165,7 @@ class Answers:
         me = self._store.whoami()
         return {"user": me["user"], "roles": list(me.get("roles", ()))}
 
-    def load(self, query: Query) -> dict[str, Any]:
+    def load(self, query: Query) -> Mapping[str, object]:
         """The load statistics that `danube-raft top` shows."""
         order = next((each for each in Order if each == query.get("sort")), Order.REQUESTS)
         return gather(self._store, self._survey(10 * FRESH_S), order)

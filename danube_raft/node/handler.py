@@ -11,6 +11,7 @@ Three edges lead to other nodes: "peers" receives from them (and replies to thei
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 from danube_raft.config import NEVER
@@ -73,8 +74,8 @@ class Handler:
         """Return when to call `turn` if no message arrives, in monotonic ms; NEVER if no timer is set."""
         return NEVER
 
-    def report(self, now: int) -> dict[str, Any]:  # noqa: ARG002
-        """Return the data for metrics, health checks and `status`, as plain values named after the metrics.
+    def report(self, now: int) -> Mapping[str, object]:  # noqa: ARG002
+        """Return the data for metrics, health checks and `status`, as declared in `wire/status.py`.
 
         The supervisor receives a report every second, so it must be cheap to collect.
         """

@@ -9,7 +9,8 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections import deque
 from collections.abc import Callable
-from typing import Any
+
+from danube_raft.wire.status import HistogramCounts
 
 Stopwatch = Callable[[], int]
 """Returns nanoseconds since an arbitrary origin. Only differences are meaningful."""
@@ -53,7 +54,7 @@ class Histogram:
         longest_ns, self._longest_ns = self._longest_ns, 0
         return self._taken[0] - count, round((self._sum_ns - sum_ns) / 1e6, 2), round(longest_ns / 1e6, 2)
 
-    def report(self) -> dict[str, Any]:
+    def report(self) -> HistogramCounts:
         """For the status report: the count of each bucket (one more than there are bounds) and the sum in seconds."""
         return {"counts": list(self._counts), "sum_s": self._sum_ns / 1_000_000_000}
 

@@ -6,10 +6,8 @@ reasons from the `status` response, and split a reason into finding and remedy a
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import Any
-
 from danube_raft.config import MIB
+from danube_raft.wire.status import CoreStatus
 
 NOT_CAUGHT_UP = "this node has not caught up with a leader since it started: try another node, and check that a majority of the nodes are running"
 """The error for a request that needs current state or the users' access keys. `doctor` shows it up to the colon."""
@@ -20,7 +18,7 @@ def _finding(report: str) -> str:
     return report.partition(". ")[0]
 
 
-def missing(status: Mapping[str, Any]) -> list[str]:
+def missing(status: CoreStatus) -> list[str]:
     """Return the reasons that name the members a leaderless node is waiting for."""
     if status.get("leader_id") or not status.get("missing"):
         return []
@@ -33,7 +31,7 @@ def missing(status: Mapping[str, Any]) -> list[str]:
     ]
 
 
-def unsound(status: Mapping[str, Any]) -> list[str]:
+def unsound(status: CoreStatus) -> list[str]:
     """Return the reasons that apply whether or not the node has a leader."""
     reasons = []
     if status.get("other_cluster"):

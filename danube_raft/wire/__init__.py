@@ -6,6 +6,7 @@ Where to start:
     operations.py   every client operation, with its arguments, result and required permissions
     peer.py         messages between nodes, including Raft's
     local.py        messages between the processes of one node
+    status.py       the status reports of processes and nodes
     entry.py        log entries, hard state and configuration; `commands.py` defines the payload of a batch
     codec.py        MessagePack encoding with limits
 """

@@ -20,12 +20,13 @@ purges the log. Consensus decides which snapshot is loaded, sent or installed, a
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, NamedTuple, get_args
 
 from danube_raft.wire import codec
 from danube_raft.wire.entry import Entry, HardState
+from danube_raft.wire.status import SupervisorDiagnostics
 
 # ---------------------------------------------------------------- kv-server → consensus
 
@@ -182,10 +183,10 @@ class Space(NamedTuple):
 
 
 class StatusReply(NamedTuple):
-    """Reply to a StatusRequest, as a plain map."""
+    """Reply to a StatusRequest: a ConsensusStatus or ConsensusDiagnostics."""
 
     id: int
-    status: dict[str, Any]
+    status: Mapping[str, object]
 
 
 class LeaderResult(NamedTuple):
@@ -412,9 +413,9 @@ class ProgressReport(NamedTuple):
 
 
 class StatusReport(NamedTuple):
-    """What a process reports about itself, for the metrics."""
+    """What a process reports about itself, for the metrics. `status.py` declares the report of each process."""
 
-    status: dict[str, Any]
+    status: Mapping[str, object]
 
 
 class FailureReport(NamedTuple):
@@ -427,7 +428,7 @@ class FailureReport(NamedTuple):
 class SupervisorReport(NamedTuple):
     """For the kv-server: the part of `diagnostics` that only the supervisor can provide."""
 
-    status: dict[str, Any]
+    status: SupervisorDiagnostics
 
 
 class MetricsRequest(NamedTuple):

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import secrets
 from collections.abc import Callable, Sequence
-from typing import Any, Generic, NamedTuple, SupportsIndex, TypeVar
+from typing import Any, Generic, NamedTuple, SupportsIndex, TypeVar, cast
 
 from danube_raft.client.record import (
     LeaseInfo,
@@ -32,14 +32,12 @@ from danube_raft.wire.byte_key import key_of, prefix_end
 from danube_raft.wire.client import READ_NOTHING
 from danube_raft.wire.limits import MAX_INTEGER, NEGATIVE_LEASES
 from danube_raft.wire.passwords import hash_password
+from danube_raft.wire.status import MemberAnswer, NodeStatus
 
 T = TypeVar("T")
 Result = tuple[Any, ...]
 NodeName = int | str
 """A node, identified by its Raft address or its node ID."""
-MemberAnswer = dict[str, Any]
-"""The progress of a membership change: `node_id`, `raft_addr` and `done`. Until the change is done, `waiting` describes
-the current step, and `entries` and `bytes` give the node's remaining lag, or are None."""
 Paths = str | Sequence[str]
 """One or more paths. `/a` matches that key and all keys under `/a/`, `/a*` all keys that start with `/a`, and `*` all
 keys."""
@@ -207,7 +205,7 @@ def get(codec: Codec, key: str | bytes, revision: int | None) -> Request[Record 
     return Request("get", (key, revision), lambda result: record_of(result[0], codec))
 
 
-def users_prefix(status: dict[str, Any]) -> str:
+def users_prefix(status: NodeStatus) -> str:
     """Return the key prefix of the user records, which depends on the feature level in the node's status."""
     return arguments.USERS if status.get("feature_level", 1) > 1 else arguments.USER_COPIES
 
@@ -305,7 +303,7 @@ def change_members(
 ) -> Request[MemberAnswer]:
     """Request a membership change. The caller repeats the request until the response has `done`."""
     args = (action, _node(node), learner, _node(replace), force)
-    return Request("change_members", args, lambda result: dict(result[0]))
+    return Request("change_members", args, lambda result: cast("MemberAnswer", result[0]))
 
 
 def _node(node: NodeName | None) -> str:
@@ -346,9 +344,9 @@ def plain(op: str, *args: Any) -> Request[None]:
     return Request(op, args, lambda _: None)
 
 
-def has_roles(status: dict[str, Any]) -> bool:
+def has_roles(status: NodeStatus) -> bool:
     """Whether the feature level in the node's status supports roles and passwords."""
-    return bool(status.get("feature_level", 1) >= 3)
+    return status.get("feature_level", 1) >= 3
 
 
 def with_password(op: str, name: str, password: str | bytes | None) -> Request[None]:

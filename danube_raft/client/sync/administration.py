@@ -6,12 +6,11 @@ Administrative methods of the synchronous client.
 from __future__ import annotations
 
 from contextlib import suppress
-from typing import Any
+from typing import Any, cast
 
 from danube_raft.client.core import operation
 from danube_raft.client.core.link import now_ms
 from danube_raft.client.core.operation import (
-    MemberAnswer,
     NodeDigest,
     NodeName,
     Paths,
@@ -34,24 +33,27 @@ from danube_raft.errors import (
 )
 from danube_raft.wire.client import LINEARIZABLE
 from danube_raft.wire.entry import Change
+from danube_raft.wire.status import MemberAnswer, MemberStatus, NodeDiagnostics, NodeStatus, NodeUsage
 
 
 class Administration(Requests):
     """Cluster administration. With authentication enabled, most methods require an admin's access key."""
 
-    def status(self, endpoint: str | None = None) -> dict[str, Any]:
+    def status(self, endpoint: str | None = None) -> NodeStatus:
         """Return the status report of the node at `endpoint` (`host:port`), or of any node by default."""
-        return self._send(Request("status", (), lambda result: dict(result[0])), None, endpoint)
+        return self._send(Request("status", (), lambda result: cast("NodeStatus", result[0])), None, endpoint)
 
-    def diagnostics(self, endpoint: str | None = None) -> dict[str, Any]:
+    def diagnostics(self, endpoint: str | None = None) -> NodeDiagnostics:
         """Return the diagnostics of the node at `endpoint` (`host:port`), or of any node by default.
 
         This is the data that `danube-raft doctor` analyzes: the last minutes of activity, elections, restarts and host
         information.
         """
-        return self._send(Request("diagnostics", (), lambda result: dict(result[0])), None, endpoint)
+        return self._send(
+            Request("diagnostics", (), lambda result: cast("NodeDiagnostics", result[0])), None, endpoint
+        )
 
-    def usage(self, endpoint: str | None = None) -> dict[str, Any]:
+    def usage(self, endpoint: str | None = None) -> NodeUsage:
         """Return the load on the node at `endpoint` (`host:port`), or on any node by default.
 
         A node starts collecting usage at the first call and stops 30 seconds after the last call, so the first response
@@ -60,7 +62,7 @@ class Administration(Requests):
         Returns:
             A dict with `clients`, `prefixes` and `slowest`, which cover the last `window_ms` milliseconds.
         """
-        return self._send(Request("usage", (), lambda result: dict(result[0])), None, endpoint)
+        return self._send(Request("usage", (), lambda result: cast("NodeUsage", result[0])), None, endpoint)
 
     def lock_list(self, prefix: str | bytes = "") -> tuple[list[LockInfo], bool]:
         """List the locks and elections under `prefix`, from one node's local state.
@@ -120,7 +122,7 @@ class Administration(Requests):
         """
         return self._send(operation.digest_reports(index), None, endpoint)
 
-    def members(self) -> list[dict[str, Any]]:
+    def members(self) -> list[MemberStatus]:
         """List the members of the cluster, as reported by the leader.
 
         If the leader does not respond, another node reports its own view, in which the `match_index` of the other

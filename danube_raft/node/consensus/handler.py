@@ -55,6 +55,7 @@ from danube_raft.raft.output import Output, RandomSource
 from danube_raft.raft.table import RAFT_MESSAGES
 from danube_raft.wire import local, peer
 from danube_raft.wire.entry import VOTER, Configuration, Entry, Member, unpack_configuration
+from danube_raft.wire.status import ConsensusDiagnostics, ConsensusStatus
 
 APPLY_MS = 5
 """The maximum delay of committed entries to the kv-server, if no client or read on this node is waiting for them.
@@ -370,7 +371,7 @@ class Consensus(Handler):
         self._elections.role_changed(self._known_core(), role, now)
         self._round_trips.forget()
 
-    def _diagnostics(self, now: int) -> dict[str, Any]:
+    def _diagnostics(self, now: int) -> ConsensusDiagnostics:
         return {
             "elections": self._elections.report(now),
             "round_trips": self._round_trips.report(),
@@ -378,13 +379,12 @@ class Consensus(Handler):
             "sync_waits_ms": 0 if self._core is None else self._core.sync_waits_ms(now),
         }
 
-    def report(self, now: int) -> dict[str, Any]:
-        """See Handler. `missing` is human-readable text that names the unresponsive members."""
+    def report(self, now: int) -> ConsensusStatus:
         core = self._core
         if core is None:
             return {"role": "starting", "pids": dict(self._pids)}
         counters = dict(self._counters)
-        traffic = {name: counters.pop(name, 0) for name in (PEER_SENT_BYTES, PEER_RECEIVED_BYTES)}
+        sent, received = counters.pop(PEER_SENT_BYTES, 0), counters.pop(PEER_RECEIVED_BYTES, 0)
         # Followers exchange no messages, so only a leader or a leaderless node can detect unresponsive members.
         follows = core.leader_id not in (0, self._identity.node_id)
         return {
@@ -410,7 +410,8 @@ class Consensus(Handler):
             "other_cluster": self._discovery.other_cluster,
             "pids": dict(self._pids),
             "counters": counters,
-            **traffic,
+            "peer_sent_bytes": sent,
+            "peer_received_bytes": received,
         }
 
     # ---------------------------------------------------------------- peers

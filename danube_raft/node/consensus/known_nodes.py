@@ -17,7 +17,6 @@
 from __future__ import annotations
 
 import logging
-from typing import Any
 
 from danube_raft.config import NEVER, Config
 from danube_raft.node.boot import Identity
@@ -26,6 +25,7 @@ from danube_raft.raft.core import Core
 from danube_raft.wire import peer
 from danube_raft.wire.credentials import NodeKeys
 from danube_raft.wire.entry import Configuration, Founding, Member, unpack_configuration
+from danube_raft.wire.status import MemberStatus
 
 FORMER_LINK_MS = 5_000
 """How long the link to a former member stays open, so that the last messages can inform it of its removal."""
@@ -300,11 +300,11 @@ class KnownNodes:
             return ""
         return f"The data of {' and '.join(addresses)} is lost: an empty node with another ID responds there"
 
-    def rows(self, core: Core, now: int) -> list[dict[str, Any]]:
+    def rows(self, core: Core, now: int) -> list[MemberStatus]:
         """One row per member, for `status` and `members`."""
         return [self._row(core, member, now) for member in core.configuration.members]
 
-    def _row(self, core: Core, member: Member, now: int) -> dict[str, Any]:
+    def _row(self, core: Core, member: Member, now: int) -> MemberStatus:
         node_id = member.node_id
         mine = node_id == self._me.node_id
         match_index = core.durable_index if mine else core.followers.get(node_id)

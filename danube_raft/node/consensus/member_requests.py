@@ -30,6 +30,7 @@ from danube_raft.raft.transfer import TRANSFERRING
 from danube_raft.wire import peer
 from danube_raft.wire.entry import LEARNER, LEAVING, VOTER, Change, Configuration, Member, pack_configuration
 from danube_raft.wire.operations import OPERATIONS
+from danube_raft.wire.status import MemberAnswer
 
 COMMITTING = "waiting for the change to be committed"
 NO_MEMBER = "{node} is not a member; `danube-raft members` lists the members"
@@ -69,7 +70,7 @@ class MemberRequests:
         present = [member for member in core.configuration.members if member.kind != LEAVING]
         return next((member for member in present if _is_named(member, node)), None)
 
-    def _alter(self, core: Core, action: str, node: str, *, force: bool, now: int) -> dict[str, Any]:
+    def _alter(self, core: Core, action: str, node: str, *, force: bool, now: int) -> MemberAnswer:
         """Remove, promote or demote a member."""
         member = self._find(core, node)
         if member is None:
@@ -97,7 +98,7 @@ class MemberRequests:
         self._changes.change(core, tuple(others), [change], force=force, now=now)
         return _state(member.node_id, member.raft_addr, COMMITTING)
 
-    def _transfer(self, core: Core, node: str, now: int) -> dict[str, Any]:
+    def _transfer(self, core: Core, node: str, now: int) -> MemberAnswer:
         """Transfer leadership. If `node` is empty, the leader chooses; the reply names the target for retries."""
         if node:
             member = self._find(core, node)
@@ -124,7 +125,7 @@ class MemberRequests:
 
     def _add(
         self, core: Core, address: str, replace: str, *, learner: bool, force: bool, now: int
-    ) -> dict[str, Any]:
+    ) -> MemberAnswer:
         """Invite the node at `address`, and report its progress."""
         member = self._find(core, address)
         if member is not None:
@@ -162,7 +163,7 @@ class MemberRequests:
 
     def _added(
         self, core: Core, member: Member, address: str, replace: str, *, learner: bool, force: bool, now: int
-    ) -> dict[str, Any]:
+    ) -> MemberAnswer:
         """Complete an add request for an existing member: promote it, or remove the member that it replaces."""
         if address == member.client_addr != member.raft_addr:
             raise InvalidArgument(
@@ -222,7 +223,7 @@ def _is_named(member: Member, text: str) -> bool:
     return text in (member.raft_addr, member.client_addr, str(member.node_id))
 
 
-def _state(node_id: int, address: str, waiting: str, entries: int | None = None) -> dict[str, Any]:
+def _state(node_id: int, address: str, waiting: str, entries: int | None = None) -> MemberAnswer:
     """Build the reply to a request. The request is done if `waiting` is empty."""
     return {
         "node_id": node_id,

@@ -17,7 +17,7 @@ import threading
 import time
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import zmq
 
@@ -32,6 +32,7 @@ from danube_raft.node.transport.local_edge import LocalEdge, end_context, inproc
 from danube_raft.node.transport.loop import Endpoint, Loop, drained
 from danube_raft.node.wiring import build
 from danube_raft.wire.local import Ready, StatusReport, Stop
+from danube_raft.wire.status import ProcessStatus
 
 JOIN_S = 10
 _BUILDING = threading.Lock()
@@ -129,11 +130,11 @@ class ThreadedNode:
                 for message in drained(edge):
                     if isinstance(message, Ready):
                         missing.discard(message.name)
-                    elif (
-                        isinstance(message, StatusReport) and message.status.get("applied_index", 0) > applied
-                    ):
-                        applied = message.status["applied_index"]
-                        self._busy()
+                    elif isinstance(message, StatusReport):
+                        status = cast("ProcessStatus", message.status)
+                        if status.get("applied_index", 0) > applied:
+                            applied = status["applied_index"]
+                            self._busy()
             if not missing:
                 self._served.set()
             if self._woken.fileno() in events:

@@ -14,6 +14,7 @@ from danube_raft.node.etcd.records import EtcdError, answered, refused
 from danube_raft.node.etcd.service import Ask, Plan
 from danube_raft.node.transport.node_link import Reply
 from danube_raft.wire.client import LINEARIZABLE, R_RESULT, READ_NOTHING
+from danube_raft.wire.status import MemberAnswer, MemberStatus
 
 ATTEMPTS = 30
 PAUSE_MS = 100
@@ -40,7 +41,8 @@ def _of_leader(ask: Ask) -> Plan:
 
 def _listed(answer: Any, reply: Reply) -> Any:
     """Add all members to a response. As in etcd, its header has no revision."""
-    for member in reply[R_RESULT]:
+    rows: Sequence[MemberStatus] = reply[R_RESULT]
+    for member in rows:
         answer.members.add(
             ID=member["node_id"],
             name=member["raft_addr"],
@@ -109,12 +111,13 @@ def _change(action: str, member: str, learner: bool) -> Plan:
     started_at = monotonic()
     while True:
         reply = yield from _of_leader(Ask("change_members", (action, member, learner)))
-        if reply[R_RESULT]["done"]:
+        state: MemberAnswer = reply[R_RESULT]
+        if state["done"]:
             return reply
-        _check_progress(action, member, reply[R_RESULT], monotonic() - started_at)
+        _check_progress(action, member, state, monotonic() - started_at)
 
 
-def _check_progress(action: str, member: str, state: dict[str, Any], waited_s: float) -> None:
+def _check_progress(action: str, member: str, state: MemberAnswer, waited_s: float) -> None:
     """Raise EtcdError with the reason if an unfinished change has waited long enough."""
     if waited_s >= START_S and action == "add" and not state["node_id"]:
         raise refused(

@@ -21,7 +21,7 @@ from danube_raft.node.etcd.records import (
     span_of,
     unsigned,
 )
-from danube_raft.node.etcd.service import PATIENT, Ask, Plan, require_admin
+from danube_raft.node.etcd.service import PATIENT, Ask, Plan, require_admin, status_of
 from danube_raft.node.transport.node_link import Reply
 from danube_raft.wire.arguments import CORRUPT_ALARM
 from danube_raft.wire.byte_key import bytes_of, key_of, prefix_end
@@ -224,7 +224,7 @@ def compact(request: Any) -> Plan:
     yield Ask(*READ_NOTHING, LINEARIZABLE)
     yield from require_admin()
     reply = yield Ask("status")
-    status = reply[RESULT]
+    status = status_of(reply)
     if any(kind == CORRUPT_ALARM for _, kind in status["alarms"]):
         raise refused(Status.DATA_LOSS, "corrupt cluster")
     compacted = status["compaction_revision"]

@@ -11,7 +11,7 @@ from danube_raft.kv.limits import MAX_STATE_BYTES
 from danube_raft.node.etcd import messages
 from danube_raft.node.etcd.kv import positive
 from danube_raft.node.etcd.records import answered, refused
-from danube_raft.node.etcd.service import NODE, Ask, Plan, require_admin
+from danube_raft.node.etcd.service import NODE, Ask, Plan, require_admin, status_of
 from danube_raft.node.transport.node_link import Reply
 from danube_raft.wire.byte_key import bytes_of
 from danube_raft.wire.client import R_NODE_ID, R_RESULT, R_TERM, STALE
@@ -30,20 +30,20 @@ EMPTY_HASH: Final = 1
 def _full_status() -> Generator[Ask, Reply, Reply]:
     """The node's status with the fields that only admins get from it. etcd shows the size of the store to every user."""
     reply = yield Ask("status")
-    return reply if "state_bytes" in reply[R_RESULT] else (yield Ask("status", user=NODE))
+    return reply if "state_bytes" in status_of(reply) else (yield Ask("status", user=NODE))
 
 
 def _require_root() -> Generator[Ask, Reply, None]:
     """Raise EtcdError if authentication is enabled and the client is not an admin. While it is disabled, any user
     passes, as in release 0.2.0."""
-    if (yield Ask("status"))[R_RESULT]["auth_enabled"]:
+    if status_of((yield Ask("status")))["auth_enabled"]:
         yield from require_admin()
 
 
 def status(request: Any) -> Plan:  # noqa: ARG001 -- it is empty
     """Serve Status."""
     reply = yield from _full_status()
-    found = reply[R_RESULT]
+    found = status_of(reply)
     size = max(found.get("state_bytes", 0), SMALLEST)
     answer = messages.StatusResponse(
         version=VERSION, storageVersion=VERSION, raftTerm=reply[R_TERM], leader=found["leader_id"], dbSize=size, dbSizeInUse=size,
@@ -58,7 +58,7 @@ def status(request: Any) -> Plan:  # noqa: ARG001 -- it is empty
 
 def is_learner(reply: Reply) -> bool:
     """Whether the node that sent this status reply is a learner."""
-    found = reply[R_RESULT]
+    found = status_of(reply)
     return any(
         row["node_id"] == found["node_id"] and row["kind"] == "learner" for row in found.get("members", ())
     )
@@ -66,8 +66,8 @@ def is_learner(reply: Reply) -> bool:
 
 def alarms_of(reply: Reply) -> list[tuple[int, str]]:
     """The member id and kind of each active alarm in a status reply. A full store counts as an alarm of this node."""
-    found = {(member, kind) for member, kind in reply[R_RESULT].get("alarms", ())}
-    if reply[R_RESULT].get("full"):
+    found = {(member, kind) for member, kind in status_of(reply).get("alarms", ())}
+    if status_of(reply).get("full"):
         found.add((reply[R_NODE_ID], "nospace"))
     return sorted(found)
 
@@ -118,7 +118,7 @@ def hash_kv(request: Any) -> Plan:
             break
     now = yield Ask("status")
     answer = messages.HashKVResponse(hash=found, hash_revision=revision)
-    compacted = now[R_RESULT].get("compaction_revision")
+    compacted = status_of(now).get("compaction_revision")
     answer.compact_revision = compacted + 1 if compacted else -1
     return answered(answer, now)
 

@@ -9,7 +9,6 @@ import os
 import resource
 import socket
 import sys
-from typing import Any
 
 from danube_raft.config import split_address
 from danube_raft.errors import DanubeRaftError, PortInUse
@@ -18,6 +17,7 @@ from danube_raft.net import bindable
 from danube_raft.node.boot import Boot
 from danube_raft.node.etcd.front import Front, LeaderPoll
 from danube_raft.node.etcd.scrapes import Scrapes
+from danube_raft.node.etcd.service import status_of
 from danube_raft.node.etcd.tls import Certificates, user_of
 from danube_raft.node.handler import ETCD, ETCD_LEVEL, SUPERVISOR
 from danube_raft.node.transport.local_edge import (
@@ -28,8 +28,9 @@ from danube_raft.node.transport.local_edge import (
     open_context,
 )
 from danube_raft.node.transport.node_link import NodeLink, Reply
-from danube_raft.wire.client import R_RESULT, R_STATUS
+from danube_raft.wire.client import R_STATUS
 from danube_raft.wire.local import FailureReport, ProgressReport, Ready, StatusReport
+from danube_raft.wire.status import EtcdStatus, NodeStatus
 
 AGAIN_S = 0.1
 FOLLOW_S = 0.5
@@ -115,12 +116,12 @@ class _Process:
                 await asyncio.wait_for(self._stopped.wait(), AGAIN_S)
         return False
 
-    async def _status(self) -> dict[str, Any]:
+    async def _status(self) -> NodeStatus:
         """The node's status; empty if the node does not respond."""
         replies: asyncio.Queue[Reply] = asyncio.Queue(1)
         self._link.ask(b"", "status", (), replies.put_nowait)
         reply = await replies.get()
-        return {} if reply[R_STATUS] else dict(reply[R_RESULT])
+        return {} if reply[R_STATUS] else status_of(reply)
 
     async def _follow_authentication(self) -> None:
         """With a cluster key and authentication enabled, a client may log in with a password instead of a certificate."""
@@ -139,7 +140,7 @@ class _Process:
         """Periodically report liveness and statistics to the supervisor."""
         while True:
             self._turns += 1
-            status: dict[str, Any] = {
+            status: EtcdStatus = {
                 "etcd_connections": len(self._port.connections),
                 **self._certificates.report,
             }

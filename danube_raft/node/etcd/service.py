@@ -18,7 +18,7 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Generator
 from functools import partial
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple, TypeAlias, cast
 
 from danube_raft.grpc.call import Rpc, Status
 from danube_raft.grpc.exchange import ignore
@@ -28,6 +28,7 @@ from danube_raft.node.handler import EVERYBODY, Credentials, on_behalf
 from danube_raft.node.transport.node_link import LOST, NodeLink, Reply
 from danube_raft.wire.client import LINEARIZABLE, R_RESULT, R_STATUS, READ_NOTHING
 from danube_raft.wire.limits import REQUEST_MS
+from danube_raft.wire.status import NodeStatus
 
 TIMEOUT_MS = 7_000
 """The longest wait for one request to the node, as in etcd. After it the call fails with UNAVAILABLE, so that its client tries another node."""
@@ -60,6 +61,11 @@ BARRIER = Ask(*READ_NOTHING, LINEARIZABLE, user=NODE)
 Plan: TypeAlias = Generator[Ask, Reply, Any]
 Service: TypeAlias = Callable[[Any], Plan]
 """Takes a client's request and returns a plan, whose result is the response. Raises EtcdError."""
+
+
+def status_of(reply: Reply) -> NodeStatus:
+    """The result in the reply to a `status` request."""
+    return cast("NodeStatus", reply[R_RESULT])
 
 
 class Client(NamedTuple):

@@ -18,6 +18,7 @@ from typing import Any
 from danube_raft.config import Config
 from danube_raft.config.certificates import server_context
 from danube_raft.errors import ConfigInvalid
+from danube_raft.wire.status import CertificateStatus
 
 _PEM = re.compile(rb"^-----BEGIN (?:TRUSTED |X509 )?CERTIFICATE-----(.*?)-----END", re.DOTALL | re.MULTILINE)
 _VERSION_TAG, _UTC_TIME_TAG = 0xA0, 0x17
@@ -34,7 +35,7 @@ class Certificates:
         """None: the port has no TLS."""
         self.are_optional = False
         """Whether a client may connect without a certificate although there is a client CA."""
-        self.report: dict[str, Any] = {}
+        self.report: CertificateStatus = {}
         """For metrics and diagnostics: when the certificates in use expire, and why the last reload failed."""
         self._seen: tuple[bytes, ...] = ()
         """The content of the files at the last attempt to load them."""

@@ -21,7 +21,7 @@ from danube_raft.node.etcd.records import (
     span_of,
     unsigned,
 )
-from danube_raft.node.etcd.service import Ask, Plan
+from danube_raft.node.etcd.service import Ask, Plan, status_of
 from danube_raft.wire.client import LINEARIZABLE, R_RESULT, R_REVISION, STALE
 from danube_raft.wire.limits import MAX_INTEGER, MAX_STEPS
 from danube_raft.wire.transactions import TXN, Step, flattened
@@ -46,7 +46,7 @@ def txn(request: Any) -> Plan:
         reply = yield Ask("read_txn", _watchable(*arguments), STALE if is_serializable else LINEARIZABLE)
     else:
         reads_past = any(step[0] == "range" and step[_REVISION] for step in steps)
-        if reads_past and (yield Ask("status"))[R_RESULT]["feature_level"] >= 3:
+        if reads_past and status_of((yield Ask("status")))["feature_level"] >= 3:
             arguments = _watchable(*arguments)
         reply = yield Ask("txn", arguments)
     answer = messages.TxnResponse()

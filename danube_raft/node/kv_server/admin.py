@@ -6,9 +6,9 @@ None of these requests reads the key space. `Announcement` also publishes this n
 from __future__ import annotations
 
 import itertools
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any
+from typing import Any, Final, cast
 
 from danube_raft.config import NEVER
 from danube_raft.errors import Timeout, Uncertain, from_wire
@@ -26,6 +26,15 @@ from danube_raft.version import __version__, interpreter
 from danube_raft.wire.client import ARGS, OP
 from danube_raft.wire.limits import REQUEST_MS
 from danube_raft.wire.local import LeaderRequest, LeaderResult, StatusReply, StatusRequest
+from danube_raft.wire.status import (
+    ConsensusDiagnostics,
+    ConsensusStatus,
+    KvStatus,
+    MemberStatus,
+    NodeDiagnostics,
+    NodeStatus,
+    SupervisorDiagnostics,
+)
 
 DIAGNOSTICS = "diagnostics"
 LOOKING_MS = 30_000
@@ -35,7 +44,7 @@ AGAIN_MS = 300
 ANNOUNCE_MS = 1_000
 """Interval between checks until the replicated state has this node's current address."""
 
-FOR_USERS = (
+FOR_USERS: Final = (
     "node_id",
     "cluster_id",
     "role",
@@ -65,12 +74,12 @@ class StatusService(Service):
         self,
         replica: Replica,
         pid: int,
-        own_report: Callable[[int], dict[str, Any]],
+        own_report: Callable[[int], KvStatus],
         access: Access,
         host: Host,
     ) -> None:
         self.operations = dict.fromkeys(("status", DIAGNOSTICS), self._ask)
-        self.of_supervisor: dict[str, Any] = {}
+        self.of_supervisor: SupervisorDiagnostics = {}
         self._host = host
         self._samples = Samples()
         self._counted = (0, 0)
@@ -110,20 +119,20 @@ class StatusService(Service):
     def _answer(self, message: StatusReply, now: int) -> None:
         requests = [request for _, request in self._waiting.take(lambda number: number == message.id)]
         if requests and requests[0].fields[OP] == DIAGNOSTICS:
-            found = (
-                message.status
-                | self.of_supervisor
-                | self._host.facts()
-                | {"requests": self._samples.report(now)}
-            )
+            found: NodeDiagnostics = {
+                **cast("ConsensusDiagnostics", message.status),
+                **self.of_supervisor,
+                **self._host.facts(),
+                "requests": self._samples.report(now),
+            }
             for request in requests:
                 self._replica.answer(request, (found,))
         else:
-            self._answer_status(requests, message.status, now)
+            self._answer_status(requests, cast("ConsensusStatus", message.status), now)
 
-    def _answer_status(self, requests: list[ClientRequest], theirs: dict[str, Any], now: int) -> None:
+    def _answer_status(self, requests: list[ClientRequest], theirs: ConsensusStatus, now: int) -> None:
         own, me = self._own_report(now), self._replica.identity
-        result = {
+        result: NodeStatus = {
             "node_id": me.node_id,
             "cluster_id": me.cluster_id,
             "boot_epoch": me.boot_epoch,
@@ -209,9 +218,10 @@ class MemberService(Service):
 
     def _told(self, result: tuple[Any, ...]) -> tuple[Any, ...]:
         """Add each member's etcd client URL to a `members` result."""
-        rows, *others = result
+        rows: Sequence[MemberStatus] = result[0]
         urls = self._replica.machine.etcd_urls
-        return [{**row, "etcd_url": urls.get(row["node_id"], "")} for row in rows], *others
+        members: list[MemberStatus] = [{**row, "etcd_url": urls.get(row["node_id"], "")} for row in rows]
+        return members, *result[1:]
 
     def turn(self, now: int) -> None:
         for _, request in self._waiting.late(now):

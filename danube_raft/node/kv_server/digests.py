@@ -24,7 +24,7 @@ import hashlib
 import logging
 from collections import deque
 from functools import partial
-from typing import Any, NoReturn
+from typing import NoReturn
 
 from danube_raft.config import NEVER
 from danube_raft.errors import Corrupt, DiskFailed, Overloaded, StateLost
@@ -42,6 +42,7 @@ from danube_raft.storage.snapshot_store import SnapshotDir
 from danube_raft.wire.arguments import OWN
 from danube_raft.wire.client import ARGS
 from danube_raft.wire.entry import Entry, unpack_configuration
+from danube_raft.wire.status import KvStatus
 
 DIGEST = "digest"
 REPORT = "digest_report"
@@ -280,7 +281,7 @@ class DigestService(Service):
     def close(self) -> None:
         self._worker.abandon(0)
 
-    def report(self) -> dict[str, Any]:
+    def report(self) -> KvStatus:
         return {
             "digest_index": self._judged[0],
             "digest_difference": self._difference,

@@ -66,6 +66,7 @@ from danube_raft.wire.declarations import WRITE
 from danube_raft.wire.entry import entry_bytes
 from danube_raft.wire.limits import REQUEST_MS
 from danube_raft.wire.operations import OPERATIONS
+from danube_raft.wire.status import KvStatus
 
 CREDIT_MS = 200
 CREDIT_SHARE = 16
@@ -364,13 +365,13 @@ class KvServer(Handler):
         for service in self._services:
             service.role_changed(now)
 
-    def report(self, now: int) -> dict[str, Any]:
+    def report(self, now: int) -> KvStatus:
         replica, machine = self.replica, self.replica.machine
         self._status.sample(self.writes.batches.durations, now)
         for took_ns in self._took_ns:
             self._applying.observe(took_ns)
         self._took_ns.clear()
-        found = {
+        found: KvStatus = {
             "applied_index": machine.applied_index,
             "revision": machine.revision,
             "keys": len(machine.history.records),

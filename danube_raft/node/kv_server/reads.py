@@ -31,6 +31,7 @@ from danube_raft.wire.declarations import READ
 from danube_raft.wire.limits import MAX_READ_RECORDS
 from danube_raft.wire.local import ReadIndex, ReadReady
 from danube_raft.wire.operations import OPERATIONS
+from danube_raft.wire.status import KvStatus
 
 READ_RETRY_MS = 200
 
@@ -282,5 +283,5 @@ class ReadService(Service):
             later = request._replace(fields=pages.resumed(request.fields, rest))
             self._queue.add(later, self._answer)
 
-    def report(self) -> dict[str, Any]:
+    def report(self) -> KvStatus:
         return {"reads_pending": len(self._waiting) + self._queue.waiting_commands}

@@ -27,6 +27,7 @@ from danube_raft.wire import local
 from danube_raft.wire.client import REQUEST_ID, STATUS_OK
 from danube_raft.wire.entry import Entry
 from danube_raft.wire.limits import REQUEST_MS
+from danube_raft.wire.status import KvStatus
 
 
 class Pace:
@@ -100,7 +101,7 @@ class Service:
     def turn(self, now: int) -> None:
         """Do the work that is due, then call `wake` for the next timer. Runs after pending messages are received."""
 
-    def report(self) -> dict[str, Any]:
+    def report(self) -> KvStatus:
         """Return this service's fields for `status` and the metrics."""
         return {}
 

@@ -30,7 +30,6 @@ import logging
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from typing import Any
 
 from danube_raft.config import NEVER
 from danube_raft.errors import Corrupt, DiskFailed, NewerFormat, NoLeader, NoSpace
@@ -48,6 +47,7 @@ from danube_raft.wire import codec, local
 from danube_raft.wire.client import ARGS
 from danube_raft.wire.entry import unpack_configuration
 from danube_raft.wire.local import Applied, Chain, GetChain, SnapshotDone, SnapshotUnusable
+from danube_raft.wire.status import KvStatus
 
 SNAPSHOT_CHILD = b"dr-snapshot"
 CHECK_CHILD = b"dr-check"
@@ -351,7 +351,7 @@ class SnapshotService(Service):
     def close(self) -> None:
         self._worker.abandon(0)
 
-    def report(self) -> dict[str, Any]:
+    def report(self) -> KvStatus:
         newest = self.files.newest
         return {
             "snapshot_index": 0 if newest is None else newest.index,

@@ -23,6 +23,7 @@ from danube_raft.wire.arguments import COUNTERS
 from danube_raft.wire.client import ARGS, OP, Request
 from danube_raft.wire.declarations import WATCH, WRITE
 from danube_raft.wire.operations import OPERATIONS, POLLS
+from danube_raft.wire.status import ClientIdentity, NodeUsage, UsageCounts
 
 WINDOW_MS = 5_000
 ROWS_MAX = 500
@@ -45,8 +46,8 @@ OTHERS: Final = "(others)"
 NO_KEY: Final = "(no key)"
 ALL_KEYS: Final = "(all keys)"
 
-FIGURES: Final = ("requests", "writes", "errors", "received_bytes", "sent_bytes", "watches")
-REQUESTS, WRITES, ERRORS, RECEIVED, SENT, WATCHES = range(len(FIGURES))
+FIGURES: Final = 6
+REQUESTS, WRITES, ERRORS, RECEIVED, SENT, WATCHES = range(FIGURES)
 
 _WRITES: Final = frozenset(op for op, each in OPERATIONS.items() if each.kind == WRITE)
 _KEYED: Final = frozenset(
@@ -144,7 +145,7 @@ class _Window:
                 sender = sender._replace(port=0)
                 if len(self.clients) >= 2 * ROWS_MAX and sender not in self.clients:
                     sender = Sender(OTHERS, 0, "", False)
-            row = self.clients.setdefault(sender, [0] * len(FIGURES))
+            row = self.clients.setdefault(sender, [0] * FIGURES)
         return row
 
     def of_key(self, key: str) -> Row:
@@ -155,7 +156,7 @@ class _Window:
                 prefix = _folder(key, is_nested=False) or NO_KEY
                 if len(self.prefixes) >= 2 * ROWS_MAX and prefix not in self.prefixes:
                     prefix = OTHERS
-            row = self.prefixes.setdefault(prefix, [0] * len(FIGURES))
+            row = self.prefixes.setdefault(prefix, [0] * FIGURES)
         return row
 
 
@@ -271,14 +272,14 @@ class Usage:
                 heapq.heapreplace(slowest, (now - since, op, key, sender))
         self._answered.clear()
 
-    def report(self, watches: Iterable[Origin], now: int) -> dict[str, Any]:
+    def report(self, watches: Iterable[Origin], now: int) -> NodeUsage:
         """Return the result of `usage`. `watches` contains the request of each open watch."""
         total = _Window(self._before.began_at)
         for window in (self._before, self._window):
             for sender, row in window.clients.items():
                 _add(total.of_client(sender), row)
             for prefix, row in window.prefixes.items():
-                _add(total.prefixes.setdefault(prefix, [0] * len(FIGURES)), row)
+                _add(total.prefixes.setdefault(prefix, [0] * FIGURES), row)
         for envelope, key, descriptor, request in watches:
             total.of_client(self._sender(envelope, key, descriptor))[WATCHES] += 1
             total.of_key(key_of(request))[WATCHES] += 1
@@ -286,18 +287,30 @@ class Usage:
         clients = _largest(total.clients, Sender(OTHERS, 0, "", False))
         return {
             "window_ms": now - total.began_at,
-            "clients": [
-                sender._asdict() | dict(zip(FIGURES, row, strict=True)) for sender, row in clients.items()
-            ],
+            "clients": [{**_identity(sender), **_counts(row)} for sender, row in clients.items()],
             "prefixes": [
-                {"prefix": prefix, **dict(zip(FIGURES, row, strict=True))}
-                for prefix, row in _largest(total.prefixes, OTHERS).items()
+                {"prefix": prefix, **_counts(row)} for prefix, row in _largest(total.prefixes, OTHERS).items()
             ],
             "slowest": [
-                {"took_ms": took_ms, "op": op, "key": key, **sender._asdict()}
+                {"took_ms": took_ms, "op": op, "key": key, **_identity(sender)}
                 for took_ms, op, key, sender in slowest
             ],
         }
+
+
+def _identity(sender: Sender) -> ClientIdentity:
+    return {"host": sender.host, "port": sender.port, "user": sender.user, "is_etcd": sender.is_etcd}
+
+
+def _counts(row: Row) -> UsageCounts:
+    return {
+        "requests": row[REQUESTS],
+        "writes": row[WRITES],
+        "errors": row[ERRORS],
+        "received_bytes": row[RECEIVED],
+        "sent_bytes": row[SENT],
+        "watches": row[WATCHES],
+    }
 
 
 def _add(row: Row, more: Row) -> None:
@@ -313,5 +326,5 @@ def _largest(rows: dict[Any, Row], others: Any) -> dict[Any, Row]:
         kept.update(heapq.nlargest(ROWS_TOLD, weights, key=weights.__getitem__))
     found: dict[Any, Row] = {}
     for name, row in rows.items():
-        _add(found.setdefault(name if name in kept else others, [0] * len(FIGURES)), row)
+        _add(found.setdefault(name if name in kept else others, [0] * FIGURES), row)
     return found

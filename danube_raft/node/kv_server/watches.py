@@ -25,7 +25,7 @@ from __future__ import annotations
 from collections.abc import Hashable
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, cast
+from typing import cast
 
 from danube_raft.config import NEVER
 from danube_raft.errors import DanubeRaftError, InvalidArgument, Overloaded, Timeout
@@ -40,6 +40,7 @@ from danube_raft.node.kv_server.usage import Origin
 from danube_raft.wire.client import ARGS, FRAME_PROGRESS, OP, REQUEST_ID, STATUS_OK
 from danube_raft.wire.limits import REQUEST_MS
 from danube_raft.wire.permissions import shared_prefix
+from danube_raft.wire.status import KvStatus
 
 REPORT_EVERY_MS = 100
 NOWHERE = -1
@@ -358,7 +359,7 @@ class WatchService(Service):
             extra = (self._replica.machine.history.compaction_revision,) if watch.is_relayed else ()
             self._replies.add(*key, STATUS_OK, self._revision, (FRAME_PROGRESS, watch.marked, *extra))
 
-    def report(self) -> dict[str, Any]:
+    def report(self) -> KvStatus:
         return {
             "watchers": self.count,
             "watches_opened": self._opened,

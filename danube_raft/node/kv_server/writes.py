@@ -45,6 +45,7 @@ from danube_raft.wire.commands import NAME, NO_SESSION, Command, command_of, pac
 from danube_raft.wire.entry import Entry
 from danube_raft.wire.limits import MAX_INTEGER, NEGATIVE_LEASES, REQUEST_MS
 from danube_raft.wire.local import Propose, ProposeRejected
+from danube_raft.wire.status import KvStatus
 
 Done = Callable[[], None]
 """Callback for a command that this node proposed on its own behalf, called when the command is applied."""
@@ -494,7 +495,7 @@ class WriteService(Service):
                 f"{applied[0]} is already applied"
             )
 
-    def report(self) -> dict[str, Any]:
+    def report(self) -> KvStatus:
         return {
             "proposals_pending": self.batches.waiting_commands,
             "proposals_failed": self.batches.failed_commands,

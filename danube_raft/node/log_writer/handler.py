@@ -34,6 +34,7 @@ from danube_raft.storage.mark_keeper import MarkKeeper
 from danube_raft.storage.recovery import Beginning
 from danube_raft.wire import local
 from danube_raft.wire.entry import entry_bytes
+from danube_raft.wire.status import LogStatus
 
 GROUP_SHARE = 4
 """A group of writes is closed at this fraction (1/n) of `unacked_write_max_bytes`."""
@@ -138,7 +139,7 @@ class LogWriter(Handler):
             return self._now
         return min(self._mark.keep_at, self._look_at)
 
-    def report(self, now: int) -> dict[str, Any]:  # noqa: ARG002
+    def report(self, now: int) -> LogStatus:  # noqa: ARG002
         return {"log_fsync_seconds": self._syncs.report()}
 
     def close(self) -> None:

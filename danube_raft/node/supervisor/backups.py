@@ -23,7 +23,7 @@ from contextlib import closing, contextmanager, suppress
 from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, Unpack
 
 from danube_raft import errors
 from danube_raft.config import MIB, Config
@@ -35,6 +35,7 @@ from danube_raft.storage.files import DISK, guarded
 from danube_raft.storage.snapshot_file import SYNC_BYTES, UNFINISHED_SUFFIX, Chunks, SnapshotMeta, verify
 from danube_raft.wire import client
 from danube_raft.wire.limits import MAX_INTEGER
+from danube_raft.wire.status import BackupStatus, NodeStatus
 
 LEASE = MAX_INTEGER
 """The ID of the backup lease. 0.1.0 clients do not see it, and the store never assigns it to another lease."""
@@ -97,7 +98,7 @@ class Backups:
         if not self._thread.is_alive():
             self._port.close()
 
-    def _tell(self, **news: Any) -> None:
+    def _tell(self, **news: Unpack[BackupStatus]) -> None:
         self._view.backup = self._view.backup | news
 
     def _run(self) -> None:
@@ -156,7 +157,8 @@ class Backups:
     def _turn(self) -> Iterator[None]:
         """Hold the backup lease for the duration of the block. Raises LeaseExists if another node holds it."""
         # Feature level 1 rejects a lease with a chosen ID, and the rejection would count as a request error.
-        if self._ask("status")[0]["feature_level"] > 1:
+        status: NodeStatus = self._ask("status")[0]
+        if status["feature_level"] > 1:
             with suppress(errors.NoSpace):
                 self._ask("lease_grant", LEASE_MS, LEASE)
                 self._renew_at = time.monotonic() + LEASE_MS / 4_000

@@ -11,6 +11,7 @@ from collections.abc import Iterator, Mapping
 from prometheus_client.core import Metric
 
 from danube_raft.kv.limits import MAX_STATE_BYTES
+from danube_raft.wire.status import PEER_MESSAGES_UNSENT
 
 UNARY = {"grpc_type": "unary", "grpc_service": "etcdserverpb.KV"}
 WATCH = {"grpc_type": "bidi_stream", "grpc_service": "etcdserverpb.Watch"}
@@ -67,7 +68,7 @@ def aliases(own: Mapping[str, Metric]) -> Iterator[Metric]:
     yield _one(
         "etcd_server_quota_backend_bytes", "gauge", "Size quota of the store, in bytes.", MAX_STATE_BYTES
     )
-    unsent = values("refused", "kind").get("peer_messages_unsent", 0)
+    unsent = values("refused", "kind").get(PEER_MESSAGES_UNSENT, 0)
     yield _one(
         "etcd_network_peer_sent_failures",
         "counter",

@@ -14,6 +14,7 @@ import contextlib
 import logging
 import subprocess
 from collections.abc import Callable
+from typing import cast
 
 from danube_raft import errors
 from danube_raft.node.boot import Boot
@@ -30,6 +31,7 @@ from danube_raft.wire.local import (
     Ready,
     StatusReport,
 )
+from danube_raft.wire.status import ProcessStatus
 
 PAUSE_MIN_MS = 200
 PAUSE_MAX_MS = 10_000
@@ -121,7 +123,7 @@ class EtcdProcess:
             if isinstance(message, ProgressReport):
                 child.view.progressed(now)
             elif isinstance(message, StatusReport):
-                child.view.report = message.status
+                child.view.report = cast("ProcessStatus", message.status)
             elif isinstance(message, Ready):
                 self._ready_at, child.view.ready = now, True
                 self.failure = ""

@@ -8,8 +8,8 @@ operating system at scrape time.
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable, Iterator
-from typing import Any
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Any, Final, Literal
 
 import psutil
 from prometheus_client import CONTENT_TYPE_LATEST, CollectorRegistry, generate_latest
@@ -26,13 +26,13 @@ from danube_raft.node.handler import CONSENSUS, ETCD, KV, LOG, SUPERVISOR
 from danube_raft.node.histogram import BOUNDS_S
 from danube_raft.node.supervisor.etcd_metrics import aliases
 from danube_raft.node.supervisor.view import NodeView
-from danube_raft.node.transport.client_port import Connections
 from danube_raft.version import __version__
+from danube_raft.wire.status import CLIENT_CONNECTIONS, HistogramCounts, ProcessStatus
 
 PREFIX = "danube_raft_"
 CONTENT_TYPE = CONTENT_TYPE_LATEST
 
-_GAUGES = {
+GAUGES = {
     CONSENSUS: {
         "term": "Current Raft term of this node.",
         "last_index": "Index of the last entry in this node's log.",
@@ -69,12 +69,15 @@ _GAUGES = {
         "backup_bytes": "Size of the latest backup in backup_dir, in bytes.",
     },
 }
-"""For each process, the help text by metric name. The name is also the field in the process's report."""
+"""For each process, the help text by metric name. The name is also the key in the process's report."""
 
-_HELPERS = {"snapshot": "snapshot_pid", "digest": "digest_pid"}
+_HELPERS: Final[Mapping[str, Literal["snapshot_pid", "digest_pid"]]] = {
+    "snapshot": "snapshot_pid",
+    "digest": "digest_pid",
+}
 """The kv-server's forked processes, and the report field with each PID. They share most of the kv-server's memory."""
 
-_COUNTERS = {
+COUNTERS = {
     CONSENSUS: {
         "leader_changes": "Number of leader changes seen by this node.",
         "proposals_committed": "Number of log entries that this node has seen committed since it started, including replayed entries.",
@@ -101,7 +104,7 @@ _COUNTERS = {
     },
 }
 
-_HISTOGRAMS = {
+HISTOGRAMS = {
     LOG: {
         "log_fsync_seconds": "Duration of one log write including its fsync, in seconds. A write may contain many entries."
     },
@@ -127,12 +130,14 @@ class NodeCollector(Collector):
         own = {metric.name.removeprefix(PREFIX): metric for metric in self._own()}
         return [*own.values(), *aliases(own)]
 
-    def _backups(self) -> dict[str, Any]:
+    def _backups(self) -> dict[str, object]:
+        """The supervisor's own report: the backup status, and the metrics derived from it."""
         found = self._view.backup
         if not found:
             return {}
         since_s = found["backup_at_ms"] / 1_000 or psutil.Process(self._supervisor_pid).create_time()
-        return found | {
+        return {
+            **found,
             "backup_age_seconds": max(0, round(time.time() - since_s)),
             "backup_interval_seconds": found["backup_ms"] / 1_000,
         }
@@ -140,15 +145,15 @@ class NodeCollector(Collector):
     def _own(self) -> Iterator[Metric]:
         # Read the process list once, so that a concurrent restart cannot mix two boot epochs.
         reports = {process.name: process.report for process in (*self._view.processes, *self._view.etcd)}
-        reports[SUPERVISOR] = self._backups()
         yield from self._leadership(reports.get(CONSENSUS, {}))
         differs = "1 if the last digest comparison found that replicas have diverged, otherwise 0."
         difference = reports.get(KV, {}).get("digest_difference")
         yield GaugeMetricFamily(PREFIX + "digest_differs", differs, value=int(bool(difference)))
         yield _alarms(reports.get(KV, {}))
-        for make, metrics in ((_gauge, _GAUGES), (_counter, _COUNTERS), (_histogram, _HISTOGRAMS)):
+        values: dict[str, Mapping[str, Any]] = {**reports, SUPERVISOR: self._backups()}
+        for make, metrics in ((_gauge, GAUGES), (_counter, COUNTERS), (_histogram, HISTOGRAMS)):
             for process, texts in metrics.items():
-                report = reports.get(process, {})
+                report = values.get(process, {})
                 for name, what in texts.items():
                     if report.get(name) is not None:
                         yield make(name, what, report[name])
@@ -163,7 +168,7 @@ class NodeCollector(Collector):
         yield errors
         yield from self._processes()
 
-    def _leadership(self, report: dict[str, Any]) -> Iterator[Metric]:
+    def _leadership(self, report: ProcessStatus) -> Iterator[Metric]:
         identity = self._view.identity
         node = InfoMetricFamily(
             PREFIX + "node", "Node ID, cluster ID and boot epoch of this node, as labels."
@@ -232,7 +237,7 @@ class NodeCollector(Collector):
         yield from (up, memory, seconds)
 
 
-def _alarms(report: dict[str, Any]) -> Metric:
+def _alarms(report: ProcessStatus) -> Metric:
     family = GaugeMetricFamily(
         PREFIX + "alarm_active",
         "1 if the alarm is active, otherwise 0. Writes fail until the alarm is disarmed.",
@@ -252,7 +257,7 @@ def _counter(name: str, what: str, value: float) -> Metric:
     return CounterMetricFamily(PREFIX + name, what, value=value)
 
 
-def _histogram(name: str, what: str, found: dict[str, Any]) -> Metric:
+def _histogram(name: str, what: str, found: HistogramCounts) -> Metric:
     buckets, total = [], 0
     for bound, count in zip((*map(str, BOUNDS_S), "+Inf"), found["counts"], strict=True):
         total += count
@@ -260,7 +265,7 @@ def _histogram(name: str, what: str, found: dict[str, Any]) -> Metric:
     return HistogramMetricFamily(PREFIX + name, what, buckets=buckets, sum_value=found["sum_s"])
 
 
-def _counted(reports: dict[str, dict[str, Any]]) -> Iterator[Metric]:
+def _counted(reports: Mapping[str, ProcessStatus]) -> Iterator[Metric]:
     family = CounterMetricFamily(
         PREFIX + "refused",
         "Number of messages that this node rejected or dropped, by kind. `danube-raft node status` shows the same counters.",
@@ -268,7 +273,7 @@ def _counted(reports: dict[str, dict[str, Any]]) -> Iterator[Metric]:
     )
     for report in reports.values():
         for kind, count in report.get("counters", {}).items():
-            if kind == Connections.NAME:
+            if kind == CLIENT_CONNECTIONS:
                 yield GaugeMetricFamily(
                     PREFIX + kind, "Number of open connections to this node's client port.", value=count
                 )

@@ -21,7 +21,7 @@ import subprocess
 import sys
 import time
 from pathlib import Path
-from typing import Any
+from typing import cast
 
 import zmq
 
@@ -42,6 +42,7 @@ from danube_raft.node.transport.socket_dir import clear_run_dir, socket_dir
 from danube_raft.storage.data_dir import DataDir
 from danube_raft.wire.credentials import ClusterKey
 from danube_raft.wire.local import FailureReport, ProgressReport, Ready, StatusReport, SupervisorReport
+from danube_raft.wire.status import ProcessStatus, SupervisorDiagnostics
 
 OWN_PAUSE_MS = 1_000
 """If an event-loop iteration is this late, the supervisor itself was paused."""
@@ -83,7 +84,7 @@ class Supervisor:
         self._config = config
         self._embedded = embedded
         self._systemd = systemd or Systemd()
-        self._told: dict[str, Any] = {}
+        self._told: SupervisorDiagnostics = {}
         """The `view.diagnostics` last sent to the kv-server."""
         self._cluster = cluster
         self._view = view
@@ -283,7 +284,7 @@ class Supervisor:
             if isinstance(message, ProgressReport):
                 child.view.progressed(now, message.doing)
             elif isinstance(message, StatusReport):
-                self._view.reported(child.view, message.status, _wall_ms())
+                self._view.reported(child.view, cast("ProcessStatus", message.status), _wall_ms())
             elif isinstance(message, Ready):
                 child.view.ready = True
                 child.view.progressed(now)

@@ -7,11 +7,18 @@ replaced as a whole and its value is never mutated, so a reader always sees a co
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from danube_raft.node.boot import Identity
 from danube_raft.node.handler import CONSENSUS, KV
 from danube_raft.wire.credentials import NodeKeys
+from danube_raft.wire.status import (
+    BackupStatus,
+    CertificateStatus,
+    JobFailures,
+    ProcessStatus,
+    SupervisorDiagnostics,
+)
 
 FORMING = "forming"
 """The node is bootstrapping: it does not belong to a cluster yet and has no child processes."""
@@ -19,12 +26,6 @@ RUNNING = "running"
 DOWN = "down"
 """The core processes have exited, and the supervisor is about to restart them."""
 STOPPING = "stopping"
-
-CERTIFICATE_FIELDS = ("etcd_certificate_expiry_seconds", "etcd_client_ca_expiry_seconds", "etcd_reload_error")
-"""The fields of the etcd process's report that `diagnostics` includes."""
-
-FORKED_JOBS = ("snapshots", "digests")
-"""The work that the kv-server does in forked processes. Its report counts the failures of each as `<job>_failed`."""
 
 LOADING_MS = 20_000
 """The watchdog timeout while a process imports its modules and cannot report progress. The imports need about 0.25 s
@@ -54,7 +55,7 @@ class ProcessView:
         self._stuck_ms = stuck_ms
         self.ready = False
         self.progress_at = now
-        self.report: dict[str, Any] = {}
+        self.report: ProcessStatus = {}
         """The latest status report from the process."""
         self.doing = ""
         """A human-readable description of the current long operation and its progress, if any."""
@@ -89,8 +90,8 @@ class NodeView:
         self.last_restart = Restart()
         self.trouble = ""
         """Why the core processes last exited."""
-        self._jobs_failed_at: dict[str, int] = {}
-        self.backup: dict[str, Any] = {}
+        self._jobs_failed_at: JobFailures = {}
+        self.backup: BackupStatus = {}
         """Backup statistics; empty if scheduled backups are disabled."""
         self.waits_for: Callable[[], str] = str
         """Returns a human-readable description of what a bootstrapping node is waiting for."""
@@ -114,11 +115,12 @@ class NodeView:
         self.last_restart = restart
         self.restarts += 1
 
-    def reported(self, process: ProcessView, report: dict[str, Any], wall_ms: int) -> None:
+    def reported(self, process: ProcessView, report: ProcessStatus, wall_ms: int) -> None:
         """Store the newest status of a process, and the time if it shows that a forked job has failed."""
-        for job in FORKED_JOBS:
-            if report.get(f"{job}_failed", 0) > process.report.get(f"{job}_failed", 0):
-                self._jobs_failed_at = self._jobs_failed_at | {f"{job}_failed_at_ms": wall_ms}
+        if report.get("snapshots_failed", 0) > process.report.get("snapshots_failed", 0):
+            self._jobs_failed_at = self._jobs_failed_at | {"snapshots_failed_at_ms": wall_ms}
+        if report.get("digests_failed", 0) > process.report.get("digests_failed", 0):
+            self._jobs_failed_at = self._jobs_failed_at | {"digests_failed_at_ms": wall_ms}
         process.report = report
 
     def stopping(self) -> None:
@@ -137,7 +139,7 @@ class NodeView:
             return ""
         return f"applying the log: entry {applied} of {committed}"
 
-    def diagnostics(self) -> dict[str, Any]:
+    def diagnostics(self) -> SupervisorDiagnostics:
         """The supervisor's part of the `diagnostics` response."""
         return {
             "restarts": self.restarts,
@@ -146,14 +148,20 @@ class NodeView:
             "etcd_unready": self.etcd_unready,
             **self._jobs_failed_at,
             **self.backup,
-            **{
-                name: each.report[name]
-                for each in self.etcd
-                for name in CERTIFICATE_FIELDS
-                if each.report.get(name)
-            },
+            **self._certificates(),
         }
 
-    def report(self, process: str) -> dict[str, Any]:
+    def _certificates(self) -> CertificateStatus:
+        """The certificate keys of the etcd process's report that have a value."""
+        found: CertificateStatus = {}
+        for process in self.etcd:
+            for name in ("etcd_certificate_expiry_seconds", "etcd_client_ca_expiry_seconds"):
+                if expiry := process.report.get(name):
+                    found[name] = expiry
+            if error := process.report.get("etcd_reload_error"):
+                found["etcd_reload_error"] = error
+        return found
+
+    def report(self, process: str) -> ProcessStatus:
         """The latest status report of a process; empty if it has sent none in this boot epoch."""
-        return next((view.report for view in self.processes if view.name == process), {})
+        return next((view.report for view in self.processes if view.name == process), ProcessStatus())

@@ -13,7 +13,9 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple
+
+from danube_raft.wire.status import HostFacts
 
 CGROUPS = Path("/sys/fs/cgroup")
 
@@ -21,7 +23,7 @@ CGROUPS = Path("/sys/fs/cgroup")
 class Host(NamedTuple):
     """The kv-server's interface to the host."""
 
-    facts: Callable[[], dict[str, Any]] = dict
+    facts: Callable[[], HostFacts] = HostFacts
     address_of: Callable[[int], tuple[str, int]] = lambda _: ("", 0)
 
 
@@ -62,7 +64,7 @@ def _own_group() -> Path:
     return CGROUPS
 
 
-def facts() -> dict[str, Any]:
+def facts() -> HostFacts:
     """Return this process's clock and resource usage, for `diagnostics`."""
     limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
     try:

@@ -28,6 +28,7 @@ from danube_raft.node.transport.authenticator import connect, guard
 from danube_raft.node.transport.local_edge import FIRST_THREAD, attach, open_context
 from danube_raft.node.transport.loop import monotonic_ms
 from danube_raft.wire.credentials import CLIENT_PORT, NodeKeys
+from danube_raft.wire.status import CLIENT_CONNECTIONS
 
 _MORE_FOLLOWS = int(zmq.NOBLOCK | zmq.SNDMORE)
 _SOURCE = int(zmq.SRCFD)
@@ -222,7 +223,7 @@ class ClientPort:
 class Connections:
     """Tracks the number of connections to a port in `counters`. As a loop endpoint, it yields no handler messages."""
 
-    NAME = "client_connections"
+    NAME = CLIENT_CONNECTIONS
     _EVENT = struct.Struct("=Hi")
     """The event, and the descriptor of the connection."""
 

@@ -22,6 +22,7 @@ from danube_raft.node.transport.local_edge import FIRST_THREAD, end_context, ope
 from danube_raft.node.transport.peers import PEER_FRAMES_MAX, reconnect, unpacked
 from danube_raft.wire import peer
 from danube_raft.wire.credentials import PEER_PORT, ClusterKey
+from danube_raft.wire.status import PEER_MESSAGES_UNSENT
 
 QUESTIONS_MAX = 2
 """The number of probes per address that may wait for a connection. More would only arrive late."""
@@ -89,7 +90,7 @@ class Questions:
                 try:
                     search(self._context, address, self.socket)
                 except (ValueError, RuntimeError):
-                    self._counters["peer_messages_unsent"] += 1
+                    self._counters[PEER_MESSAGES_UNSENT] += 1
                 else:
                     self._waiting[address] = [frame]
         return []
@@ -102,7 +103,7 @@ class Questions:
             for name in self._names(address, literal):
                 self.socket.send_multipart([name, frame], zmq.NOBLOCK)
         except zmq.ZMQError as error:
-            self._counters["peer_messages_unsent"] += 1
+            self._counters[PEER_MESSAGES_UNSENT] += 1
             if not isinstance(error, zmq.Again):
                 self._connected.pop(address, None)
 

@@ -43,6 +43,7 @@ from danube_raft.node.transport.loop import Endpoint
 from danube_raft.wire import peer
 from danube_raft.wire.codec import Malformed
 from danube_raft.wire.credentials import PEER_PORT, NodeKeys
+from danube_raft.wire.status import PEER_MESSAGES_UNSENT
 
 QUEUE_MESSAGES = 96
 """Above the window of unacknowledged AppendEntries, so that the window fills first."""
@@ -216,7 +217,7 @@ class PeerLinks:
             elif size := self._sent(message):
                 self._counters[PEER_SENT_BYTES] += size
             else:
-                self._counters["peer_messages_unsent"] += 1
+                self._counters[PEER_MESSAGES_UNSENT] += 1
                 unsent.append(Unsent(*message))
         return unsent
 

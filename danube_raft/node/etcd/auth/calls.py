@@ -22,7 +22,16 @@ from danube_raft.kv import accounts
 from danube_raft.node.etcd import messages
 from danube_raft.node.etcd.auth.logins import Logins
 from danube_raft.node.etcd.records import AUTH_ERRORS, EtcdError, answered, plaintext_refusal, refused
-from danube_raft.node.etcd.service import BARRIER, NODE, Ask, Client, Plan, require_admin, serve_coroutine
+from danube_raft.node.etcd.service import (
+    BARRIER,
+    NODE,
+    Ask,
+    Client,
+    Plan,
+    require_admin,
+    serve_coroutine,
+    status_of,
+)
 from danube_raft.node.transport.node_link import Reply
 from danube_raft.wire.arguments import ACCESSES, FULL_ACCESS, MAX_NAME_BYTES, SECRET_BYTES
 from danube_raft.wire.client import LINEARIZABLE, R_RESULT
@@ -165,7 +174,7 @@ async def _status(_: Any, client: Client) -> Any:
     """As in etcd, AuthStatus needs no credentials, but rejects an invalid token."""
     await _ask(client, BARRIER)
     reply = await _ask(client, Ask("status", user=None if client.credentials.token else NODE))
-    found = reply[R_RESULT]
+    found = status_of(reply)
     answer = messages.AuthStatusResponse(enabled=found["auth_enabled"], authRevision=found["auth_revision"])
     return answered(answer, reply)
 
