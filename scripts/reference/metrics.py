@@ -1,31 +1,131 @@
-"""The reference page of the metrics and alerts, from the metric declarations and the Prometheus rule file."""
+"""The reference page of the metrics and alerts, from the node's metrics collector and the Prometheus rule file.
+
+The collector runs on made-up reports, so no node is started. tests/process/test_contrib.py checks that the result has
+exactly the metrics of a real node.
+"""
 
 from __future__ import annotations
 
+import os
+import re
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any, NamedTuple, cast
 
 import yaml
+from prometheus_client.parser import text_string_to_metric_families
 
-from scripts.reference.markdown import code, escape
+from danube_raft.node.boot import Identity
+from danube_raft.node.handler import CONSENSUS, ETCD, KV, PROCESSES
+from danube_raft.node.histogram import BOUNDS_S, Histogram
+from danube_raft.node.supervisor import metrics
+from danube_raft.node.supervisor.view import NodeView, ProcessView
+from danube_raft.wire.status import CLIENT_CONNECTIONS, PEER_MESSAGES_UNSENT, ProcessStatus
+from scripts.reference.markdown import code, escape, table
 
 RULES = Path(__file__).parents[2] / "contrib" / "prometheus-alerts.yaml"
+
+
+class Exported(NamedTuple):
+    """One metric, as /metrics exposes it."""
+
+    name: str
+    type: str
+    labels: tuple[str, ...]
+    help: str
+
+
+def exported(page: str) -> list[Exported]:
+    """The metrics on a /metrics page, sorted by name."""
+    found = []
+    for family in text_string_to_metric_families(page):
+        name = f"{family.name}_total" if family.type == "counter" else family.name
+        labels = {label for sample in family.samples for label in sample.labels} - {"le"}
+        found.append(Exported(name, family.type, tuple(sorted(labels)), family.documentation))
+    return sorted(found)
+
+
+def declared() -> list[Exported]:
+    """All metrics that a node can export."""
+    processes = {name: ProcessView(name, os.getpid(), 0, 0) for name in (*PROCESSES, ETCD)}
+    for name, process in processes.items():
+        report: dict[str, Any] = dict.fromkeys(
+            [*metrics.GAUGES.get(name, ()), *metrics.COUNTERS.get(name, ())], 1
+        )
+        report |= dict.fromkeys(metrics.HISTOGRAMS.get(name, ()), Histogram().report())
+        # A metric with labels shows them only if it has a sample.
+        if name == CONSENSUS:
+            report |= {"members": [{"node_id": 2, "lag_entries": 0}], "counters": {PEER_MESSAGES_UNSENT: 1}}
+        elif name == KV:
+            report |= {"request_errors": {"Timeout": 1}, "counters": {CLIENT_CONNECTIONS: 1}}
+        process.report = cast("ProcessStatus", report)
+    view = NodeView()
+    view.started(Identity(1, 1, 1), tuple(processes[name] for name in PROCESSES))
+    view.etcd, view.has_etcd_port = (processes[ETCD],), True
+    view.backup = {"backup_ms": 1, "backup_at_ms": 1, "backup_bytes": 1, "backups_failed": 0}
+    return exported(metrics.text(view, os.getpid()).decode())
 
 
 def blocks() -> Iterator[str]:
     """The blocks of the page."""
     yield "# Metrics and alerts reference"
+    yield from _metrics()
     yield from _alerts()
+
+
+def _metrics() -> Iterator[str]:
+    found = declared()
+    yield "## Metrics"
+    yield (
+        "A node serves these metrics at `/metrics` on its `health_listen` address and on its etcd port. Counters reset "
+        "when their process restarts, and the metrics that a process reports are absent while it is down. The backup "
+        f"metrics require `backup_dir`, and the `{metrics.PREFIX}etcd_*` metrics require the etcd port."
+    )
+    yield (
+        "A histogram is exposed as the series `_bucket` (with the label `le`), `_sum` and `_count`. The upper bounds of "
+        f"its buckets are {', '.join(f'{bound:g}' for bound in BOUNDS_S)} seconds and `+Inf`."
+    )
+    yield _table([each for each in found if each.name.startswith(metrics.PREFIX)])
+    yield "## etcd-compatible metrics"
+    yield (
+        "These metrics have etcd's names, so that etcd's standard dashboard and alerts work unmodified. They are derived "
+        "from the metrics above. The `grpc_server_*` metrics cover all clients, including those that do not use gRPC."
+    )
+    yield _table([each for each in found if not each.name.startswith(metrics.PREFIX)])
+
+
+def _table(found: list[Exported]) -> str:
+    rows = [
+        (f"`{each.name}`", each.type, ", ".join(f"`{label}`" for label in each.labels), _description(each))
+        for each in found
+    ]
+    return table(("Name", "Type", "Labels", "Description"), rows)
+
+
+def _description(metric: Exported) -> str:
+    """The help text. Where an alias names its original, the name is given as it is exposed."""
+    suffix = "_total" if metric.type == "counter" else ""
+    return re.sub(rf"{metrics.PREFIX}\w+", rf"`\g<0>{suffix}`", metric.help)
 
 
 def _alerts() -> Iterator[str]:
     yield "## Alerts"
-    yield f"These rules are in [contrib/{RULES.name}](../../contrib/{RULES.name})."
+    yield (
+        f"These rules are in [contrib/{RULES.name}](../../contrib/{RULES.name}). Prometheus replaces a placeholder "
+        "such as `<instance>` with that label of the alert, and `<value>` with the value of the expression."
+    )
     for group in yaml.safe_load(RULES.read_text())["groups"]:
         for rule in group["rules"]:
             texts, duration = rule["annotations"], f", after {rule['for']}" if "for" in rule else ""
+            text = _without_templates(f"{texts['summary']}. {texts['description']}")
             yield f"### {rule['alert']}"
-            yield escape(
-                f"**{rule['labels']['severity'].capitalize()}{duration}:** {texts['summary']}. {texts['description']}"
-            )
+            yield f"**{rule['labels']['severity'].capitalize()}{duration}:** {escape(text)}"
             yield code(rule["expr"].strip())
+
+
+def _without_templates(text: str) -> str:
+    """Replace Prometheus templates with placeholders, and keep the text of conditional parts."""
+    text = re.sub(r"\{\{ (?:if [^}]*|end) \}\}", "", text)
+    text = re.sub(r"\{\{ \$(?:labels\.)?(\w+)[^}]*\}\}", r"`<\1>`", text)
+    assert "{{" not in text, f"unsupported template: {text}"
+    return text

@@ -5,6 +5,7 @@ import re
 import shutil
 import urllib.request
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import yaml
@@ -15,6 +16,8 @@ from real_cluster import RealCluster
 from real_node import ran, until
 
 from danube_raft.errors import LeaseNotFound
+from danube_raft.wire.status import JobFailures, MemberStatus, NodeDiagnostics, NodeStatus
+from scripts.reference.metrics import declared, exported
 
 CONTRIB = Path(__file__).parent.parent.parent / "contrib"
 ALERTS = CONTRIB / "prometheus-alerts.yaml"
@@ -44,8 +47,8 @@ def panels():
 
 
 @pytest.fixture(scope="module")
-def samples(tmp_path_factory):
-    """The samples of a leader that has served a write, an error and a watch, and has backups and certificates."""
+def reported(tmp_path_factory):
+    """The metrics page and the reports of a leader that has served a write, an error and a watch, and has backups and certificates."""
     directory = tmp_path_factory.mktemp("contrib")
     issue(directory, "host1")
     cluster = RealCluster(directory, nodes=2, backup_dir=directory, **settings(directory, authority="host1"))
@@ -62,17 +65,44 @@ def samples(tmp_path_factory):
             store.put("/b", 1, lease=7)
         with urllib.request.urlopen(
             f"http://{leader.environment['DANUBE_RAFT_HEALTH_LISTEN']}/metrics"
-        ) as page:
-            found = [
-                each
-                for family in text_string_to_metric_families(page.read().decode())
-                for each in family.samples
-            ]
-        # The processes report independently, so some samples may arrive later.
-        return found if {"error", "peer"} <= {label for each in found for label in each.labels} else None
+        ) as response:
+            page = response.read().decode()
+        with leader.store() as store:
+            found = SimpleNamespace(
+                page=page, status=store.status(), diagnostics=store.diagnostics(), members=store.members()
+            )
+        # The processes report independently, so some samples and keys may arrive later.
+        has_samples = all(text in page for text in ("{error=", "{peer=", "danube_raft_etcd_"))
+        return found if has_samples and "etcd_certificate_expiry_seconds" in found.diagnostics else None
 
     with cluster:
-        return until(scraped, "the error and the follower in the metrics")
+        return until(scraped, "the error, the follower and the etcd port in the reports")
+
+
+@pytest.fixture(scope="module")
+def samples(reported):
+    return [each for family in text_string_to_metric_families(reported.page) for each in family.samples]
+
+
+@pytest.mark.process
+def test_a_node_exports_every_declared_metric_and_no_other(reported):
+    """The reference page lists `declared()`. A metric whose key no process reports would be missing here."""
+    found, wanted = exported(reported.page), declared()
+    # This metric has a sample, and so its label, only after the node has rejected or dropped a message.
+    found = [
+        each._replace(labels=("kind",)) if each.name == "danube_raft_refused_total" else each
+        for each in found
+    ]
+    assert found == wanted
+
+
+@pytest.mark.process
+def test_a_node_reports_every_declared_key_and_no_other(reported):
+    """mypy cannot tell that no producer sets an optional key."""
+    assert reported.status.keys() == NodeStatus.__annotations__.keys()
+    assert reported.members[0].keys() == MemberStatus.__annotations__.keys()
+    after_failures = {*JobFailures.__annotations__, "etcd_reload_error"}
+    assert reported.diagnostics.keys() == NodeDiagnostics.__annotations__.keys() - after_failures
 
 
 @pytest.mark.process

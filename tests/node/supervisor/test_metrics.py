@@ -8,11 +8,14 @@ from stepped import SteppedNode
 
 from danube_raft import __version__
 from danube_raft.node.boot import Identity
-from danube_raft.node.handler import CONSENSUS, KV, LOG
+from danube_raft.node.handler import CONSENSUS, ETCD, KV, LOG
 from danube_raft.node.histogram import BOUNDS_S, Histogram
-from danube_raft.node.supervisor.metrics import text
+from danube_raft.node.supervisor.etcd_metrics import ALIASES
+from danube_raft.node.supervisor.metrics import COUNTERS, GAUGES, HISTOGRAMS, text
 from danube_raft.node.supervisor.view import NodeView, ProcessView
 from danube_raft.wire import local
+from danube_raft.wire.status import ConsensusStatus, EtcdStatus, KvStatus, LogStatus
+from scripts.reference.metrics import declared
 
 KNOWN = {
     "has_leader", "is_leader", "leader_changes_total", "term", "commit_index", "applied_index", "proposals_pending",
@@ -66,6 +69,24 @@ def watched():
 def test_every_known_name_is_there(watched):
     watched.tell()
     assert {name for name, _, _ in watched.labelled()} >= KNOWN
+
+
+@pytest.mark.parametrize(
+    ("process", "report"),
+    [(LOG, LogStatus), (CONSENSUS, ConsensusStatus), (KV, KvStatus), (ETCD, EtcdStatus)],
+)
+def test_the_metric_tables_name_only_declared_keys(process, report):
+    """mypy does not check these names, and the collector skips a key that a report lacks."""
+    names = {name for table in (GAUGES, COUNTERS, HISTOGRAMS) for name in table.get(process, ())}
+    assert names
+    assert names - report.__annotations__.keys() == set()
+
+
+def test_every_declared_metric_and_alias_is_exported_from_full_reports():
+    names = {each.name.removesuffix("_total") for each in declared()}
+    tables = [texts for table in (GAUGES, COUNTERS, HISTOGRAMS) for texts in table.values()]
+    assert {f"danube_raft_{name}" for texts in tables for name in texts} - names == set()
+    assert {name for name, _, _ in ALIASES} - names == set()
 
 
 def test_the_numbers_are_those_of_the_node(watched):
