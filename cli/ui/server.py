@@ -55,6 +55,7 @@ class PageServer(ThreadingMixIn, TCPServer):
     daemon_threads = True
     allow_reuse_address = True
     request_queue_size = 64
+    _is_closed = False
 
     def __init__(self, port: int, answers: Answers) -> None:
         try:
@@ -68,9 +69,16 @@ class PageServer(ThreadingMixIn, TCPServer):
         self.token = secrets.token_urlsafe(24)
         self.address = f"http://127.0.0.1:{self.server_address[1]}/{self.token}/"
 
+    def server_close(self) -> None:
+        self._is_closed = True
+        super().server_close()
+
     def handle_error(self, request: Any, client_address: Any) -> None:
-        """Ignore disconnected browsers. Any other error is a bug."""
-        if not isinstance(sys.exception(), OSError):
+        """Ignore disconnected browsers, and requests that outlive the server. Any other error is a bug.
+
+        A request that is still running when the command exits fails, because Python no longer starts threads for it.
+        """
+        if not self._is_closed and not isinstance(sys.exception(), OSError):
             super().handle_error(request, client_address)
 
 

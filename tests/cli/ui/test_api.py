@@ -86,6 +86,24 @@ def test_the_browser_gets_a_private_file_instead_of_the_token(tell, start, tmp_p
     assert not file.exists()
 
 
+@pytest.mark.parametrize("is_closed", [False, True])
+def test_an_error_in_a_request_is_printed_unless_the_server_has_closed(answers, capsys, is_closed):
+    with PageServer(0, answers) as server:
+
+        def fail(_):
+            if is_closed:
+                server.server_close()
+            raise RuntimeError("cannot schedule new futures after interpreter shutdown")
+
+        answers.reads["cluster"] = fail
+        accepting = threading.Thread(target=server.handle_request)
+        accepting.start()
+        with pytest.raises(http.client.RemoteDisconnected):
+            fetch(f"{server.address}cluster")
+        accepting.join()
+    assert ("RuntimeError" in capsys.readouterr().err) is not is_closed
+
+
 def test_a_change_is_a_post_of_json(server, store):
     change = json.dumps({"key": "/ui/a", "value": "1"})
     assert fetch(server.address + "put?key=/ui/a&value=1")[0] == 404
