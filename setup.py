@@ -1,4 +1,4 @@
-"""The version, and a build that starts from nothing. All the rest is in pyproject.toml."""
+"""Computes the version and forces a clean build. All other packaging settings are in pyproject.toml."""
 
 import os
 from datetime import UTC, datetime
@@ -12,19 +12,19 @@ from setuptools.command.build import build
 
 HERE = Path(__file__).parent
 NEXT = "0.3.0"
-"""The next release. A commit with the tag v0.3.0 is that release; then the number here is raised."""
+"""The next release. The commit tagged v0.3.0 is that release; increment this number afterwards."""
 TIME = "%Y%m%d%H%M%S"
 
 
 def git(*arguments: str) -> str:
-    """What git prints, also for a checkout of another user."""
+    """Return git's output, even if the checkout belongs to another user."""
     command = ("git", "-c", "safe.directory=*", *arguments)
     utc = {**os.environ, "TZ": "UTC"}
     return run(command, cwd=HERE, env=utc, check=True, capture_output=True, text=True).stdout.strip()
 
 
 def version() -> str:
-    """Of two builds, the one of the later commit has the later version, so pip replaces the other. A shallow clone gives the same."""
+    """A later commit gets a higher version, so that pip upgrades to it. A shallow clone gets the same version."""
     archive = HERE / "PKG-INFO"
     if archive.exists():
         return str(message_from_string(archive.read_text())["Version"])
@@ -41,7 +41,7 @@ def version() -> str:
 
 
 class FreshBuild(build):
-    """setuptools packs whatever is in `build/lib`: also modules that an earlier build has left there and that exist no more."""
+    """Clears `build/lib`, because setuptools would also package stale modules left there by an earlier build."""
 
     def run(self) -> None:
         """Build into an empty directory."""

@@ -1,4 +1,4 @@
-"""For all tests: what they start hears the signals that it would hear in a terminal, and nobody's own key is used."""
+"""Setup for all tests: child processes get default signal handling, and the developer's own access key is never used."""
 
 import asyncio
 import inspect
@@ -11,17 +11,17 @@ import pytest
 
 pytest_plugins = ["skip_policy"]
 
-# Children inherit what is ignored: under nohup no node would end by SIGHUP, as nohup wants it.
+# Children inherit ignored signals. Under nohup, no node would exit on SIGHUP.
 signal.signal(signal.SIGHUP, signal.SIG_DFL)
 
-# A developer may have a key in ~/.config/danube-raft, and the nodes of most tests speak without keys.
+# A developer may have an access key in ~/.config/danube-raft, but most tests run without authentication.
 os.environ.pop("DANUBE_RAFT_KEY", None)
 os.environ["DANUBE_RAFT_KEY_FILE"] = ""
 
 # On a busy machine, any command may take more than a second.
 os.environ["DANUBE_RAFT_PROGRESS"] = "off"
 
-# The same examples in every run. A busy machine may take long for one of them.
+# Use the same examples in every run, and no deadline, because the machine may be busy.
 hypothesis.settings.register_profile("all", deadline=None, derandomize=True, database=None)
 hypothesis.settings.load_profile("all")
 
@@ -31,7 +31,7 @@ LIMIT_S = 60
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_pyfunc_call(pyfuncitem):
-    """A test that is a coroutine runs in an event loop of its own."""
+    """Run each coroutine test in its own event loop."""
     if not inspect.iscoroutinefunction(pyfuncitem.obj):
         return None
     given = {name: pyfuncitem.funcargs[name] for name in pyfuncitem._fixtureinfo.argnames}
@@ -41,13 +41,14 @@ def pytest_pyfunc_call(pyfuncitem):
 
 @pytest.fixture
 def threads():
-    """Runs what blocks: `threads.submit(work).result(LIMIT_S)` is what it has returned."""
+    """A thread pool for blocking calls: `threads.submit(work).result(LIMIT_S)`."""
     threads = ThreadPoolExecutor(32)
     yield threads
     threads.shutdown(wait=False)
 
 
 def pytest_collection_modifyitems(items):
-    """Tests of real nodes mostly wait. They come first: then one worker of pytest-xdist has them, and the others compute meanwhile.
-    Files go from the last to the first, as the longest tests are in the last ones."""
+    """Run the tests of real nodes first. They mostly wait, so one pytest-xdist worker runs them while the others use
+    the CPU. Files run in reverse order, because the last files have the longest tests.
+    """
     items.sort(key=lambda item: (item.get_closest_marker("process") is not None, item.path), reverse=True)

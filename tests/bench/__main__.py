@@ -1,20 +1,21 @@
-"""`scripts/bench`: measures real nodes on this machine, alone or against etcd.
+"""`scripts/bench`: benchmarks real nodes on this machine, alone or against etcd.
 
-    scripts/bench                          nodes that hold much data, against targets
-    scripts/bench big-delete               3.4 million keys are deleted at once, beside other clients
-    scripts/bench broker-day               ten brokers for some minutes, while some of them and of the nodes are killed
+    scripts/bench                          nodes with large data sets, measured against targets
+    scripts/bench big-delete               delete 3.4 million keys at once while other clients work
+    scripts/bench broker-day               run ten brokers for a few minutes, and kill some brokers and nodes
     scripts/bench bulk                     a million keys through put_many and get_many
-    scripts/bench danube                   ten brokers of Danube, and then more and more of them until something is late
-    scripts/bench exactly-once             clients that count together, while leaders are killed
-    scripts/bench mirror                   a mirror of 100,000 keys beside `get`
-    scripts/bench slow-watcher             a watcher that takes one event per second, beside many puts
-    scripts/bench soak                     two hours of mixed load on both ports; memory, disk space and descriptors must not grow
-    scripts/bench upgrade [--release R]    nodes are upgraded from a release and back, while clients of both versions work
-    scripts/bench --compare                danube-raft and etcd in turn, through real clients: the tables of docs/performance.md
-    scripts/bench --curves FILE            speed by number of clients, keys and watchers, and by size of values
-    scripts/bench --draw FILE DIR          pictures of these curves
+    scripts/bench danube                   start ten Danube brokers, then add more until requests are late
+    scripts/bench exactly-once             concurrent increments while leaders are killed
+    scripts/bench mirror                   a mirror of 100,000 keys, compared with `get`
+    scripts/bench slow-watcher             a watcher that reads one event per second under heavy write load
+    scripts/bench soak                     two hours of mixed load; memory, disk space and descriptors must not grow
+    scripts/bench upgrade [--release R]    rolling upgrades and downgrades while clients of both versions work
+    scripts/bench --compare                danube-raft and etcd through real clients: the tables of docs/performance.md
+    scripts/bench --curves FILE            performance by number of clients, keys and watchers, and by value size
+    scripts/bench --draw FILE DIR          plot those curves
 
-Exit codes: 0 all targets reached and promises kept, 1 not all or a run failed, 2 wrong usage.
+Exit codes: 0 all targets and guarantees were met; 1 a target was missed, a guarantee was violated or a run failed; 2
+usage error.
 """
 
 from __future__ import annotations
@@ -63,14 +64,14 @@ PROMISES: dict[str, Callable[[Path, Scale], Iterator[Measure | str]]] = {
     "soak": soak,
     "upgrade": upgrade,
 }
-"""Scenarios that check what clients may rely on. They run only if they are named."""
+"""Scenarios that check guarantees under load. They run only if they are named."""
 
 
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="scripts/bench",
-        description="Measures real nodes on this machine, which should have nothing else to do.",
-        epilog=f"""Names of scenarios: {", ".join(SCENARIOS)}; of promises: {", ".join(PROMISES)}. With --compare: {", ".join(COMPARED)}.
+        description="Benchmark real nodes on this machine, which should be otherwise idle.",
+        epilog=f"""Scenarios: {", ".join(SCENARIOS)}. Guarantee checks, which run only if named: {", ".join(PROMISES)}. With --compare: {", ".join(COMPARED)}.
             With --curves: {", ".join(curves.CURVES)}.""",
     )
     parser.add_argument("names", nargs="*", metavar="NAME", help="what to measure (default: all)")
@@ -78,7 +79,7 @@ def _parser() -> argparse.ArgumentParser:
     what.add_argument(
         "--compare",
         action="store_true",
-        help="run danube-raft and etcd in turn, and print tables (12 minutes)",
+        help="benchmark danube-raft and etcd alternately, and print tables (12 minutes)",
     )
     what.add_argument(
         "--show", type=Path, metavar="FILE", help="print the Markdown tables of a recorded comparison"
@@ -88,19 +89,19 @@ def _parser() -> argparse.ArgumentParser:
         "--draw", nargs=2, type=Path, metavar=("FILE", "DIR"), help="draw recorded curves into DIR"
     )
     parser.add_argument(
-        "--record", type=Path, metavar="FILE", help="with --compare: keep all figures in FILE"
+        "--record", type=Path, metavar="FILE", help="with --compare: save all results to FILE"
     )
     _add_comparison_options(parser)
-    parser.add_argument("--alone", action="store_true", help="with --compare or --curves: without etcd")
+    parser.add_argument("--alone", action="store_true", help="with --compare or --curves: skip etcd")
     parser.add_argument(
-        "--rounds", type=int, default=ROUNDS, metavar="N", help="how often each is measured (default: 3)"
+        "--rounds", type=int, default=ROUNDS, metavar="N", help="number of runs per case (default: 3)"
     )
     parser.add_argument(
         "--share",
         type=float,
         default=1.0,
         metavar="S",
-        help="share of the keys, requests or seconds, for a short trial (default: 1.0)",
+        help="fraction of the keys, requests or duration, for a shorter run (default: 1.0)",
     )
     parser.add_argument(
         "--release", choices=RELEASES, help=f"with upgrade: the release to start from (default: {LATEST})"
@@ -116,7 +117,7 @@ def _add_comparison_options(parser: argparse.ArgumentParser) -> None:
         nargs="+",
         type=int,
         choices=comparison.PLAN,
-        help="ms of round trip between the nodes (default: all)",
+        help="round-trip times between the nodes, in ms (default: all)",
     )
     group.add_argument(
         "--seconds",
@@ -229,7 +230,7 @@ def _scenarios(names: Collection[str], scale: Scale, release: str | None = None)
                 missed += isinstance(measure, Measure) and not measure.reached
                 print(textwrap.indent(str(measure), "  "), flush=True)
         except BrokenPromise as error:
-            print(f"  BROKEN: {error}\n  (what was written is in {directory})", flush=True)
+            print(f"  BROKEN: {error}\n  (data and logs are in {directory})", flush=True)
             missed += 1
         else:
             shutil.rmtree(directory)

@@ -1,9 +1,9 @@
-"""3.4 million keys are deleted at once. No node may stop, and nobody else may wait for long.
+"""Deletes 3.4 million keys at once. No node may stop, and no other client may be blocked for long.
 
-The same for a lease and for a transaction that delete 300,000 keys, and for nodes that are killed in the middle of a large delete: their
-restart goes through it again. `bystanders.py` has the other clients.
+The scenario also covers a lease and a transaction that each delete 300,000 keys, and nodes that are killed during a
+large delete and replay it on restart. `bystanders.py` has the other clients.
 
-    python -m tests.bench.big_delete ENDPOINTS KEYS LEASE     writes so many keys, under a lease unless it is 0
+    python -m tests.bench.big_delete ENDPOINTS KEYS LEASE     writes KEYS keys, attached to LEASE unless it is 0
 """
 
 from __future__ import annotations
@@ -113,9 +113,9 @@ class Trial:
         yield from self._waits(began, ended, LONGEST_MS)
         self.writers.await_past(time.monotonic())
         others = sum(first < write.revision <= last for write in self.writers.writes)
-        yield Measure("revisions that it took", last - first - others, "of them")
-        yield Measure("memory of a kv-server before, at most", memory, "MiB")
-        yield Measure("the same after it", self._memory(), "MiB")
+        yield Measure("revisions used", last - first - others, "revisions")
+        yield Measure("largest kv-server memory before the delete", memory, "MiB")
+        yield Measure("largest kv-server memory after the delete", self._memory(), "MiB")
 
     def await_end(self, keys: int) -> int:
         """Wait until the lease of the keys has ended."""
@@ -145,20 +145,18 @@ class Trial:
         deleted += self.store.delete_prefix(PREFIX)
         self.check()
         if deleted != keys:
-            raise BrokenPromise(
-                f"{deleted:,} of {keys:,} keys were deleted, says the store after its restart"
-            )
-        yield Measure("killed while it deleted; until it took writes again", ended - began, "s")
+            raise BrokenPromise(f"{deleted:,} of {keys:,} keys were reported as deleted after the restart")
+        yield Measure("time until writes resumed after a kill during the delete", ended - began, "s")
         yield from self._waits(began, ended)
 
     # ---------------------------------------------------------------- what is seen
 
     def _waits(self, began: float, ended: float, target: float | None = None) -> Iterator[Measure]:
         waits = self.writers.waits(began, ended)
-        yield Measure("longest wait of another write meanwhile", waits[-1] * 1e3, "ms", target)
+        yield Measure("maximum latency of concurrent writes", waits[-1] * 1e3, "ms", target)
         for share in (0.5, 0.99):
             yield Measure(f"{share:.0%} of {len(waits):,} within", waits[int(share * len(waits))] * 1e3, "ms")
-        yield Measure("a mirror was behind by", self.writers.mirror_lag(began, ended) * 1e3, "ms")
+        yield Measure("mirror lag", self.writers.mirror_lag(began, ended) * 1e3, "ms")
 
     def _memory(self) -> float:
         servers = [node.child("kv-server") for node in self._cluster.nodes]
@@ -180,8 +178,8 @@ class Trial:
     def watched(self) -> Iterator[Measure]:
         """What the watcher of the keys has got, once it knows that there are none."""
         self._watcher.await_keys(0)
-        yield Measure("events that a watcher of the keys has got so far", self._watcher.events, "of them")
-        yield Measure("it got Compacted", self._watcher.compactions, "times")
+        yield Measure("received so far by a watcher of the keys", self._watcher.events, "events")
+        yield Measure("the watcher got Compacted", self._watcher.compactions, "times")
 
 
 def big_delete(directory: Path, scale: Scale) -> Iterator[Measure]:

@@ -1,13 +1,14 @@
-"""The day of ten brokers (`examples/broker.py`): one dies, and the leader that they have elected dies while it gives the topics of the
-first to others.
+"""Failover among ten brokers (`examples/broker.py`). One broker is killed, and then their elected leader is killed
+while it reassigns that broker's topics.
 
-What must hold, checked at the end of each case:
+Checked at the end of each case:
 
-- At every revision, each topic has exactly one owner; at the end, one that lives.
-- Every mirror of every broker has got every change, once and in order, and shows the store as it is.
-- No put of a living broker has failed.
+- At every revision, each topic has exactly one owner. At the end, that owner is alive.
+- Every mirror of every broker has received every change, once and in order, and matches the store.
+- No put by a live broker has failed.
 
-A witness watches everything from the first revision on. The brokers are compared with it, and it with what the nodes list.
+A reference watcher records everything from the first revision. The brokers are compared with it, and it is compared
+with listings from the nodes.
 """
 
 from __future__ import annotations
@@ -86,7 +87,7 @@ class Broker:
     def check_alive(self) -> None:
         """It must never end by itself."""
         if self.process.poll() is not None and not self.killed:
-            raise BrokenPromise(f"{self.name} has ended:\n{self._problems.read_text()[-3_000:]}")
+            raise BrokenPromise(f"{self.name} exited:\n{self._problems.read_text()[-3_000:]}")
 
     def read(self) -> None:
         """Take in what it has printed since the last call."""
@@ -332,10 +333,10 @@ class Day:
         for endpoint in self.cluster.endpoints:
             with MetadataStore(endpoint, consistency="linearizable", timeout_ms=30_000) as store:
                 if set(store.keys("/topics/")) != names or len(names) != self.topics:
-                    raise BrokenPromise(f"{endpoint} lists other owners of topics than the watch has told")
+                    raise BrokenPromise(f"{endpoint} lists different topic owners than the watch reported")
                 if set(store.keys("/brokers/")) != living:
                     raise BrokenPromise(
-                        f"{endpoint} lists {store.keys('/brokers/')}, but {sorted(living)} live"
+                        f"{endpoint} lists {store.keys('/brokers/')}, but {sorted(living)} are alive"
                     )
         wanted = {prefix: revisions[-1] for prefix, revisions in self.witness.revisions.items() if revisions}
         self.until(
@@ -414,7 +415,7 @@ def broker_day(directory: Path, scale: Scale) -> Iterator[str]:
         day.until(lambda: len(day.witness.owners.of) == day.topics, "all topics")
         for name, chosen in cases.items():
             rows.append([name, *day.run(chosen(cluster))])
-            yield f"{name}: every promise kept"
+            yield f"{name}: all guarantees held"
         events = sum(len(seen) for broker in (*day.living, *day.dead) for seen in broker.seen.values())
     yield markdown(rows)
-    yield f"No put failed. All mirrors together have got {events:,} changes, each once and in order, and equal the store."
+    yield f"No put failed. In total, the mirrors received {events:,} changes, each once and in order, and match the store."

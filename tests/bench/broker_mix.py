@@ -1,20 +1,21 @@
-"""What the brokers of Danube do to the store: `scripts/bench danube` starts ten of them, and then more until something is late.
+"""The load of Danube brokers. `scripts/bench danube` starts ten brokers, and adds more until requests are late.
 
     python -m tests.bench.broker_mix FIRST TOPICS SPEED ENDPOINTS     ten brokers
 
-Each broker does what real ones of Danube 0.15 were seen to do while messages pass, as often, with keys and values of the same length. Messages
-cost the store nothing but the cursors of reliable subscriptions. A third of the brokers uses each node.
+Each broker reproduces the requests observed from real Danube 0.15 brokers under message traffic, with the same rates
+and the same key and value sizes. The only load that messages cause is the cursor updates of reliable subscriptions.
+Each node serves a third of the brokers.
 
-Every real broker has a mirror of the whole store. Here only the first one has it. The watches of the other mirrors are read by `Readers`,
-which does nothing with the events: otherwise the brokers would need most of the machine.
+Every real broker mirrors the whole store, but here only the first does. `Readers` drains the watches of the other
+mirrors and discards the events, because the brokers would otherwise use most of the machine.
 
-The program prints `"ready"`, and for each line of standard input what it has measured since the last one. If the line is `compare`, it first
-waits until its watches have shown what the store has.
+The script prints `"ready"`. For each line on standard input, it prints the measurements since the previous line. If the
+line is `compare`, it first waits until its watches have caught up with the store.
 
-What must hold:
+Invariants:
 
-- No registration ends while its broker renews it in time.
-- Every watch shows every change once and in order.
+- No registration expires while its broker renews it on time.
+- Every watch delivers every change once and in order.
 """
 
 from __future__ import annotations
@@ -173,7 +174,7 @@ class Broker:
             f"/cluster/register/{self._id}", "v" * 148, round(ttl_s * 1_000)
         )
         if turn and not written.renewed and time.monotonic() < self._renewed + ttl_s:
-            raise BrokenPromise(f"the registration of broker {self._number} has ended before its time")
+            raise BrokenPromise(f"the registration of broker {self._number} expired early")
         self._renewed = began
 
     async def _campaign(self) -> None:
@@ -371,13 +372,13 @@ class Trial:
         return Look(self.brokers, self.topics, found, cost.nodes_s / lasts_s, brokers_s / lasts_s)
 
     def check(self) -> None:
-        """Raises BrokenPromise if a watch does not show what the store has."""
+        """Raises BrokenPromise if a watch does not match the store."""
         for readers in self._readers:
             readers.check()
         try:
             self._ask("compare")
         except AssertionError:
-            raise BrokenPromise("a watch does not show what the store has") from None
+            raise BrokenPromise("a watch does not match the store") from None
 
 
 HEAD = ["brokers", "topics", *(f"{name}, ms" for name in TIMED), "cores of the nodes", "of the brokers"]
@@ -385,7 +386,7 @@ HEAD = ["brokers", "topics", *(f"{name}, ms" for name in TIMED), "cores of the n
 
 
 def danube(directory: Path, scale: Scale) -> Iterator[str]:
-    """ten brokers of Danube with 100 topics each, and then more and more of them until something is late"""
+    """ten Danube brokers with 100 topics each, then more brokers until requests are late"""
     looks: list[Look] = []
     with RealCluster(directory, log_level="warning") as cluster, Trial(directory, cluster, scale) as trial:
         while not looks or not looks[-1].late:
@@ -393,7 +394,7 @@ def danube(directory: Path, scale: Scale) -> Iterator[str]:
             looks.append(trial.look())
             if not looks[-1].late:
                 trial.check()
-            yield f"{trial.brokers} brokers: {'late' if looks[-1].late else 'every promise kept'}"
+            yield f"{trial.brokers} brokers: {'late' if looks[-1].late else 'all guarantees held'}"
     yield markdown([HEAD, *(look.row() for look in looks)])
     first, *_ = looks
     yield f"The nodes use {first.nodes_cores / BROKERS:.1%} of a core for each of the first ten brokers."

@@ -1,16 +1,16 @@
-"""Clients that go on beside a large operation, and notice how long they must wait for it.
+"""Clients that keep working during a large operation, and measure how long it blocks them.
 
-    python -m tests.bench.bystanders writers ENDPOINTS            30 clients that write, and a mirror of what they write
-    python -m tests.bench.bystanders watcher ENDPOINTS PREFIX     one that counts the keys below a prefix by its watch
+    python -m tests.bench.bystanders writers ENDPOINTS            30 writers, and a mirror of their keys
+    python -m tests.bench.bystanders watcher ENDPOINTS PREFIX     a watcher that counts the keys under a prefix
 
-Each is a process of its own, so that no other work of this machine's clients is measured as a wait. The writers print what they see:
+Each runs in its own process, so that other client work is not measured as latency. The writers print these lines:
 
-put CLIENT BEGAN SECONDS REVISION     a write; the time when it began is that of the machine's monotonic clock
-seen BEGAN SECONDS                    the mirror has got a write so long after it began
-error TEXT                            a write that failed
-different NUMBER                      at the end: so many of their keys have other values in the store or in the mirror
+    put CLIENT BEGAN SECONDS REVISION     a write; BEGAN is its start time on the machine's monotonic clock
+    seen BEGAN SECONDS                    the mirror received a write SECONDS after it started
+    error TEXT                            a write failed
+    different NUMBER                      at the end: the number of keys with a wrong value in the store or the mirror
 
-The watcher prints for each line of standard input: how many keys there are, the events that it got, and how often it got Compacted.
+For each line on standard input, the watcher prints the number of keys, of events received, and of `Compacted` errors.
 """
 
 from __future__ import annotations

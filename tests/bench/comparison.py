@@ -1,7 +1,8 @@
-"""`scripts/bench --compare`: the same work on danube-raft and on etcd, through clients that a user could choose between.
+"""`scripts/bench --compare`: the same workloads on danube-raft and etcd, through comparable client libraries.
 
-Each round starts one cluster of each store for each network, and runs all cases of that network on them. The stores alternate
-within each case, so both meet the machine in nearly the same state. The store that goes first changes with each round.
+For each network, each round starts one cluster of each store and runs all cases of that network. The stores alternate
+within each case, so that both run under nearly the same machine conditions. The store that goes first changes with each
+round.
 """
 
 from __future__ import annotations

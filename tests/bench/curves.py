@@ -1,5 +1,6 @@
-"""`scripts/bench --curves`: how the speed of both systems changes with the number of clients, keys and watchers, and with the
-size of values. etcd's Go client measures both. `--draw` makes the pictures."""
+"""`scripts/bench --curves`: the performance of both systems by number of clients, keys and watchers, and by value size.
+Both are measured with etcd's Go client. `--draw` plots the results.
+"""
 
 from __future__ import annotations
 

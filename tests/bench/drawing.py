@@ -1,6 +1,6 @@
-"""Curves as SVG pictures. Both axes are logarithmic; the labels below are the places that were measured.
+"""Plots curves as SVG. Both axes are logarithmic, and the x-axis labels are the measured points.
 
-A point is the median of all rounds, and the thin line through it their range.
+Each point is the median of all rounds, and the thin line through it is their range.
 """
 
 from __future__ import annotations

@@ -1,4 +1,6 @@
-"""64 clients count together while the leader is killed again and again. Each increment must count once, and no client may see an error."""
+"""64 clients increment counters while the leader is killed repeatedly. Each increment must be applied exactly once, and
+no client may see an error.
+"""
 
 from __future__ import annotations
 
@@ -85,7 +87,7 @@ class Counting:
 
 
 def exactly_once(directory: Path, scale: Scale) -> Iterator[Measure]:
-    """64 clients make 100,000 increments by ids and transactions, and the leader is killed every 10 s, 20 times"""
+    """64 clients make 100,000 increments with IDs and transactions, while the leader is killed every 10 s, 20 times"""
     kills = scale.of(KILLS)
     with RealCluster(directory, log_level="warning") as cluster:
         counting = Counting(cluster.endpoints, scale.of(INCREMENTS), kills * KILL_EVERY_S)
@@ -105,16 +107,16 @@ def exactly_once(directory: Path, scale: Scale) -> Iterator[Measure]:
     if counting.errors:
         raise BrokenPromise(f"{len(counting.errors)} increments failed, such as: {counting.errors[0]}")
     if sorted(counting.ids) != list(range(1, len(counting.ids) + 1)):
-        raise BrokenPromise(f"{len(counting.ids)} allocated ids are not those from 1 to {len(counting.ids)}")
+        raise BrokenPromise(f"{len(counting.ids)} allocated IDs are not exactly 1 to {len(counting.ids)}")
     if stored != counting.stored:
         raise BrokenPromise(
             f"the keys count {stored} increments, but {counting.stored} transactions succeeded"
         )
     latencies = sorted(counting.latencies)
     yield Measure("the leader was killed", kills, "times")
-    yield Measure("allocated, none missing or twice", len(counting.ids), "ids")
-    yield Measure("counted by transactions, each once", stored, "increments")
-    yield Measure("another client was faster", counting.refused, "times")
-    yield Measure("both together", len(latencies) / took_s, "/s")
+    yield Measure("allocated without gaps or duplicates", len(counting.ids), "IDs")
+    yield Measure("applied exactly once by transactions", stored, "increments")
+    yield Measure("a transaction was retried after a conflict", counting.refused, "times")
+    yield Measure("total rate", len(latencies) / took_s, "/s")
     for share in (0.5, 0.99, 1):
         yield Measure(f"{share:.0%} took at most", latencies[int(share * (len(latencies) - 1))] * 1e3, "ms")

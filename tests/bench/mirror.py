@@ -1,9 +1,10 @@
-"""A mirror of 100,000 keys beside `get`: how fast it is read, what it takes, and how far it is behind the store.
+"""A mirror of 100,000 keys, compared with `get`: read speed, resource usage and lag.
 
-    python -m tests.bench.mirror ENDPOINT     the program with the mirror: prints what it measures
+    python -m tests.bench.mirror ENDPOINT     the application with the mirror; prints its measurements
 
-It is measured in a process of its own, first at rest, then while 5,000 of its keys change per second, and then also while a thread of the
-program reads without a pause. Threads share Python's interpreter lock, so a busy program gets its changes later.
+The mirror runs in its own process. It is measured when idle, then while 5,000 of its keys change per second, and then
+while an application thread also reads continuously. Threads share the GIL, so a busy application receives changes
+later.
 """
 
 from __future__ import annotations
@@ -136,7 +137,7 @@ def mirror(directory: Path, scale: Scale) -> Iterator[Measure]:
                     raise BrokenPromise(f"the mirror differs from the store in {value} keys")
                 yield Measure(what, float(value), unit)
         if program.returncode:
-            raise BrokenPromise("the program with the mirror has failed")
+            raise BrokenPromise("the mirror process failed")
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""What the scenarios raise that check promises."""
+"""The exception that a scenario raises when a guarantee is violated."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What `scripts/bench` has measured, kept as JSON, so that tables and pictures can be made from it later."""
+"""The results of `scripts/bench`, stored as JSON so that tables and plots can be generated later."""
 
 from __future__ import annotations
 

@@ -125,8 +125,8 @@ def _written(
     yield Measure("rate", count / (time.monotonic() - began), "puts/s")
     assert cost.nodes_s is not None, "a process of a node was started anew"
     generator_s = cost.generator_s - sum(look.spent_s for look in looks)
-    yield Measure("processor time of the nodes", cost.nodes_s / count * 1e6, "µs per put")
-    yield Measure("processor time of the load generator", generator_s / count * 1e6, "µs per put")
+    yield Measure("CPU time of the nodes", cost.nodes_s / count * 1e6, "µs per put")
+    yield Measure("CPU time of the load generator", generator_s / count * 1e6, "µs per put")
 
 
 def a_million_keys(directory: Path, scale: Scale) -> Iterator[Measure]:
@@ -165,16 +165,18 @@ def _paced(node: RealNode, keys: int) -> Iterator[Measure]:
         took = time.monotonic() - began
     assert len(snapshot_files(node)) > before, "no snapshot was written"
     latencies = sorted(pipe.latencies)
-    yield Measure("worst write before", calm[-1] * 1e3, "ms")
-    yield Measure("until the snapshot was there", took, "s")
-    yield Measure("worst write meanwhile", latencies[-1] * 1e3, "ms", 300)
-    yield Measure("99.9 % of writes meanwhile", latencies[-len(latencies) // 1_000 - 1] * 1e3, "ms")
-    yield Measure("memory of the process that wrote it", child.value, "MiB")
-    yield Measure("the file", snapshot_files(node)[-1].stat().st_size / 1e6, "MB", 450)
+    yield Measure("maximum write latency before the snapshot", calm[-1] * 1e3, "ms")
+    yield Measure("snapshot duration", took, "s")
+    yield Measure("maximum write latency during the snapshot", latencies[-1] * 1e3, "ms", 300)
+    yield Measure(
+        "p99.9 write latency during the snapshot", latencies[-len(latencies) // 1_000 - 1] * 1e3, "ms"
+    )
+    yield Measure("memory of the snapshot process", child.value, "MiB")
+    yield Measure("snapshot size", snapshot_files(node)[-1].stat().st_size / 1e6, "MB", 450)
 
 
 def endless_overwrites(directory: Path, scale: Scale) -> Iterator[Measure]:
-    """10 million puts of 256 bytes to 1,000 keys, three nodes: the data directories"""
+    """10 million puts of 256 bytes to 1,000 keys, three nodes: size of the data directories"""
     puts = scale.of(10_000_000)
     with RealCluster(directory, slow_request_ms=0, log_level="warning") as cluster:
         leader = cluster.await_leader()
@@ -186,11 +188,11 @@ def endless_overwrites(directory: Path, scale: Scale) -> Iterator[Measure]:
         for each in largest:
             each.__exit__()
         for node, each in zip(cluster.nodes, largest, strict=True):
-            yield Measure(f"data directory of {node.name} at most", each.value, "MB", 400)
+            yield Measure(f"peak size of the data directory of {node.name}", each.value, "MB", 400)
 
 
 def a_lagging_node(directory: Path, scale: Scale) -> Iterator[Measure]:
-    """a state of 200 MB reaches a node that was away, as one snapshot, while writes go on"""
+    """a state of 200 MB is sent as one snapshot to a node that was down, while writes continue"""
     keys = scale.of(200_000)
     with RealCluster(directory, slow_request_ms=0, snapshot_backoff_max_ms=2_000) as cluster:
         leader = cluster.await_leader()
@@ -217,10 +219,10 @@ def a_lagging_node(directory: Path, scale: Scale) -> Iterator[Measure]:
                 took = time.monotonic() - began
         assert applied.value >= asked, "it never caught up"
         away.await_ready()
-        yield Measure("until it had caught up, from its start on", took, "s")
-        yield Measure("worst write meanwhile", max(pipe.latencies) * 1e3, "ms")
+        yield Measure("time from start until caught up", took, "s")
+        yield Measure("maximum write latency during catch-up", max(pipe.latencies) * 1e3, "ms")
         received = sum(path.stat().st_size for path in snapshot_files(away)[-1:])
-        yield Measure("its snapshot (0: the log was enough)", received / 1e6, "MB")
+        yield Measure("snapshot received (0 if the log was sufficient)", received / 1e6, "MB")
 
 
 def _status(cluster: RealCluster, node: ClusterNode) -> dict[str, Any]:

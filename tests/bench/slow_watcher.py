@@ -1,10 +1,10 @@
-"""A watcher that takes one event per second, beside 1,000 puts per second.
+"""A watcher that reads one event per second, under a load of 1,000 puts per second.
 
-It must cost no memory, neither at its node nor in its own process, and hold up nobody. It gets every event in order; when the history has
-dropped the next one, it gets `Compacted` and goes on after that. At the end it reads as fast as it can: only then it comes to what its
-connection did not hold.
+It must not increase the memory use of its node or its own process, or delay other clients. It receives every event in
+order. If the next event has been compacted, it gets `Compacted` and resumes after the compaction. At the end it reads
+at full speed, and only then reaches the events that its connection had not buffered.
 
-    python -m tests.bench.slow_watcher ENDPOINT SECONDS     the watcher itself, slow for so long: prints what it gets
+    python -m tests.bench.slow_watcher ENDPOINT SECONDS     the watcher, slow for SECONDS; prints what it receives
 """
 
 from __future__ import annotations
@@ -123,7 +123,7 @@ class QuickWatcher:
 
 
 def slow_watcher(directory: Path, scale: Scale) -> Iterator[Measure]:
-    """a watcher takes one event per second beside 1,000 puts/s for five minutes"""
+    """a watcher reads one event per second under 1,000 puts/s for five minutes"""
     lasts_s = LASTS_S * scale.share
     history = scale.of(HISTORY)
     with RealCluster(directory, log_level="warning", history_max_events=history) as cluster:
@@ -154,11 +154,11 @@ def slow_watcher(directory: Path, scale: Scale) -> Iterator[Measure]:
             )
             events, compactions = check_slow(slow.lines())
     yield Measure("puts", written / lasts_s, "/s")
-    yield Measure("events that the slow watcher got in the end", events, "of them")
-    yield Measure("it got Compacted", compactions, "times")
-    yield Measure("memory that it gained while it was slow", gained, "MiB", 10)
+    yield Measure("received in total by the slow watcher", events, "events")
+    yield Measure("the slow watcher got Compacted", compactions, "times")
+    yield Measure("its memory growth while it was slow", gained, "MiB", 10)
     yield Measure("memory of its node", memory[0], "MiB")
-    yield Measure("that is more than at a node without watchers", memory[0] - memory[1], "MiB", 30)
+    yield Measure("excess over a node without watchers", memory[0] - memory[1], "MiB", 30)
     for what, seconds in (("puts", pipe.latencies), ("events at a quick watcher", quick.lags)):
         ordered = sorted(seconds)
         for share in (0.5, 0.99, 1):

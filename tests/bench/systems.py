@@ -1,4 +1,4 @@
-"""What danube-raft and etcd have in common for a comparison: three nodes on this machine, and the network between them."""
+"""The setup that danube-raft and etcd share in a comparison: three nodes on this machine, and the network between them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""The checks of `broker-day`, `danube`, `slow-watcher` and `big-delete` notice what they are there for."""
+"""The checks of `broker-day`, `danube`, `slow-watcher` and `big-delete` detect the violations that they are meant to
+detect.
+"""
 
 import pytest
 

@@ -1,10 +1,10 @@
-"""`examples/broker.py` with a store that tells `broker_day.py` what the broker sees:
+"""Runs `examples/broker.py` with an instrumented store, which prints these lines for `broker_day.py`:
 
-listed PREFIX REVISION                  a mirror shows the store as of this revision
-event PREFIX REVISION KIND KEY          and gets each change after that
-cursor SECONDS                          how long it took to save a cursor
-error TEXT                              a cursor that could not be saved
-mirror PREFIX REVISION DIGEST           what a mirror shows now; for each line of standard input
+listed PREFIX REVISION                  a mirror has loaded the store at this revision
+event PREFIX REVISION KIND KEY          the mirror received a later change
+cursor SECONDS                          the time taken to save a cursor
+error TEXT                              a cursor could not be saved
+mirror PREFIX REVISION DIGEST           the current mirror state, printed for each line on standard input
 """
 
 from __future__ import annotations

@@ -1,15 +1,17 @@
-"""Clients that work while the nodes are replaced below them. `upgrade.py` starts them.
+"""Clients that keep working during a rolling upgrade. `upgrade.py` starts them.
 
     python travellers.py PREFIX ENDPOINTS
 
-They use nothing that release 0.1.0 lacks, and no other module of the tests. So this program also runs with the client of every release.
+They use only features of release 0.1.0 and no other test module, so this script also runs with the client of every
+release.
 
-- Some writers put 1, 2, 3… under keys of their own, read each back, and take an id.
-- One client holds a lock, and makes each change on the condition that it still has it.
-- One keeps a lease, and looks whether its key is still there.
+- Several writers put 1, 2, 3… under their own keys, read each value back, and allocate an ID.
+- One client holds a lock, and makes each change conditional on still holding it.
+- One client keeps a lease alive, and checks that its key still exists.
 - A watch follows all changes, and must miss none.
 
-They stop when standard input ends. Then the program prints what they did, as JSON. A client ends with its first failure.
+The clients stop when standard input is closed, and the script then prints their results as JSON. A client stops at its
+first failure.
 """
 
 from __future__ import annotations

@@ -1,12 +1,14 @@
-"""A rolling upgrade of three nodes from an earlier release to this checkout and back, while clients of both versions work.
+"""A rolling upgrade of three nodes from an earlier release to this checkout and back, while clients of both versions
+work.
 
-At last they stay with this checkout, and the feature level rises. From then on, the release rejects their data.
+Finally, the nodes stay on this checkout and the feature level rises. From then on, the earlier release rejects their
+data.
 
-What must hold:
+Invariants:
 
-- No operation fails. Nobody loses a lease or a lock.
-- Every acknowledged write is there, on every node, and counts once. The watches have missed none. No id was given out twice.
-- All nodes have the same state, also while they run different versions.
+- No operation fails, and no client loses a lease or a lock.
+- Every acknowledged write is applied exactly once on every node. Watches miss no write, and no ID is allocated twice.
+- All nodes have the same state, even while they run different versions.
 """
 
 from __future__ import annotations
@@ -81,7 +83,7 @@ class Travel:
         """Stop the clients. Returns what they did. Raises BrokenPromise if something has failed."""
         told, _ = self._process.communicate(timeout=LONG_S)
         if self._process.returncode:
-            raise BrokenPromise(f"the clients have ended with exit code {self._process.returncode}")
+            raise BrokenPromise(f"the clients exited with code {self._process.returncode}")
         done: dict[str, Any] = json.loads(told)
         if done["failures"]:
             raise BrokenPromise("\n".join(done["failures"]))
@@ -207,7 +209,7 @@ def check_digests(cluster: RealCluster) -> None:
 def check_ids(ids: list[int]) -> None:
     """Raise BrokenPromise if one of all ids was given out twice, or never."""
     if sorted(ids) != list(range(1, len(ids) + 1)):
-        raise BrokenPromise(f"the {len(ids)} ids that were given out are not those from 1 to {len(ids)}")
+        raise BrokenPromise(f"the {len(ids)} allocated IDs are not exactly 1 to {len(ids)}")
 
 
 def upgrade(directory: Path, scale: Scale, version: str = LATEST) -> Iterator[str]:
@@ -234,5 +236,5 @@ def upgrade(directory: Path, scale: Scale, version: str = LATEST) -> Iterator[st
         shown = [f"{waits_ms[int(share * (len(waits_ms) - 1))]:.1f}" for share in (0.5, 0.999, 1)]
         rows.append([way, *(f"{count:,}" for count in counts), *shown])
     yield markdown(rows)
-    yield "No operation failed. No write is missing or counts twice, and all nodes had the same state after each step."
-    yield f"Then the feature level rose to {FEATURE_LEVEL}, while clients worked. Since then, {version} ends with: {told}"
+    yield "No operation failed. No write was lost or applied twice, and all nodes had the same state after each step."
+    yield f"Then the feature level rose to {FEATURE_LEVEL}, while clients worked. Since then, {version} exits with: {told}"

@@ -1,4 +1,4 @@
-"""Text stays text, whatever the locale: on the way in, to a pipe, to a terminal and to other programs."""
+"""Text is preserved in every locale: in input, and in output to pipes, terminals and other programs."""
 
 import io
 import os

@@ -1,4 +1,4 @@
-"""Long commands say how far they are."""
+"""Long-running commands report their progress."""
 
 import io
 import sys

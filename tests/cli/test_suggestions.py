@@ -1,4 +1,4 @@
-"""What people type who know other stores: the error names the command that does it here."""
+"""For a command from another store's CLI, the error suggests the equivalent danube-raft command."""
 
 from itertools import takewhile
 

@@ -1,4 +1,4 @@
-"""Values between the shell and the store: what somebody types, or pipes in, comes back as it was."""
+"""Values that are typed or piped in round-trip unchanged between the shell and the store."""
 
 import io
 import json

@@ -1,4 +1,6 @@
-"""Variables of the command line: short help without them, one place that tells how they are named, and no surprise by Kubernetes."""
+"""Environment variables of the command line: the short help omits them, one place explains their names, and variables
+set by Kubernetes do not interfere.
+"""
 
 import pytest
 from typer.main import get_command

@@ -1,4 +1,4 @@
-"""Short deadlines for the tests: what takes a second in life takes a quarter here. And both stores for each test."""
+"""Shortens the client's timeouts to a quarter, and runs each test against both stores."""
 
 import functools
 

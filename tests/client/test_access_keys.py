@@ -1,4 +1,4 @@
-"""Stores with keys: which key they take, what they tell if it does not fit, and how they live through a change of the cluster's."""
+"""Stores with authentication: which access key they use, the error for a wrong key, and rotation of the cluster key."""
 
 import threading
 import time

@@ -1,4 +1,4 @@
-"""What a caller gets wrong is said at once: InvalidArgument, before anything is sent."""
+"""Invalid arguments raise InvalidArgument before anything is sent."""
 
 import pytest
 import zmq

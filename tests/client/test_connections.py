@@ -1,4 +1,4 @@
-"""How a store is connected: its state, and the members that it finds beside the endpoints that it was given."""
+"""A store's connection state, and its discovery of members beyond the configured endpoints."""
 
 import sys
 

@@ -1,4 +1,4 @@
-"""Connections that are refused or lost: both stores notice at once and go on at the next node, whatever is in flight."""
+"""Both stores detect a refused or lost connection immediately and fail over to the next node, whatever is in flight."""
 
 import asyncio
 import math

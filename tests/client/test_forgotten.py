@@ -1,4 +1,4 @@
-"""What a program has dropped ends by itself, unless it still does something for the program."""
+"""Objects that the application no longer references are closed automatically, unless they still work on its behalf."""
 
 import asyncio
 import gc

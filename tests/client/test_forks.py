@@ -1,4 +1,4 @@
-"""A process that was forked from a program with an open store: nothing that it has inherited works, and every call reports that at once."""
+"""A store inherited through fork is unusable in the child process, and every call reports that immediately."""
 
 import asyncio
 import json

@@ -1,4 +1,4 @@
-"""One revision or listing can have 100,000 keys: other tasks of the event loop get their turns meanwhile, and see whole revisions only."""
+"""A revision or listing with 100,000 keys does not block the event loop, and other tasks see only whole revisions."""
 
 import asyncio
 from contextlib import asynccontextmanager

@@ -1,4 +1,6 @@
-"""Who leads, from a handle: pushed, bounded in its staleness, back by itself. Both kinds against a scripted node."""
+"""Leadership handles of both stores against a scripted node: pushed updates, bounded staleness and automatic
+reconnection.
+"""
 
 import os
 import threading

@@ -1,4 +1,6 @@
-"""Leases, locks and elections that keep themselves: their owner always knows first, and one that cannot know does no harm."""
+"""Self-renewing leases, locks and elections: the owner detects a loss before any other client can, and an owner that
+cannot detect it does no harm.
+"""
 
 import asyncio
 import os

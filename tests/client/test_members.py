@@ -1,4 +1,4 @@
-"""Changes of the members: the store repeats its request until the leader reports that the change is done."""
+"""Membership changes: the store retries its request until the leader reports that the change is complete."""
 
 import pytest
 from fake_node import LOST, OK

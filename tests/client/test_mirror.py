@@ -1,4 +1,6 @@
-"""Mirrors: whole revisions in the program's own memory, current, complete, or openly at an end. Against real nodes."""
+"""Mirrors against real nodes: they hold whole revisions in memory, and are current and complete or report that they
+have stopped.
+"""
 
 import asyncio
 import sys

@@ -1,4 +1,4 @@
-"""Listeners and `on_change` that are slow or come late, and bugs in what works for a store in the background."""
+"""Slow or late listeners and `on_change` callbacks, and bugs in a store's background work."""
 
 import asyncio
 import select

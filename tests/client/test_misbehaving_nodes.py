@@ -1,4 +1,4 @@
-"""Nodes that cannot serve, or know too little: the store takes another one, and never a wrong answer."""
+"""If a node cannot serve or lags, the store switches to another node, and never accepts a wrong response."""
 
 import pytest
 from fake_node import CLUSTER_ID, MEMBER

@@ -1,4 +1,4 @@
-"""Endpoints with a host name: which of its addresses a store uses, and what it says if there is none."""
+"""Endpoints with host names: which addresses a store uses, and the error if a name does not resolve."""
 
 import errno
 import selectors

@@ -1,4 +1,4 @@
-"""A timeout of 0: the caller gets what is there, and does not wait."""
+"""With a timeout of 0, a call returns what is available without blocking."""
 
 import asyncio
 import itertools

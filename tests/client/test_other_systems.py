@@ -1,4 +1,4 @@
-"""Clients run on macOS and Windows, too. These names are missing there, and so they are here."""
+"""Clients also run on macOS and Windows. These tests remove the names that those platforms lack."""
 
 import os
 import subprocess

@@ -1,4 +1,4 @@
-"""A program ends when its code has ended, whatever it still holds then."""
+"""The interpreter exits when the application's code finishes, even if store objects are still open."""
 
 import sys
 

@@ -1,4 +1,4 @@
-"""The public names, listed; and that asking for one of them is what costs, not the import of the package."""
+"""Lists the public names, and checks that they are loaded lazily, on first access rather than on import."""
 
 import sys
 

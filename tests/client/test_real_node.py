@@ -1,4 +1,4 @@
-"""The asynchronous store and the handles on a node that is none of pretence."""
+"""The asynchronous store and the handles against a real node."""
 
 import asyncio
 import time

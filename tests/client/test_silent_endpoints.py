@@ -1,4 +1,4 @@
-"""Endpoints that accept connections and say nothing, as a proxy without nodes does."""
+"""Endpoints that accept connections but never respond, like a proxy without backends."""
 
 import asyncio
 import socket

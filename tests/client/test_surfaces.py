@@ -1,4 +1,6 @@
-"""The two stores, watches and handles offer the same: names, parameters, defaults and words can not drift apart."""
+"""The synchronous and asynchronous stores, watches and handles have the same names, parameters, defaults and
+docstrings.
+"""
 
 import inspect
 

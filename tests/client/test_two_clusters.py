@@ -1,4 +1,4 @@
-"""Endpoints of two clusters: the store uses one of them, and never takes the other for it."""
+"""Given endpoints of two clusters, a store uses one cluster and never confuses the other with it."""
 
 import time
 

@@ -1,4 +1,4 @@
-"""What the store makes of the arguments and answers of operations on users."""
+"""How the store encodes the arguments and decodes the responses of user operations."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""What a store returns is plain data: it can be copied, pickled, turned into a dict, and made by a test."""
+"""A store returns plain data, which can be copied, pickled, converted to a dict, and constructed in tests."""
 
 import copy
 import dataclasses

@@ -1,4 +1,4 @@
-"""Settings: sources in their order, and one line for whatever is wrong with them."""
+"""The precedence of setting sources, and one-line errors for invalid settings."""
 
 import random
 from dataclasses import asdict

@@ -1,4 +1,4 @@
-"""Values as people write them: each means what it says, or the error tells what to write instead."""
+"""Parsing of setting values: each is interpreted as written, or the error explains what to write instead."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""Variables that nobody reads are named, except those that Kubernetes sets for services."""
+"""Unrecognized environment variables are reported, except those that Kubernetes sets for services."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""The fuzzer of both ports of a node, made from the declarations in `danube_raft/wire/`.
+"""A fuzzer for a node's ports, generated from the declarations in `danube_raft/wire/`.
 
-`scripts/fuzz` attacks real nodes, and the tests here attack the handlers without sockets.
+`scripts/fuzz` targets real nodes. The tests in this package also target the handlers directly, without sockets.
 """

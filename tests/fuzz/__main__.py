@@ -1,15 +1,16 @@
-"""`scripts/fuzz`: attacks the ports of real nodes, with honest clients beside.
+"""`scripts/fuzz`: starts a cluster of real nodes and fuzzes its ports while ordinary clients use them.
 
-What counts as a failure:
+A run fails if:
 
-- A process of a node ends, logs a traceback, or has had more than 600 MiB of memory.
-- A patient client gets an error, a wrong result or a gap in its watch, or waits longer than `--worst-ms`.
+- A node process exits, logs a traceback, or exceeds 600 MiB of memory.
+- An ordinary client gets an error, a wrong result or a gap in its watch, or waits longer than `--worst-ms`.
 
-Without keys, everybody is an admin and may pose as a member: the documentation says so. So the fuzzer leaves out peer messages in
-the name of a member, changes of members, compaction, and writes to the keys of others. With `--keys` it leaves out nothing.
+Without authentication, every client is an admin and can impersonate a member, as documented. The fuzzer then omits peer
+messages in a member's name, membership changes, compaction, and writes to other clients' keys. With `--keys`, it omits
+nothing.
 
-It ends at the first failure with exit code 1, and names the command that sends the same inputs again. The last messages before it
-are in a file. Exit code 2: wrong usage.
+At the first failure, it prints the command that resends the same inputs, and the file that contains the last messages.
+Exit codes: 0 no failure, 1 failure, 2 usage error.
 """
 
 import argparse
@@ -34,9 +35,9 @@ def main(arguments=None):
         if given.keys:
             held = make_keys(directory)
             settings["cluster_key_file"] = directory / "cluster.key"
-            # All stores in this process look there.
+            # All stores in this process read their access key from this file.
             os.environ["DANUBE_RAFT_KEY_FILE"] = str(directory / "admin.key")
-        # With keys there is one more, which is removed before the attack.
+        # With authentication, start one extra node, which is removed before fuzzing begins.
         nodes = given.nodes + given.keys
         with RealCluster(directory, nodes, etcd=not given.keys, **settings) as cluster:
             run = Run(_options(given), cluster, held)
@@ -61,23 +62,24 @@ def _options(given):
 
 
 def _repeated(given):
-    """The options that make the same inputs."""
+    """The options that reproduce the same inputs."""
     kinds = [f" --only {kind}" for kind in given.only]
     return f"--seed {given.seed} --nodes {given.nodes}{' --keys' * given.keys}{''.join(kinds)}"
 
 
 def _parse(arguments):
     parser = argparse.ArgumentParser(
-        prog="scripts/fuzz", description="Attacks the ports of real nodes, with honest clients beside."
+        prog="scripts/fuzz",
+        description="Start a local cluster and fuzz its ports while ordinary clients use them.",
     )
     add = parser.add_argument
-    add("--minutes", type=float, default=1.0, metavar="M", help="how long (default: 1)")
-    add("--seed", type=int, default=int(time.time()), help="of the inputs (default: by the clock)")
-    add("--first", type=int, default=0, metavar="N", help="begin with the N-th input of the seed")
+    add("--minutes", type=float, default=1.0, metavar="M", help="duration in minutes (default: 1)")
+    add("--seed", type=int, default=int(time.time()), help="seed of the inputs (default: the current time)")
+    add("--first", type=int, default=0, metavar="N", help="start at the Nth input of the seed")
     add(
         "--keys",
         action="store_true",
-        help="nodes with keys; a stranger, a user without rights and a removed node attack",
+        help="enable authentication, and fuzz as an unknown client, a user without permissions and a removed node",
     )
     add(
         "--only",
@@ -85,21 +87,21 @@ def _parse(arguments):
         choices=KINDS,
         default=[],
         metavar="KIND",
-        help=f"one of: {', '.join(KINDS)}",
+        help=f"send only this kind of input (repeatable): {', '.join(KINDS)}",
     )
-    add("--nodes", type=int, default=3, choices=range(1, 8), metavar="N", help="of the cluster (default: 3)")
-    add("--per-second", type=int, default=500, metavar="N", help="inputs, at most (default: 500)")
+    add("--nodes", type=int, default=3, choices=range(1, 8), metavar="N", help="cluster size (default: 3)")
+    add("--per-second", type=int, default=500, metavar="N", help="maximum inputs per second (default: 500)")
     add(
         "--worst-ms",
         type=int,
         default=10_000,
         metavar="MS",
-        help="longest that an honest client may wait (default: 10000)",
+        help="maximum latency allowed for an ordinary client (default: 10000)",
     )
-    add("--keep-going", action="store_true", help="go on after a failure")
+    add("--keep-going", action="store_true", help="continue after a failure")
     given = parser.parse_args(arguments)
     if given.minutes <= 0 or given.per_second < 1 or given.first < 0:
-        parser.error("--minutes and --per-second must be positive, and --first not negative")
+        parser.error("--minutes and --per-second must be positive, and --first must not be negative")
     return given
 
 

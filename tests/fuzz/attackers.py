@@ -1,7 +1,7 @@
-"""Sends the inputs to the ports of real nodes, from a process of its own.
+"""Sends the inputs to the ports of real nodes, from a separate process.
 
-Some connections never read a reply. Some are left open after a part of a handshake. Each lasts for a while and is then
-replaced by a new one. Replies are counted by their outcome.
+Some connections never read replies, and some stay open after a partial handshake. Each connection is replaced after a
+while. Replies are counted by outcome.
 """
 
 import contextlib

@@ -1,10 +1,11 @@
-"""What the fuzzer sends to the port for etcd's clients. Each input is all that a connection ever sends; nobody reads the answers.
+"""Fuzzer inputs for the etcd port. Each input is the entire content of one connection, and responses are not read.
 
-    calls         gRPC: some requests with any values in their fields
-    frames        HTTP/2: frames of any type, with any flags, on any stream, some of them after a good request
+    calls         gRPC: several requests with arbitrary field values
+    frames        HTTP/2: frames with arbitrary types, flags and streams, sometimes after a valid request
     gateway       HTTP/1.1: requests to the JSON gateway, some with a few bytes changed
 
-Everybody on the host is an admin there. So writes have keys below the fuzzer's own, and what would harm others by right is left out.
+On that port, every local client is an admin. Writes therefore stay under the fuzzer's own prefix, and requests that
+would legitimately disrupt other clients are omitted.
 """
 
 import base64

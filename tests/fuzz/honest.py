@@ -1,7 +1,7 @@
-"""Honest clients beside the fuzzer: what they see is checked, and how long they wait is measured.
+"""Ordinary clients that run alongside the fuzzer. Their results are checked and their latency is measured.
 
-Every node has one that reads and writes there, and a watcher. They work in rounds, each a history of its own
-(`tests/support/history.py`), so that the checks take little time and memory.
+Each node has one client that reads and writes, and one watcher. They run in rounds, each with a separate history
+(`tests/support/history.py`), so that the checks need little time and memory.
 """
 
 import threading

@@ -1,4 +1,4 @@
-"""Somebody who uses the port for etcd's clients as it is meant: writes a key over the JSON gateway, and reads it again."""
+"""An ordinary client of the etcd port. It writes a key through the JSON gateway, and reads it back."""
 
 import base64
 import json

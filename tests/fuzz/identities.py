@@ -1,12 +1,13 @@
-"""Who attackers claim to be.
+"""The identities under which the fuzzer connects.
 
-Against a cluster with keys they know everything but the secrets of others: also the public keys that both ports prove to have.
+With authentication enabled, the fuzzer has everything except other parties' secrets, including the public keys of both
+ports.
 
-    nobody         speaks in the clear
-    stranger       has a key of its own that no node knows
-    user           has the least rights: none
-    removed node   has its own key, which was a member's until now
-    joining node   has the key of nodes that are no members yet: whoever has the cluster's key file
+    nobody         connects without encryption
+    stranger       has its own access key, which no node recognizes
+    user           is authenticated, but has no permissions
+    removed node   has the node key of a recently removed member
+    joining node   has the key for nodes that are not members yet, like anyone who has the cluster key file
 """
 
 import secrets

@@ -1,20 +1,20 @@
-"""The inputs of the fuzzer: what it sends to the two ports of a node, by kind.
+"""The kinds of input that the fuzzer sends to a node's client and peer ports.
 
-    request       valid, with any arguments that its operation accepts
-    everything    reads or watches as much as there is
-    many          one of these, as often as a body may have it
-    extreme       a valid request, or a peer message, with one field that may hold anything
-    claimed       one field claims to be of a size that nobody could send
-    nested        one field is an array in an array, and so on
-    message       a peer message of a sender that is no member
-    posing        a peer message in the name of a member
-    damaged       a recorded frame with a few bytes changed, cut or doubled
+    request       a valid request, with arbitrary arguments that its operation accepts
+    everything    a read or watch of as much data as possible
+    many          one such request, repeated as often as a body allows
+    extreme       a valid request or peer message, with an arbitrary value in one field
+    claimed       one field declares an impossibly large size
+    nested        one field is a deeply nested array
+    message       a peer message from a sender that is not a member
+    posing        a peer message that impersonates a member
+    damaged       a recorded frame with a few bytes changed, removed or duplicated
     noise         random bytes
-    handshake     a part of a ZeroMQ handshake, on a bare connection that stays open
-    calls, frames, gateway    to the port for etcd's clients: see etcd_inputs.py
+    handshake     a partial ZeroMQ handshake, on a raw connection that stays open
+    calls, frames, gateway    inputs for the etcd port: see etcd_inputs.py
 
-An input depends on the seed, its number and what was learnt of the cluster only. So each can be made again without those
-before it.
+An input depends only on the seed, its number and the cluster details fetched beforehand, so each can be regenerated
+without its predecessors.
 """
 
 import random

@@ -1,4 +1,4 @@
-"""One attack on a cluster of real nodes, from its start to the report."""
+"""One fuzzing run against a cluster of real nodes, from setup to the report."""
 
 import multiprocessing
 import sys
@@ -19,7 +19,7 @@ from tests.fuzz.watched import Watched
 
 ROUND_S = 30.0
 CALM_S = 3.0
-"""How long the honest clients are measured without an attack, at most: a third of the time with one."""
+"""The maximum duration of the baseline measurement, which is also at most a third of the fuzzing time."""
 LOOK_S = 0.2
 STOP_S = 60.0
 STORED_KEYS = 20_000
@@ -42,7 +42,7 @@ def say(line):
 
 
 def learn(cluster):
-    """What a stranger can find out about each node."""
+    """The details of each node that an outsider could discover."""
     found = []
     for node in cluster.nodes:
         with MetadataStore(node.endpoint) as store:
@@ -54,17 +54,17 @@ def learn(cluster):
 
 
 def fill(admin, address):
-    """Store what attackers can read: many small keys, and some of 100 kB."""
+    """Store data for the fuzzer to read: many small values, and some of 100 kB."""
     admin.ask(address, [("put", f"/stored/{number}", bytes(200)) for number in range(STORED_KEYS)])
     large = [("put", f"/stored/large/{number}", bytes(100_000)) for number in range(STORED_LARGE)]
     admin.ask(address, large, together=10)
 
 
 class Run:
-    """Honest clients in rounds, and after the first one the attackers beside them."""
+    """Runs ordinary clients in rounds, with the fuzzer alongside them after the first round."""
 
     def __init__(self, options, cluster, held=()):
-        """`held`: the admin and a joining node, if the nodes have keys."""
+        """`held` has the identities of the admin and a joining node, if authentication is enabled."""
         admin, *joining = held or (NOBODY,)
         fill(admin, cluster.await_leader().endpoint)
         self._attackers = (*attackers(cluster, admin), *joining) if held else (NOBODY,)
@@ -78,10 +78,10 @@ class Run:
         self.last_messages = Path(f"fuzz-{options.seed}.txt").absolute()
 
     def run(self):
-        """Attack for the given time. Returns what the attackers did."""
+        """Fuzz for the configured time. Returns the fuzzer's tally."""
         options = self._options
         self._round("calm", min(CALM_S, options.minutes * 20))
-        say(f"before the attack: {self}")
+        say(f"before fuzzing: {self}")
         self._took_ms.clear()
         context = multiprocessing.get_context("spawn")
         enough = context.Event()
@@ -109,14 +109,14 @@ class Run:
         tally = results.recv() if results.poll(STOP_S) else None
         attacker.join(STOP_S)
         if tally is None:
-            self._fail("the attackers have ended with an error")
+            self._fail("the fuzzer process failed")
         return tally
 
     def __str__(self):
-        return f"honest clients: {latencies(self._took_ms)}; peak memory: {self._watched}"
+        return f"ordinary clients: {latencies(self._took_ms)}; peak memory: {self._watched}"
 
     def _round(self, name, seconds):
-        """Let honest clients work for a while, and look at the processes meanwhile."""
+        """Run the ordinary clients for a while, and monitor the node processes."""
         honest = None
         try:
             honest = Honest(name, self._cluster.endpoints)
@@ -136,10 +136,10 @@ class Run:
             return
         self._took_ms += took_ms
         if max(took_ms) > self._options.worst_ms:
-            self._fail(f"an honest client waited for {max(took_ms):.0f} ms")
+            self._fail(f"an ordinary client waited for {max(took_ms):.0f} ms")
 
     def _looked(self):
-        """Whether the round is over because of what the processes do."""
+        """Check the node processes. Returns whether the round must stop."""
         for what in self._watched.look():
             self._fail(what)
         return bool(self.failures) and not self._options.keep_going
@@ -151,8 +151,8 @@ class Run:
 
 
 def tell(tally):
-    """What was sent, by kind, and how it was answered."""
+    """Print the inputs by kind and the replies by outcome."""
     say(f"inputs sent: {tally.sent.total()}, {tally.bytes_sent >> 20} MiB")
-    for name, counted in (("sent", tally.sent), ("answered", tally.replies)):
+    for name, counted in (("sent", tally.sent), ("received", tally.replies)):
         for what, count in Counter(counted).most_common():
             say(f"  {name} {count:>10} {what}")

@@ -1,6 +1,7 @@
-"""The fuzzer's inputs against the handlers of a whole node, without sockets: 10^5 of them.
+"""Sends 10^5 fuzzer inputs to the handlers of a whole node, without sockets.
 
-Whatever arrives, the node answers an honest client, keeps its term and its members, and another replica comes to the same state.
+Whatever it receives, the node must keep serving an ordinary client and keep its term and members, and another replica
+must reach the same state.
 """
 
 import time

@@ -1,4 +1,4 @@
-"""A short run of `scripts/fuzz` against the ports of a real node, without and with keys."""
+"""A short run of `scripts/fuzz` against the ports of a real node, with and without authentication."""
 
 import pytest
 

@@ -1,9 +1,9 @@
-"""Values for the fuzzer, picked by the declarations themselves.
+"""Field values for the fuzzer, selected by the protocol declarations.
 
-There is one pool of candidates: boundary numbers, texts, bytes, the words that `wire/` defines, and the samples that
-every operation and message brings for its recording (`wire_samples.py`). The check of an argument decides which of them it may
-have, and the decoder decides the same for each field of a peer message. So a new operation or message needs nothing here.
-Conditions and steps of transactions are put together in the same way, from what `wire/transactions.py` declares.
+There is one pool of candidates: boundary numbers, strings, bytes, the constants that `wire/` defines, and the samples
+of every operation and message (`wire_samples.py`). Each argument's validator selects the candidates that it accepts,
+and the decoder does the same for each field of a peer message. A new operation or message therefore needs no change
+here. Transaction conditions and steps are built in the same way, from the declarations in `wire/transactions.py`.
 """
 
 from itertools import chain

@@ -1,4 +1,4 @@
-"""The processes of the nodes under attack: that none ends, and how much memory each has had at most."""
+"""Monitors the node processes during fuzzing, for exits and peak memory."""
 
 from functools import partial
 from pathlib import Path
@@ -45,15 +45,15 @@ class Watched:
             who = f"{key[0]}: the {key[1]} (pid {process.pid})"
             before, self.peaks[key] = self.peaks[key], max(self.peaks[key], peak_bytes(process.pid))
             if before <= MEMORY_MAX < self.peaks[key]:
-                found.append(f"{who} has had more than {MEMORY_MAX // MIB} MiB of memory")
+                found.append(f"{who} used more than {MEMORY_MAX // MIB} MiB of memory")
             if key not in self._ended and not runs(process):
                 self._ended.add(key)
-                found.append(f"{who} has ended")
+                found.append(f"{who} exited")
         for node in self._cluster.nodes:
             # The port for etcd's clients survives a bug in a service, and only logs it.
             if node not in self._with_bug and node.logged("Traceback"):
                 self._with_bug.add(node)
-                found.append(f"{node.name} has logged a traceback")
+                found.append(f"{node.name} logged a traceback")
         return found
 
     def __str__(self):

@@ -1,6 +1,6 @@
-"""What one client can do to a node, and to the others: little, however it tries.
+"""An abusive client has little effect on a node or on other clients.
 
-The figures in the docstrings were measured on two busy cores, before the limits and after.
+The figures in the docstrings were measured on two busy cores, without and with the limits.
 """
 
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,7 @@
-"""A disk that answers EIO: the node starts once more and proves its log; when that happens again it stays down.
+"""When its disk returns EIO, a node restarts once and verifies its log. After a second failure, it stays down.
 
-It is the log-writer's disk that fails here (`failing_disk.py`). A snapshot that the kv-server's child cannot write costs
-nothing else, which `scripts/chaos` tries under load. Consensus has no file.
+These tests fail the log-writer's disk (`failing_disk.py`). If the kv-server's child cannot write a snapshot, nothing
+else is affected; `scripts/chaos` tests that under load. The consensus process has no files.
 """
 
 import contextlib

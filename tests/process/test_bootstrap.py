@@ -1,4 +1,6 @@
-"""Real nodes with seeds: they wait for each other by name, found one cluster, and stop or start again at any time."""
+"""Real nodes with seeds wait for each other by name and bootstrap one cluster, even if they stop or restart at any
+point.
+"""
 
 import json
 import signal

@@ -1,6 +1,6 @@
-"""One store, shared by hundreds of tasks, while the node that all of them use dies.
+"""Hundreds of tasks share one store while the node that they use is killed.
 
-One lost write once froze every later write of its store, for good, in a cluster that was healthy.
+A single lost write must not block the store's later writes in a healthy cluster.
 """
 
 import asyncio

@@ -1,18 +1,19 @@
-"""Three real nodes; one fault at a time while clients write, read and watch through all of them.
+"""Three real nodes, with one fault at a time, while clients write, read and watch through all of them.
 
-Each case runs `DANUBE_RAFT_TEST_ROUNDS` rounds on one cluster: wait until it is whole, bring the fault about, wait for
-writes to be acknowledged again, undo the fault, wait until every node takes writes. Where nobody asks for rounds it is
-one of each `SMOKE` case; `scripts/chaos` asks (10), and gets all others and those of `lasting_cases.py` too.
-Of several rounds each case has a cluster of its own: a node that is killed as soon as it is back, again and again,
-takes it for a crash loop in the end (`node/supervisor/restarts.py`).
-That the fault was really there is asserted too. The whole history is checked at the end (`history_checks.py`), and
-patient clients must have seen no error at all: each of their requests has 60 s, every fault is over sooner, and a
-write may be repeated because it happens once. Hasty clients give up after 50 ms: while nobody leads they must
-have gone without some answers, and what became of those requests is checked like everything else.
+Each case runs `DANUBE_RAFT_TEST_ROUNDS` rounds on one cluster. A round waits until the cluster is healthy, injects the
+fault, waits until writes are acknowledged again, removes the fault, and waits until every node accepts writes. By
+default, each `SMOKE` case runs one round. `scripts/chaos` runs 10 rounds of all cases, including those in
+`lasting_cases.py`. With several rounds, each case gets its own cluster, because a node that is repeatedly killed right
+after it restarts eventually detects a crash loop (`node/supervisor/restarts.py`).
 
-Measured per round: from the fault to the acknowledgement of a write that began after it (3 s at most when a leader
-is lost), the same for every client that may ask another node, and from when the fault begins to be undone until every node
-takes writes. `DANUBE_RAFT_TEST_TABLE` names a file to which each case adds its line.
+The tests assert that each fault took effect, and check the whole history at the end (`history_checks.py`). Patient
+clients must see no error: their timeout of 60 s outlasts every fault, and retried writes are deduplicated. Hasty
+clients time out after 50 ms, so some of their requests must fail while there is no leader. The outcomes of those
+requests are checked too.
+
+Each round measures the time from the fault until a write started after it is acknowledged (at most 3 s after the loss
+of a leader), the same time for every client that can fail over, and the time from the start of the repair until every
+node accepts writes. Each case appends a line to the file named by `DANUBE_RAFT_TEST_TABLE`.
 """
 
 import os

@@ -1,4 +1,4 @@
-"""What the tests of real clusters stand on: no process is left behind, however a test ends."""
+"""The harness for real clusters leaves no process behind, however a test ends."""
 
 import signal
 import subprocess

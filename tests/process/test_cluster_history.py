@@ -1,6 +1,6 @@
-"""The checks of a history, given histories that are wrong: each kind of lie is noticed, and the truth is not.
+"""The history checks reject each kind of invalid history, and accept a valid history.
 
-A small true history is written down by hand; every test changes one thing in it.
+Each test changes one detail of a small, hand-written, valid history.
 """
 
 import pytest

@@ -1,4 +1,6 @@
-"""Real clusters with keys: they form, change their members and get other keys, and let nobody else in."""
+"""Real clusters with authentication enabled: bootstrapping, membership changes, key rotation, and rejection of
+outsiders.
+"""
 
 import shutil
 from contextlib import closing

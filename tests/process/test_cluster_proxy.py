@@ -1,6 +1,6 @@
-"""The proxy that partitions real nodes: what passes, what does not, and for whom.
+"""The proxy that partitions real nodes: which traffic it forwards and which it blocks, for each source.
 
-A fault that is not in force makes every test behind it pass for nothing, so each is seen from both ends here.
+An ineffective fault would let every test that relies on it pass vacuously, so each fault is verified from both ends.
 """
 
 import socket

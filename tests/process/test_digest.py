@@ -1,5 +1,6 @@
-"""A real node that has lost only its state, because its snapshots were falsified, checksums and all, or damaged: it comes back
-with the leader's state, and serves nobody before."""
+"""A real node loses only its state, because its snapshots were corrupted or falsified with valid checksums. It recovers
+the leader's state, and serves no client until then.
+"""
 
 import pytest
 from falsified import RIGHT, falsify

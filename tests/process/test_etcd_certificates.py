@@ -1,4 +1,4 @@
-"""Certificates for the port of etcd's clients, made as the page shows: they name users, whose rights count."""
+"""Certificates for the etcd port, generated as documented. They identify users, whose permissions are enforced."""
 
 import base64
 import json

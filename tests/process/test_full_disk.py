@@ -1,4 +1,4 @@
-"""A disk that is really full, a small tmpfs: the node is read-only until there is room again."""
+"""A really full disk, on a small tmpfs: the node is read-only until space is available again."""
 
 import contextlib
 import json

@@ -1,4 +1,4 @@
-"""Keys switched on as the documentation says, with real nodes: nothing is configured but files."""
+"""Enabling authentication on real nodes as documented, with key files as the only configuration."""
 
 import pytest
 from real_node import RealNode

@@ -1,4 +1,4 @@
-"""A real node from its start to its end: the ready line, `ps`, signals, orphans, restarts and refused starts."""
+"""The lifecycle of a real node: the ready line, `ps`, signals, orphans, restarts and startup errors."""
 
 import json
 import os

@@ -1,7 +1,7 @@
-"""A real node whose disk has lost what it promised, and that has no others: it stops, and names the way out.
+"""A single real node whose disk has lost votes or acknowledged entries stops and reports the remedy.
 
-RocksDB opens such a log without an error, as if it had never held more. What becomes of a node with others, `scripts/corruption` tries
-for every file.
+RocksDB opens such a log without an error, as if the lost data had never existed. `scripts/corruption` tests nodes that
+have peers, for every file.
 """
 
 import pytest

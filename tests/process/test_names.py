@@ -1,6 +1,7 @@
-"""Nodes that know each other by name, while DNS does not answer: the name of a node that is down must cost the others nothing.
+"""Nodes that address each other by name while DNS does not respond. Resolving the name of a node that is down must not
+delay the other nodes.
 
-Otherwise two nodes of three may stand still. The test needs a world of its own with other name servers.
+Otherwise, the remaining two of three nodes could stall. The test needs its own namespaces with different name servers.
 """
 
 import select

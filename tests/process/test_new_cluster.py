@@ -1,4 +1,4 @@
-"""All nodes lose their data and begin a new cluster, while a program goes on."""
+"""All nodes lose their data and bootstrap a new cluster while an application keeps running."""
 
 import shutil
 

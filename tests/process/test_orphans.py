@@ -1,5 +1,6 @@
-"""Two nets keep the processes of a node from outliving their supervisor. Each has to hold alone: the kernel's signal
-is missed when the parent died too early, and the pipe may be held open by somebody else."""
+"""Two mechanisms keep a node's processes from outliving their supervisor, and each must work alone. The kernel's
+parent-death signal is missed if the supervisor exits too early, and another process may hold the pipe open.
+"""
 
 import sys
 

@@ -1,5 +1,6 @@
-"""A node on a Python that others have built, in the newest version that has packages of all that a node needs. conda-forge's build lacks
-every call that is newer than the oldest Linux that it supports."""
+"""A node on a third-party Python build, in the newest version for which all dependencies have packages. conda-forge's
+build lacks every system call that is newer than the oldest Linux that it supports.
+"""
 
 import os
 import shutil

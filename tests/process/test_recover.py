@@ -1,4 +1,4 @@
-"""`node recover` with real nodes: a new node serves what was left of an old one, and goes on from there."""
+"""`node recover` with real nodes: a new node serves the remaining data of an old node, and accepts new writes."""
 
 import json
 from contextlib import closing

@@ -1,8 +1,8 @@
-"""Three nodes are restarted one after the other, as for an update, while clients write and read through all of them.
+"""A rolling restart of three nodes, as in an upgrade, while clients write and read through all of them.
 
-That gives the cluster another key, too. No operation may fail, and a leader hands over before it stops. `DANUBE_RAFT_TEST_ROUNDS=10`
-restarts each node ten times instead of once, and then the promised delays are checked too: fewer than 1 in 1,000 operations take 300 ms
-or more, and none takes a second. `-s` shows the figures.
+The restart also rotates the cluster key. No operation may fail, and a leader transfers leadership before it stops.
+`DANUBE_RAFT_TEST_ROUNDS=10` restarts each node ten times instead of once, and also checks the guaranteed latencies:
+fewer than 1 in 1,000 operations take 300 ms or more, and none takes a second. `-s` prints the figures.
 """
 
 import os

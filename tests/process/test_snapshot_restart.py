@@ -1,4 +1,4 @@
-"""Snapshots of a real node: made by its forked child while it serves, and what a restart makes of them."""
+"""Snapshots of a real node: a forked child writes them while the node serves, and a restart loads them."""
 
 import signal
 

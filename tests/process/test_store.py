@@ -1,6 +1,6 @@
-"""What a broker does with the store, against a real node; and what a program that embeds a node relies on.
+"""A broker's use of the store against a real node, and the guarantees for an application that embeds a node.
 
-What each operation means is tested in `tests/kv/`.
+`tests/kv/` tests the semantics of each operation.
 """
 
 import os

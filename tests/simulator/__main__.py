@@ -1,8 +1,9 @@
-"""`scripts/simulate`: many seeds over two processes, or one seed with its trace.
+"""`scripts/simulate`: runs many seeds in two processes, or one seed with its trace.
 
-A seed that fails is shown with the invariant, the faults that it takes (shrunk), the last events and the command that
-repeats it; then the command ends with exit code 1, or goes on to the next seeds with `--keep-going` and tells at the end
-which failed. Exit code 2: wrong usage; 130: interrupted.
+For a failing seed, it prints the violated invariant, a shrunk list of faults, the last events and the command that
+reproduces the failure. It then exits or, with `--keep-going`, continues and lists the failed seeds at the end.
+
+Exit codes: 0 all seeds passed, 1 failure, 2 usage error, 130 interrupted.
 """
 
 import argparse
@@ -16,13 +17,13 @@ from tests.simulator.shrink import tell
 from tests.simulator.workers import Campaign, lead, say, work
 
 SEEDS = 100
-"""How many, where neither a number nor a time is given."""
+"""The number of seeds if neither a count nor a duration is given."""
 UNLIMITED = 1 << 40
 
 
 def main(arguments=None):
     given = _parse(arguments)
-    # What nodes log of damaged snapshots and failing disks is wanted here.
+    # Corrupt snapshots and failing disks are expected here, so suppress the nodes' log lines about them.
     logging.getLogger("danube_raft").setLevel(logging.CRITICAL)
     campaign = Campaign(
         given.seed, given.seeds, given.minutes * 60, given.nodes, given.seconds, given.keep_going
@@ -52,17 +53,34 @@ def _line(report):
 
 def _parse(arguments):
     parser = argparse.ArgumentParser(
-        prog="scripts/simulate", description="Simulated clusters with faults, from seeds."
+        prog="scripts/simulate",
+        description="Run deterministic cluster simulations with injected faults, one per seed.",
     )
     add = parser.add_argument
-    add("--seed", type=int, help="the seed, or the first of several (default: by the clock)")
-    add("--seeds", type=int, metavar="COUNT", help=f"how many (default: 1 with --seed, else {SEEDS})")
-    add("--minutes", type=float, default=0.0, metavar="M", help="as many seeds as can be run in this time")
-    add("--nodes", type=int, default=0, choices=range(NODES_MAX + 1), help="0: the seed decides")
-    add("--seconds", type=float, default=Options(0).seconds, help="virtual time with faults, per seed")
-    add("--faults", type=_numbers, metavar="N,N…", help="make only these of the planned faults, or none")
+    add("--seed", type=int, help="first seed (default: the current time)")
+    add("--seeds", type=int, metavar="COUNT", help=f"number of seeds (default: 1 with --seed, else {SEEDS})")
+    add("--minutes", type=float, default=0.0, metavar="M", help="run seeds for this many minutes")
+    add(
+        "--nodes",
+        type=int,
+        default=0,
+        choices=range(NODES_MAX + 1),
+        help="cluster size (default: 0, chosen by the seed)",
+    )
+    add(
+        "--seconds",
+        type=float,
+        default=Options(0).seconds,
+        help="virtual seconds of fault injection per seed",
+    )
+    add(
+        "--faults",
+        type=_numbers,
+        metavar="N,N…",
+        help="inject only the planned faults with these numbers, or 'none'",
+    )
     add("--trace", action="store_true", help="print every event (one seed only)")
-    add("--keep-going", action="store_true", help="go on after a failure")
+    add("--keep-going", action="store_true", help="continue after a failure")
     add("--worker-of", type=int, default=0, metavar="PID", help=argparse.SUPPRESS)
     given = parser.parse_args(arguments)
     if (given.seeds is not None and given.seeds < 1) or given.seconds <= 0 or given.minutes < 0:
@@ -70,7 +88,7 @@ def _parse(arguments):
     if given.seeds is None:
         given.seeds = UNLIMITED if given.minutes else 1 if given.seed is not None else SEEDS
     if (given.trace or given.faults is not None) and given.seeds != 1:
-        parser.error("--trace and --faults are for one --seed")
+        parser.error("--trace and --faults require a single --seed")
     if given.seed is None:
         given.seed = int(time.time())
     return given

@@ -1,7 +1,7 @@
-"""A client without a session: what a program makes of the protocol that knows nothing but a REQ socket.
+"""A client without a session, like an application that speaks the protocol over a plain REQ socket.
 
-Every request goes out once, to one node, with neither client id nor serial, so nothing but the nodes' own care keeps a
-write from happening twice when a batch is proposed again. No answer in time means: not known.
+Each request is sent once, to one node, without a client ID or serial. Only the nodes' own deduplication prevents a
+write from being applied twice when a batch is proposed again. After a timeout, the outcome is unknown.
 """
 
 from danube_raft import errors

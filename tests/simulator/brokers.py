@@ -1,13 +1,14 @@
-"""Programs that coordinate with each other: they share topics, leases and locks.
+"""Applications that coordinate through shared topics, leases and locks.
 
-- Each topic is a key `TOPICS/topic/owner`. A transaction moves it from one owner to the next, and takes an id for the move. Another
-  one counts: it compares the count that the broker has read last, and puts the next.
-- A broker has one lease at a time, with some keys and with a place in the queue for a lock. It keeps the lease alive or forgets to.
-- A broker that holds a lock writes what the lock protects, in a transaction that compares the fencing token. Now and then it first
-  pauses for longer than its lease lasts. Then it tries the write all the same.
-- Some brokers lose patience while they wait for a lock: they delete their place and never look at the answer.
+- Each topic is a key `TOPICS/topic/owner`. One transaction moves it to a new owner and allocates an ID for the move.
+  Another transaction increments a count: it compares the value that the broker last read, and puts the next.
+- A broker has one lease at a time, attached to some keys and to its waiter in a lock's queue. It either keeps the lease
+  alive or lets it expire.
+- A broker that holds a lock writes the protected key in a transaction that compares the fencing token. Sometimes it
+  first pauses for longer than its lease's TTL, and then attempts the write anyway.
+- Some brokers give up while waiting for a lock. They delete their queue key and ignore the response.
 
-Every value is written by one request only, as in `workload.py`. The checks that belong to this are `checks/transactions.py`,
+Every value is written by only one request, as in `workload.py`. The corresponding checks are `checks/transactions.py`,
 `checks/leases.py` and `checks/locks.py`.
 """
 

@@ -1,8 +1,8 @@
-"""A client: the decisions of `client/core/call.py`, one request at a time, over connections that the world makes. Several
-of them may be one program and share its session.
+"""A simulated client. It runs the real logic of `client/core/call.py`, one request at a time, over simulated
+connections. Several clients may belong to one application and share its session.
 
-It does what `client/sync/channel.py` does with sockets: asks the call what to send, tells it what was sent or unreachable, hands it
-every reply, and waits as long as it is told to. Who decides what to ask for is the workload.
+It replaces the socket code of `client/sync/channel.py`: it gets the next message from the call, reports each send or
+unreachable endpoint, passes on every reply, and waits as long as the call specifies. The workload chooses the requests.
 """
 
 from danube_raft import errors

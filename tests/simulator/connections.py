@@ -1,16 +1,16 @@
-"""Connections between clients and nodes, for what goes on for long: ordered both ways, known by an identity of their own.
+"""Long-lived connections between clients and nodes. Each is ordered in both directions and has its own identity.
 
-What TCP and ZeroMQ make of a connection (`client/core/link.py` at one end, `ClientPort` in `node/transport/` at the other):
+They model TCP and ZeroMQ, with `client/core/link.py` at one end and `ClientPort` in `node/transport/` at the other:
 
-- A direction keeps its order and loses nothing while the connection lives. Where the network is cut, what was sent
-  waits and comes later; after `patience_us` of that the connection is given up, and only its node is told.
-- Now and then one is *dead* from some moment on: nothing passes any more, and its client never hears why, as behind a
-  firewall that has forgotten it. Only silence tells.
-- A node that stops ends its connections. The client hears it a little later, once there is a way; what was under way
-  arrives or not, but never without what was sent before it.
-- A node sends on, and learns from the answer that it sends: to nobody (`ClientGone`), or to somebody who has not taken
-  the last `queue_messages` (`ClientSlow`). It never hears of a client's end by itself.
-- Each connection has a new identity, so a node never takes a new one for an old one.
+- Each direction is ordered and lossless while the connection lives. During a partition, messages are queued and
+  delivered later. After `patience_us`, the connection is dropped, and only the node is notified.
+- Occasionally a connection becomes *dead*, as if a firewall had dropped its state. Nothing passes, and the client can
+  detect this only by a timeout.
+- A node that stops closes its connections. The client is notified a little later, once it is reachable. Messages in
+  flight may be lost, but those that arrive are a prefix of those sent.
+- A node detects a client's state only when it sends to it: the client is disconnected (`ClientGone`), or has not read
+  the last `queue_messages` messages (`ClientSlow`). There is no other notification that a client has exited.
+- Identities are never reused, so a node cannot mistake a new connection for an old one.
 """
 
 from collections import Counter, deque

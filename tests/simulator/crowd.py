@@ -1,7 +1,7 @@
-"""A program with hundreds of tasks that share one store: each writes its own key, again and again, beside all others.
+"""An application with hundreds of concurrent tasks that share one store. Each task repeatedly writes its own key.
 
-One lost message is enough to leave a write behind while hundreds of later ones of the same session succeed. That reaches
-the limits of a session, which clients with one request in flight never do.
+A single lost message leaves one write pending while hundreds of later writes of the same session succeed. This reaches
+session limits that clients with one request in flight never reach.
 """
 
 from tests.simulator.schedule import MS

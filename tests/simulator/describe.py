@@ -1,6 +1,6 @@
-"""Events of a run as a person reads them: who said what to whom, with the numbers that matter and without the bytes.
+"""Formats trace events for people: sender, receiver and the relevant fields of each message, without long payloads.
 
-Only lines that are shown are made, so the run pays for none of it.
+Lines are formatted only when they are printed, so formatting adds no cost to a run.
 """
 
 from danube_raft.wire import codec
@@ -11,7 +11,7 @@ ITEMS_SHOWN = 14
 
 
 def describe_event(time, what, seen):
-    """One line. `time`: virtual microseconds; `what`: the kind and what was traced; `seen`: what it was about."""
+    """Format one line. `time` is in virtual microseconds, `what` is the traced event, and `seen` is its payload."""
     kind, *rest = what
     make = _LINES.get(kind)
     return f"{time / 1_000_000:12.6f} " + (make(rest, seen) if make else " ".join(map(str, what)))
@@ -37,7 +37,7 @@ def describe(value):
 def _peer(rest, seen):
     sender, receiver, _, _, taken = rest
     header, message = seen
-    refused = "" if taken else "  (refused by the link)"
+    refused = "" if taken else "  (rejected by the link)"
     return f"node {sender} -> node {receiver}  term {header.term}  {describe(message)}{refused}"
 
 
@@ -48,7 +48,7 @@ def _local(rest, seen):
 
 def _role(rest, _seen):
     node, role, term, leader = rest
-    return f"node {node} is {role} of term {term}, its leader is {leader or 'not known'}"
+    return f"node {node} is {role} of term {term}, its leader is {leader or 'unknown'}"
 
 
 def _kill(rest, _seen):

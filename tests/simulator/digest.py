@@ -1,4 +1,4 @@
-"""The whole replicated state of a node as one digest: what must be equal on all replicas, bit for bit."""
+"""A digest of a node's entire replicated state, which must be bit-for-bit equal on all replicas."""
 
 from hashlib import blake2b
 

@@ -1,20 +1,20 @@
-"""The disk of one node: log and snapshots in memory, with syncs that take time, hang or fail, and crashes that lose their
-tail.
+"""The simulated disk of one node: an in-memory log and snapshots. An fsync can be slow, hang or fail, and a crash loses
+unsynced writes.
 
-The log-writer's `write` returns when the data is durable. Here it returns at once, with the change visible and not yet
-safe; whoever drives the log-writer keeps back what it says until `finish` has made it durable, `sync_us` later. So a
-crash in between finds writes that nobody was told of, and keeps as many of them as it likes, torn anywhere between two.
-(The real log makes one record of what is synced together, so there it is all or nothing.) One write is there as a whole or
-not at all: a record that is torn itself is dropped when the log is opened, by its checksum; tests/storage tears real files.
-A purge and the point of an installed snapshot are changes like any other; nobody waits for the sync of a purge.
+The real log-writer's `write` returns when the data is durable. Here it returns immediately, with the change visible but
+not durable. The caller withholds the log-writer's output until `finish` makes the change durable, `sync_us` later. A
+crash in between keeps an arbitrary prefix of the unacknowledged writes. (The real log stores writes that are synced
+together as one record, so it keeps all or none of them.) Each write is atomic, because a torn record fails its checksum
+and is dropped when the log is opened; tests/storage tears real files. Purges and snapshot installation points are
+ordinary changes, except that nothing waits for the fsync of a purge.
 
-`synced` hears of every change at the moment when it is safe, also of those that survived a crash.
+`synced` is called for each change when it becomes durable, including changes that survive a crash.
 
-The mark lies on the same disk: its writes are in one order with those of the log, and a crash keeps a prefix of all.
-What a disk may do beyond that, and what the node must notice, is `forget` and `damage_mark`.
+The durable mark is on the same disk. Its writes and the log's writes share one order, and a crash keeps a prefix of
+that order. `forget` and `damage_mark` model worse failures, which the node must detect.
 
-A snapshot is safe when it has its name; what is unfinished when the node crashes is kept, cut or lost. The newest may be
-damaged while the node is down, where another good one is left.
+A snapshot is durable once it has its final name. A crash keeps, truncates or loses an unfinished snapshot. The newest
+snapshot may be corrupted while the node is down, provided that an intact snapshot remains.
 """
 
 from collections import Counter

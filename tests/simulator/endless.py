@@ -1,8 +1,8 @@
-"""A limit for worlds that never end: else the run that finds one would hang instead of telling it.
+"""Limits for simulations that never terminate, so that a livelock is reported instead of hanging the run.
 
-Two kinds: events that lead to each other without time getting on are counted (`schedule.py`), so that this failure repeats
-like any other; code that does not come back within one event can only be timed. The time is what the process itself has
-computed, so a busy machine takes no world for endless.
+There are two cases. Events that trigger each other without advancing virtual time are counted (`schedule.py`), so that
+failure is reproducible like any other. Code that never returns from a single event can be detected only by a timeout.
+The timeout measures CPU time, so a busy machine causes no false positives.
 """
 
 import signal
@@ -11,16 +11,16 @@ from pathlib import Path
 
 
 class Endless(AssertionError):
-    """Events go on and on, and virtual time does not."""
+    """Events keep occurring, but virtual time does not advance."""
 
 
 class Hung(Endless):
-    """One event does not end. Found by time, so it is never run again to make it smaller."""
+    """A single event does not return. This is detected by a timeout, so the failure is never shrunk."""
 
 
 @contextmanager
 def at_most(seconds):
-    """Raise Hung inside the block once it has computed for so long. For the main thread only."""
+    """Raise Hung inside the block after it has used this much CPU time. Works only in the main thread."""
     before = signal.signal(signal.SIGVTALRM, _too_long)
     signal.setitimer(signal.ITIMER_VIRTUAL, seconds)
     try:
@@ -32,4 +32,4 @@ def at_most(seconds):
 
 def _too_long(_number, frame):
     where = "" if frame is None else f"{Path(frame.f_code.co_filename).stem}.{frame.f_code.co_name}"
-    raise Hung(f"one event does not end: the alarm has found it in {where}")
+    raise Hung(f"one event does not return: the timeout interrupted it in {where}")

@@ -1,7 +1,7 @@
-"""Snapshots that cannot be read for once: while a node begins with one, loads one of the leader's, proves or sends one.
+"""Transient read errors on snapshots: while a node starts from one, loads the leader's, verifies one or sends one.
 
-A node passes over such a snapshot and begins with the one before, sends another, or ends and starts again, as for any
-error of its disk; it never takes half of one.
+The node falls back to the previous snapshot, sends a different snapshot, or exits and restarts, as for any disk error.
+It never uses a partially read snapshot.
 """
 
 from tests.simulator.schedule import MS

@@ -1,8 +1,8 @@
-"""Which faults a world has, and when: drawn from the seed before anything happens, so that any of them can be left out.
+"""The fault plan of a simulation. It is drawn from the seed before the run starts, so any fault can be omitted.
 
-Each world has its own few kinds (swarm testing: a world with all faults at once finds less than many with some each).
-A fault draws what else it needs from a source of its own: a world without some of its faults has the others as they were,
-which is what makes a failure's list of faults shrink.
+Each simulation uses only a few kinds of fault. This is swarm testing: many runs with a few kinds each find more bugs
+than runs with all kinds. Each fault draws its parameters from its own random source, so omitting some faults leaves the
+others unchanged. That makes it possible to shrink the fault list of a failure.
 """
 
 from typing import NamedTuple

@@ -1,7 +1,7 @@
-"""The nodes of a world, and the hosts that they run on.
+"""The nodes of a simulation, and the hosts that they run on.
 
-Each node id is one `Node` with a disk of its own. A host has an address and one node at a time: after the loss of its disk
-another one, with a new id; none yet if the host is spare. All hosts are there from the beginning, so that clients know
+Each node ID is one `Node` with its own disk. A host has an address and runs at most one node at a time. After a disk
+loss, it runs a node with a new ID, and a spare host runs none yet. All hosts exist from the start, so that clients have
 their addresses.
 """
 

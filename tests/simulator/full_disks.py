@@ -1,6 +1,6 @@
-"""Disks without any room, as full to the last byte or over a quota: every write is refused, whatever is said to be free.
+"""Disks that are completely full or over quota: every write fails, regardless of the reported free space.
 
-The node that meets such a disk ends and starts again read-only, as its supervisor makes it, and as usual when there is room
+The node exits and restarts read-only, as it would under its supervisor. It restarts normally when space is available
 again.
 """
 

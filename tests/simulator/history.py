@@ -1,9 +1,9 @@
-"""What clients did and what they were told: the evidence for every check on the outside of the store.
+"""The history of client requests and responses, which is the input of every black-box check.
 
-Times are virtual microseconds of the world. An operation of outcome `uncertain` (or one that never ended) may have
-taken effect once, at any time after it was invoked, or never; a `rejected` one surely has not.
+Times are in virtual microseconds. An `uncertain` or unfinished operation may have taken effect once, at any time after
+its invocation, or never. A `rejected` operation has definitely not taken effect.
 
-A watch is everything between its begin and its end, on whatever nodes it was served.
+A watch's record covers its whole lifetime, across all nodes that served it.
 """
 
 from tests.simulator.describe import describe

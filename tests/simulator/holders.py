@@ -1,10 +1,11 @@
-"""Clients with keys of a user: each writes its own key again and again, while an admin takes keys and rights away.
+"""Clients that authenticate with a user's access keys. Each repeatedly writes its own key, while an admin revokes
+access keys and permissions.
 
-The admin makes one change after the other, each until it is done. A revocation is a fault: it comes when others are under way,
-so writes are forwarded, repeated and applied around it. Before long the admin gives back what it took. `checks/rights.py` says
-which of the writes may be there.
+The admin makes one change at a time, and retries each until it succeeds. A revocation is scheduled as a fault and
+overlaps other faults, so writes are forwarded, retried and applied concurrently with it. The admin soon restores what
+it revoked. `checks/rights.py` defines which writes may be applied.
 
-All other clients of such a world have the admin's key.
+All other clients in such a simulation use the admin's access key.
 """
 
 from collections import Counter, deque

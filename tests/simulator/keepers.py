@@ -1,13 +1,13 @@
-"""Programs on asyncio with the real store, which keeps mirrors and locks for them (`client/aio/mirror.py`, `client/aio/lease.py`).
+"""asyncio applications that use the real store's mirrors and locks (`client/aio/mirror.py`, `client/aio/lease.py`).
 
-- Each has a mirror. It writes, and waits until the mirror shows that.
-- All want the same locks. The holder writes what the lock protects, in a transaction with the lock's fence. Now and then the whole
-  program stops for longer than the lock lasts, and then goes on as if nothing had happened.
-- Each deletes many keys of its own, which takes several revisions. The answer is how many there were, whichever nodes took part.
-  Nothing that comes later is deleted.
+- Each has a mirror. It writes a key, and waits until the mirror shows the write.
+- All compete for the same locks. The holder writes the protected key in a transaction with the lock's fence. Sometimes
+  the whole application pauses for longer than the lock's TTL, and then continues unaware.
+- Each deletes many of its own keys, which takes several revisions. The response must have the exact count, whichever
+  nodes took part, and keys written later must survive.
 
-No two of them may believe at one moment that they hold the same lock. `checks/mirrors.py` compares what the mirrors have shown with the
-log.
+No two applications may believe that they hold the same lock at the same time. `checks/mirrors.py` compares the mirror
+states with the log.
 """
 
 from collections import Counter

@@ -1,11 +1,12 @@
-"""Is there an order of these operations on one register that explains what everybody was told?
+"""A linearizability checker for a single register.
 
-The search of Wing and Gong ("Testing and verifying concurrent objects", 1993) with Lowe's memory of failed places
-("Testing for linearizability", 2017): take one operation after the other that may come first, undo when stuck, and
-never look twice at the same set of taken operations with the same value of the register.
+It uses the search of Wing and Gong ("Testing and verifying concurrent objects", 1993) with Lowe's memoization ("Testing
+for linearizability", 2017). It repeatedly linearizes an operation that may come next, backtracks when stuck, and never
+revisits the same set of linearized operations with the same register value.
 
-An operation whose outcome is not known may take effect once, at any time after its invocation, or never; it is tried
-last. Knows nothing of stores: a history is a list of `Event`, the register is a value or None.
+An operation with an unknown outcome may take effect once, at any time after its invocation, or never. Such operations
+are tried last. The checker is independent of the store: a history is a list of `Event`, and the register is a value or
+None.
 """
 
 from typing import Any, NamedTuple

@@ -1,8 +1,9 @@
-"""Clients of the etcd port who log in, and an operator who changes their passwords and permissions meanwhile.
+"""Clients that log in on the etcd port, and an operator that concurrently changes their passwords and permissions.
 
-They send what the etcd port sends to the kv-server of its own node: envelopes with credentials. So no network cut affects them. Each
-request is sent once, to a random node. A client keeps using an invalid token for a while. `checks/logins.py` judges the responses.
-The operator also requests strict compactions, and activates the alarm `nospace` for a moment.
+They send the same envelopes with credentials that the etcd port sends to its own node's kv-server, so partitions do not
+affect them. Each request is sent once, to a random node. A client keeps using an invalid token for a while. The
+operator also requests strict compactions, and briefly activates the `nospace` alarm. `checks/logins.py` checks the
+responses.
 """
 
 from collections import Counter, deque

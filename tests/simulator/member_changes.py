@@ -1,11 +1,11 @@
-"""Changes of the members while everything else goes on: nodes join and are removed, promoted, demoted and moved to other
-hosts; disks are lost, and what starts on the host then takes the lost node's place by itself.
+"""Membership changes under load and faults. Nodes join, are removed, promoted and demoted, and move to other hosts.
+Disks are lost, and the node that then starts on the host replaces the lost member automatically.
 
-Nothing here may cost the cluster its majority for good, since that is what no consensus survives:
+No change may cause permanent quorum loss, which no consensus algorithm survives:
 
-- Disks are lost only while no change is under way, and never those of half of the voters.
-- Until all of them are replaced, no member is removed or demoted, and none moves: what starts on the host of a lost disk
-  knows its place by the address.
+- Disks are lost only while no change is in progress, and always on fewer than half of the voters.
+- Until all lost members are replaced, no member is removed, demoted or moved, because a replacement finds the member
+  that it replaces by address.
 """
 
 from collections import Counter

@@ -1,11 +1,11 @@
-"""The files of one directory in memory, on a disk that loses, refuses and damages.
+"""An in-memory directory on a disk that can lose data, fail and corrupt files.
 
-A `MemoryFolder` is the directory and the disk under it. It outlives the processes that use it, each through a `MarkFile`
-or `SnapshotDir` of its own: what is above the files is the real code.
+A `MemoryFolder` is the directory and its disk. It outlives the processes that use it, each through its own `MarkFile`
+or `SnapshotDir`. All code above the file layer is the real code.
 
-A crash takes back what was changed in finished files and not synced, but for the first few changes; the one after those
-may be torn. Unfinished files, and others that got their name before they were synced, are each kept, cut somewhere or
-lost, as the caller's random numbers say. A failing disk fails once, and where it was told to.
+A crash reverts the unsynced changes to finished files, except for a prefix of them; the change after that prefix may be
+torn. Unfinished files, and files that were renamed before they were synced, are each kept, truncated or lost, according
+to the caller's random source. An injected failure occurs once, at the specified operation.
 """
 
 import errno

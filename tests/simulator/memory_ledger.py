@@ -1,7 +1,7 @@
-"""What is durable while a cluster is formed, in memory: the twin of `DataDir` for tests and the simulator.
+"""The durable bootstrap state in memory: a replacement for `DataDir` in tests and in the simulator.
 
-It has the same rules and the same assertions. It outlives the node that uses it, as a disk does. `at` is called with
-the name of every change, before and after it is durable, and may raise to let the node die there.
+It has the same rules and assertions as `DataDir`. Like a disk, it outlives the node that uses it. `at` is called with
+the name of each change, before and after the change is durable, and may raise to crash the node at that point.
 """
 
 from danube_raft.storage.data_dir import SavedIdentity

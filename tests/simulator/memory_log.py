@@ -1,11 +1,12 @@
-"""The database of the log in memory, on a disk that can lose and refuse.
+"""The log database in memory, on a disk that can lose writes and fail.
 
-Two images are kept: what the operating system would show, and what is surely on the disk. Every batch changes the first
-image at once and the second at the next sync. A `crash` goes back to the second, plus as many of the unsynced batches as
-the caller lets survive: always a prefix, since a write-ahead log loses its tail, and each whole or not at all, since a
-batch is one record of it.
+It keeps two images: the data visible through the operating system, and the durable data. Each batch updates the first
+image immediately and the second at the next fsync. `crash` reverts to the durable image plus as many unsynced batches
+as the caller specifies. The survivors are always a prefix, because a write-ahead log loses its tail. Each batch is
+atomic, because it is one record of that log.
 
-A database is opened again after `crash` or `close`; the object is the disk and outlives the process that used it.
+The database is reopened after `crash` or `close`. The object represents the disk, and outlives the process that used
+it.
 """
 
 from pathlib import Path

@@ -1,7 +1,7 @@
-"""Who makes faults: carries out the plan of `faults.py`, until the faults are to end.
+"""The fault injector. It executes the plan from `faults.py` until the fault phase ends.
 
-A victim is often the leader, since that is where it hurts. `done` counts what was begun and found something to
-disturb, `told` says it in words; what came of it is seen in the counts of network, disks and nodes.
+It often targets the leader, where faults do the most harm. `done` counts the faults that started and found a target,
+and `told` describes them. Their effects appear in the counters of the network, the disks and the nodes.
 """
 
 from collections import Counter

@@ -1,13 +1,17 @@
-"""The network between nodes: a pair of nodes has two links, one per direction, each with its own faults.
+"""The simulated peer network. Each pair of nodes has one link per direction, with independent faults.
 
-A link delays every frame; it may also lose, double or overtake some. One that is *cut* swallows everything, and nobody
-is told. One that is *clogged* delivers nothing for a while, and then all of it at once. One that is *down* refuses, as a TCP connection does whose far end is gone, and so does one on which more than
-`QUEUE_FRAMES` of a lane are under way: the sender hears that at once. Frames are bytes: what cannot be packed is not sent.
+A link delays every frame, and may also drop, duplicate or reorder frames. In addition, it can be:
 
-When a link goes down, its sender learns of it a little later, and again with every attempt to connect that is refused. When
-a host vanishes, no packet tells of it.
+- *cut*: it silently drops everything.
+- *clogged*: it delivers nothing for a while, and then everything at once.
+- *down*: it rejects frames, like a TCP connection whose remote end is gone. A link also rejects frames while more than
+  `QUEUE_FRAMES` of a lane are in flight. The sender is notified of a rejection immediately.
 
-Each direction has two lanes, as in `node/transport/peers.py`: order is kept within a lane only. Latencies are drawn once per world, so some worlds are one rack and some span continents.
+When a link goes down, its sender is notified a little later, and again after each refused connection attempt. When a
+host vanishes, there is no notification. Frames are bytes, so a message that cannot be serialized cannot be sent.
+
+Each direction has two lanes, as in `node/transport/peers.py`, and order is preserved only within a lane. Latencies are
+drawn once per simulation, and range from a single rack to intercontinental links.
 """
 
 from collections import Counter

@@ -1,9 +1,10 @@
-"""One node: the real handlers of its three processes, its disk, its clocks, and where its messages go.
+"""A simulated node: the real handlers of its three processes, with a disk, clocks and message routing.
 
-- Messages between the three keep their order and are never lost, but take time; they travel packed, as over sockets.
-- The three share one fate: when one ends, the others end with it, a little later, and the node starts again under the
-  next boot epoch. What was not synced may be gone then; the disk, the epoch and the clocks stay.
-- Facts are told to the checks where messages pass an edge.
+- Messages between the three processes are ordered and never lost, but take time. They are serialized, as on real
+  sockets.
+- The processes share their fate. When one exits, the others exit a little later, and the node restarts with the next
+  boot epoch. Unsynced writes may be lost; the disk, the epoch and the clocks persist.
+- Facts are reported to the checks where messages cross a process or node boundary.
 """
 
 from collections import Counter

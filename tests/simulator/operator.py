@@ -1,6 +1,7 @@
-"""An operator: requests one change of the members, at one node after the other, until it is done, refused or given up.
+"""An operator that requests one membership change, trying each node in turn until the change succeeds, is rejected or
+is abandoned.
 
-So does the command line, over the store's client; here the request is made by hand, as a bare client does.
+The command line does the same through the store's client. Here the request is built directly, as in `bare_client.py`.
 """
 
 from danube_raft import errors

@@ -1,12 +1,14 @@
-"""Programs that use what feature level 2 has brought, from the beginning on: in an update, some nodes do not know it yet.
+"""Applications that use the features of level 2 from the start, even while a rolling upgrade is incomplete.
 
-Until the level rises, each such request gets the one error that says so. From then on it works, on every node. What they use:
+Until the feature level rises, each such request fails with the error that reports this. Afterwards, it works on every
+node. The applications use:
 
-- Keys that are no UTF-8, and keys below `/users/`, which are free now.
-- Conditions with relations and on ranges, transactions in transactions, deleted ranges, and ranges in an order of their own.
-- Leases with ids of their own, and keys that keep their lease or their value.
+- Keys that are not valid UTF-8, and keys under `/users/`, which is no longer reserved.
+- Relational and range conditions, nested transactions, range deletes, and ranges with a sort order.
+- Leases with client-chosen IDs, and puts that keep the key's lease or value.
 
-`checks/transactions.py` says what each transaction must do, and `checks/levels.py` what the log may hold before the level rises.
+`checks/transactions.py` defines what each transaction must do, and `checks/levels.py` what the log may contain before
+the level rises.
 """
 
 from collections import Counter

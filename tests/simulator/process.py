@@ -1,15 +1,16 @@
-"""One process of a node in virtual time: what `node/transport/loop.py` does with sockets, done with planned events.
+"""One process of a node in virtual time. It replaces the event loop of `node/transport/loop.py` with scheduled events.
 
-- A turn begins some time after a message arrived, or when a timer is due. A turn that sends something takes time; the
-  next one begins after it, and what the handler sends leaves at its end.
-- A turn that sends nothing takes no time and no random number. So the order in which a handler looks at its own things,
-  and how often, leaves no mark in a trace: only what it sends does.
-- A paused process (SIGSTOP) takes no turns; what arrives waits, and after it is resumed it is seen before any timer.
-- The log-writer's turn lasts as long as its syncs. What a process says leaves at the end of its turn, not if it is gone
-  by then, and later if it is paused.
-- What did not get through is told to the handler, and there is another turn at once.
+- An iteration (`turn`) starts some time after a message arrives, or when a timer is due. An iteration that sends
+  messages takes time. The messages leave at its end, and the next iteration starts after that.
+- An iteration that sends nothing consumes no time and no random numbers. The trace therefore depends only on what a
+  handler sends, and not on how often or in which order it polls its own state.
+- A paused process (SIGSTOP) runs no iterations. Incoming messages queue up, and are handled before any timer when it
+  resumes.
+- A log-writer iteration lasts as long as its fsyncs. Output is discarded if the process exits before the iteration
+  ends, and delayed if the process is paused.
+- Undeliverable messages are reported to the handler, and another iteration runs immediately.
 
-Where messages go is the node's business.
+The node routes the messages.
 """
 
 from collections import deque

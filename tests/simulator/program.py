@@ -1,13 +1,12 @@
-"""A program that uses the store: one session for all that it does at the same time, and the newest revision that it was
-shown.
+"""A simulated application: one session for all its concurrent requests, and the highest revision that it has seen.
 
-- What it was shown is counted here, from answers and from what its watches handed out, and never taken from the token of
-  the session: one that fails to take notice of something would else be measured by itself. (There is one cluster in a
-  world, so revisions can be compared.)
-- In most worlds each client is a program of its own. In the others two to four clients are one, as threads that share a
-  store, with the watches of their machines: several writes of a session are under way at a time, are retried and get
-  into the log in any order, and what a watch has shown binds the reads beside it. Which worlds these are is drawn from a
-  source of its own: the others are as they were without it.
+- That revision is tracked here, from responses and watch events. It is never read from the session's token, because a
+  session that missed an update would then be checked against itself. A simulation has only one cluster, so revisions
+  are comparable.
+- In most simulations, each client is a separate application. In the others, two to four clients and the watches on
+  their machines form one application, like threads that share a store. Several writes of a session are then in flight
+  at once, are retried, and reach the log in any order, and watch events constrain concurrent reads. This choice has its
+  own random source, so it does not affect the other simulations.
 """
 
 from danube_raft.client.core.session import ClientSession

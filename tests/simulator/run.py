@@ -1,7 +1,7 @@
-"""Runs one seed and says what came of it; says how to repeat it when it fails.
+"""Runs one seed and reports the result. For a failure, the report includes the command that reproduces it.
 
-A run that proves nothing is a failure of the simulator, not a pass: no leader, no fault. Whether each kind of fault had
-an effect shows over many seeds, see `check_coverage`.
+A run without a leader or without a fault proves nothing, and counts as a failure of the simulator. `check_coverage`
+verifies, across many seeds, that each kind of fault had an effect.
 """
 
 import logging
@@ -23,7 +23,7 @@ from tests.simulator.world import World
 
 SIGNATURE_CHARS = 80
 WORLD_S = 60.0
-"""Computing time after which a world is taken to hang; a virtual second more may take another one."""
+"""CPU time after which a simulation is considered hung. Each virtual second adds one second."""
 
 
 class Idle(AssertionError):
@@ -164,11 +164,11 @@ def _report(world):
 
 def _check_activity(report, world):
     if not report.elections:
-        raise Idle("nobody ever led")
+        raise Idle("no leader was elected")
     if world.options.faults is not None:
         return
     if not report.faults:
-        raise Idle("nothing was disturbed")
+        raise Idle("no fault was injected")
     if report.faults >= FAULTS_MIN and not any(report.effects[name] for name in EFFECTS):
         raise Idle("no fault had an effect")
 
@@ -251,6 +251,6 @@ def check_coverage(reports):
     needed = NEEDED + (RARE if len(reports) >= RARE_WORLDS else ())
     missing = [name for name in needed if not found[name] and largest >= needed_from(name)]
     if missing:
-        raise Idle(f"in no world: {', '.join(missing)}")
+        raise Idle(f"not covered by any seed: {', '.join(missing)}")
     if not changes:
-        raise Idle("no leader was ever followed by another")
+        raise Idle("no seed had a leader change")

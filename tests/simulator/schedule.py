@@ -1,10 +1,11 @@
-"""Virtual time: what happens next, and when.
+"""The event queue and virtual clock.
 
-Time is an integer of microseconds and moves only from event to event, so an hour without events costs nothing. Events
-of the same instant happen in the order in which they were planned. Nothing is ever unplanned: whoever changes its
-mind lets the event find out that it is stale.
+Time is an integer number of microseconds and jumps from event to event, so idle time costs nothing. Simultaneous events
+run in the order in which they were scheduled. Events are never cancelled; an obsolete event must detect that it is
+stale.
 
-Events that go round in circles are told: no world has nearly as many within a second as `EVENTS_MAX`.
+More than `EVENTS_MAX` events within one virtual second are reported as a livelock. No normal run comes close to that
+limit.
 """
 
 from heapq import heappop, heappush

@@ -1,6 +1,6 @@
-"""The real handlers, with an opening for the simulator: what it looks at, and what it asks for as an administrator does.
+"""Subclasses of the real handlers that let the simulator inspect their state and send administrative requests.
 
-Nothing here changes what they do.
+They do not change the handlers' behaviour.
 """
 
 from collections.abc import Callable

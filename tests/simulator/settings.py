@@ -1,7 +1,7 @@
-"""What one seed decides before anything happens: the size of the cluster, its settings, its clients.
+"""The parameters that a seed determines before the run: cluster size, node settings and clients.
 
-Windows and caches are small in many worlds, so that their limits are met within seconds; timings are the product's own
-or a faster set of the same proportions.
+Many simulations use small windows and caches, so that they reach those limits within seconds. Timeouts are either the
+product's defaults or a proportionally faster set.
 """
 
 import random

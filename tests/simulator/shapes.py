@@ -1,4 +1,4 @@
-"""Shapes of partitions in which nobody is cut off: who hears whom."""
+"""Partial partitions, in which no node is completely isolated. Each shape defines which nodes can reach each other."""
 
 
 def ring(ids):

@@ -1,8 +1,8 @@
-"""Which of a failing world's faults it takes to make it fail: fewer is easier to understand.
+"""Shrinks the fault list of a failing simulation, to make the failure easier to understand.
 
-Delta debugging (Zeller and Hildebrandt, "Simplifying and isolating failure-inducing input", 2002): leave out half of the
-faults, a quarter, and so on; whatever still fails in the same way is gone on with. The result is a world that fails,
-though not always the smallest one. A world that hung is left as it is: to run it again is to wait again.
+It uses delta debugging (Zeller and Hildebrandt, "Simplifying and isolating failure-inducing input", 2002): omit half of
+the faults, then a quarter, and so on, and continue with any subset that fails in the same way. The result still fails,
+but is not always minimal. A hung simulation is not shrunk, because each attempt would wait for the timeout again.
 """
 
 import time
@@ -11,13 +11,13 @@ from tests.simulator.endless import Hung
 from tests.simulator.run import Failure, attempt
 
 BUDGET_S = 60.0
-"""How long it may take."""
+"""The time limit for shrinking."""
 
 
 def shrink(failure, run=attempt, clock=time.monotonic):
     """The same failure with as few faults as are found in `BUDGET_S`."""
     end = clock() + BUDGET_S
-    # Those that had not begun when it failed had no part in it.
+    # Faults that had not started at the time of the failure did not contribute to it.
     numbers = [told.fault.number for told in failure.faults]
     best, parts = failure, 1
     while parts <= len(numbers) or (parts == 1 and best is failure):
@@ -38,10 +38,10 @@ def shrink(failure, run=attempt, clock=time.monotonic):
 
 
 def tell(failure):
-    """All that is to be known of a failure; it is shrunk first, unless its faults were chosen by hand or it hung."""
+    """The full report of a failure, which is shrunk first unless it hung or its faults were chosen by hand."""
     as_it_is = failure.options.faults is not None or isinstance(failure.error, Hung)
     shrunk = failure if as_it_is else shrink(failure)
     return (
         f"seed {failure.options.seed} FAILED: {failure.signature}\n{type(failure.error).__name__}: {failure.error}\n"
-        f"shrunk from {len(failure.faults)} to {len(shrunk.faults)} faults, where it says: {shrunk.error}\n{shrunk}"
+        f"shrunk from {len(failure.faults)} to {len(shrunk.faults)} faults, which fail with: {shrunk.error}\n{shrunk}"
     )

@@ -1,5 +1,5 @@
-"""Faults that wait for their moment: a node that is left behind until it needs a snapshot, and an end of a node or of one
-of its processes right at a step of making, sending or installing one.
+"""Faults that target snapshots: isolating a node until it needs a snapshot, and crashing a node or one of its processes
+at a specific step of taking, sending or installing a snapshot.
 """
 
 from danube_raft.node.handler import CONSENSUS, KV, LINKS, LOG

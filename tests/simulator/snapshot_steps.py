@@ -1,7 +1,7 @@
-"""What a node does with snapshots, step by step, as its processes say it to each other and to its peers.
+"""Tracks each step of a node's snapshot handling, from the messages between its processes and to its peers.
 
-Each step is told to the checks and counted. A trap springs the next time that a step is reached: so a fault can be made
-right there, which chance alone would hardly ever do.
+Each step is counted and reported to the checks. A trap fires the next time that a given step is reached, so a fault can
+be injected at a point that random timing would rarely hit.
 """
 
 from typing import NamedTuple

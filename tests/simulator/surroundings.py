@@ -1,4 +1,4 @@
-"""What a node of the simulator is given by its world."""
+"""The environment that a simulation provides to each of its nodes."""
 
 from collections.abc import Callable
 from typing import NamedTuple

@@ -1,5 +1,5 @@
-"""Every check can fail: the shortest violation of each rule, in facts and histories made by hand. What the checks let pass is shown
-by every world that passes.
+"""Every check can fail. Each test builds a minimal violation of one rule from hand-written facts or histories. The
+passing simulations cover what the checks must accept.
 """
 
 import pytest
@@ -116,27 +116,27 @@ BY_NODES = {
     "1 of 3 disks": lambda s: (s.write(1, Y), s.checks.tell(Delivered(1, (Y,)))),
     "too few disks are left": lambda s: (s.write(3, X), s.write(2, cut=2), s.write(3, cut=2)),
     "by counting": lambda s: (s.write(1, Y), s.write(2, Y), s.elect(2, 2, entry(4, 2)), s.send(2, 3, 2, peer.Heartbeat(1, 3, 0))),
-    "may answer a read at 1": lambda s: (s.checks.tell(facts.ReadAsked(3, 7)), s.checks.tell(facts.ReadAnswered(3, 7, 1))),
+    "may serve a read at 1": lambda s: (s.checks.tell(facts.ReadAsked(3, 7)), s.checks.tell(facts.ReadAnswered(3, 7, 1))),
     "replaces .term, vote.": lambda s: s.write(2, state=HardState(1, 3)),
     "term of node 1 goes back": lambda s: s.role(1, "follower", 0, 0),
     "applied index of node 1": lambda s: s.checks.tell(Applied(1, 1)),
     "commit index sent of node 1": lambda s: s.send(1, 3, 1, peer.Heartbeat(2, 1, 0)),
     "votes for 1 and 3": lambda s: (s.checks.tell(facts.Booted(2, 2)), s.send(2, 3, 1, peer.VoteReply(True))),
-    "has it not on disk": lambda s: s.send(3, 1, 2, peer.RequestVote(1, 1, False)),
+    "vote that is not durable": lambda s: s.send(3, 1, 2, peer.RequestVote(1, 1, False)),
     "acks index 2": lambda s: s.send(3, 1, 1, peer.AppendReply(True, 2, 0, 0, True)),
     "term that is not durable": lambda s: s.send(3, 2, 5, peer.AppendReply(True, 1, 0, 0, True)),
-    "which can decide alone": lambda s: s.write(1, voting(3, 1, (1, 4, 5))),
+    "which allows disjoint quorums": lambda s: s.write(1, voting(3, 1, (1, 4, 5))),
     "two disjoint quorums": split,
     "index 3 is not on the disks": lambda s: (s.write(1, voting(3, 1, (1, 2, 4), (1, 2, 3))), s.write(1, voting(4, 1, (1, 2, 4)))),
-    "forgets its log up to 2": lambda s: s.checks.tell(PurgeIssued(1, 2, ((2, 1),))),
+    "purges its log up to 2": lambda s: s.checks.tell(PurgeIssued(1, 2, ((2, 1),))),
     "no such snapshot": lambda s: s.checks.tell(facts.Begun(3, 2, 1, installed=True)),
     "and has applied 2": lambda s: s.checks.tell(snapshot(3)),
     "another snapshot": lambda s: (s.checks.tell(snapshot(2)), s.checks.tell(snapshot(2, b"d"))),
-    "was handed 2 already": lambda s: s.checks.tell(LoadTold(1, 2, 1, installed=True)),
-    "does not make": lambda s: (s.checks.tell(LoadTold(1, 2, 1, False)), s.checks.tell(Loaded(1, 2, digest(Machine())))),
+    "is already at 2": lambda s: s.checks.tell(LoadTold(1, 2, 1, installed=True)),
+    "does not match the log": lambda s: (s.checks.tell(LoadTold(1, 2, 1, False)), s.checks.tell(Loaded(1, 2, digest(Machine())))),
     "a digest of 3 in entry 3": lambda s: report(s, bytes(32), of=3),
-    "digest of 2 that the log does not make": lambda s: report(s, bytes(32)),
-    "gives up a right state": lambda s: s.checks.tell(facts.StateGivenUp(2)),
+    "digest of 2 that does not match the log": lambda s: report(s, bytes(32)),
+    "discards a correct state": lambda s: s.checks.tell(facts.StateGivenUp(2)),
 }  # fmt: skip
 
 
@@ -147,13 +147,13 @@ def test_what_nodes_may_not_do(violation):
 
 
 BY_CLIENTS = {
-    "need not see": [Ended(done("put", "/k/0", b"a", outcome=REJECTED, error="Fatal: whatever"))],
-    "taken back": [Ended(done("get", "/k", result=(None,), revision=6, seen=7))],
+    "unexpected error": [Ended(done("put", "/k/0", b"a", outcome=REJECTED, error="Fatal: whatever"))],
+    "read an older revision": [Ended(done("get", "/k", result=(None,), revision=6, seen=7))],
     r"gone 0\.001 ms before": [Ended(GRANT), got(at=(9_000, 10_999))],
     "its TTL was cleared": [Ended(GRANT), Ended(CLEARED), got(at=(90_000, 90_001))],
-    "written anew": [Ended(GRANT), Ended(AGAIN)],
+    "recreated": [Ended(GRANT), Ended(AGAIN)],
     "5 after 5 was complete": [SUBSCRIBED, frame(("/a/1", 5)), frame(("/a/2", 5))],
-    "5 was to go on": [SUBSCRIBED, frame(("/a/1", 5), more=True), frame(("/a/1", 6))],
+    "5 was incomplete": [SUBSCRIBED, frame(("/a/1", 5), more=True), frame(("/a/1", 6))],
     "no event": [facts.HandedOut(WATCH, 5, ())],
     "goes back to 2": [facts.Marked(WATCH, 5), facts.Marked(WATCH, 2)],
 }  # fmt: skip
@@ -168,7 +168,7 @@ def test_what_clients_may_not_see(violation):
 
 
 @pytest.mark.parametrize(
-    ("violation", "hears", "writes"), [("quorum was last heard", 0, 0), ("disk was asked to write", 1, 1)]
+    ("violation", "hears", "writes"), [("quorum was last heard", 0, 0), ("unfinished disk write", 1, 1)]
 )
 def test_a_leader_that_is_cut_off_or_has_a_dead_disk_ends(violation, hears, writes):
     now = [0]
@@ -233,30 +233,30 @@ BY_HISTORIES = {
     "not linearizable": lambda: check_registers([done("put", "/k", b"a"), done("get", "/k", result=(None,), level=LINEARIZABLE, at=(3, 4))]),
     "acknowledged and lost": lambda: check_once([done("put", "/k", b"a", result=(2, 1, None))], []),
     "written 2 times": lambda: check_once([done("put", "/k", b"a", outcome=UNCERTAIN)], log(PUT, PUT).events),
-    "nobody wrote it": lambda: check_once([done("put", "/k", b"a", outcome=REJECTED)], log(PUT).events),
+    "no client wrote": lambda: check_once([done("put", "/k", b"a", outcome=REJECTED)], log(PUT).events),
     "moved 2 times": lambda: check_once(IDS[:1], log(*2 * (payload("allocate_id", "ids", 3),)).events),
     "twice": lambda: check_unique_ids(IDS),
-    "was not there": lambda: check_lives([tombstone("/a", 4)]),
+    "absent key": lambda: check_lives([tombstone("/a", 4)]),
     "the key was": lambda: check_reads([done("get", "/k", result=(None,))], log(PUT)),
     "has applied 0": lambda: check_replicas({1: replay([])}, replay([entry(1, 1, PUT)])),
-    "not what the committed log makes": lambda: check_replicas({1: replay([entry(1, 1, DELETE)])}, replay([entry(1, 1, PUT)])),
+    "differs from the replayed log": lambda: check_replicas({1: replay([entry(1, 1, DELETE)])}, replay([entry(1, 1, PUT)])),
     "a gap: 4": lambda: check_revisions(events(2, 4)),
     "more than one": lambda: check_revisions(events(2, 2)),
     "has ": lambda: check_prefixes([done("range", "/", None, None, None, False, False, False, result=((), None, 2, 0))], log(PUT)),
-    "nobody deleted /k": lambda: check_removals([], log(PUT, DELETE)),
-    "acknowledged and not done": lambda: check_removals([done("delete", "/k", result=(1, None), revision=3)], log(PUT, PUT)),
+    "unexplained removal of /k": lambda: check_removals([], log(PUT, DELETE)),
+    "acknowledged but not applied": lambda: check_removals([done("delete", "/k", result=(1, None), revision=3)], log(PUT, PUT)),
     "more than one command": lambda: check_revisions(log(PUT, payload("txn", *MOVE[0]))),
     "instead of": lambda: check_transactions([done("txn", *MOVE[0], result=MOVE[1], revision=3)], log(PUT, DELETE, PUT)),
     "ends lease 1 with": lambda: check_leases([], log(*LEASE, payload("delete", "/a")), *TIMES, 0),
     "ended 3.0 ms early": lambda: check_leases([GRANTED], log(*LEASE, payload("expire", ((1, 0),))), *TIMES, 0),
     "the queue was": lambda: check_locks([done("lock", f"{LOCKS}a", 1, 0, b"", result=(3, 0))], log(*LOCKED)),
     "written with token 2": lambda: check_locks([LOCK], log(*WRONG_TOKEN)),
-    "ended early": lambda: check_expiries([GRANT], EXPIRING, [1, 2, 3], [0, 1_500, 5_000], 0),
+    "expired early": lambda: check_expiries([GRANT], EXPIRING, [1, 2, 3], [0, 1_500, 5_000], 0),
     "a former holder has written": lambda: check_mirrors([], log(*TOKENS)),
-    "while no key had the right": lambda: check_rights([entry(1, 1, payload("put", f"{HELD}1", b"v"))], [READER, (f"{HELD}1", b"v", 3, 3, 1, 0, 0)]),
-    "a node of 0.1.0 does not know": lambda: check_levels([entry(1, 1, payload("txn", (), (("delete_range", "/a"),), ()))]),
-    "never got": lambda: check_watches([SILENT], log(PUT)),
-    "feeds 3 watches over 2": lambda: check_fed(1, 3, 2),
+    "while no key had write permission": lambda: check_rights([entry(1, 1, payload("put", f"{HELD}1", b"v"))], [READER, (f"{HELD}1", b"v", 3, 3, 1, 0, 0)]),
+    "a node of 0.1.0 cannot apply": lambda: check_levels([entry(1, 1, payload("txn", (), (("delete_range", "/a"),), ()))]),
+    "never delivered": lambda: check_watches([SILENT], log(PUT)),
+    "serves 3 watches over 2": lambda: check_fed(1, 3, 2),
 }  # fmt: skip
 
 

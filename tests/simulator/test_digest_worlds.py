@@ -1,5 +1,7 @@
-"""Worlds in which the state of one node is made wrong on purpose. A digest shows it, the node gives the state up and loads
-another one. So it is when the node leads, when it ends at any step of that, and when leaders change."""
+"""Simulations that deliberately corrupt one node's state. A digest must expose the divergence, and the node must
+discard its state and load another. This must also work if the node is the leader, if it crashes at any step, and across
+leader changes.
+"""
 
 from dataclasses import replace
 

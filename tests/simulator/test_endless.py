@@ -1,6 +1,7 @@
-"""A world that never ends is told like any other failure, and soon; and no process stays behind when it is not waited for.
+"""A simulation that never terminates is reported promptly, like any other failure, and an aborted run leaves no process
+behind.
 
-Without limits the run that finds an endless loop hangs, with its seed in nobody's hands.
+Without these limits, a run that finds an infinite loop would hang without reporting its seed.
 """
 
 import os

@@ -1,6 +1,6 @@
-"""The linearizability checker against histories made by hand: those that have an order, and those that have none.
+"""Tests the linearizability checker with hand-written histories, both linearizable and not.
 
-Times are small integers; each line of a history is (invoked, returned, operation…).
+Times are small integers. Each line of a history is (invoked, returned, operation…).
 """
 
 import itertools

@@ -1,6 +1,6 @@
-"""What a disk may lose beyond what a crash takes: a node always notices, and a new id begins with an intact log.
+"""Data loss beyond what a crash causes: a node always detects it, and a node with a new ID starts with an intact log.
 
-These are the disks of the simulator, in many states that chance has made.
+The tests use the simulator's disks, in many random states.
 """
 
 import random

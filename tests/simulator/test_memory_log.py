@@ -1,6 +1,7 @@
-"""The log's database in memory as a disk: what a crash loses and what a failure leaves.
+"""The in-memory log database as a disk: what a crash loses and what a failed write leaves behind.
 
-That it behaves like RocksDB is shown in `tests/storage/test_log_twins.py`; here is what only memory can do.
+`tests/storage/test_log_twins.py` shows that it behaves like RocksDB. This module covers what only the in-memory version
+can do.
 """
 
 import pytest

@@ -1,8 +1,8 @@
-"""The mutants fit the product, and what tries them out tells caught from survived.
+"""Every mutant applies to the current source, and the runner distinguishes caught mutants from survivors.
 
-Whether each of them is caught takes half an hour and is asked with `scripts/mutants`; here they must only be there,
-apply and compile, and the command must be believable: it says SURVIVED where nothing changed, and takes neither a
-mutant that cannot start nor a broken product for a success.
+Checking that each mutant is caught takes half an hour, and is the job of `scripts/mutants`. These tests check only that
+the mutants load, apply and compile, and that the runner is trustworthy: it reports SURVIVED for an equivalent mutant,
+and counts neither a mutant that cannot start nor a broken product as a success.
 """
 
 import re

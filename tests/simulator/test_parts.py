@@ -1,6 +1,7 @@
-"""The fake edges behave as the real ones do where it matters: a disk that forgets, links that lose, processes that stop.
+"""The simulated disks, links and processes fail as real ones do: disks lose writes, links drop frames and processes
+stop.
 
-A simulator whose disk kept everything, or whose cut links delivered, would pass every seed and show nothing.
+A simulator whose disks kept everything, or whose cut links delivered frames, would pass every seed and prove nothing.
 """
 
 import itertools

@@ -1,4 +1,4 @@
-"""A failure is told so that somebody can begin with it: few faults, readable events, one command."""
+"""A failure report is a usable starting point: few faults, readable events, and one command to reproduce it."""
 
 import pytest
 

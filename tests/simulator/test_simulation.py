@@ -1,7 +1,8 @@
-"""Whole clusters from seeds: the first 16, and that a seed means the same everywhere.
+"""Runs the first 16 seeds, and checks that a seed produces the same run everywhere.
 
-What a world checks is told in `tests/simulator/`; `scripts/simulate` runs more of them. A seed that fails becomes a test of its own
-in `tests/raft/`, `tests/kv/` or `tests/node/`: with the next change of the simulator the same seed is another world.
+`tests/simulator/checks/` defines the invariants, and `scripts/simulate` runs more seeds. Turn a failing seed into a
+dedicated test in `tests/raft/`, `tests/kv/` or `tests/node/`, because any change to the simulator can change what a
+seed does.
 """
 
 import os
@@ -131,7 +132,7 @@ def test_a_fault_that_never_happened_is_a_failure_if_clusters_of_this_size_can_h
     effects = Counter({name: 1 for name in NEEDED if needed_from(name) <= nodes})
     report = Report(1, nodes, 10.0, 100, 90, 2, 4, effects, "")
     check_coverage([report])
-    with pytest.raises(Idle, match="in no world: boots"):
+    with pytest.raises(Idle, match="not covered by any seed: boots"):
         check_coverage([report._replace(effects=effects - Counter(boots=1))])
 
 

@@ -1,4 +1,4 @@
-"""A world of two versions notices a feature level that rises too early."""
+"""A mixed-version simulation detects a feature level that rises too early."""
 
 from dataclasses import replace
 

@@ -1,7 +1,7 @@
-"""What happened in a run: a digest of all of it, the last lines, and all lines where wanted.
+"""The trace of a run: a digest of all events, the most recent events, and optionally a line for every event.
 
-The same seed must give the same digest, whatever the hash seed, the machine or the hour: that is what makes a failure
-repeatable. Bytes that travel are traced by their checksum, so a difference in any field of any message shows.
+A seed must produce the same digest regardless of the hash seed, the machine and the time, so that failures are
+reproducible. Transmitted bytes are traced by checksum, so a difference in any field of any message changes the digest.
 """
 
 from collections import deque
@@ -10,11 +10,11 @@ from hashlib import blake2b
 from tests.simulator.describe import describe_event
 
 LAST_LINES = 60
-"""What is told of the events before a failure."""
+"""The number of events printed before a failure."""
 
 
 class Trace:
-    """Events of a time, a kind and details. `echo` takes each as a line, as it comes."""
+    """Records events, each with a time, a kind and details. `echo` receives each event as a line when it occurs."""
 
     def __init__(self, echo=None):
         self._digest = blake2b(digest_size=16)

@@ -1,6 +1,6 @@
-"""Work in the background that is done in many small steps with time between them, so that much can happen meanwhile.
+"""Runs background jobs in many small steps with pauses, so that many other events can interleave with them.
 
-It is the product's own way of doing it within a thread; only the steps are smaller and the pauses longer.
+This is the product's own in-thread mechanism, with smaller steps and longer pauses.
 """
 
 from danube_raft.kv.snapshot import encode

@@ -1,6 +1,7 @@
-"""An update of the cluster: nodes of a version that supports only feature level 1 or 2, which are replaced one by one.
+"""A rolling upgrade: nodes that support only feature level 1 or 2 are replaced one at a time.
 
-Such a node ends where it meets anything of a higher level. No member may have to, whatever faults there are meanwhile.
+Such a node exits if it encounters anything from a higher level. That must never happen to a member, whatever faults
+occur during the upgrade.
 """
 
 from danube_raft.kv import limits

@@ -1,7 +1,7 @@
-"""An event loop of asyncio that lives in virtual time: every callback is an event of the schedule.
+"""An asyncio event loop in virtual time. Every callback is an event in the simulator's schedule.
 
-So programs with the real asynchronous store run in a world, with everything that the store keeps in the background. Only the
-connections are others (`Link`). Each program has a loop of its own, which can be stopped for a while like a process with SIGSTOP.
+It lets applications use the real asynchronous store in a simulation, including its background tasks. Only the
+connections (`Link`) are replaced. Each application has its own loop, which can be paused like a process under SIGSTOP.
 """
 
 import asyncio

@@ -1,4 +1,4 @@
-"""The wall clock of a node: what it shows is a fault's to choose, and nothing but `created_at_ms` may depend on it."""
+"""A node's wall clock. Faults may set it to any value, and only `created_at_ms` may depend on it."""
 
 from danube_raft.wire.entry import KIND_BATCH
 from tests.simulator.schedule import MS

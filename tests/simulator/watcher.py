@@ -1,14 +1,14 @@
-"""A program that watches: the decisions of `client/core/watch_protocol.py`, over connections that the world makes.
+"""A simulated watcher. It runs the real logic of `client/core/watch_protocol.py` over simulated connections.
 
-It does what `client/core/watch_connection.py` does with sockets: connects, subscribes, drains, gives credit, notices a dead node by
-its end or by its silence, and goes on at the next endpoint from the first revision that has not arrived. Around that it
-behaves as a program would, by its seed:
+It replaces the socket code of `client/core/watch_connection.py`: it connects, subscribes, drains frames and grants
+credit. It detects a dead node by disconnect or timeout, and resumes at the next endpoint from the first missing
+revision. The seed determines its behaviour as an application:
 
-- It begins at the present, after a listing of what is there, or in the past; after Compacted it lists again.
-- Now and then it stops to read for a while, and nothing of the watch happens meanwhile, as with a thread that is busy.
-- Now and then it closes the watch, with or without a goodbye, and opens another from where it stood.
+- It starts at the current revision, after a listing, or in the past. After `Compacted`, it lists again.
+- Sometimes it stops reading for a while, which suspends the whole watch, as in a busy thread.
+- Sometimes it closes the watch, with or without notifying the node, and opens another at the same position.
 
-What it was told is in `watches`; nothing is judged here.
+It records what it received in `watches`, and checks nothing itself.
 """
 
 from collections import Counter

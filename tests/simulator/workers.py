@@ -1,7 +1,7 @@
-"""Many seeds over two processes, one for each core of the machines that this is meant for.
+"""Runs many seeds in two worker processes, one per core of the intended test machines.
 
-A worker runs its seeds one after the other and prints one JSON line for each: a report, or what there is to tell of a
-failure. Whoever leads collects the lines, says how it goes, and adds it all up. Workers end with it, however it ends.
+A worker runs its seeds sequentially and prints one JSON line for each, with a report or a failure description. The
+parent process collects the lines, and prints progress and totals. Workers exit with the parent, however it exits.
 """
 
 import json
@@ -73,9 +73,7 @@ def lead(campaign):
     effects = ", ".join(f"{name} {count}" for name, count in sorted(tally.effects.items()))
     say(f"effects: {effects}")
     if tally.failed or any(worker.returncode for worker in workers):
-        say(
-            f"FAILED: seeds {tally.failed}" if tally.failed else "FAILED: a worker has ended early, see above"
-        )
+        say(f"FAILED: seeds {tally.failed}" if tally.failed else "FAILED: a worker exited early, see above")
         return 1
     if len(tally.reports) >= COVERAGE_SEEDS:
         try:

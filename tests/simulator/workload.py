@@ -1,11 +1,13 @@
-"""What clients ask for: writes and reads of every kind over few keys, so that they meet.
+"""The client workload: writes and reads of every kind on a few keys, so that they conflict.
 
-- Every value is written once, so a value names the operation that wrote it. (A renewal repeats the value of its key.)
-- `/k/…` are registers: put, compare_and_swap (also of what is absent), delete, delete_prefix, reads of every level. `/ttl/…`
-  have an owner each, who alone writes and reads them, with one TTL; now and then it clears that and deletes the key at
-  last, or deletes it under its TTL. Swaps grant and clear TTLs as well. `ids` is a counter. Listings of all of these come in pages.
-- Half of the leases are renewed at the last moment and looked at right after: expiry and renewal shall meet.
-- A client does one operation after the other, with pauses; several of them run beside each other, and may be one program.
+- Every value is written once, so a value identifies the operation that wrote it. A renewal repeats its key's value.
+- The keys `/k/…` are registers, used with put, compare_and_swap (also on absent keys), delete, delete_prefix and reads
+  at every consistency level.
+- Each key `/ttl/…` has one TTL and one owner, which is its only writer and reader. Sometimes the owner clears the TTL
+  and later deletes the key, or deletes it while the TTL is active. Swaps also grant and clear TTLs.
+- `ids` is a counter. Listings of all these keys are paginated.
+- Half of the leases are renewed at the last moment and read immediately afterwards, so that expiry and renewal race.
+- Each client runs one operation at a time, with pauses. Several clients run concurrently, and may share a session.
 """
 
 from danube_raft.wire.client import LINEARIZABLE, STALE

@@ -1,34 +1,32 @@
-"""One world: nodes, network, disks, clients and faults, all from one seed, with every check watching.
+"""One simulation (a *world*): nodes, network, disks, clients and faults, all derived from one seed, with every check
+enabled.
 
-First faults, then they end and progress is demanded: a leader within `LEADER_TIMEOUTS` election timeouts, clients get
-on with what they do, every node serves, all replicas equal the committed log, no lease outlives its time for long. The checks on the whole history come
-last. Nothing here reads a clock or a source of randomness of the machine that it runs on.
+A run has a fault phase, followed by a liveness phase without faults. In the second phase, a leader must be elected
+within `LEADER_TIMEOUTS` election timeouts, clients must make progress, every node must serve, all replicas must match
+the committed log, and every lease must expire soon after its deadline. The checks of the whole history run last.
+Nothing here reads the host's clock or random source.
 
-In a third of all worlds the nodes make snapshots all the time and keep hardly any log: it is purged, followers get
-snapshots in chunks, nodes begin with one of theirs, nodes and processes end at every step of that, snapshots are damaged
-while their node is down, one at a time and never the last good one.
+The seed enables these variations:
 
-In a quarter of all worlds the nodes compare their states all the time, and must find no difference. In a quarter, with those or
-not, clients and watches share sessions. In a tenth, one more program has hundreds of tasks that write at the same time.
+- Snapshots (a third of all runs). Nodes take snapshots constantly and keep very little log. Logs are purged, followers
+  receive snapshots in chunks, nodes restart from their own snapshots, and nodes and processes crash at every step.
+  Snapshots are corrupted while their node is down, one at a time and never the last intact one.
+- Digests (a quarter). Nodes compare their states constantly, and must find no difference.
+- Shared sessions (a quarter, independently). Clients and watches share sessions.
+- High concurrency (a tenth). One more application has hundreds of tasks that write concurrently (`crowd.py`).
+- Coordination (a quarter). Applications use transactions, leases and locks (`brokers.py`).
+- The real store (a quarter). Applications use its mirrors and locks (`keepers.py`).
+- Authentication (a quarter). A user's clients write while an admin revokes and restores their access keys and
+  permissions. No write may be applied after its revocation.
+- Rolling upgrade (a quarter). Some nodes start with a version that supports only feature level 1 or 2, and are upgraded
+  one at a time. Some applications use level 2 features from the start (`pioneers.py`).
+- Logins (some runs). Clients log in on the etcd port while an operator changes passwords and roles (`logins.py`).
+- Membership changes (a third). Nodes join, move to other hosts, and are removed, promoted and demoted. Disks are lost,
+  lose votes or acknowledged entries, or return after their node was replaced (`member_changes.py`). At the end, the
+  running nodes must be exactly the members.
 
-In a quarter of all worlds some programs coordinate with transactions, leases and locks (`brokers.py`). In a quarter, some have mirrors and
-locks that the real store keeps for them (`keepers.py`).
-
-In a quarter of all worlds the nodes run with keys: clients of a user write while an admin takes their keys and rights away
-and gives them back, and no write may be applied behind that.
-
-In a quarter of all worlds some nodes begin with a version that supports only feature level 1 or 2, and are updated one by one. Some programs
-use what level 2 brings from the beginning on (`pioneers.py`).
-
-In some worlds, clients of the etcd port log in while an operator changes passwords and roles (`logins.py`).
-
-In a third of all worlds the members change: nodes join, move to other hosts and are removed, promoted and demoted; disks are
-lost, lose promises, or come back after others have taken their place (`member_changes.py`). In the end the nodes that still
-run must be the members.
-
-Not in these worlds: forming a cluster, the child that writes a snapshot (it is made in slices
-of its process's turns), long polls of watches and of
-leadership, sockets and the supervisor. Each has tests of its own; a seed says nothing about them.
+The simulator does not cover bootstrapping, the forked snapshot writer (snapshots are written in slices within the
+process), long polls for watches and leadership, sockets, or the supervisor. Each of these has its own tests.
 """
 
 import random

@@ -1,4 +1,4 @@
-"""Clients with bad intentions, and what they cost a node: its memory, and how long honest clients wait."""
+"""Abusive clients, and measurements of their effect on a node's memory and on the latency of ordinary clients."""
 
 import threading
 import time

@@ -1,7 +1,7 @@
-"""The asynchronous store behind the surface of the synchronous one, so that one test speaks to both.
+"""Wraps the asynchronous store in the synchronous API, so that one test covers both stores.
 
-Every call runs on an event loop in a thread of its own and waits for the outcome. Watches, handles and listings
-come back wrapped in the same way; attributes that are no methods come back as they are.
+Each call runs on an event loop in a separate thread, and blocks until it completes. Watches, handles and listings are
+wrapped in the same way. Attributes that are not methods are returned unchanged.
 """
 
 import asyncio

@@ -1,8 +1,8 @@
-"""Forming nodes in virtual time: a network that loses, delays, repeats and reorders, hosts that crash, restart and are
-wiped, and the invariant, checked at every change of every ledger.
+"""Simulates cluster bootstrapping in virtual time. The network drops, delays, duplicates and reorders messages, and
+hosts crash, restart and are wiped. The invariant is checked at every change of every ledger.
 
-A host is an address. What happened to be in flight reaches whoever is there when it arrives, also a later start of the
-same node or another node: more than real connections would do. A host that has joined answers as consensus does.
+A host is an address. A message in flight reaches whichever node is at that address when it arrives, even a restarted or
+different node, which is harsher than real connections. A host that has joined responds as the consensus process does.
 """
 
 import heapq

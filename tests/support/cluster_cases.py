@@ -1,7 +1,7 @@
-"""What is done to a real cluster under load, each a `Case`: kills, a stop of a whole node, cuts between nodes, lost disks, and
-new addresses.
+"""Fault scenarios (`Case`) for a real cluster under load: kills, a paused node, partitions, lost disks and address
+changes.
 
-Cases that take long, or need more than an ordinary user may do, are in `lasting_cases.py`.
+Cases that are slow or need special privileges are in `lasting_cases.py`.
 """
 
 import shutil

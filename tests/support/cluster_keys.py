@@ -1,4 +1,4 @@
-"""Keys for tests: those of a cluster in a file, and its admin's."""
+"""Test credentials: a cluster key file and the admin's access key."""
 
 import secrets
 

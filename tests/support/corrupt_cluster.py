@@ -1,9 +1,10 @@
-"""Trials of `scripts/corruption --real`: one of three real nodes is killed while clients write, a file of its directory is
-damaged, and it is started again as a user would.
+"""The trials of `scripts/corruption --real`. One of three real nodes is killed while clients write, one of its files is
+corrupted, and it is restarted as a user would restart it.
 
-Either it serves again and agrees with the others, perhaps under a new id; or it ends with its exit code, `node verify`
-has named the damage, and what its last line tells to do brings it back. Histories of what all the clients saw are
-checked like those of any other fault (`history_checks.py`): no wrong read, nothing acknowledged lost.
+There are two acceptable outcomes. The node serves again and agrees with the others, possibly under a new ID. Or it
+exits with the documented code, `node verify` has reported the corruption, and the remedy in its last log line restores
+it. The client histories are checked as for any other fault (`history_checks.py`): no wrong read, and no acknowledged
+write lost.
 """
 
 import re

@@ -1,7 +1,8 @@
-"""What a disk may do to one file of a node: which files there are by kind, and each way to damage one.
+"""The kinds of file in a data directory, and the ways to corrupt each.
 
-A damage is drawn from a random source and tells in words what it did. Bit flips are aimed: a file has *places*, parts
-that mean something to whoever reads it, and each gets flips of its own. What changes no byte is drawn again.
+Each corruption is drawn from a random source and returns a description of what it did. Bit flips are targeted: a file
+has *places*, which are the regions that its reader interprets, and each place gets its own flips. A corruption that
+changes no byte is drawn again.
 """
 
 import shutil

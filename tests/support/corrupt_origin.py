@@ -1,9 +1,12 @@
-"""What the trials of `scripts/corruption` begin with: three nodes after a life with everything in it, node 1 killed.
+"""The starting state for the trials of `scripts/corruption`: three nodes with a varied history, of which node 1 was
+killed.
 
-Node 1 has real disks. It has led and followed, cut off the end of its log, purged it, made snapshots, been stopped and
-started, so that its log lies in tables and in a write-ahead log; its last act was a vote whose answer got lost. The
-other two are in memory and have gone on without it. There is also what it was when it was *young*: it had promised and
-joined, and nobody had told it anything yet; and an *old* copy from in between.
+Node 1 has a real disk. It has been leader and follower, truncated and purged its log, taken snapshots and been
+restarted, so its log is spread over table files and a write-ahead log. Its last action was a vote whose response was
+lost. The other two nodes are in memory and have continued without it.
+
+There are two more copies of node 1. The *young* copy is from just after it bootstrapped and joined, before it received
+any entry. The *old* copy is from a point in between.
 """
 
 import contextlib

@@ -1,17 +1,18 @@
-"""One trial of `scripts/corruption`: a killed node's directory is damaged in one place, and the node is started on it.
+"""One trial of `scripts/corruption`: corrupt one place in a killed node's data directory, and start the node on it.
 
-What must hold, whatever the damage:
+For every corruption, the following must hold:
 
-- It serves what is true: its state machine is that of the entry up to which it has applied, byte for byte, alone and
-  after the others have brought it up to date; and every acknowledged write is read from it, also when one of the two
-  that had them is gone.
-- What it promised counts: its log ends no earlier than it had acknowledged, its term and vote are not older, and what it
-  holds is what was written. Or it has a new id, and takes its own place as a member.
-- Or it refuses to start: with the exit code of its error and a message that tells the way out, which is taken, and
-  leads back to all of the above; and `node verify` had named the damage before, as it had where the node gets a new id or
-  passes over a snapshot.
+- The node serves correct data. Its state machine matches the state at its applied index byte for byte, both alone and
+  after it has caught up. Every acknowledged write is readable from it, even when one of the two nodes that had the
+  write is gone.
+- Its votes and acknowledgements survive. Its log reaches at least its last acknowledged index, its term and vote have
+  not regressed, and its entries are those that were written. Otherwise, it takes a new ID and replaces its former
+  member.
+- Alternatively, it refuses to start, with the error's exit code and a message that names the remedy. The trial applies
+  the remedy, after which all of the above must hold.
 
-Each trial is a process of its own: a library that ends it is an outcome, too.
+`node verify` must have reported the corruption whenever the node refuses to start, takes a new ID or skips a snapshot.
+Each trial runs in its own process, because a crash in a library is also a possible outcome.
 """
 
 import contextlib
@@ -42,11 +43,11 @@ from tests.simulator.digest import digest
 LIMIT_S = 30
 """For one trial. What never ends is shown with where it was."""
 CATCH_UP_MS = 20_000
-CLEAN, OLDER, RENEWED, REFUSED = "as usual", "older snapshot", "new id, caught up", "refused"
+CLEAN, OLDER, RENEWED, REFUSED = "normal start", "older snapshot", "new id, caught up", "refused"
 """What may happen. A refusal has its exit code behind it."""
 WRONG, LOST = "WRONG READ", "SILENT LOSS"
 """What the sweep is there for."""
-MUTE, UNSEEN, STUCK, DIED, BUG = "NO WAY OUT", "VERIFY IS BLIND", "NEVER CAUGHT UP", "DIED", "BUG"
+MUTE, UNSEEN, STUCK, DIED, BUG = "NO REMEDY", "MISSED BY VERIFY", "NEVER CAUGHT UP", "DIED", "BUG"
 """What must not happen either: a refusal that helps nobody or leads nowhere, damage that `node verify` calls sound, a node that never
 comes back, a process that is killed or ends with something else than an error for people."""
 BAD = (WRONG, LOST, MUTE, UNSEEN, STUCK, DIED, BUG)
@@ -216,7 +217,7 @@ def _check_log(node, truth):
         for entry in chunks[0].entries:
             # What is behind that was written after this start.
             if entry.index in truth.entries and entry != truth.entries[entry.index]:
-                raise _Wrong(WRONG, f"entry {entry.index} is another one than was written")
+                raise _Wrong(WRONG, f"entry {entry.index} differs from the entry that was written")
             index = entry.index + 1
 
 
@@ -225,7 +226,7 @@ def _check_state(node, truth):
     machine = node.machine
     known = truth.states.get(machine.applied_index)
     if known is not None and digest(machine) != known:
-        raise _Wrong(WRONG, f"the state at entry {machine.applied_index} is not what it was")
+        raise _Wrong(WRONG, f"the state at entry {machine.applied_index} differs from the original")
 
 
 # ---------------------------------------------------------------- with the others

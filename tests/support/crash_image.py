@@ -1,15 +1,15 @@
-"""What a disk may hold after the power went out, made from what `crash_shim.c` wrote down.
+"""The possible contents of a disk after a power failure, built from the journal of `crash_shim.c`.
 
-A name is durable when its directory was synced after it was given, the content of a file up to its own last sync; what
-is behind that may be there, be lost, be there in part, or be something else. With the name of a directory goes all that
-is below it, synced or not. TAILS are these outcomes for a whole directory:
+A name is durable if its directory was synced after the name was created. A file's content is durable up to its last
+fsync; later data may be present, missing, partial or garbage. If a directory's name is lost, so is everything below it,
+synced or not. `TAILS` lists the outcomes that are applied to a whole directory:
 
-- kept: as the processes left it, as after a mere kill;
-- lost: only what is durable;
-- halved: names as they were left; of every file what is durable and half of what came after;
-- garbage: the same, with other bytes in place of what came after.
+- kept: everything that the processes wrote, as after a plain kill.
+- lost: only the durable data.
+- halved: all names, and for each file its durable data plus half of the rest.
+- garbage: like halved, but with other bytes in place of the unsynced data.
 
-A place that was synced and then written over is torn or garbled in the same way: what differs from the synced content.
+If synced data was overwritten, the part that differs from the synced content is torn or garbled in the same way.
 """
 
 import shutil

@@ -1,8 +1,8 @@
-"""One crash: the workload is ended at one durable call; then, for each way in which the power may have gone out, the
-node's own code opens what is left, and what it finds is compared with what had been promised.
+"""One crash trial. The workload is killed at one durable call. Then, for each power failure outcome, the node's own
+code opens the remaining files, and the result is compared with what had been acknowledged.
 
-Invariant: whatever was promised before the crash is there after it, exactly; what was not promised is there as a whole
-(one step after the other) or not at all; and nothing that is there is doubted, since no disk has lied.
+Invariant: everything acknowledged before the crash is present and unchanged. Unacknowledged steps survive atomically
+and in order, or not at all. Nothing is reported as corrupt, because the disk honoured every fsync.
 """
 
 import os
@@ -108,7 +108,7 @@ def judge(work, crash, promised):
         problem = _problem(target, promised)
         if problem:
             problems.append(
-                f"call {crash.call} {crash.when}, tail {tail}, {promised} steps promised: {problem}"
+                f"call {crash.call} {crash.when}, tail {tail}, {promised} steps acknowledged: {problem}"
             )
     return problems
 
@@ -120,16 +120,16 @@ def _problem(target, promised):
         return f"{type(error).__name__}: {error}"
     starts = _STARTS[promised]
     if promised and (found.node_id != NODE_ID or found.boot_epoch <= starts):
-        return f"found node {found.node_id} at its start {found.boot_epoch}; wanted {NODE_ID}, started {starts} times"
+        return f"found node {found.node_id} at boot epoch {found.boot_epoch}; expected {NODE_ID}, started {starts} times"
     if not any(_fits(found, state) for state in _STATES[promised:]):
         wanted = _STATES[promised]
         return (
-            f"found {found.hard_state}, log {found.purged}..{found.last}; wanted at least {wanted.hard_state}, "
+            f"found {found.hard_state}, log {found.purged}..{found.last}; expected at least {wanted.hard_state}, "
             f"{wanted.purged}..{max(wanted.entries, default=wanted.purged)}"
         )
     newest = _STATES[promised].snapshots[-1:]
     if any(snapshot not in found.snapshots for snapshot in newest):
-        return f"snapshots {found.snapshots}, wanted {newest}"
+        return f"snapshots {found.snapshots}, expected {newest}"
     return None
 
 
@@ -157,7 +157,7 @@ def find(target):
             entries |= {each.index: each for each in chunk}
         candidates, skipped = snapshots.newest()
         if skipped:
-            raise Unusable(f"half a snapshot has a name: {skipped}")
+            raise Unusable(f"an incomplete snapshot has its final name: {skipped}")
         for meta in candidates:
             verify(snapshots.path(meta))
     finally:

@@ -1,12 +1,11 @@
-"""A fixed piece of work for the log-writer and for whoever writes snapshots, and what must be there after each step.
+"""A fixed workload for the log-writer and the snapshot writer, with the expected state after each step.
 
-As a program, `crash_workload.py ROOT SOURCE`: does it below ROOT and prints the number of every step whose effect was
-promised to somebody, at the moment when the promise leaves. SOURCE is where a leader's snapshots come from. `states()`
-tells what there is after each step.
+`crash_workload.py ROOT SOURCE` runs the workload under ROOT, and prints each step's number at the moment when the step
+is acknowledged. SOURCE holds the leader's snapshots. `states()` returns the expected state after each step.
 
-Every kind of change is in it: the making of the data directory, appends of one and several writes in one sync, terms
-and votes, a conflict that cuts the log, snapshots by the forked child of a kv-server, which deletes old ones too,
-purges, an installed snapshot with and without a conflicting log behind it, and starts in between.
+The workload covers every kind of change: creating the data directory, one or several appends per fsync, terms and
+votes, a conflict that truncates the log, snapshots by the kv-server's forked child (which also deletes old snapshots),
+purges, snapshot installation with and without a conflicting log, and restarts in between.
 """
 
 import select

@@ -1,4 +1,4 @@
-"""Data directories as stopped nodes leave them, made without starting any."""
+"""Builds the data directories of stopped nodes, without starting a node."""
 
 import shutil
 

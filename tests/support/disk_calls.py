@@ -1,4 +1,4 @@
-"""The calls of `os` that change a disk: written down, and made to fail at any one of them."""
+"""Records the `os` calls that modify a disk, and injects a failure at any one of them."""
 
 import os
 

@@ -1,4 +1,4 @@
-"""Facts of a small cluster, made by hand in the order in which a run would tell them."""
+"""Hand-written facts for a small cluster, in the order in which a simulation would report them."""
 
 from danube_raft.wire import local, peer
 from danube_raft.wire.entry import KIND_BATCH, KIND_NOOP, NO_ORIGIN, Entry, HardState

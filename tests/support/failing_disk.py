@@ -1,6 +1,6 @@
-"""A disk that answers EIO: strace attaches to a running process and makes its synchronising calls fail.
+"""A disk that returns EIO. strace attaches to a running process and makes its fsync calls fail.
 
-What the kernel would do to the pages of a file is not part of that; tests/storage takes such files apart.
+This does not model what the kernel would do to the file's pages. tests/storage covers such files.
 """
 
 import contextlib

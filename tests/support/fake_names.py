@@ -1,4 +1,4 @@
-"""Host names of a test: `socket.getaddrinfo` finds them here, and asks no name server."""
+"""Host names for a test. `socket.getaddrinfo` resolves them from a table, without querying a name server."""
 
 import socket
 

@@ -1,4 +1,4 @@
-"""Snapshots that are whole, of the very entry that their names say, and of a state that no log has made."""
+"""Snapshots that are well-formed and match the entry in their name, but contain a state that no log produced."""
 
 RIGHT = b'"right"'
 WRONG = b'"wrong"'

@@ -1,18 +1,17 @@
-"""Clients of a real cluster that write down what they asked and what they were told.
+"""Clients of a real cluster that record their requests and responses.
 
-Every client is a thread with a store of its own (so a session of its own) that prefers one node. In turn it puts and
-swaps unique values under a few keys that all share, takes ids from one counter, and reads at two levels. Onlookers
-only read, at the third level: with a bound on how old the answer may be. Each operation is one `Operation`, with the
-time before it was sent and after it was answered. A watcher per node collects all events. `history_checks.py` says
-what all this must look like.
+Each client is a thread with its own store and session, and prefers one node. It puts and swaps unique values on a few
+shared keys, allocates IDs from one counter, and reads at two consistency levels. Onlookers only read, at the third
+level, which has bounded staleness. Each `Operation` records the time before the request was sent and after the response
+arrived. One watcher per node collects all events. `history_checks.py` defines a valid history.
 
-Most clients wait longer than any fault lasts, so they must see no error. Hasty ones give up before an election is
-over: what became of their requests is what the checks have to find out.
+Most clients have a timeout longer than any fault, so they must see no error. Hasty clients time out before an election
+completes, and the checks must determine the outcome of their requests.
 
-Values are `[client, n]` with n = 1, 2, 3… so each is written at most once and its writer can be told. An operation
-that ended in an error is recorded with the error's name; `UNCERTAIN` ones may have happened. Keys and counter carry
-the history's name, so that a cluster may have several, one after the other; between its first and its last revision
-nobody else writes.
+Values are `[client, n]` with n = 1, 2, 3…, so each is written at most once and identifies its writer. A failed
+operation is recorded with the error's name; an `UNCERTAIN` operation may have been applied. The keys and the counter
+include the history's name, so a cluster can run several histories in sequence. No other client may write between a
+history's first and last revision.
 """
 
 import itertools

@@ -1,20 +1,20 @@
-"""What a history must look like, whatever was killed, stopped or cut while it was made.
+"""The invariants of a client history, which must hold under any kills, pauses and partitions.
 
-The store says in which order it did everything: each record carries the revision of its last change, and the watches
-tell every change with its revision. So nothing has to be guessed: the order of the revisions is the one order that
-the store vouches for, and linearizability is that this order agrees with real time (Herlihy and Wing 1990: what ended
-before something else began comes before it).
+The store exposes the order of its operations: each record has the revision of its last change, and watches report every
+change with its revision. The checks therefore need not search for an order. The history is linearizable if revision
+order is consistent with real time (Herlihy and Wing 1990: an operation that completed before another started precedes
+it).
 
-    events          every watcher saw the same changes, every revision once and in order
-    writes          what was acknowledged is there, once, at the revision that was told; nothing was made up
-    allocations     each id that was told moved its counter once, and nothing moved it that was not asked for
-    reads           what was read is what was there at the revision that it carries
-    real time       writes, lost swaps, linearizable reads, and ids, agree with their order in real time
-    registers       the same for the operations of each key about each fault, by a search that trusts no order of them
-    sessions        a client never reads a state older than one that it has seen or made
-    errors          of the few kinds that a client which gives up early must see
+    events          all watchers saw the same changes, with every revision once and in order
+    writes          each acknowledged write appears once, at its reported revision; no other value is invented
+    allocations     each returned ID advanced its counter once, and only requests advanced it
+    reads           each read returned the value at the revision that it reports
+    real time       writes, failed swaps, linearizable reads and IDs are ordered consistently with real time
+    registers       each key's operations around each fault are linearizable, by a search that ignores revisions
+    sessions        a client never reads a state older than one that it has seen or written
+    errors          only the few kinds that are unavoidable for a client with a short timeout
 
-An operation whose outcome is not known may be there once or not at all.
+An operation with an unknown outcome may appear once or not at all.
 """
 
 from bisect import bisect_right

@@ -1,4 +1,4 @@
-"""A client of HTTP/2 for tests, on the h2 library: speaks with `Http2` in memory."""
+"""An HTTP/2 test client, based on the h2 library, that talks to `Http2` in memory."""
 
 from h2.config import H2Configuration
 from h2.connection import H2Connection

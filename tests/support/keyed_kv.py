@@ -1,4 +1,6 @@
-"""A kv-server that runs with keys, with users in its state; the test is the cluster that commits what it proposes."""
+"""A kv-server with authentication enabled and users in its state. The test acts as the cluster and commits its
+proposals.
+"""
 
 from payloads import payload
 from stepped_kv import NEVER_DUE, SteppedKv, batch

@@ -1,7 +1,7 @@
-"""Drives a state machine in tests: makes entries of commands, twice, as the origin and as any other replica.
+"""Drives a state machine in tests. Each entry is applied twice: as on the proposing node, and as on any other replica.
 
-`Driver.machine` is given the checked requests, as on the node where the batch was made; `Driver.twin` decodes the
-payload, as everywhere else. Every result and, on request, the whole state of the two must be equal.
+`Driver.machine` receives the validated requests, as on the node that built the batch. `Driver.twin` decodes the
+payload, as all other nodes do. Their results must be equal and, on request, so must their whole state.
 """
 
 from danube_raft.errors import from_wire

@@ -1,9 +1,8 @@
-"""One replica as a program: applies entries made from a seed and prints the digest of its state and results.
+"""One replica as a script. It applies entries generated from a seed, and prints a digest of its state and results.
 
     python kv_replica.py origin|other
 
-Run under different hash seeds, as the node that made the batches and as one that decodes them, it must always print
-the same.
+The output must be the same for every hash seed, and for both the proposing node and a node that decodes the batches.
 """
 
 import hashlib

@@ -1,4 +1,4 @@
-"""States with something of everything in them, and their snapshots."""
+"""Sample states that contain every kind of data, and their snapshots."""
 
 from kv_replica import entries
 

@@ -1,7 +1,7 @@
-"""More that is done to a real cluster under load: each process stopped for half a minute, and disks that answer EIO.
+"""More fault scenarios for a real cluster under load: each process paused for 30 seconds, and disks that return EIO.
 
-These take long or need strace, so only `scripts/chaos` runs them. There is none for the disk of consensus: it has no
-file (tests/process/test_bad_disk.py).
+They are slow or need strace, so only `scripts/chaos` runs them. There is no disk case for the consensus process,
+because it has no files (tests/process/test_bad_disk.py).
 """
 
 import contextlib

@@ -1,10 +1,10 @@
-"""Worlds of the simulator one after the other, from seed FIRST, until one of them fails.
+"""Runs consecutive simulator seeds, starting at FIRST, until one fails.
 
     python mutant_worlds.py FIRST COUNT LIMIT_S
 
-Prints a line before each seed. When a world raises, or has not ended after LIMIT_S seconds, the last line is JSON,
-{"seed": …, "says": …}, and the exit code 1. Whatever is raised counts: an assertion of the product, a check of the
-simulator, and `Idle`, a world in which too little came about; its name is told.
+Prints a line before each seed. If a simulation raises or runs for more than LIMIT_S seconds, the last line is the JSON
+object {"seed": …, "says": …}, which names the exception, and the exit code is 1. Any exception counts: a product
+assertion, a simulator check, or `Idle` for a run with too little activity.
 """
 
 import json

@@ -1,18 +1,18 @@
-"""Faults of the product that were made on purpose, each one a file of `tests/simulator/mutants`, and the copies they live in.
+"""Loads mutants and applies them to copies of the source. Each mutant is one file in `tests/simulator/mutants`.
 
-A mutant is a change that somebody tired could make. The file says what goes wrong because of it, and which text of
-which file becomes which other text:
+A mutant is a deliberate bug of the kind that a developer could plausibly introduce. Its file describes the resulting
+fault, and specifies the text replacements:
 
     fault = "A leader commits entries of older terms as soon as a majority holds them."
-    tests = ["tests/node/kv_server/test_reads.py"]     # optional: unit tests beside those of raft/ and kv/, run first
-    caught_by = "tests/raft/test_log.py::test_terms"   # what has noticed it, or "seed 17": asked before all others
+    tests = ["tests/node/kv_server/test_reads.py"]     # optional: unit tests to run before those of raft/ and kv/
+    caught_by = "tests/raft/test_log.py::test_terms"   # the test or seed ("seed 17") that caught it; tried first
 
     [[change]]                               # one or more
     file = "danube_raft/raft/leader.py"
     old = '''text that occurs exactly once'''
-    new = '''text in its place'''
+    new = '''replacement text'''
 
-The product itself is never touched: changes are made in a copy that has all that the tests need.
+The checkout is never modified. Changes are applied to a copy that contains everything the tests need.
 """
 
 import shutil
@@ -27,11 +27,11 @@ COPIED = ("danube_raft", "tests", "pyproject.toml")
 
 
 class BadMutant(Exception):
-    """The file is not a mutant, or its change does not fit the product any more."""
+    """The file is not a valid mutant, or its change no longer applies to the source."""
 
 
 class Change(NamedTuple):
-    """`old`, which occurs once in `file`, becomes `new`. `file` is relative to the root of the tree."""
+    """Replaces `old`, which occurs once in `file`, with `new`. `file` is relative to the root of the tree."""
 
     file: str
     old: str
@@ -39,7 +39,7 @@ class Change(NamedTuple):
 
 
 class Mutant(NamedTuple):
-    """One fault. `tests`: paths of unit tests that are run before those of raft/ and kv/. `caught_by`: a test, or `seed N`."""
+    """One bug. `tests` are unit tests to run before those of raft/ and kv/. `caught_by` is a test or `seed N`."""
 
     name: str
     fault: str
@@ -57,7 +57,7 @@ def files():
 
 
 def load(path):
-    """The mutant of a file. Raises BadMutant when the file does not say what it must."""
+    """Load a mutant from its file. Raises BadMutant if the file is invalid."""
     try:
         fields = tomllib.loads(path.read_text())
         mutant = Mutant(
@@ -69,7 +69,7 @@ def load(path):
         )
     except (OSError, tomllib.TOMLDecodeError, KeyError, TypeError) as error:
         raise BadMutant(f"{path}: {error!r}") from error
-    trouble = _trouble(mutant) or (f"nothing is known of {', '.join(fields)}" if fields else "")
+    trouble = _trouble(mutant) or (f"unknown fields: {', '.join(fields)}" if fields else "")
     if trouble:
         raise BadMutant(f"{path}: {trouble}")
     return mutant
@@ -85,7 +85,7 @@ def _trouble(mutant):
 
 
 def changed(mutant, root):
-    """The text of each file that the mutant changes, as it is then. Raises BadMutant unless every change fits once."""
+    """The new text of each file that the mutant changes. Raises BadMutant unless every change matches exactly once."""
     texts = {}
     for change in mutant.changes:
         try:
@@ -95,14 +95,14 @@ def changed(mutant, root):
         found = text.count(change.old)
         if found != 1:
             raise BadMutant(
-                f"{mutant.name}: its old text is {found} times in {change.file}, not once:\n{change.old}"
+                f"{mutant.name}: its old text occurs {found} times in {change.file}, not once:\n{change.old}"
             )
         texts[change.file] = text.replace(change.old, change.new)
     return texts
 
 
 def make_copy(mutant, copy):
-    """Put a tree with the fault, and with the tests, into the empty directory `copy`. Raises BadMutant."""
+    """Copy the source and the tests into the empty directory `copy`, and apply the mutant. Raises BadMutant."""
     for name in COPIED:
         if (ROOT / name).is_dir():
             shutil.copytree(ROOT / name, copy / name, ignore=shutil.ignore_patterns("__pycache__"))

@@ -1,7 +1,7 @@
-"""A test that runs in a world of its own: it writes /etc/hosts there, and reaches nothing but loopback.
+"""Runs a test in its own namespaces, where it can write /etc/hosts and can reach only loopback.
 
-That takes namespaces, which only root can make. `run_inside` runs the test's file again as a program in there, and the program
-calls `enter` first. Whatever happens, no process of that world is left.
+Creating the namespaces requires root. `run_inside` reruns the test's file as a script inside them, and the script calls
+`enter` first. No process in the namespaces outlives the test.
 """
 
 import os

@@ -1,4 +1,4 @@
-"""What entries hold, as the node that takes a request makes it."""
+"""Builds entry payloads in the same way as the node that receives a request."""
 
 from danube_raft.storage.entry_format import chain_of, encode
 from danube_raft.wire import client, codec

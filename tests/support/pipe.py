@@ -1,6 +1,6 @@
-"""A writer for measurements: one connection, many puts in flight, as many as wanted or so many per second.
+"""A pipelined writer for benchmarks: many puts in flight on one connection, at full speed or at a fixed rate.
 
-It repeats nothing and forgives nothing: a put that is refused or never answered ends the measurement.
+It never retries. A put that is rejected or gets no response aborts the measurement.
 """
 
 import time

@@ -1,7 +1,7 @@
-"""What a release has promised, and which of its promises a later version breaks.
+"""Finds violations of a release's compatibility guarantees.
 
-A release promises its whole surface (`surface.py`), as `surface.json` in its recording has it. Later versions may add to
-it. What they take away or change is a break, and gets one sentence each.
+A release guarantees its whole public surface (`surface.py`), as stored in `surface.json` in its compatibility fixture.
+Later versions may add to it. Each removal or change is a breaking change, and is reported in one sentence.
 """
 
 import re

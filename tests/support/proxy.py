@@ -1,15 +1,15 @@
-"""A TCP proxy in front of one port, which breaks what passes through it on request.
+"""A fault-injecting TCP proxy in front of one port.
 
-One proxy stands before one target; each connection belongs to a *source*, which `source_of` names from the port that
-the connection comes from, so that one proxy per target is one fault per directed link. Without `source_of` all
-connections have the source "". A fault holds for the connections that are there and for those that come:
+Each proxy has one target. Each connection belongs to a *source*, which `source_of` derives from the connection's source
+port, so one proxy per target can inject faults per directed link. Without `source_of`, all connections have the source
+"". A fault applies to both existing and new connections:
 
-    cut          connections are reset, new ones at once after they were accepted
-    black_hole   connections stay, nothing passes; what waits goes on its way when the link heals, as in TCP
-    delay        every byte arrives so much later, in order
+    cut          connections are reset; new connections are reset as soon as they are accepted
+    black_hole   connections stay open but nothing passes; queued data is delivered when the link heals, as in TCP
+    delay        every byte is delayed by the given time, in order
 
-`direction` is TO_TARGET, FROM_TARGET or both. The proxy never looks at the bytes. It runs in one thread with an event
-loop of its own; every public method may be called from any thread and returns when the fault is in force.
+`direction` is TO_TARGET, FROM_TARGET or both. The proxy never inspects the data. It runs its own event loop in one
+thread. Every public method is thread-safe, and returns once the fault is in effect.
 """
 
 import asyncio

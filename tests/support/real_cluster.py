@@ -1,11 +1,12 @@
-"""Real clusters for process tests: several nodes started as a user starts them, which find each other by their seeds.
+"""Real clusters for process tests. The nodes are started as a user would start them, and discover each other through
+their seeds.
 
-Each node is a `RealNode` on its own data directory and ports. With `proxied=True` peers reach a node through a proxy
-of its own (advertised address: the proxy's; listening address: the node's), which tells the connections of the other
-nodes apart by the process that owns them: one fault per directed link.
+Each node is a `RealNode` with its own data directory and ports. With `proxied=True`, each node advertises the address
+of its own proxy. The proxy identifies the connecting peer by the process that owns the connection, so faults can be
+injected per directed link.
 
-`with RealCluster(tmp_path) as cluster:` starts all nodes and waits until they serve; at the end, whatever happened,
-all their processes are killed and seen to be gone. Should this process itself be killed, a guard kills them.
+`with RealCluster(tmp_path) as cluster:` starts all nodes and waits until they serve. On exit, it always kills their
+processes and verifies that they are gone. If the test process itself is killed, a guard process kills them.
 """
 
 import contextlib

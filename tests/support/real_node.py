@@ -1,4 +1,6 @@
-"""Real nodes for process tests: started as a user starts them, on free loopback ports, never left behind."""
+"""Real nodes for process tests, started as a user would start them, on free loopback ports. They never outlive the
+test.
+"""
 
 import os
 import re

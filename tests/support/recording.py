@@ -1,11 +1,12 @@
-"""What each release writes, sends and offers, in `tests/data/RELEASE/`. `scripts/record` makes the recording of the next one.
+"""The compatibility fixtures in `tests/data/RELEASE/`. `scripts/record` writes the fixture of the next release.
 
     node/           the data directory of a real node that was killed
-    frames.txt      a frame of every peer message, client request and reply
+    frames.txt      one frame of every peer message, client request and reply
     surface.json    every name, option, setting, route, metric and operation (`surface.py`)
 
-Later versions have to start on all of this, understand it and offer it. So the recording of a release never changes:
-`released.sha256` has the checksum of each of its files. A folder without checksums belongs to a release that is still to come.
+Later versions must start on that data, decode those frames and offer that surface. A released fixture therefore never
+changes, and `released.sha256` has the checksum of each of its files. A folder without checksums belongs to an upcoming
+release.
 """
 
 import argparse
@@ -26,18 +27,18 @@ from danube_raft.wire.declarations import INTERNAL
 
 RECORDINGS = Path(__file__).parent.parent / "data"
 CHECKSUMS = "released.sha256"
-"""As `sha256sum` writes and checks them."""
+"""In `sha256sum` format."""
 
 VALUES = {f"/recorded/{number}": {"value": number} for number in range(20)}
-"""What every recorded data directory holds."""
+"""The contents of every fixture's data directory."""
 LEASED = "/recorded/19"
 IDS = 7
-"""So many ids were taken from the counter `recorded`."""
+"""The number of IDs allocated from the counter `recorded`."""
 
 LEASE_MS = 1 << 40
 REPLY_MS = 20_000
 UNUSED = ("LOG*", "LOCK", "OPTIONS-*", "lock", "run")
-"""What every start makes anew. Some of it names the machine."""
+"""Files that every start recreates. Some of them contain the machine's name."""
 
 
 def recordings():
@@ -46,7 +47,7 @@ def recordings():
 
 
 CURRENT = recordings()[-1]
-"""The messages of the present version are those of the newest recording."""
+"""The newest fixture has the messages of the current version."""
 
 
 def checksums(data=RECORDINGS):
@@ -56,12 +57,12 @@ def checksums(data=RECORDINGS):
 
 
 def released(data=RECORDINGS):
-    """The releases whose recordings never change."""
+    """The releases whose fixtures are frozen."""
     return sorted({path.partition("/")[0] for path in checksums(data)})
 
 
 def changes(data=RECORDINGS):
-    """One sentence for each file of a release that is not as it was."""
+    """One message for each file of a released fixture that was added, changed or removed."""
     wanted = checksums(data)
     files = [path for release in released(data) for path in (data / release).rglob("*") if path.is_file()]
     found = {str(path.relative_to(data)): hashlib.sha256(path.read_bytes()).hexdigest() for path in files}
@@ -87,7 +88,7 @@ def read(recording):
 
 
 def _reply(endpoint, op, frames):
-    """What a node answers to the recorded request."""
+    """A node's reply to the recorded request."""
     with zmq.Context() as context, context.socket(zmq.DEALER) as dealer:
         dealer.linger = 0
         dealer.rcvtimeo = REPLY_MS
@@ -110,21 +111,22 @@ def _fill(store):
 
 
 def _next_release():
-    """The folder that the command line names. Ends the program if that is no new release."""
+    """The folder of the release named on the command line. Exits unless that is an unreleased version."""
     parser = argparse.ArgumentParser(
-        "scripts/record", description="Record what this version writes, sends and offers."
+        "scripts/record",
+        description="Write the compatibility fixture of this version: its data directory, messages and public API.",
     )
-    parser.add_argument("release", help="number of the release that it becomes, such as 0.3.0")
+    parser.add_argument("release", help="version number of the upcoming release, such as 0.3.0")
     release = parser.parse_args().release
     if not re.fullmatch(r"[0-9]+\.[0-9]+\.[0-9]+", release):
-        parser.error(f"{release!r} is no number of a release, such as 0.3.0")
+        parser.error(f"{release!r} is not a version number such as 0.3.0")
     if release in released():
-        parser.error(f"{release} is released, so its recording never changes: name the next release")
+        parser.error(f"{release} is released, so its fixture must not change: specify the next release")
     return RECORDINGS / str(release)
 
 
 def main():
-    """Make or replace the recording of the next release."""
+    """Write or replace the fixture of the next release."""
     folder = _next_release()
     frames = packed()
     settings = {

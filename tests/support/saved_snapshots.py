@@ -1,4 +1,4 @@
-"""A snapshot as an operator has it: the file, and the state that is in it."""
+"""A saved snapshot file, together with the state that it contains."""
 
 from kv_snapshots import grown
 

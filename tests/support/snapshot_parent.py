@@ -1,8 +1,8 @@
-"""A process that listens on a port, forks a snapshot child, and lives until it is killed.
+"""A process that listens on a port, forks a snapshot child, and runs until it is killed.
 
     python snapshot_parent.py DIRECTORY
 
-Prints the child's pid and the port. The child waits for its point, which never comes.
+Prints the child's PID and the port. The child waits for a snapshot point that never arrives.
 """
 
 import signal

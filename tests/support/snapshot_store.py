@@ -1,4 +1,4 @@
-"""Directories of snapshots in tests: made, filled, read as by a node that starts, spoilt, sent."""
+"""Test helpers that create, fill, load, corrupt and send from snapshot directories."""
 
 from danube_raft.storage.snapshot_file import read
 from danube_raft.storage.snapshot_store import SnapshotDir

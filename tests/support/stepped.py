@@ -1,7 +1,8 @@
-"""A whole node stepped by hand: the real handlers of all three processes, no sockets, a clock that the test moves.
+"""A whole node, stepped manually: the real handlers of all three processes, with no sockets and a test-controlled
+clock.
 
-Messages go from outbox to handler in the order in which they were sent, through the same packing as between real
-processes. `power_loss` takes what was not synced; the disk outlives the node.
+Messages are delivered in the order in which they were sent, and are serialized as between real processes. `power_loss`
+discards unsynced writes. The disk outlives the node.
 """
 
 import random

@@ -1,7 +1,7 @@
-"""Three nodes stepped by hand that talk to each other: the real handlers, one clock, no sockets.
+"""A three-node cluster, stepped manually: the real handlers, one clock and no sockets.
 
-What a node sends to another one arrives at once, packed as on the wire, unless one of the two is down or cut off; then
-its sender is told what the link did not take. One node may have real disks below a directory (`DiskNode`).
+Peer messages are serialized as on the wire and arrive immediately. If either node is down or partitioned, the sender is
+notified that the link rejected the message. One node may use a real directory as its disk (`DiskNode`).
 """
 
 from collections import Counter

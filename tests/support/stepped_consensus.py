@@ -1,4 +1,4 @@
-"""A consensus process stepped by hand; the test plays its kv-server, its log-writer and its peers."""
+"""A consensus process, stepped manually. The test acts as its kv-server, its log-writer and its peers."""
 
 import random
 from collections import Counter

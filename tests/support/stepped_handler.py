@@ -1,6 +1,6 @@
-"""One handler stepped by hand: the test plays all that it exchanges messages with, and moves its clock.
+"""One handler, stepped manually. The test acts as all its counterparts and controls its clock.
 
-`stepped_kv` and `stepped_consensus` make one; docs/development.md lists what else a test can take.
+`stepped_kv` and `stepped_consensus` build on it. docs/development.md lists the other test helpers.
 """
 
 

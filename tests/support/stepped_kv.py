@@ -1,4 +1,4 @@
-"""A kv-server stepped by hand on a directory of snapshots; the test plays consensus and clients."""
+"""A kv-server on a snapshot directory, stepped manually. The test acts as consensus and as the clients."""
 
 from collections import Counter
 from dataclasses import replace

@@ -1,15 +1,16 @@
-"""All that users of danube-raft can name: Python, the command line, settings, HTTP, metrics and both protocols.
+"""The public surface of danube-raft: the Python API, the command line, settings, HTTP, metrics and both protocols.
 
-`python surface.py FILE` writes it as JSON, one item a line. It finds everything by introspection or by trying it, so it also
-works with older versions of the package. `promises.py` compares two of them.
+`python surface.py FILE` writes it as JSON, one item per line. It discovers everything by introspection or probing, so
+it also works with older versions of the package. `promises.py` compares two surfaces.
 
-An item is named as an error would name it, with the thing that it belongs to in front:
+Each item is named as an error message would name it, prefixed with its owner:
 
     MetadataStore.put(lease)       an argument of a method
     danube-raft put --ttl          an option of a command
     request put(lease)             an argument of an operation
 
-What belongs to it are facts: `place` of what is given in order, `required`, `default`, `type` and the like.
+An item's value lists its properties, such as `place` (the position of a positional argument), `required`, `default` and
+`type`.
 """
 
 import ast

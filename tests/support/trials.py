@@ -1,11 +1,11 @@
-"""Trials of mutants: does anything notice the fault? First the unit tests, then simulated clusters, seed by seed.
+"""Runs one mutant against the unit tests, and then against the simulator, seed by seed.
 
-- Everything runs in a copy of the tree, in processes whose packages are those of the copy; they check that.
-- A trial ends with the first failure. What does not end within its time, or takes more than `MEMORY_BYTES`, counts as
-  a failure too: a cluster that hangs is noticed by its users.
-- Where the tests cannot even be collected nothing was shown, and `BadMutant` is raised: a mutant must import and start.
-- The same mutant is always caught by the same thing: hash order and hypothesis are seeded.
-- `Children.kill` ends all processes at once, with those that they have started.
+- Everything runs in a copy of the tree, and each process verifies that it imports the packages from that copy.
+- A trial stops at the first failure. Exceeding the time limit or `MEMORY_BYTES` also counts as a failure, because users
+  would notice a cluster that hangs.
+- If the tests cannot be collected, the trial proves nothing and raises `BadMutant`. A mutant must import and start.
+- Results are reproducible, because hash order and Hypothesis are seeded.
+- `Children.kill` immediately kills all trial processes and their descendants.
 """
 
 import contextlib

@@ -1,4 +1,6 @@
-"""One message of every kind: what tests pack, damage and send, and what `tests/data/` keeps as it was packed."""
+"""One sample of every message type. Tests serialize, corrupt and send them, and `tests/data/` stores their encoded
+form.
+"""
 
 from typing import Any
 

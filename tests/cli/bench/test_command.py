@@ -1,4 +1,4 @@
-"""bench: honest figures. What it counts, what it refuses to count, and that it never hangs."""
+"""`bench` reports accurate figures: what it counts, what it excludes, and that it never hangs."""
 
 import contextlib
 import os

@@ -1,4 +1,4 @@
-"""bench tells what an operation costs in processor time, where that can be known."""
+"""`bench` reports the CPU time per operation, where that can be measured."""
 
 import os
 import time

@@ -1,4 +1,4 @@
-"""compact: old revisions go, keys stay, and no node is kept from its work for long."""
+"""`compact` discards old revisions, keeps the keys, and does not block any node for long."""
 
 import pytest
 

@@ -1,4 +1,6 @@
-"""`danube-raft key`: files that only their owner can read, and that fit together; and a key on the command line."""
+"""`danube-raft key` generates matching files that only their owner can read. Also covers access keys on the command
+line.
+"""
 
 import pytest
 from fake_node import FakeNode

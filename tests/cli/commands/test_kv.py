@@ -1,4 +1,4 @@
-"""get, put, delete, cas, next-id: what is stored, what is printed, and with which exit code it ends."""
+"""`get`, `put`, `delete`, `cas` and `next-id`: stored values, output and exit codes."""
 
 import io
 import sys

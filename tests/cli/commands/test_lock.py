@@ -1,4 +1,4 @@
-"""lock and elect: one command at a time, whatever happens to its holder, to the command and to the node."""
+"""`lock` and `elect` run one command at a time, despite failures of the holder, the command or the node."""
 
 import os
 import signal

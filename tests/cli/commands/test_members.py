@@ -1,4 +1,4 @@
-"""`members` lists, shows the history, and waits for changes of the members."""
+"""`members` lists the members, shows their history, and waits for membership changes."""
 
 import sys
 

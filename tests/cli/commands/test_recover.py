@@ -1,4 +1,4 @@
-"""`node recover`: a new cluster with the best state that is left, and nothing lost by a mistake or a crash."""
+"""`node recover` creates a new cluster from the best remaining state, and loses nothing after a mistake or a crash."""
 
 import os
 import re

@@ -1,4 +1,4 @@
-"""Snapshots in files: what is in one, or in one line what is wrong with it."""
+"""Inspecting snapshot files: a summary of the contents, or a one-line error."""
 
 import hashlib
 

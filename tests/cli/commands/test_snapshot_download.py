@@ -1,4 +1,4 @@
-"""`snapshot save`: a file that is whole and what was announced, or the one that was there before."""
+"""`snapshot save` either writes a complete, verified file or leaves the previous file in place."""
 
 import pytest
 from saved_snapshots import saved

@@ -1,4 +1,4 @@
-"""txn and lease against a node that is none of pretence: what is done, what is printed, and which item is wrong."""
+"""`txn` and `lease` against a real node: effects, output, and errors that name the invalid item."""
 
 import io
 import json

@@ -1,4 +1,4 @@
-"""`node verify`: a data directory is proven part by part, nothing in it is touched, and the exit code tells."""
+"""`node verify` checks each part of a data directory without modifying it, and reports the result in its exit code."""
 
 import hashlib
 import shutil

@@ -1,4 +1,4 @@
-"""watch: one flushed line per event, and every way in which it ends."""
+"""`watch` prints and flushes one line per event. Also covers every way in which it exits."""
 
 import json
 import os

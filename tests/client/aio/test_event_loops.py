@@ -1,4 +1,4 @@
-"""An asynchronous store in a program with several event loops: one has it, and the others learn that at once."""
+"""An asynchronous store belongs to one event loop. Using it from another loop fails immediately."""
 
 import asyncio
 import threading

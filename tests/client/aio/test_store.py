@@ -1,4 +1,4 @@
-"""What is the asynchronous store's own: one connection for all, cancelled tasks, its loop, its end."""
+"""Behaviour specific to the asynchronous store: the shared connection, task cancellation, its event loop, and closing."""
 
 import asyncio
 import time

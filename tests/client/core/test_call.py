@@ -1,4 +1,4 @@
-"""One request's decisions, with time as an argument and no sockets: golden behaviours of retries and outcomes."""
+"""The retry and outcome logic of a single request, tested without sockets and with time as an argument."""
 
 import pytest
 

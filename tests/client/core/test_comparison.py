@@ -1,4 +1,6 @@
-"""Writes that depend on a value: equal JSON values are equal, whoever wrote them. The plans run against the state machine itself."""
+"""Value comparisons in conditional writes: equal JSON values match, whichever client wrote them. The plans run against
+the real state machine.
+"""
 
 from functools import partial
 

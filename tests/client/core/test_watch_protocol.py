@@ -1,4 +1,4 @@
-"""A watch's decisions without sockets: whole revisions, no duplicates, where to resume, credit, signs of life."""
+"""The watch logic without sockets: whole revisions, deduplication, resume position, credit and liveness."""
 
 import pytest
 from fake_node import delete_event, put_event

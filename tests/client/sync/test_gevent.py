@@ -1,4 +1,4 @@
-"""A program whose threads are greenlets of gevent: only the one that waits for the store stops."""
+"""Under gevent, a store call blocks only the calling greenlet."""
 
 import sys
 

@@ -1,7 +1,7 @@
-"""A signal handler may use the store, whatever it has interrupted.
+"""A signal handler may use the store, whatever code it interrupted.
 
-A real signal comes at any moment, so it would find a fault once in a hundred runs. Here a trace function takes its place: Python calls it at
-every line of the program, as it calls a signal handler between two of them.
+A real signal arrives at a random moment, and would expose a bug in perhaps one run in a hundred. These tests use a
+trace function instead. Python calls it at every line, just as it may call a signal handler between any two lines.
 """
 
 import gc

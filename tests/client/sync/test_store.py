@@ -1,4 +1,4 @@
-"""Both stores against a scripted node: operations, outcomes, threads, ends."""
+"""Both stores against a scripted node: operations, outcomes, threads and closing."""
 
 import os
 import signal

@@ -1,4 +1,6 @@
-"""A watch of either store with its sockets against a scripted node: it goes on over everything, ends when told, hangs never."""
+"""Watches of both stores, over real sockets against a scripted node: they resume after failures, close on request, and
+never hang.
+"""
 
 import pytest
 from blocking_store import closed

@@ -1,6 +1,6 @@
-"""All checks that follow a run, fact by fact; those on the whole history are called when it is over.
+"""The checks that run during a simulation, one fact at a time. Checks of the whole history run after it (`world.py`).
 
-Each check says which facts it `wants`, so a fact costs only those that look at it.
+Each check lists the fact types that it needs in `wants`, so a fact is dispatched only to those checks.
 """
 
 from typing import Protocol
@@ -31,17 +31,17 @@ from tests.simulator.checks.watches import WatchOrder
 class Check(Protocol):
     @property
     def wants(self):
-        """The kinds of facts that it looks at."""
+        """The fact types that this check receives."""
 
     def take(self, fact):
         """Raises Violation if the fact breaks the invariant."""
 
 
 class Checks:
-    """Tells each fact to the view and to all checks that want it.
+    """Dispatches each fact to the view and to the checks that subscribe to it.
 
-    `drift_ppm`: how wrong a node's clock may run. `timings`: without them nothing is asked of how long things take.
-    `good`: the snapshots of a node that can be read.
+    `drift_ppm` is the maximum clock drift of a node. Without `timings`, timeouts are not checked. `good` returns the
+    readable snapshots of a node.
     """
 
     def __init__(self, ids, drift_ppm=0, timings=None, good=lambda _: ()):

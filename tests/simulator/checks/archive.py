@@ -1,6 +1,6 @@
-"""Every change that the committed log makes, compacted or not: what the past really was.
+"""The complete history of changes that the committed log produces, including compacted revisions.
 
-A state machine forgets what it was told to compact; what clients saw before then still has to be right.
+A state machine discards compacted history, but the responses that clients received earlier must still be checked.
 """
 
 from bisect import bisect_left, bisect_right
@@ -14,13 +14,13 @@ _mod_revision = itemgetter(MOD_REVISION)
 
 
 def _as_clients_see(event):
-    """The mark of a counter is stored empty, and must be served as JSON."""
+    """A counter's mark is stored with an empty value, and must be served as JSON."""
     is_mark = event[VALUE] == b"" and begins(event[KEY], "/danube-raft/counters/")
     return (event[KEY], b"{}", *event[2:]) if is_mark else event
 
 
 class Archive:
-    """All events in order of revision, and all compactions. To be attached to a history before its first change."""
+    """All events in revision order, and all compactions. Attach it to a history before the first change."""
 
     def __init__(self):
         self.events = []
@@ -34,12 +34,12 @@ class Archive:
         return self._history.revision
 
     def attach(self, history):
-        """Keep what this history forgets."""
+        """Collect this history's events before each compaction discards them."""
         self._history = history
         history.before_compaction = lambda _revision: self.collect()
 
     def collect(self, _compacted=0):
-        """Take what is new in the history."""
+        """Copy the new events from the history."""
         upto = self.events[-1][MOD_REVISION] if self.events else 0
         new = list(map(_as_clients_see, self._history.events[self._history.position(upto + 1) :]))
         self.events += new
@@ -51,17 +51,17 @@ class Archive:
         self.compactions.append(revision)
 
     def at(self, key, revision):
-        """The record of `key` at any revision, None when there was none."""
+        """The record of `key` at any revision, or None if the key did not exist."""
         chain = self._chains.get(key, [])
         place = bisect_right(chain, revision, key=_mod_revision)
         return chain[place - 1] if place and chain[place - 1][VALUE] is not None else None
 
     def previous(self, event):
-        """The record that `event` took the place of."""
+        """The record that `event` replaced."""
         return self.at(event[KEY], event[MOD_REVISION] - 1)
 
     def keys(self, prefix, revision):
-        """The keys under `prefix` that there were at a revision, sorted."""
+        """The sorted keys that existed under `prefix` at a revision."""
         found = [key for key in self._chains if begins(key, prefix) and self.at(key, revision) is not None]
         return sorted(found, key=bytes_of)
 

@@ -1,7 +1,7 @@
-"""Whose votes and acks decide, as the configurations in the logs say it.
+"""Quorum arithmetic for the checks, based on the configurations in the logs.
 
-A configuration is active on a node as soon as its log has it (Raft paper, §6). While two overlap, a majority of each is
-needed. This is the checks' own arithmetic: the product's is what they look at.
+A configuration is active on a node as soon as it is in that node's log (Raft paper, §6). A joint configuration needs a
+majority of both voter sets. This module shares no code with the product's quorum logic, which is under test.
 """
 
 from bisect import insort
@@ -11,7 +11,7 @@ from danube_raft.wire.entry import KIND_CONFIGURATION, unpack_configuration
 
 
 class Ballot(NamedTuple):
-    """The voters of a configuration, and those of the one before while both decide."""
+    """The voters of a configuration. In a joint configuration, `outgoing` has the previous voters."""
 
     voters: tuple[int, ...]
     outgoing: tuple[int, ...] = ()
@@ -21,11 +21,11 @@ class Ballot(NamedTuple):
         return frozenset((*self.voters, *self.outgoing))
 
     def is_won_by(self, nodes):
-        """Whether these nodes can decide together."""
+        """Whether these nodes form a quorum."""
         return all(2 * sum(each in nodes for each in half) > len(half) for half in self._halves)
 
     def reached(self, values):
-        """The highest value that nodes have reached who can decide together. Without a value a node has 0."""
+        """The highest value that a quorum has reached. A node without a value counts as 0."""
         return min(
             sorted((values.get(each, 0) for each in half), reverse=True)[len(half) // 2]
             for half in self._halves
@@ -43,7 +43,7 @@ class _Place(NamedTuple):
 
 
 class Ballots:
-    """All configurations that ever stood in a log; `founders` vote where there is none. A log is a list of terms."""
+    """Every configuration that was ever in a log. Before the first, `founders` vote. A log is a list of terms."""
 
     def __init__(self, founders):
         self._founders = Ballot(founders)
@@ -58,7 +58,7 @@ class Ballots:
                     insort(self._places, place)
 
     def newest(self, log, upto=None):
-        """The newest configuration in a log, or up to an index of it, with its own index; 0: there is none."""
+        """The index and ballot of the newest configuration in a log, optionally up to `upto`. Index 0 means none."""
         end = len(log) if upto is None else min(upto, len(log))
         for at, term, ballot in reversed(self._places):
             if at <= end and log[at - 1] == term:
@@ -66,7 +66,7 @@ class Ballots:
         return 0, self._founders
 
     def since(self, log, index):
-        """Every configuration that was active in this log while or after it ended with `index`."""
+        """Every configuration that has been active in this log since its last index was `index`."""
         first, ballot = self.newest(log, index)
         later = [each for at, term, each in self._places if first < at <= len(log) and log[at - 1] == term]
         return [ballot, *later]

@@ -1,7 +1,9 @@
-"""Every life of a key ends once: two nodes, an old leader or a repeated command
-that expires or deletes what is gone already must leave no second event.
+"""Each lifetime of a key ends exactly once.
 
-Looked at in the events that the committed log makes; `version` counts the writes of a life.
+A second expiry or delete of an absent key, whether from another node, a deposed leader or a retried command, must not
+produce an event. Within a lifetime, `create_revision` is constant and `version` counts the writes from 1.
+
+The check runs on the events that the committed log produces.
 """
 
 from danube_raft.kv.record import KEY, MOD_REVISION, VALUE, VERSION
@@ -17,12 +19,14 @@ def check_lives(events):
         before = alive.get(event[KEY])
         if event[VALUE] is None:
             if before is None:
-                raise Violation(f"deleted and was not there: {event[KEY]} in revision {event[MOD_REVISION]}")
+                raise Violation(
+                    f"delete event for an absent key: {event[KEY]} in revision {event[MOD_REVISION]}"
+                )
             del alive[event[KEY]]
             continue
         begun = (
             (event[MOD_REVISION], 1) if before is None else (before[_CREATE_REVISION], before[VERSION] + 1)
         )
         if (event[_CREATE_REVISION], event[VERSION]) != begun:
-            raise Violation(f"a change does not follow the one before: {event} after {before}")
+            raise Violation(f"wrong version or create_revision: {event} after {before}")
         alive[event[KEY]] = event

@@ -1,8 +1,8 @@
-"""A digest accuses nobody wrongly: all nodes report the same hash of an index, that of the state which the log makes up to
-there, and none ever diverges.
+"""Digests never report a false divergence: for each index, all nodes report the hash of the state that the committed
+log produces up to that index, and no node discards a correct state.
 
-Where a test has made the state of a node wrong on purpose (`View.falsified`) nothing is asked of what it reports. But once the
-log shows it, the node must end at once, and never load a wrong state again.
+If a test has corrupted a node's state on purpose (`View.falsified`), that node may report any hash. However, once the
+log shows that a majority disagrees with it, the node must exit immediately and must never load a corrupt state again.
 """
 
 import hashlib
@@ -19,7 +19,7 @@ _MARK = REPORT.encode()
 
 
 def hash_of(machine):
-    """What a node has to report of this state."""
+    """The hash that a node must report for this state."""
     found = hashlib.sha256()
     for chunk in encode(machine):
         found.update(chunk)
@@ -28,7 +28,7 @@ def hash_of(machine):
 
 def reports_in(entry):
     """(index, report) of each report in an entry."""
-    # Looked for in the bytes first: few entries have any.
+    # Few entries contain a report, so search the bytes before decoding.
     if entry.kind != KIND_BATCH or _MARK not in entry.payload:
         return
     for command in unpack_batch(entry.payload):
@@ -49,11 +49,11 @@ class DigestsAgree:
         self._seen = 0
         self._boots = {}
         self._wrong = {}
-        """By index and node: the boot that has reported a wrong digest."""
+        """By index and node: the boot epoch in which the node reported a wrong digest."""
         self._shown = {}
-        """By node: the entry that shows that its state is wrong, if the node has reported its hash in this boot."""
+        """By node: the entry that exposes its state as diverged, if the node reported its hash in this boot."""
         self.given_up = set()
-        """Nodes that have given up a wrong state and have not loaded another one yet."""
+        """Nodes that have discarded a diverged state and have not loaded another yet."""
         self.replaced = 0
 
     @property
@@ -68,7 +68,7 @@ class DigestsAgree:
         return dict(self._by_index.get(index, {}))
 
     def take(self, fact):
-        """Only a wrong state is given up, at once and for good."""
+        """Only a diverged state is discarded, immediately and permanently."""
         if isinstance(fact, Delivered):
             for entry in fact.entries:
                 if entry.index > self._seen:
@@ -77,19 +77,19 @@ class DigestsAgree:
         elif isinstance(fact, Applied):
             if fact.upto >= self._shown.get(fact.node, fact.upto + 1):
                 raise Violation(
-                    f"node {fact.node} goes on after entry {self._shown[fact.node]}, which shows that its state is wrong"
+                    f"node {fact.node} continues after entry {self._shown[fact.node]}, which shows that its state is wrong"
                 )
         elif isinstance(fact, Booted):
             self._boots[fact.node] = fact.boot
             self._shown.pop(fact.node, None)
         elif isinstance(fact, StateGivenUp):
             if fact.node not in self._view.falsified:
-                raise Violation(f"node {fact.node} gives up a right state")
+                raise Violation(f"node {fact.node} discards a correct state")
             self.given_up.add(fact.node)
         elif isinstance(fact, Loaded) and fact.node in self.given_up:
-            # The check of snapshots, which comes before this one, has found whether it is right again.
+            # The snapshot check runs first, and has already determined whether the loaded state is correct.
             if fact.node in self._view.falsified:
-                raise Violation(f"node {fact.node} has given up a wrong state, and loads it again")
+                raise Violation(f"node {fact.node} reloads the diverged state that it discarded")
             self.given_up.discard(fact.node)
             self.replaced += 1
 
@@ -104,7 +104,7 @@ class DigestsAgree:
             right = Report(FORMAT, bytes.fromhex(self._reference.digest_at(index)))
             if report != right:
                 if node not in self._view.falsified:
-                    raise Violation(f"node {node} reports a digest of {index} that the log does not make")
+                    raise Violation(f"node {node} reports a digest of {index} that does not match the log")
                 self._wrong[index, node] = boot
             voters = self._view.voters
             agree = sum(reports.get(voter) == right for voter in voters)

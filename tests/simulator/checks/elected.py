@@ -1,8 +1,8 @@
-"""A leader has the votes of a majority, each on the disk of its voter (Raft paper, Figure 2 and §5.2).
+"""Every leader has the votes of a quorum, and each vote is durable on its voter's disk (Raft paper, Figure 2 and §5.2).
 
-Two leaders of one term are seen only when both come about. That a leader had too few votes is seen with the first one:
-votes counted twice, votes that were never given, a majority that is none. A vote is remembered from the moment at which
-it is on disk, since the voter may be in a newer term by the time its candidate has counted it.
+The election safety check fails only if two leaders actually arise in one term. This check fails at the first leader
+with too few votes, whether it counted a vote twice, counted a vote that was never cast, or miscalculated the quorum. A
+vote is recorded when it becomes durable, because the voter may be in a newer term by the time the candidate counts it.
 """
 
 from tests.simulator.checks.facts import Synced, Told, Violation
@@ -17,10 +17,10 @@ class Elected:
         self._view = view
         self._voters = {}
         self._led = set()
-        """(term, leader) of all that were looked at. Later its voters may have changed."""
+        """(term, leader) of each election already checked. The leader's voters may change later."""
 
     def take(self, fact):
-        """Whoever leads a term was elected in it."""
+        """The leader of a term was elected in that term."""
         if isinstance(fact, Synced):
             state = fact.write.hard_state
             if state is not None and state.vote:

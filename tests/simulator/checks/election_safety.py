@@ -1,6 +1,7 @@
 """Election safety: at most one leader can be elected in a given term (Raft paper, Figure 3 and §5.2).
 
-A leader shows itself in three ways: it tells its kv-server, it sends AppendEntries, it sends heartbeats.
+A node counts as the leader of a term if it sends AppendEntries or a heartbeat in that term, or if any node reports it
+as the leader to its kv-server.
 """
 
 from danube_raft.wire import peer

@@ -1,7 +1,14 @@
-"""Clients see only errors that they must see: what faults make unavoidable, and nothing that blames the request or the node.
+"""Clients receive only errors that the injected faults make unavoidable.
 
-All requests of the workload are right and small, so no answer may call them wrong; a node that must not go on says so to
-nobody. A lease may have ended, and a place in a queue as well (whether it has, see leases.py and locks.py). The past, and so the next page of a listing, may be compacted (whether it is, see prefixes.py). `NotLeader` is for clients that know no other node: the store's own client asks on.
+All workload requests are valid and small, so no response may reject a request as invalid, and a node's fatal error
+never reaches a client. The permitted errors are those in `ALLOWED`, and the special cases in `ExpectedErrors.take`.
+Among them:
+
+- A lease, and with it a waiter in a lock's queue, may have expired. leases.py and locks.py check whether it had.
+- A past revision, and thus the next page of a listing, may be compacted. prefixes.py checks whether it was.
+
+`NotLeader` is not permitted. It is for clients that have no other endpoint, and the store's own client retries
+elsewhere.
 """
 
 from tests.simulator.checks.facts import Alarmed, Ended, Filled, StartedReadOnly, Violation
@@ -9,7 +16,7 @@ from tests.simulator.settings import HOLDERS, HOLDING, PIONEERING, PIONEERS
 
 ALLOWED = {"NoConnection", "Uncertain", "Timeout", "NoLeader", "Overloaded"}
 OF_USERS = {"PermissionDenied", "Unauthenticated"}
-"""For those whose rights end."""
+"""Permitted for clients whose permissions are revoked."""
 GROWING = (
     "put",
     "put_with_ttl",
@@ -20,11 +27,11 @@ GROWING = (
     "lease_grant",
     "lock",
 )
-"""What a nearly full disk lets nodes refuse."""
+"""Operations that a node may reject when its disk is nearly full."""
 WRITES = (
     *GROWING, "delete", "delete_prefix", "user_set", "user_key_remove", "lease_keep_alive", "lease_revoke",
 )  # fmt: skip
-"""What a node refuses that has started on a full one."""
+"""Operations that a node rejects if it started on a full disk."""
 
 OF_LEASES = ("put", "lock", "lease_revoke", "txn")
 
@@ -57,9 +64,9 @@ class ExpectedErrors:
         if kind == "LeaseNotFound" and operation.kind in OF_LEASES:
             return
         if kind == "InvalidArgument" and operation.kind == "user_key_add":
-            # Its holder has been given it before.
+            # The key's owner has already been given this key.
             return
         if kind == "ProtocolVersion" and is_pioneer:
             return
         if kind and kind not in ALLOWED:
-            raise Violation(f"a client is told what it need not see: {operation}")
+            raise Violation(f"a client received an unexpected error: {operation}")

@@ -1,11 +1,11 @@
-"""No lease is ended early: the log of the cluster says what each
-expiry removed, so no client has to look at the right moment.
+"""No key with a TTL expires early. The check uses the committed log, so it does not depend on a client reading the key
+at the right moment.
 
-A key with a TTL that an expiry removes had been granted or renewed before that in the order of the log. Each such grant that
-its client knows of was sent at least its TTL before the expiry was handed to any state machine.
+For each expiry of a key, take every acknowledged grant or renewal that precedes it in the log. The client sent that
+request at least one TTL before the expiry was first delivered to any state machine.
 
-A TTL is counted by the leader's clock, which may run fast by `drift_ppm`, in whole milliseconds. Where a key was granted
-different TTLs, the shortest is asked for, since an unknown grant may have come last.
+The leader's clock measures the TTL in whole milliseconds, and may run fast by `drift_ppm`. If a key was granted
+different TTLs, the check uses the shortest, because a grant with an unknown outcome may have been the last.
 """
 
 from bisect import bisect_left
@@ -16,11 +16,11 @@ from tests.simulator.history import OK, REJECTED
 from tests.simulator.schedule import MS
 
 ROUNDING_US = 2 * MS
-"""Two readings of a clock in whole milliseconds."""
+"""The rounding error of two clock readings in whole milliseconds."""
 
 
 class HandedOver:
-    """Remembers when each entry was first handed to a state machine: `at[index]`, in virtual microseconds."""
+    """Records in `at[index]` when each entry was first delivered to a state machine, in virtual microseconds."""
 
     wants = (Delivered,)
 
@@ -33,10 +33,13 @@ class HandedOver:
 
 
 def check_expiries(operations, archive, revisions, committed_at, drift_ppm):
-    """`revisions[i]` is the store's revision when the log is applied up to index i, `committed_at[i]` the virtual time at
-    which the entry with index i was first handed to a state machine. Returns how many expiries were looked at."""
+    """Returns the number of expiries checked.
+
+    `revisions[i]` is the store's revision after entry i is applied. `committed_at[i]` is the virtual time at which
+    entry i was first delivered to a state machine.
+    """
     share = 1 - drift_ppm / 1_000_000
-    # Where a client deleted the key, or may have, no expiry need have done it.
+    # If a client deleted the key, or may have, its removal is not necessarily an expiry.
     deleted = {each.key for each in operations if each.kind == "delete"}
     prefixes = tuple(each.key for each in operations if each.kind == "delete_prefix")
     grants = {}
@@ -61,5 +64,5 @@ def check_expiries(operations, archive, revisions, committed_at, drift_ppm):
             until = grant.invoked + round(shortest_ms[key] * MS * share)
             if grant.revision < revision and ended < until:
                 early_ms = (until - ended) / MS
-                raise Violation(f"a lease was ended early: by {early_ms} ms in revision {revision}, {grant}")
+                raise Violation(f"a lease expired early: by {early_ms} ms in revision {revision}, {grant}")
     return looked_at

@@ -1,8 +1,8 @@
-"""What the checks are told: everything of a run that an invariant can be about, as plain values.
+"""The input of the checks: every event of a run that an invariant refers to, as plain values.
 
-A fact is told at the moment at which it becomes true, before anything that it leads to. Facts name what passed an edge
-between processes, nodes or clients, and what the disk did; no check looks into a handler. So the same stream can be
-made up in a test, with a violation in it.
+A fact is reported at the moment it becomes true, before any of its consequences. Facts describe disk operations and
+messages between processes, nodes and clients; no check inspects the internals of a handler. A test can therefore
+construct the same stream by hand, with a violation in it.
 """
 
 from typing import Any, NamedTuple
@@ -14,15 +14,16 @@ from tests.simulator.history import Operation, WatchLog
 
 
 class Booted(NamedTuple):
-    """The node starts under a new boot epoch; it knows what its disk holds and nothing else."""
+    """The node starts with a new boot epoch. Its only state is what is on its disk."""
 
     node: int
     boot: int
 
 
 class Inherited(NamedTuple):
-    """A new node begins with the disk of node `old`, which may have lost promises: its log holds entries of these terms
-    behind `purged_index`."""
+    """A new node starts with the disk of node `old`, which may have lost votes or acknowledged entries. `terms` are the
+    terms of its log entries after `purged_index`.
+    """
 
     node: int
     old: int
@@ -31,22 +32,23 @@ class Inherited(NamedTuple):
 
 
 class Issued(NamedTuple):
-    """Consensus told the log-writer to do `write`: this is its log from now on."""
+    """Consensus sent `write` to the log-writer. From now on, its in-memory log includes the write."""
 
     node: int
     write: local.Write
 
 
 class Synced(NamedTuple):
-    """`write` became durable, whether or not anybody was told."""
+    """`write` became durable, whether or not it was acknowledged."""
 
     node: int
     write: local.Write
 
 
 class Begun(NamedTuple):
-    """On the node's disk the log begins behind `index` now: purged up to there, or `installed` behind a snapshot of
-    (index, term)."""
+    """The log on the node's disk now starts after `index`. It was purged up to there or, if `installed`, a snapshot at
+    (index, term) was installed.
+    """
 
     node: int
     index: int  # type: ignore[assignment]  # a field, not tuple.index
@@ -55,8 +57,9 @@ class Begun(NamedTuple):
 
 
 class PurgeIssued(NamedTuple):
-    """Consensus told the log-writer to forget the log up to `upto`; `good` are the (index, term) of the snapshots that
-    can be read there now, or were damaged since its start without a sign, the newest last."""
+    """Consensus requested a purge of the log up to `upto`. `good` lists (index, term), newest last, of the node's
+    snapshots that are readable now or were silently corrupted since it started.
+    """
 
     node: int
     upto: int
@@ -64,15 +67,16 @@ class PurgeIssued(NamedTuple):
 
 
 class SnapshotTold(NamedTuple):
-    """The kv-server has made or loaded a snapshot, and said so."""
+    """The kv-server reported that it has taken or loaded a snapshot."""
 
     node: int
     done: local.SnapshotDone
 
 
 class LoadTold(NamedTuple):
-    """Consensus told the kv-server to begin with the snapshot at (index, term), 0 for none; `installed`: with one of the
-    leader's, in place of what it has."""
+    """Consensus instructed the kv-server to load the snapshot at (index, term), or no snapshot if the index is 0. If
+    `installed`, the snapshot is from the leader and replaces the current state.
+    """
 
     node: int
     index: int  # type: ignore[assignment]  # a field, not tuple.index
@@ -81,7 +85,7 @@ class LoadTold(NamedTuple):
 
 
 class Loaded(NamedTuple):
-    """The state machine was replaced by what a snapshot holds: everything up to `upto`, with this digest."""
+    """The state machine was loaded from a snapshot that covers the entries up to `upto` and has this digest."""
 
     node: int
     upto: int
@@ -89,14 +93,14 @@ class Loaded(NamedTuple):
 
 
 class Told(NamedTuple):
-    """Consensus told the kv-server its role, term, leader and commit index."""
+    """Consensus reported its role, term, leader and commit index to the kv-server."""
 
     node: int
     role: local.Role
 
 
 class Delivered(NamedTuple):
-    """Consensus handed committed entries to the kv-server."""
+    """Consensus delivered committed entries to the kv-server."""
 
     node: int
     entries: tuple[Entry, ...]
@@ -110,14 +114,14 @@ class Applied(NamedTuple):
 
 
 class ReadAsked(NamedTuple):
-    """The kv-server asked how far a linearizable read must wait; `number` is new each time within a boot."""
+    """The kv-server requested a read index for a linearizable read. `number` is unique within a boot."""
 
     node: int
     number: int
 
 
 class ReadAnswered(NamedTuple):
-    """Consensus answered: up to `upto`, or -1 if nobody confirmed it."""
+    """Consensus returned the read index `upto`, or -1 if it could not be confirmed."""
 
     node: int
     number: int
@@ -132,14 +136,14 @@ class Sent(NamedTuple):
 
 
 class Refused(NamedTuple):
-    """A message to a peer was to leave, and there was no link that took it."""
+    """A message to a peer could not be sent, because no link accepted it."""
 
     header: peer.Header
     message: peer.Message
 
 
 class Received(NamedTuple):
-    """Consensus of `node` takes a message of a peer, at virtual time `at`."""
+    """The consensus process of `node` receives a peer message at virtual time `at`."""
 
     node: int
     at: int
@@ -156,46 +160,47 @@ class Alarmed(NamedTuple):
 
 
 class Filled(NamedTuple):
-    """The node has found its disk nearly full."""
+    """The node detected that its disk is nearly full."""
 
     node: int
 
 
 class StartedReadOnly(NamedTuple):
-    """The node starts on a disk that has no room, and may write nothing."""
+    """The node starts read-only on a full disk."""
 
     node: int
 
 
 class StateAwaited(NamedTuple):
-    """The node could load no snapshot, and requests one of the leader's."""
+    """The node could not load any snapshot, and requests one from the leader."""
 
     node: int
 
 
 class StateGivenUp(NamedTuple):
-    """The kv-server takes its own state for wrong, and has ended."""
+    """The kv-server has concluded that its state diverged, and has exited."""
 
     node: int
 
 
 class Subscribed(NamedTuple):
-    """A watch asks a node, anew or for the first time, for everything from `revision` on. Frames of what it had before
-    do not reach it any more."""
+    """A watch subscribes, or resubscribes, to all events from `revision` on. It receives no more frames from its
+    previous subscription.
+    """
 
     watch: WatchLog
     revision: int
 
 
 class Framed(NamedTuple):
-    """A frame of its subscription has reached a watch; `result`: the fields of the reply, as the node made them."""
+    """A watch received a frame of its subscription. `result` has the reply's fields as the node sent them."""
 
     watch: WatchLog
     result: tuple[Any, ...]
 
 
 class HandedOut(NamedTuple):
-    """A watch hands out all events of a revision. What `watch` holds is from before that."""
+    """A watch delivers all events of a revision. `watch` has its state from before the delivery."""
 
     watch: WatchLog
     revision: int
@@ -203,7 +208,7 @@ class HandedOut(NamedTuple):
 
 
 class Marked(NamedTuple):
-    """A watch says that all events up to `revision` were handed out."""
+    """A watch reports that it has delivered all events up to `revision`."""
 
     watch: WatchLog
     revision: int

@@ -1,15 +1,18 @@
-"""What a node sends to a watch is right by itself, before the client has dropped anything (ordered by
-revision, no duplicate, progress means that all up to it was delivered; `watch` in wire/operations.py).
-In etcd#20221, a watch from a future revision got old events. Our own client drops what it knows already. Others need not.
+"""The frames that a node sends to a watch are correct before any client-side filtering: ordered by revision, without
+duplicates, and with progress marks only for delivered revisions (see `watch` in wire/operations.py).
 
-Within one subscription, frame by frame:
+In etcd#20221, a watch from a future revision received old events. Our own client drops events that it has already seen,
+which would hide such a bug, but other clients may not.
 
-- No event is of a revision before the one asked from, or of one that is complete: by a frame that ends with it, by a later
-  event, or by a progress mark.
-- No key comes twice in a revision.
-- A frame says the revision that it ends with, and whether that goes on: then it does, and no mark covers it before.
+Within one subscription:
 
-After a break a client asks anew, and a node may send again whatever is asked for: that is another subscription.
+- No event belongs to a revision below the start revision, or to a complete revision. A revision is complete after a
+  frame that finishes it, an event of a later revision, or a progress mark that covers it.
+- No key occurs twice in a revision.
+- Each frame states its last revision and whether that revision continues. If it continues, the next event belongs to
+  it, and no progress mark covers it before then.
+
+After a disconnect, the client starts a new subscription, in which the node may resend any requested event.
 """
 
 from danube_raft.kv.record import KEY, MOD_REVISION
@@ -18,7 +21,7 @@ from tests.simulator.checks.facts import Framed, Subscribed, Violation
 
 
 class _Subscription:
-    """`complete`: nothing up to here may come. `goes_on`: the rest of `revision` has to come next."""
+    """`complete`: no event up to this revision may follow. `goes_on`: the rest of `revision` must come next."""
 
     __slots__ = ("complete", "goes_on", "keys", "revision")
 
@@ -36,7 +39,7 @@ class WatchFrames:
         self.split = 0
         """Frames that ended inside a revision."""
         self.early = 0
-        """Marks that told a subscription of less than what was before it: its node did not have that yet."""
+        """Progress marks below the subscription's position, sent by a node that had not reached it yet."""
         self._by_watcher = {}
 
     def take(self, fact):
@@ -56,7 +59,9 @@ class WatchFrames:
 
 def _take_mark(subscription, mark, watch):
     if subscription.goes_on and mark >= subscription.revision:
-        raise Violation(f"{mark} is told as complete while revision {subscription.revision} goes on: {watch}")
+        raise Violation(
+            f"{mark} is marked complete before the rest of revision {subscription.revision}: {watch}"
+        )
     subscription.complete = max(subscription.complete, mark)
 
 
@@ -70,7 +75,7 @@ def _take_events(subscription, events, last, more, watch):
         if revision != subscription.revision:
             if subscription.goes_on:
                 raise Violation(
-                    f"revision {subscription.revision} was to go on, and {revision} came instead: {watch}"
+                    f"revision {subscription.revision} was incomplete when {revision} arrived: {watch}"
                 )
             subscription.complete, subscription.revision = revision - 1, revision
             subscription.keys.clear()
@@ -79,7 +84,7 @@ def _take_events(subscription, events, last, more, watch):
         subscription.keys.add(key)
         subscription.goes_on = False
     if not events or last != subscription.revision:
-        raise Violation(f"a frame that does not end with {last}, as it says: {events}, {watch}")
+        raise Violation(f"a frame does not end with its stated revision {last}: {events}, {watch}")
     subscription.goes_on = more
     if not more:
         subscription.complete = last

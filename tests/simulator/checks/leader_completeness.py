@@ -1,8 +1,10 @@
 """Leader completeness: a committed entry is in the logs of the leaders of all later terms (Raft paper, §5.4).
 
-Looked at when somebody starts to lead. One that wins its term when a later one already has a leader may lack what
-that one has committed, so only the newest term counts. With log matching the last committed entry speaks for all; it
-counts from the moment at which it is handed to a state machine, or a leader tells anybody that it is committed.
+The check runs when a node becomes the leader of a term higher than that of every previous leader. A node that wins an
+older term late may lack entries that the newer leader has committed, so it is exempt.
+
+Given log matching, it suffices to check the last committed entry. An entry counts as committed once it is delivered to
+a state machine, or a leader sends a commit index that covers it.
 """
 
 from danube_raft.wire import peer
@@ -20,7 +22,7 @@ class LeaderCompleteness:
         self.elections = 0
 
     def take(self, fact):
-        """The new leader of the newest term has all that is committed."""
+        """The new leader of the highest term has every committed entry."""
         if isinstance(fact, Delivered):
             self._commit(fact.entries[-1].index, fact.entries[-1].term)
         elif isinstance(fact, Sent):

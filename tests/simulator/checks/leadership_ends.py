@@ -1,8 +1,9 @@
-"""A leader that is cut off from a quorum, or whose disk does not answer, leads no longer than it must (check-quorum, thesis
-§6.2): while it does, nobody else can help.
+"""A leader that is partitioned from a quorum, or whose disk hangs, steps down in bounded time (check-quorum, thesis
+§6.2). Until it does, no other node can take over.
 
-Looked at when it sends a heartbeat, or would if a link took it: for an election timeout it may not have noticed, and for one more it may be late.
-Time in which it sent nothing does not count, since its process may have been stopped.
+The check runs whenever a leader sends a heartbeat, or attempts to. The bound is two maximum election timeouts plus one
+heartbeat interval: one timeout to detect the failure, and one because detection may run late. The time restarts after a
+period in which the leader sent nothing, because its process may have been paused, and after a configuration change.
 """
 
 from collections.abc import Callable
@@ -14,7 +15,7 @@ from tests.simulator.schedule import MS
 
 TIMEOUTS = 2
 SILENT_HEARTBEATS = 4
-"""A longer silence of a leader, in heartbeats, is a pause of its process."""
+"""A leader that is silent for more heartbeat intervals than this is assumed to have been paused."""
 
 
 class Timings(NamedTuple):
@@ -26,19 +27,19 @@ class Timings(NamedTuple):
 
 
 class _Leader:
-    """What a node has heard and written in the term that it leads."""
+    """The last contact with each peer during a leader's term."""
 
     def __init__(self, began):
         self.counted_from = began
-        """Nothing before this moment is held against it."""
+        """Time before this moment does not count towards the bound."""
         self.sent_at = began
         self.heard = {}
         self.ballot = None
-        """Whom it has needed since then."""
+        """The configuration that has been active since `counted_from`."""
 
 
 class LeadershipEnds:
-    """Remembers when each leader was heard by whom, and since when a write is under way."""
+    """Records when each leader last heard from each peer, and when each pending write was issued."""
 
     wants = (Booted, Issued, Received, Refused, Sent, Synced, Told)
 
@@ -52,7 +53,7 @@ class LeadershipEnds:
         """Writes that are not on the disk yet: when each was issued, by node."""
 
     def take(self, fact):
-        """A leader that goes on is heard by a quorum, and its disk answers."""
+        """An active leader has recently heard from a quorum, and has no overdue write."""
         if isinstance(fact, Issued):
             self._issued.setdefault(fact.node, {})[fact.write.seq] = self._now()
         elif isinstance(fact, Synced):
@@ -87,10 +88,14 @@ class LeadershipEnds:
             leader.ballot, leader.counted_from = ballot, now
         by_quorum = ballot.reached({**leader.heard, node: now})
         if now - max(leader.counted_from, by_quorum) > self._limit_us:
-            raise Violation(f"node {node} leads on, {self._ago(by_quorum)} after a quorum was last heard")
+            raise Violation(
+                f"node {node} is still leader {self._ago(by_quorum)} after a quorum was last heard"
+            )
         oldest = min(self._issued.get(node, {}).values(), default=now)
         if now - max(leader.counted_from, oldest) > self._limit_us:
-            raise Violation(f"node {node} leads on, {self._ago(oldest)} after its disk was asked to write")
+            raise Violation(
+                f"node {node} is still leader {self._ago(oldest)} after an unfinished disk write began"
+            )
 
     def _ago(self, time):
         return f"{(self._now() - time) // MS} ms"

@@ -1,12 +1,12 @@
-"""A lease ends as a whole, once, and never early.
+"""A lease ends atomically, exactly once, and never early.
 
-- If a lease ends, all keys that it has then are deleted at one revision, and no key is put under it afterwards. Only the place in a
-  queue for a lock is also deleted by itself.
-- An end that nobody asked for comes after the full TTL, counted from when the client began the last grant or renewal that it knows to
-  have succeeded. Nobody is told before that time that the lease does not exist.
-- It comes in time: after the faults, the world waits until no lease is left, and grants one more (`world.py`).
+- When a lease ends, all its keys are deleted in one revision, and no key is attached to it afterwards. The workload
+  deletes only one kind of leased key individually: a waiter in a lock's queue.
+- A lease that was not revoked expires no earlier than one TTL after the client invoked the last acknowledged grant or
+  renewal. Before that time, no response reports that the lease does not exist.
+- Every lease eventually expires. After the faults end, `world.py` waits until no lease is left, and grants one more.
 
-A TTL is counted by the leader's clock, which may run fast by `drift_ppm`.
+The leader's clock measures the TTL, and may run fast by `drift_ppm`.
 """
 
 from bisect import bisect_left
@@ -22,7 +22,7 @@ from tests.simulator.schedule import MS
 
 
 def check_leases(operations, archive, revisions, committed_at, drift_ppm):
-    """The arguments are those of `check_expiries`. Returns how many leases ended by themselves."""
+    """Takes the same arguments as `check_expiries`. Returns the number of leases that expired."""
     until = _deadlines(operations, 1 - drift_ppm / 1_000_000)
     deleted = {each.key for each in operations if each.kind == "delete"}
     held = {}
@@ -37,7 +37,7 @@ def check_leases(operations, archive, revisions, committed_at, drift_ppm):
             if lease:
                 held[key] = lease
                 if lease in over:
-                    raise Violation(f"lease {lease} had ended and gets a key: {event}")
+                    raise Violation(f"lease {lease} gets a key after it ended: {event}")
             elif before and event[VALUE] is None and key not in deleted:
                 gone[before].append(key)
         for lease, keys in gone.items():
@@ -55,7 +55,7 @@ def check_leases(operations, archive, revisions, committed_at, drift_ppm):
 
 
 def _deadlines(operations, share):
-    """By lease: until when it lasts at least. Without those that a client revoked, or may have."""
+    """The earliest permitted expiry of each lease. Omits leases that a client revoked, or may have revoked."""
     until = {}
     for operation in operations:
         result = operation.result

@@ -1,7 +1,10 @@
-"""Until the feature level rises, the log holds nothing that a node of 0.1.0 does not know. It would take that for no command, and so its
-state would differ.
+"""The log contains only commands that every member can apply.
 
-What 0.1.0 knew is in its recording. `wire/level_1.py`, which refuses the rest, is not asked. The same holds for release 0.2.0 until level 3.
+Until the feature level rises, the log contains nothing that release 0.1.0 does not support. Such a node would treat the
+command as invalid, and its state would diverge. The same holds for release 0.2.0 until level 3.
+
+The supported commands come from each release's compatibility fixture. The check does not use `wire/level_1.py`, which
+enforces this rule in the product.
 """
 
 import json
@@ -22,12 +25,12 @@ INTEGER_MAX = 1 << 53
 
 
 def check_levels(committed):
-    """Returns the index at which the level rises; 0: it does not."""
+    """Returns the index at which the level rises, or 0 if it never does."""
     commands, steps = _counts("request"), _counts("step")
     for entry in committed:
         for command in unpack_batch(entry.payload) if entry.kind == KIND_BATCH else ():
             if command is None or not _is_known(command, commands, steps):
-                raise Violation(f"a node of 0.1.0 does not know what is in entry {entry.index}: {command}")
+                raise Violation(f"a node of 0.1.0 cannot apply entry {entry.index}: {command}")
             if command[NAME] == RISE:
                 return entry.index
     return 0
@@ -47,7 +50,7 @@ def check_level_2(committed):
 
 
 def _counts(kind, release="0.1.0"):
-    """By name: how many arguments the release accepts."""
+    """The number of arguments that the release accepts, by operation name."""
     found = defaultdict(int)
     for name, what in json.loads((DATA / release / "surface.json").read_text())["client protocol"].items():
         match = re.match(rf"{kind} (\w+)", name)
@@ -70,12 +73,12 @@ def _is_known(command, commands, steps):
 
 
 def _is_free(name, *arguments):
-    """Whether it writes no reserved key."""
+    """Whether the command writes no reserved key."""
     return name not in WRITES_KEY or not begins(arguments[0], RESERVED)
 
 
 def _is_old(value):
-    """Whether there is no key that is no UTF-8, and no lease with a larger id than 0.1.0 has."""
+    """Whether all keys are valid UTF-8 and all lease IDs are within the range of release 0.1.0."""
     if isinstance(value, tuple):
         return all(map(_is_old, value))
     return type(value) in (str, bytes, bool, type(None)) or (isinstance(value, int) and value <= INTEGER_MAX)

@@ -1,12 +1,15 @@
-"""A lock has one holder at a time, and its places are served in their order.
+"""A lock has at most one holder at a time, and waiters acquire it in FIFO order.
 
-The places of a lock are the keys `NAME/LEASE`. The oldest one is the holder's, and its create_revision is the fencing token.
+A lock's queue consists of the keys `NAME/LEASE`. The oldest key belongs to the holder, and its create_revision is the
+fencing token.
 
-- While a holder's place is there, nobody else becomes the holder. The token of each holder is higher than that of the one before.
-- Whoever was told a token and a number had that place at the revision of the answer, with so many places before it.
-- What a lock protects is only written while the writer holds it: a former holder has no effect, however long it has paused.
-- A request for a lock puts its place into the queue once at most, for each time that it was sent. So a request that still waits when
-  its client has given up, and has deleted the place, never takes the lock.
+- No other client acquires the lock while the holder's key exists. Fencing tokens strictly increase from holder to
+  holder.
+- The token and queue position in a response match the queue at the revision of that response.
+- A fenced write is applied only while the writer holds the lock. A former holder's write has no effect, however long
+  that client was paused.
+- Each transmission of a lock request creates its queue key at most once. A request that is still pending after its
+  client has given up and deleted the key therefore never acquires the lock.
 """
 
 from collections import Counter, defaultdict
@@ -19,7 +22,7 @@ from tests.simulator.history import OK
 
 
 def check_locks(operations, archive):
-    """`archive` is what the whole log makes."""
+    """`archive` is the history of the whole committed log."""
     requests = [each for each in operations if each.kind == "lock"]
     changes = [event for event in archive.events if begins(event[KEY], (LOCKS, FENCED))]
     _check_requests(requests, changes)
@@ -43,7 +46,7 @@ def _check_requests(requests, changes):
     made = Counter(event[KEY] for event in changes if begins(event[KEY], LOCKS) and event[VERSION] == 1)
     for key, times in made.items():
         if times > sent[key]:
-            raise Violation(f"{key} came into the queue {times} times, for {sent[key]} requests")
+            raise Violation(f"{key} entered the queue {times} times, for {sent[key]} requests")
 
 
 def _change(queue, event):
@@ -54,7 +57,7 @@ def _change(queue, event):
         queue.append((event[CREATE_REVISION], event[KEY]))
         queue.sort()
     if queue and queue[0] != before and (before in queue or queue[0][0] <= before[0]):
-        raise Violation(f"{queue[0]} takes the lock after {before}, out of turn: {event}")
+        raise Violation(f"{queue[0]} takes the lock after {before}, out of order: {event}")
 
 
 def _check_answer(answer, queues):

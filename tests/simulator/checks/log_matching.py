@@ -1,14 +1,15 @@
 """Log matching: two logs with an entry of the same index and term are identical up to it (Raft paper, §5.3).
 
-Checked by the paper's own induction: wherever an entry (index, term) stands, its content and the term of the entry
-before it are the same. What is handed to a state machine is what stands there. Stamps never go back along a log, since cluster time never does.
+The check follows the paper's induction: in every log that contains the entry (index, term), its content and the term of
+its predecessor are the same. An entry delivered to a state machine equals the entry in the logs. Timestamps never
+decrease along a log, because cluster time is monotonic.
 """
 
 from tests.simulator.checks.facts import Delivered, Issued, Violation
 
 
 class LogMatching:
-    """Remembers every entry that ever stood in a log, with the term of its predecessor."""
+    """Records every entry that was ever in a log, with the term of its predecessor."""
 
     wants = (Delivered, Issued)
 
@@ -17,7 +18,7 @@ class LogMatching:
         self._known = {}
 
     def take(self, fact):
-        """Compare what is new in a log, or handed on from one, with what stood there elsewhere."""
+        """Compare each appended or delivered entry with the first entry seen at that index and term."""
         if isinstance(fact, Delivered):
             self._delivered(fact)
             return
@@ -38,4 +39,4 @@ class LogMatching:
         for entry in fact.entries:
             known = self._known.get((entry.index, entry.term))
             if known is None or known[0] != entry:
-                raise Violation(f"log matching: node {fact.node} hands on {entry}, in the logs it is {known}")
+                raise Violation(f"log matching: node {fact.node} delivers {entry}, in the logs it is {known}")

@@ -1,7 +1,9 @@
-"""Passwords and roles decide as a model of etcd's rules says. The model shares no code with the product.
+"""Authentication and authorization match a model of etcd's rules. The model shares no code with the product.
 
-- A write is applied exactly if its sender has the permission at its place in the log. So is each change by the operator.
-- No such write is applied during an alarm. A strict compaction succeeds exactly if it moves the compaction revision forward.
+- A write is applied if and only if its sender has the permission at the write's position in the log. Each change by the
+  operator succeeds if and only if it succeeds in the model.
+- No such write is applied during an alarm. A strict compaction succeeds if and only if it advances the compaction
+  revision.
 - A linearizable read succeeds only if the token and the permission were valid at some time during the request.
 - After a linearizable barrier, a node rejects no token that is valid and has the permission.
 - A watch delivers an event only if the permission existed at some time between the event and its delivery.
@@ -114,7 +116,7 @@ def _covers(key, start, end):
 
 
 def check_logins(exchanges, committed, archive):
-    """Returns how often each rule was put to the test."""
+    """Returns how often each rule was exercised."""
     counts = Counter()
     if not exchanges:
         return counts
@@ -136,7 +138,7 @@ def check_logins(exchanges, committed, archive):
 
 
 def _check_writes(exchanges, committed, counts):
-    """Returns the model at each index, and the index of each revision. The replay only shows what became of each command."""
+    """Returns the model at each index, and the index of each revision. The replay supplies only each command's outcome."""
     puts = {exchange.args: exchange for exchange in exchanges if exchange.op == "put"}
     machine, model = Machine(), Model()
     models, indexes, compacted = [model], {}, 0
@@ -186,7 +188,7 @@ def _check_read(exchange, models, archive, counts):
             raise Violation(f"a linearizable read succeeds without the permission: {exchange}")
         found = result[0] if exchange.op == "get" else result[1][0][0]
         if found != archive.at(key, revision):
-            raise Violation(f"a read shows another record than its revision had: {exchange}")
+            raise Violation(f"a read returned the wrong record for its revision: {exchange}")
     elif status in DENIED and exchange.barrier is not None:
         during = models[exchange.barrier : at + 1]
         # A request that arrives while authentication is disabled stays anonymous.

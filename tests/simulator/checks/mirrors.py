@@ -1,6 +1,8 @@
-"""A mirror shows whole revisions, and never goes back in time. Its reports of changes lead from each state to the next.
+"""A mirror shows only whole revisions, and its revision never decreases. Its change notifications lead from each state
+to the next.
 
-And what a lock protects is written by one holder after the other: the fencing tokens only grow.
+In addition, the fencing tokens written to a lock-protected key never decrease, so no former holder writes after its
+successor.
 """
 
 from danube_raft.kv.record import KEY, MOD_REVISION, VALUE
@@ -10,11 +12,11 @@ from tests.simulator.keepers import FENCED
 
 
 def check_mirrors(keepers, archive):
-    """`archive` is what the whole log makes."""
+    """`archive` is the history of the whole committed log."""
     for keeper in keepers:
         last = 0
         for seen in keeper.seen:
-            # Its mirrors follow each other, and the store never lists less than it has seen.
+            # A keeper's mirrors are consecutive, and a store never lists a revision older than one it has seen.
             last = _check_states(seen, archive, last)
     tokens = {}
     for event in archive.events:
@@ -26,7 +28,7 @@ def check_mirrors(keepers, archive):
 
 
 def _check_states(seen, archive, last):
-    """Compare each state with the log. `last`: the revision before the first one. Returns that of the last one."""
+    """Compare each state with the log. `last` is the revision before the first state. Returns the final revision."""
     for revision, shown in seen.contents:
         if revision < last:
             raise Violation(f"the mirror of {seen.prefix} went back from revision {last} to {revision}")

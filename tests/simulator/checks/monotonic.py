@@ -1,8 +1,8 @@
-"""What only grows: term, and one vote per term, across crashes (Raft paper, Figure 2 and §5.1, §5.2); commit and
-applied index within a boot (Figure 2, volatile state).
+"""A node's term never decreases and it casts at most one vote per term, even across crashes (Raft paper, Figure 2, §5.1
+and §5.2). Its commit index and applied index never decrease within a boot (Figure 2, volatile state).
 
-The disk is asked, and every message that leaves: a node that forgot its term or its vote would contradict itself, and a
-leader tells its commit index with all that it sends.
+The check observes both disk writes and outgoing messages. A node that lost its term or vote would contradict an earlier
+message, and a leader includes its commit index in every AppendEntries and heartbeat.
 """
 
 from danube_raft.wire import peer
@@ -10,7 +10,7 @@ from tests.simulator.checks.facts import Applied, Booted, Sent, Synced, Told, Vi
 
 
 class Monotonic:
-    """Remembers the highest of everything, and every vote."""
+    """Records every vote, and the highest value of each monotonic counter."""
 
     wants = (Applied, Booted, Sent, Synced, Told)
 
@@ -22,20 +22,20 @@ class Monotonic:
         self._terms = {}
         self._commits = {}
         self._commits_sent = {}
-        """By node; in all terms of one boot, for the index is the node's and not the leader's."""
+        """By node, across all terms of one boot, because the commit index belongs to the node and not to a term."""
         self._applied = {}
 
     def take(self, fact):
         if isinstance(fact, Applied):
             self._grow(self._applied, "applied index", fact.node, fact.upto)
             if fact.upto > self._view.replicas[fact.node].handed:
-                raise Violation(f"node {fact.node} has applied {fact.upto}, which it was not handed")
+                raise Violation(f"node {fact.node} has applied {fact.upto}, which was not delivered to it")
         elif isinstance(fact, Told):
             self._grow(self._terms, "term", fact.node, fact.role.term)
             self._grow(self._commits, "commit index", fact.node, fact.role.commit_index)
             if fact.role.commit_index > len(self._view.replicas[fact.node].log):
                 raise Violation(
-                    f"node {fact.node} takes index {fact.role.commit_index} for committed, past its log"
+                    f"node {fact.node} has commit index {fact.role.commit_index}, beyond the end of its log"
                 )
         elif isinstance(fact, Sent):
             self._sent(fact)

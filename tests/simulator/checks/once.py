@@ -1,15 +1,17 @@
-"""Every write happens once or, if nobody was promised it, not at all (thesis §6.3).
+"""An acknowledged write is applied exactly once, and any other write at most once (thesis §6.3).
 
-Compared: what clients were told, and the events that the committed log makes. Every value is written by one operation
-only, so each event names its cause.
+The check compares the responses that clients received with the events that the committed log produces. Every value is
+written by only one operation, so each event identifies its cause.
 
-- An acknowledged write is there, once, with the revision that was answered: none lost, none doubled.
-- A rejected write is not there. One of unknown outcome is there once or not at all.
-- Nothing is there that nobody wrote. A renewal repeats the value of its key, which is written anew if it has expired
-  meanwhile: so it may be there once for each grant or renewal that was neither rejected nor a mere renewal.
-- Each put of a transaction counts as a write. transactions.py says that they belong together.
-- A request for a lock is sent without a serial. So it may put its place into the queue each time that it is sent.
-- Deletes: see removals.py. What the keepers write: see mirrors.py.
+- An acknowledged write appears exactly once, at the revision in its response.
+- A rejected write does not appear. A write with an unknown outcome appears at most once.
+- Every value in the store was written by a client. A TTL renewal repeats its key's value, and writes it again if the
+  key has expired. Such a value may therefore appear once for each grant or renewal that was neither rejected nor
+  acknowledged as a pure renewal.
+- Each put in a transaction counts as a write. transactions.py checks atomicity.
+- A lock request has no serial, so each transmission may create its queue key.
+
+removals.py checks deletes, and mirrors.py checks the keepers' writes.
 """
 
 from collections import Counter
@@ -25,7 +27,7 @@ from tests.simulator.logins import GUARDED
 from tests.simulator.pioneers import INNER
 
 NOT_WRITTEN = (*OWN, COUNTERS, USER_COPIES + USER, KEPT, INNER, GUARDED)
-"""What clients do not write themselves, what the keepers write, and what only transactions.py or logins.py checks."""
+"""Keys that the store or the keepers write, and keys that only transactions.py or logins.py checks."""
 _VALUE_AT = {"put": 1, "put_with_ttl": 1, "compare_and_swap": 2}
 
 
@@ -55,7 +57,7 @@ def check_once(operations, events):
         _check(operation, written.get(cause, []))
     for cause, revisions in written.items():
         if not most[cause]:
-            raise Violation(f"in the store, and nobody wrote it: {cause}")
+            raise Violation(f"a stored value that no client wrote: {cause}")
         if len(revisions) > most[cause]:
             raise Violation(
                 f"written {len(revisions)} times for {most[cause]} writes: {cause} in {revisions}"
@@ -70,7 +72,7 @@ def _check(operation, revisions):
         swapped, revision = operation.result[:2]
         if not swapped:
             if revisions:
-                raise Violation(f"a swap that was refused is in the store: {operation} in {revisions}")
+                raise Violation(f"a failed swap is in the store: {operation} in {revisions}")
             return
     else:
         revision = operation.result[0]
@@ -79,7 +81,7 @@ def _check(operation, revisions):
 
 
 def _check_counters(operations, events):
-    """Each allocation that took effect moved its counter once."""
+    """Each allocation that took effect advanced its counter exactly once."""
     moves = Counter(event[KEY].removeprefix(COUNTERS) for event in events if begins(event[KEY], COUNTERS))
     least = Counter()
     most = Counter()

@@ -1,15 +1,17 @@
-"""No two disjoint quorums: whatever configurations the nodes have, no two of them can decide at the same time without a
-common voter (Raft paper, §6).
+"""Quorum intersection: whichever configurations are active on the nodes, no two of them can reach a decision at the
+same time without a common voter (Raft paper, §6).
 
-Looked at whenever a configuration enters a log or leaves it, and when a node starts.
+The check runs when a configuration is appended to or truncated from a log, and when a node starts.
 
-- A node may be elected by the voters of its newest configuration whose disks hold no newer log than it has. A leader may
-  commit with those whose disks know no newer term. If two nodes find a quorum each among these, and no voter is in both,
-  two leaders can decide on two histories. An old configuration does no harm: too many of its voters know better.
-- A leader appends a configuration only when the one before it, and an entry of its own term, are on the disks of a quorum.
-  The two overlap in every quorum.
+- A node can be elected by those voters of its newest configuration whose durable logs are not more up to date than its
+  own. A leader can commit with those voters whose durable term is not higher than its own. If two nodes can form
+  disjoint quorums from these sets, two leaders can commit different histories. A stale configuration is harmless,
+  because too many of its voters have newer state.
+- A leader appends a configuration only after the previous configuration, and an entry of its own term, are durable on a
+  quorum. Every quorum of the new configuration intersects every quorum of the previous one.
 
-Nodes that are gone for good count as if they had only crashed: their promises hold, and nobody may give them anew.
+Permanently lost nodes count as crashed. Their votes and acknowledgements remain valid, and no other node may issue them
+again.
 """
 
 from itertools import combinations
@@ -21,7 +23,7 @@ from tests.simulator.checks.facts import Booted, Issued, Violation
 
 
 class _Side(NamedTuple):
-    """Who may decide by this ballot, with only these `friends`."""
+    """A configuration, and the voters in it (`friends`) that could support one node."""
 
     ballot: Ballot
     friends: frozenset[int]
@@ -36,7 +38,7 @@ class Overlap:
         """Index and term of each node's newest configuration."""
 
     def take(self, fact):
-        """The active configurations can only decide together."""
+        """No two active configurations have disjoint quorums."""
         node = fact.node
         replica = self._view.replicas[node]
         if isinstance(fact, Issued):
@@ -61,7 +63,9 @@ class Overlap:
                     f"node {node} changes the members at {entry.index}, and index {needed} is not on the disks of a quorum"
                 )
         if _are_disjoint(_Side(old, old.all), _Side(new, new.all)):
-            raise Violation(f"node {node} changes the voters from {old} to {new}, which can decide alone")
+            raise Violation(
+                f"node {node} changes the voters from {old} to {new}, which allows disjoint quorums"
+            )
 
     def _compare(self):
         sides = {side: node for node in self._active for side in self._sides(node)}
@@ -73,7 +77,7 @@ class Overlap:
                 )
 
     def _sides(self, node):
-        """How the node may come to decide: elected with what it has, or as the leader that it is."""
+        """The ways in which the node could form a quorum: by winning an election with its log, or as current leader."""
         replicas = self._view.replicas
         replica = replicas[node]
         at, ballot = self._view.ballots.newest(replica.log)
@@ -98,7 +102,7 @@ def _end(log):
 
 
 def _are_disjoint(one, other):
-    """Whether both can decide, and no voter takes part in both."""
+    """Whether the two sides can form quorums with no voter in common."""
     if not (one.ballot.is_won_by(one.friends) and other.ballot.is_won_by(other.friends)):
         return False
     shared = one.friends & other.friends

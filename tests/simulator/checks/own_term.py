@@ -1,8 +1,8 @@
-"""A leader commits by counting only an entry of its own term; older ones become committed with it (Raft paper, §5.4.2 and
-Figure 8).
+"""A leader commits an entry by counting replicas only if the entry is from its own term. Older entries are committed
+indirectly (Raft paper, §5.4.2 and Figure 8).
 
-Looked at where a leader tells a commit index that nobody has told before: it has just moved it itself. What a node knew
-to be committed when its role changed, it may tell again.
+The check runs when a leader sends a commit index higher than any reported so far, which means that this leader advanced
+it. A node may resend a commit index that it already had when its role changed.
 """
 
 from danube_raft.wire import peer
@@ -10,7 +10,7 @@ from tests.simulator.checks.facts import Sent, Told, Violation
 
 
 class OwnTerm:
-    """Remembers the highest commit index that was told."""
+    """Records the highest commit index that any node has reported."""
 
     wants = (Sent, Told)
 
@@ -19,7 +19,7 @@ class OwnTerm:
         self._told = 0
 
     def take(self, fact):
-        """A new commit index is that of an entry of the leader's term."""
+        """A new commit index points to an entry of the leader's term."""
         if isinstance(fact, Told):
             self._told = max(self._told, fact.role.commit_index)
         elif isinstance(fact, Sent) and isinstance(fact.message, peer.AppendEntries | peer.Heartbeat):

@@ -1,9 +1,9 @@
-"""What covers many keys does so at one revision: a listing, and a delete.
+"""Listings and prefix deletes are atomic: each operates on a single revision.
 
-- All pages of a listing show one revision, that of the first, and together exactly the keys that there were then, each as it
-  was: compared with everything that the committed log ever made. A page is refused as compacted only if that revision is.
-- An acknowledged delete_prefix removed as many keys as it says, all in the revision that it was answered with, and left
-  none.
+- All pages of a listing have the revision of the first page. Together they contain exactly the records that existed at
+  that revision, according to the committed log. A page fails with `Compacted` only if that revision is compacted.
+- An acknowledged delete_prefix removed every key under the prefix, all in the revision of its response, and reported
+  the correct count.
 """
 
 from danube_raft.kv.record import KEY, VALUE
@@ -12,9 +12,9 @@ from tests.simulator.history import OK
 
 
 def check_prefixes(operations, archive):
-    """`operations` are in order for each client; `archive` is what the whole log makes."""
+    """`operations` are in order for each client. `archive` is the history of the whole committed log."""
     places = {}
-    """How many records the pages before hold, by client and continue token."""
+    """The number of records on earlier pages, by client and continue token."""
     for operation in operations:
         if operation.kind == "delete_prefix" and operation.outcome == OK:
             _check_delete(operation, archive)
@@ -31,7 +31,7 @@ def _check_delete(operation, archive):
     if not removed:
         left = archive.keys(prefix, revision)
         if left:
-            raise Violation(f"there was something to remove at revision {revision}, {left}: {operation}")
+            raise Violation(f"a prefix delete missed keys at revision {revision}, {left}: {operation}")
         return
     expected = archive.keys(prefix, revision - 1)
     changes = archive.of(revision)

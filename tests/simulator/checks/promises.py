@@ -1,10 +1,12 @@
-"""Nothing leaves a node that depends on what its disk does not hold yet (Raft paper, Figure 2: "updated on stable
+"""A node sends no message that depends on state which is not yet durable (Raft paper, Figure 2: "updated on stable
 storage before responding to RPCs").
 
-A vote promises that vote, a request for votes the candidate's own; an ack promises the leader's entry at the index
-that it names, and all before it, and its term: who acks in it will not go back to an older one; so does the answer to a
-snapshot that it is installed. The answer to a heartbeat promises its index only: it says that nobody newer was known
-here, which stays true, since whoever votes in a newer term has that on disk first.
+- A granted vote requires that vote to be durable. A RequestVote requires the candidate's vote for itself.
+- A successful AppendReply requires its term to be durable, so that the node cannot return to an older term. It also
+  requires the leader's entry at the acknowledged index, and all earlier entries.
+- A reply that reports a snapshot as installed requires the same of the entries up to the snapshot's index.
+- A heartbeat reply requires only the entries up to its index, and not its term. It states that the node had seen no
+  newer term. That remains true, because a vote in a newer term is durable before it is sent.
 """
 
 from danube_raft.wire import peer
@@ -12,17 +14,17 @@ from tests.simulator.checks.facts import Sent, Synced, Violation
 
 
 class Promises:
-    """Compares every vote and ack with the disk at the moment when it leaves."""
+    """Compares every vote and acknowledgement with the sender's disk at the moment it is sent."""
 
     wants = (Sent, Synced)
 
     def __init__(self, view):
         self._view = view
         self._votes = set()
-        """(node, term, vote): all that were ever on a disk, since the voter may be in a newer term by now."""
+        """(node, term, vote) of every vote that was ever durable, because the voter may be in a newer term by now."""
 
     def take(self, fact):
-        """The disk holds what the message says."""
+        """The state that the message asserts is durable."""
         if isinstance(fact, Synced):
             if fact.write.hard_state is not None:
                 self._votes.add((fact.node, *fact.write.hard_state))
@@ -47,7 +49,7 @@ class Promises:
     def _voted(self, replica, header, candidate):
         stored = replica.hard_state
         if (header.sender, header.term, candidate) not in self._votes:
-            raise Violation(f"votes and has it not on disk: {header} for {candidate}, on disk is {stored}")
+            raise Violation(f"sent a vote that is not durable: {header} for {candidate}, on disk is {stored}")
 
     def _holds(self, replica, header, index):
         if index == 0:

@@ -1,8 +1,9 @@
-"""A committed entry lies durably on a majority when it is committed (Raft paper, §5.3; thesis §10.2.1), and from then on at
-least on so many disks that no majority can be elected without one of them.
+"""An entry is durable on a quorum when it is committed (Raft paper, §5.3; thesis §10.2.1). From then on, it stays on
+enough disks that every quorum includes a node that has it.
 
-A commit is seen when entries are handed to a state machine, and when a leader tells its commit index to a peer. Only the
-first sighting of an index is looked at for the majority; afterwards, whenever a disk cuts its log, be it for a snapshot.
+A commit is observed when entries are delivered to a state machine, or when a leader sends its commit index to a peer.
+The first condition is checked when an index is first observed as committed. The second is also checked whenever a node
+truncates its durable log or installs a snapshot.
 """
 
 from danube_raft.wire import peer
@@ -10,7 +11,7 @@ from tests.simulator.checks.facts import Begun, Delivered, Sent, Synced, Violati
 
 
 class QuorumDurability:
-    """Counts disks at each new commit and at each cut."""
+    """Counts the durable copies at each new commit and each truncation."""
 
     wants = (Begun, Delivered, Sent, Synced)
 
@@ -18,10 +19,10 @@ class QuorumDurability:
         self._view = view
         self._commit = 0
         self._ballot = view.ballots.newest(())[1]
-        """The newest that is committed."""
+        """The newest committed configuration."""
 
     def take(self, fact):
-        """A majority of the disks holds what is newly committed; enough of them what is cut from one."""
+        """A newly committed entry is durable on a quorum, and a truncation leaves enough copies."""
         if isinstance(fact, Delivered):
             for entry in fact.entries:
                 self._committed(fact.node, entry.index, entry.term)
@@ -32,9 +33,9 @@ class QuorumDurability:
                 self._committed(fact.header.sender, index, term)
         elif isinstance(fact, Synced) and fact.write.truncate_from:
             first = fact.write.truncate_from
-            self._keeps(first, f"node {fact.node} cuts its log from {first} on")
+            self._keeps(first, f"node {fact.node} truncates its log from {first}")
         elif isinstance(fact, Begun) and fact.installed:
-            self._keeps(fact.index + 1, f"node {fact.node} begins its log anew behind {fact.index}")
+            self._keeps(fact.index + 1, f"node {fact.node} resets its log after {fact.index}")
 
     def _keeps(self, first, what):
         view = self._view
@@ -46,13 +47,13 @@ class QuorumDurability:
         if index <= self._commit:
             return
         view, log = self._view, self._view.replicas[node].log
-        # Its leader may have begun or ended a change since it has counted.
+        # The leader may have started or finished a membership change since it counted the replicas.
         ballots = view.ballots.since(log, self._commit)
         self._commit, self._ballot = index, view.ballots.newest(log, index)[1]
         holders = view.holders(index, term)
         lacking = view.replicas.keys() - holders
         if self._ballot.is_won_by(lacking) or not any(ballot.is_won_by(holders) for ballot in ballots):
             raise Violation(
-                f"node {node} takes index {index} of term {term} for committed; {len(holders & self._ballot.all)} of "
+                f"node {node} treats index {index} of term {term} as committed; {len(holders & self._ballot.all)} of "
                 f"{len(self._ballot.all)} disks hold it"
             )

@@ -1,6 +1,7 @@
-"""A linearizable read waits for everything that was committed before it was asked (thesis §6.4).
+"""The read index of a linearizable read is at least the highest index committed before it was requested (thesis §6.4).
 
-What counts as committed is what anybody had shown to be by then: handed to a state machine, or told to a peer.
+An index counts as committed once any node has delivered it to a state machine, or sent it to a peer as its commit
+index.
 """
 
 from danube_raft.wire import peer
@@ -8,7 +9,7 @@ from tests.simulator.checks.facts import Booted, ReadAnswered, ReadAsked, Sent, 
 
 
 class ReadIndexes:
-    """Remembers for each question what was committed when it was asked."""
+    """Records the cluster's commit index at the time of each read index request."""
 
     wants = (Booted, ReadAsked, ReadAnswered, Sent)
 
@@ -28,7 +29,7 @@ class ReadIndexes:
             committed = self._asked[fact.node].get(fact.number, 0)
             if 0 <= fact.upto < committed:
                 raise Violation(
-                    f"node {fact.node} may answer a read at {fact.upto}, asked when {committed} was committed"
+                    f"node {fact.node} may serve a read at {fact.upto}, requested when {committed} was committed"
                 )
         elif isinstance(fact, Booted):
             self._asked[fact.node] = {}

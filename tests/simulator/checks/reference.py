@@ -1,6 +1,6 @@
-"""The state that the committed log makes, at any index: what a snapshot has to hold, and a digest to say.
+"""The reference state at any index of the committed log. Snapshots and digests must match it.
 
-One machine follows the log; an index that it has passed is replayed from the beginning.
+One state machine follows the log. For an index that it has already passed, the log is replayed from the start.
 """
 
 from danube_raft.kv.machine import Machine
@@ -8,7 +8,7 @@ from tests.simulator.digest import digest
 
 
 class Reference:
-    """`committed` grows meanwhile; `digest` is what two states are compared by."""
+    """`committed` grows during the run. `digest` is the function by which two states are compared."""
 
     def __init__(self, committed, digest=digest):
         self._committed = committed

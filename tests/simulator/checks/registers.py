@@ -1,6 +1,7 @@
-"""Every key is a linearizable register (Herlihy and Wing, 1990): writes, and reads
-that asked for it. Keys with a TTL are left out, since they change by themselves; see ttl.py. For those that transactions write, see
-transactions.py.
+"""Every key is a linearizable register (Herlihy and Wing, 1990), with respect to writes and linearizable reads.
+
+Keys with a TTL are excluded because they expire without a client operation; ttl.py checks them. transactions.py checks
+the keys that transactions write.
 """
 
 from danube_raft.wire.byte_key import begins, bytes_of
@@ -13,7 +14,7 @@ from tests.simulator.pioneers import NEW
 
 
 def check_registers(operations):
-    """Each key's history has an order that explains it. What covers a prefix is an operation on each of its keys."""
+    """Each key's history has a linearization. An operation on a prefix counts as an operation on each of its keys."""
     changed = [each.args[0] for each in operations if each.kind in _EVENTS]
     keys = tuple(sorted({key for key in changed if _is_register(key)}))
     by_key = {key: [] for key in keys}
@@ -46,7 +47,7 @@ def _events(operation, keys):
         for key in covered:
             yield key, _event(operation, DELETE, None, lambda told: _removed(told, len(covered)))
     elif operation.kind == "range" and operation.args[2] is None and _reads(operation):
-        # The first page: those after it show the same revision, which may be long ago by then.
+        # Only the first page counts. Later pages have the same revision, which may be stale by then.
         found = {record[0]: record[1] for record in operation.result[0]}
         for key in _paged(operation, covered):
             yield key, Event(operation.invoked, operation.returned, GET, None, found.get(key))
@@ -64,13 +65,13 @@ def _event(operation, kind, argument, result):
 
 
 def _removed(operation, covered):
-    """Whether a key was among the removed: the answer only says how many they were."""
+    """Whether a given key was removed, or None if unknown, because the response has only a count."""
     removed = operation.result[0]
     return None if 0 < removed < covered else removed > 0
 
 
 def _paged(page, covered):
-    """The keys that the page says something about."""
+    """The keys within the range that the page covers."""
     records, following = page.result[:2]
     if following is None:
         return covered

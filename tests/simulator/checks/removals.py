@@ -1,11 +1,12 @@
-"""Whatever clients delete is gone, once, and nothing else is.
+"""Every acknowledged delete takes effect exactly once, and no key disappears without a cause.
 
-- An acknowledged delete that says that it removed its key did so in the revision that it was answered with, in which nothing
-  else changed, and no other delete was answered with that revision. One that says that there was no key is right, at the
-  revision that it names. (What a delete_prefix must have removed, prefixes.py says; of a transaction, transactions.py.)
-- A key without a lease ends only because a client deletes it. So each such end that no acknowledged delete explains is owed
-  to one of unknown outcome, which may have ended each key that it covers once, and only after it began.
-- A key with a lease may end by itself as well: expiries.py asks whether it was due. The keepers count what they delete themselves.
+- If an acknowledged delete reports that it removed its key, that removal is the only change in the revision of its
+  response, and no other delete claims that revision. If it reports that the key was absent, the key was absent at that
+  revision. prefixes.py checks delete_prefix, and transactions.py checks deletes in transactions.
+- A key without a lease is removed only by a client. Each removal that no acknowledged delete explains must therefore be
+  due to a delete with an unknown outcome. Such a delete removes each key that it covers at most once, and only after it
+  was invoked.
+- A key with a lease may also expire; expiries.py checks that it was due. The keepers check their own deletes.
 """
 
 from danube_raft.kv.record import KEY, LEASE, MOD_REVISION, VALUE
@@ -16,7 +17,7 @@ from tests.simulator.keepers import KEPT
 
 
 def check_removals(operations, archive):
-    """`archive` is what the whole log makes."""
+    """`archive` is the history of the whole committed log."""
     acknowledged = {}
     unknown = []
     for operation in operations:
@@ -31,7 +32,7 @@ def check_removals(operations, archive):
         if operation.result[0] and (operation.kind != "txn" or _deletes(operation)):
             other = acknowledged.setdefault(operation.revision, operation)
             if other is not operation:
-                raise Violation(f"one removal was answered to two deletes:\n{other}\n{operation}")
+                raise Violation(f"two deletes claim the same removal:\n{other}\n{operation}")
     unexplained = {}
     for event in archive.events:
         if event[VALUE] is None and not _explains(acknowledged.get(event[MOD_REVISION]), event[KEY]):
@@ -49,7 +50,7 @@ def _check_delete(delete, archive):
         return
     changes = archive.of(revision)
     if [(event[KEY], event[VALUE]) for event in changes] != [(key, None)]:
-        raise Violation(f"acknowledged and not done: revision {revision} is {changes}: {delete}")
+        raise Violation(f"acknowledged but not applied: revision {revision} is {changes}: {delete}")
 
 
 def _deletes(transaction):
@@ -72,7 +73,7 @@ def _covers(key, name, first, *rest):
 
 
 def _check_cause(event, unknown, archive, unexplained):
-    """Events come in order of revision; `unexplained` counts those before, by key."""
+    """Events arrive in revision order. `unexplained` counts the earlier unexplained removals of each key."""
     before = archive.previous(event)
     if before is None or before[LEASE] or begins(event[KEY], KEPT):
         return
@@ -81,5 +82,5 @@ def _check_cause(event, unknown, archive, unexplained):
     most = sum(_explains(each, key) and each.seen_before < revision for each in unknown)
     if times > most:
         raise Violation(
-            f"nobody deleted {key}: {times} times up to revision {revision}, for {most} deletes of unknown outcome"
+            f"unexplained removal of {key}: {times} times up to revision {revision}, for {most} deletes of unknown outcome"
         )

@@ -1,8 +1,8 @@
-"""The committed log, applied once more by itself, explains everything that anybody saw.
+"""An independent replay of the committed log explains every replica and every read.
 
-- Every node's state equals the replay's at the same index, bit for bit (Raft paper, state machine safety).
-- Every read, of whatever level, shows its key exactly as it was at the revision that the answer names, or that was asked for:
-  nobody reads what was never committed.
+- Every node's state is bit-for-bit equal to the replayed state at the same index (Raft paper, state machine safety).
+- Every read, at any consistency level, returns its key exactly as it was at the requested revision or, if none was
+  requested, at the revision of the response. No client reads uncommitted data.
 """
 
 from danube_raft.kv.machine import Machine
@@ -12,8 +12,11 @@ from tests.simulator.history import OK
 
 
 def replay(committed, revisions=None, archive=None, sessions=None):
-    """A state machine that has applied the committed log. `revisions` gets the store's revision at every index,
-    `archive` all changes and compactions; `sessions` is the table to use."""
+    """Return a state machine that has applied the committed log.
+
+    `revisions` receives the store's revision at every index, and `archive` all changes and compactions. `sessions` is
+    the session table to use.
+    """
     machine = Machine()
     if sessions is not None:
         machine.sessions = sessions
@@ -35,12 +38,12 @@ def replay(committed, revisions=None, archive=None, sessions=None):
 
 
 def check_reads(operations, archive):
-    """`archive` is what the whole log makes."""
+    """`archive` is the history of the whole committed log."""
     for operation in operations:
         if operation.kind == "get" and operation.outcome == OK:
             found = operation.result[0]
             if operation.revision > archive.revision:
-                raise Violation(f"an answer from a revision that is not committed: {operation}")
+                raise Violation(f"a response from a revision that is not committed: {operation}")
             shown = operation.revision if operation.past is None else operation.past
             expected = archive.at(operation.key, shown)
             if found != expected:
@@ -48,7 +51,7 @@ def check_reads(operations, archive):
 
 
 def check_replicas(machines, reference):
-    """All replicas stand where `reference` stands, and are equal to it."""
+    """Every replica has the same applied index and the same state as `reference`."""
     wanted = digest(reference)
     for node, machine in machines.items():
         if machine.applied_index != reference.applied_index:
@@ -56,4 +59,4 @@ def check_replicas(machines, reference):
                 f"node {node} has applied {machine.applied_index} of {reference.applied_index} committed entries"
             )
         if digest(machine) != wanted:
-            raise Violation(f"the state of node {node} is not what the committed log makes")
+            raise Violation(f"the state of node {node} differs from the replayed log")

@@ -1,9 +1,8 @@
-"""Revisions have no gaps (every change gets the next one, and all changes of one prefix delete share
-one): whoever watches counts on it to know that nothing is missing.
+"""Revisions have no gaps. Watchers rely on this to detect that no event is missing.
 
-The store begins at revision 1. Each one after it belongs to one change, or to the removals of one command: all of those are
-of different keys, and none of them is a write. Only a transaction changes some keys and removes others at one revision. With its
-change, a command may write records of the store's own.
+The store starts at revision 1. Each later revision contains either one change, or the removals of one command, such as
+a prefix delete. No key occurs twice in a revision. Only a transaction may combine a write with other changes. In
+addition to its change, a command may write the store's internal records.
 """
 
 from itertools import groupby
@@ -18,7 +17,7 @@ FIRST = 1
 
 
 def check_revisions(archive, transactions=()):
-    """`archive` is what the whole log makes, `transactions` are the revisions of all transactions."""
+    """`archive` is the history of the whole committed log. `transactions` has the revisions of all transactions."""
     last = FIRST
     for revision, found in groupby(archive.events, itemgetter(MOD_REVISION)):
         events = list(found)

@@ -1,8 +1,8 @@
-"""No write of a key is applied behind its removal, on any replica.
+"""No replica applies a write whose access key was revoked earlier in the log.
 
-Compared: the committed log, which names the key of each command, and the changes that it makes. Between two changes of the user,
-only the keys in its record may write, and only if it has the right. All replicas are equal to the replay (replay.py), so what holds
-for that holds for each of them.
+The check compares the committed log, which names the access key of each command, with the changes that it produces.
+Between two changes to a user, only the access keys in the user's record may write, and only if the user has write
+permission. All replicas equal the replay (replay.py), so the result holds for each of them.
 """
 
 import json
@@ -16,13 +16,13 @@ from tests.simulator.checks.facts import Violation
 from tests.simulator.holders import HELD, USER
 
 RECORDS = (USERS + USER, USER_COPIES + USER)
-"""The record of the user, and its copy, which is all that there is at feature level 1."""
+"""The user's record and its copy. At feature level 1, only the copy exists."""
 
 
 def check_rights(committed, events):
     """`events` are all changes of the store, in order of revision."""
     keys = {}
-    """By holder: the key that may write now."""
+    """By key owner: the access key that may currently write."""
     senders = _senders(committed) if any(event[KEY] in RECORDS for event in events) else {}
     for event in events:
         name, value = event[KEY], event[VALUE]
@@ -35,12 +35,12 @@ def check_rights(committed, events):
             allowed = keys.get(name.removeprefix(HELD))
             if senders[value] != allowed:
                 raise Violation(
-                    f"written with key {senders[value]}, while {allowed or 'no key'} had the right: {event}"
+                    f"written with key {senders[value]}, while {allowed or 'no key'} had write permission: {event}"
                 )
 
 
 def _senders(committed):
-    """By value: the key that its command names; empty: none."""
+    """By written value: the access key that its command names, or "" if it names none."""
     found = {}
     for entry in committed:
         for command in unpack_batch(entry.payload) if entry.kind == KIND_BATCH else ():

@@ -1,8 +1,9 @@
-"""What a client sees never goes back (monotonic reads and read-your-writes of Terry et
-al., "Session Guarantees for Weakly Consistent Replicated Data", 1994).
+"""A session never observes an older revision than it has already seen. These are the monotonic reads and
+read-your-writes guarantees of Terry et al., "Session Guarantees for Weakly Consistent Replicated Data", 1994.
 
-A session or linearizable answer shows a revision that is no lower than any that its program had been shown when it asked:
-in the answer to anything, a write or a read of whatever level and past, or by a watch of the same session.
+The revision of a session read or linearizable read is at least the highest revision that the application had seen when
+it sent the request. That includes the responses to all writes and reads, at any consistency level or past revision, and
+the events of the session's watches.
 """
 
 from danube_raft.wire.client import LINEARIZABLE, SESSION
@@ -17,16 +18,18 @@ class SessionReads:
         self.reads = 0
 
     def take(self, fact):
-        """The revision of the answer is not below what was seen before."""
+        """The revision of the response is not below any revision seen before the request."""
         read = fact.operation
         if read.outcome != OK or read.level not in (None, SESSION, LINEARIZABLE) or not _chooses(read):
             return
         self.reads += 1
         shown = read.result[2] if read.kind == "range" else read.revision
         if shown < read.seen_before:
-            raise Violation(f"a client that has seen revision {read.seen_before} is taken back: {read}")
+            raise Violation(
+                f"a client that has seen revision {read.seen_before} read an older revision: {read}"
+            )
 
 
 def _chooses(read):
-    """Whether the revision that it shows was chosen for it: no past, and no later page, which shows that of the first."""
+    """Whether the node chose the read's revision. It does not for a past listing, or for a page after the first."""
     return read.kind == "get" or (read.kind == "range" and read.past is None)

@@ -1,15 +1,16 @@
-"""Snapshots and the log fit together on every node, whatever it has been through:
+"""On every node, the snapshots and the log are consistent with each other at all times:
 
     purged ≤ older kept snapshot ≤ newest snapshot ≤ applied ≤ min(commit, durable) ≤ last
 
-- The log is forgotten only up to what two snapshots hold that can really be read now; only an installed one begins a log
-  by itself, and is there when it does.
-- What is loaded ends with an entry of this very log. An installed one is never behind what the state machine has.
-- What comes out of a snapshot is what the committed log makes up to its end, bit for bit; and two snapshots of the same
-  entry are the same file on every node.
-- Of those that were handed out, `needless` counts those whose receiver had what the sender's log still begins with.
+- The log is purged only up to an index that two currently readable snapshots cover. The exception is an installed
+  snapshot, which alone may precede the log, and which must be readable when the log is reset.
+- A loaded snapshot ends with an entry of the node's own log. An installed snapshot is always ahead of the state
+  machine.
+- A loaded state is bit-for-bit equal to the state that the committed log produces at the snapshot's index. Snapshots of
+  the same entry are identical files on all nodes.
 
-The right-hand part of the chain is state_machine_safety.py's.
+`needless` counts the snapshots sent to a follower that already had the entry at the sender's purge point.
+state_machine_safety.py checks the right-hand part of the inequality.
 """
 
 from danube_raft.wire import peer
@@ -18,7 +19,7 @@ from tests.simulator.checks.reference import Reference
 
 
 class SnapshotsFit:
-    """`good` gives (index, term) of the snapshots of a node that can be read now, the newest last."""
+    """`good` returns (index, term) of a node's currently readable snapshots, newest last."""
 
     wants = (Begun, Loaded, LoadTold, PurgeIssued, Sent, SnapshotTold)
 
@@ -47,12 +48,12 @@ class SnapshotsFit:
     def _purges(self, fact):
         handed = self._view.replicas[fact.node].handed
         if fact.upto > handed:
-            raise Violation(f"node {fact.node} forgets its log up to {fact.upto}, and has applied {handed}")
-        # One that is ahead of the state machine was not installed: no restart can begin with it.
+            raise Violation(f"node {fact.node} purges its log up to {fact.upto}, and has applied {handed}")
+        # A snapshot that is ahead of the state machine was not installed, so a restart cannot use it.
         enough = [point for point in fact.good if fact.upto <= point[0] <= handed]
         if len(enough) < 2:
             raise Violation(
-                f"node {fact.node} forgets its log up to {fact.upto}, with the snapshots {fact.good}"
+                f"node {fact.node} purges its log up to {fact.upto}, with the snapshots {fact.good}"
             )
 
     def _begins(self, fact):
@@ -74,24 +75,26 @@ class SnapshotsFit:
         point = (done.index, done.term)
         file = (done.chain, done.size_bytes, done.sha256, done.stamp_ms, done.configuration)
         if self._files.setdefault(point, file) != file:
-            raise Violation(f"node {fact.node} has another snapshot of {point} than others: {done}")
+            raise Violation(f"node {fact.node} has a different snapshot of {point} than other nodes: {done}")
 
     def _loads(self, fact):
         replica = self._view.replicas[fact.node]
         if fact.index < replica.purged:
-            raise Violation(f"node {fact.node} begins with {fact.index}, and its log behind {replica.purged}")
+            raise Violation(
+                f"node {fact.node} loads snapshot {fact.index}, but its log starts after {replica.purged}"
+            )
         if fact.index and replica.durable_term_at(fact.index) != fact.term:
             raise Violation(f"{fact}, which its log does not hold")
         if fact.installed and fact.index <= replica.handed:
-            raise Violation(f"{fact}, and its state machine was handed {replica.handed} already")
+            raise Violation(f"{fact}, but its state machine is already at {replica.handed}")
 
     def _loaded(self, fact):
         if fact.upto != self._view.replicas[fact.node].loaded:
-            raise Violation(f"node {fact.node} has loaded {fact.upto}, which it was not told to")
+            raise Violation(f"node {fact.node} has loaded {fact.upto}, which consensus did not request")
         if fact.digest == self._reference.digest_at(fact.upto):
             self._view.falsified.discard(fact.node)
         elif fact.node not in self._view.falsified:
-            raise Violation(f"node {fact.node} has loaded a state of {fact.upto} that the log does not make")
+            raise Violation(f"node {fact.node} has loaded a state of {fact.upto} that does not match the log")
 
     def _sent(self, header, message):
         if message.offset == 0:

@@ -1,15 +1,15 @@
-"""State machine safety: an index is applied with one entry, on every node, for ever (Raft paper, Figure 3, §5.4.3).
+"""State machine safety: no two nodes ever apply different entries at the same index (Raft paper, Figure 3 and §5.4.3).
 
-So committed entries never change either. Within a boot they come in order, without a gap, each once, and never before
-they are durable on the node itself (`handed ≤ min(commit, durable)`). There is no gap behind the snapshot that
-the state machine has loaded. If the leader's replaced a lost state, older entries may follow it.
+It follows that committed entries never change. Within a boot, entries are delivered in order, without gaps or
+duplicates, and only after they are durable on that node (`handed ≤ min(commit, durable)`). There is no gap after a
+loaded snapshot. If the leader's snapshot replaced a lost state, entries that it already covers may still be delivered.
 """
 
 from tests.simulator.checks.facts import Delivered, Violation
 
 
 class StateMachineSafety:
-    """Compares every entry that is handed to a state machine with the first of its index."""
+    """Compares every entry delivered to a state machine with the first entry delivered at that index."""
 
     wants = (Delivered,)
 
@@ -25,7 +25,7 @@ class StateMachineSafety:
         for entry in fact.entries:
             expected += 1
             if entry.index != expected:
-                raise Violation(f"node {fact.node} is handed index {entry.index} instead of {expected}")
+                raise Violation(f"node {fact.node} receives index {entry.index} instead of {expected}")
             if entry.index <= len(committed) and committed[entry.index - 1] != entry:
                 raise Violation(
                     f"state machine safety: node {fact.node} applies {entry}, others {committed[entry.index - 1]}"

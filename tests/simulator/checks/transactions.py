@@ -1,14 +1,15 @@
-"""A transaction is atomic, and happens once.
+"""A transaction is atomic, and is applied at most once.
 
-At the revision before it, its conditions decide the branch. All changes of that branch, and no others, are the events of the next
-revision. Its results are those of the steps one after the other: each sees the changes of the steps before it, and none of those
-behind it. A branch without a change takes no revision. So nobody can see a part of a transaction: a watch gets whole revisions
-(watches.py), and a read shows one revision (replay.py).
+Its conditions are evaluated at the preceding revision and select the branch. The events of the next revision are
+exactly the changes of that branch. Its results are those of executing the steps in order: each step sees the changes of
+earlier steps and none of later steps. A branch without changes consumes no revision. No client can observe a partial
+transaction, because watches deliver whole revisions (watches.py) and each read returns one revision (replay.py).
 
-- An acknowledged transaction is like that at the revision that it was answered with.
-- One of unknown outcome is like that at the revision where its values are, or they are nowhere. That no value is there twice, or
-  after a refusal, is checked in once.py.
-- Transactions are linearizable: the revision of each is no lower than any that somebody was shown before it began.
+- An acknowledged transaction satisfies this at the revision of its response.
+- A transaction with an unknown outcome either satisfies this at the revision that contains its values, or wrote none of
+  them. once.py checks that no value appears twice, or after a rejection.
+- Transactions are linearizable: the revision of each is at least the highest revision returned to any client before the
+  transaction was invoked.
 """
 
 import operator
@@ -34,8 +35,10 @@ _RELATIONS = {"=": operator.eq, "!=": operator.ne, "<": operator.lt, ">": operat
 
 
 def check_transactions(operations, archive):
-    """`archive` is what the whole log makes. Returns the revisions of all transactions. Each branch with a change must put
-    something."""
+    """Return the revisions of all transactions. Every branch that changes anything must contain a put.
+
+    `archive` is the history of the whole committed log.
+    """
     transactions = [each for each in operations if each.kind == "txn" and each.outcome != REJECTED]
     if not transactions:
         return set()
@@ -50,7 +53,7 @@ def check_transactions(operations, archive):
         for held in (True, False):
             revisions = {written.get(step[1:3]) for step in each.args[1 if held else 2] if step[0] == "put"}
             if len(revisions) > 1:
-                raise Violation(f"a part of a transaction: its values are in {revisions}: {each}")
+                raise Violation(f"a partial transaction: its values are in {revisions}: {each}")
             for revision in revisions - {None}:
                 assert revision is not None
                 _Branch(each, held, revision, archive).check(None)
@@ -66,11 +69,11 @@ def _check_order(operations):
         while shown[0][0] < each.invoked:
             highest = max(highest, shown.popleft()[1])
         if each.kind == "txn" and each.revision < highest:
-            raise Violation(f"revision {highest} was shown before this began: {each}")
+            raise Violation(f"revision {highest} was returned before this transaction began: {each}")
 
 
 class _Branch:
-    """The steps of one branch, taken one by one on the state from before the transaction."""
+    """A model of one branch, which executes its steps in order on the state before the transaction."""
 
     def __init__(self, operation, held, revision, archive):
         self._operation = operation
@@ -83,9 +86,9 @@ class _Branch:
         """By key: the new value and lease."""
 
     def check(self, results):
-        """Compare it with the log, and with `results` if they are known. Returns whether it has changed something."""
+        """Compare the branch with the log, and with `results` if known. Returns whether it changed anything."""
         if all(map(self._holds, self._operation.args[0])) is not self._held:
-            raise Violation(f"the other branch was to be taken at revision {self._before}: {self._operation}")
+            raise Violation(f"the wrong branch was taken at revision {self._before}: {self._operation}")
         expected = self._take(self._steps)
         if results not in (None, expected):
             raise Violation(f"the results must be {expected}: {self._operation}")
@@ -118,7 +121,7 @@ class _Branch:
         return bool((0 if record is None else record[_FIELDS[field]]) == expected)
 
     def _relates(self, field, relation, key, end, expected):
-        """Whether the key, or each one from there on and below `end`, has the field."""
+        """Whether the comparison holds for the key or, if `end` is given, for every key in [key, end)."""
         keys = [key] if end is None else self._within(self._archive.keys("", self._before), key, end or None)
         records = [self._archive.at(each, self._before) for each in keys] or [None]
         return all(self._fulfils(record, field, relation, expected) for record in records)
@@ -132,7 +135,7 @@ class _Branch:
 
     @staticmethod
     def _within(keys, start, end):
-        """Those from `start` on and below `end`."""
+        """The keys in [start, end)."""
         return [
             key
             for key in keys

@@ -1,14 +1,16 @@
-"""No lease ends early: a key with a TTL is there until that long
-after the client sent the last acknowledged grant or renewal, whatever leaders and clocks do meanwhile.
+"""Clients never observe an early expiry: a key exists for at least its TTL after the client sent the last acknowledged
+grant or renewal, regardless of leader changes and clock faults.
 
-A client reads only its own such keys, one operation after the other, so the order is its own. A write of unknown outcome
-with a shorter TTL may have moved the deadline back; then nothing is claimed until the next that is acknowledged.
+Each client reads only its own TTL keys, one operation at a time, so its operations are totally ordered. A write with an
+unknown outcome and a shorter TTL may have moved the deadline earlier. In that case, nothing is checked until the next
+acknowledged grant.
 
-A grant that repeats the value of its key while it must be there is a renewal, and is answered as one: anything else says
-that the lease had ended, though nobody looked at the key.
+A grant that repeats the key's value before the deadline must be acknowledged as a renewal. Any other result shows that
+the key had expired, even though no client read it.
 
-An ordinary put clears the TTL, and so does a swap without one (a swap with a TTL is a grant). After that the key stays
-until it is deleted, unless a grant of unknown outcome may still come after it. A key that was deleted on purpose is not used again.
+A plain put clears the TTL, as does a swap without a TTL. A swap with a TTL is a grant. After its TTL is cleared, a key
+exists until it is deleted, unless a grant with an unknown outcome may still be applied. The workload never reuses a key
+that it deleted.
 """
 
 from tests.simulator.checks.facts import Ended, Violation
@@ -19,9 +21,9 @@ FOREVER = 1 << 62
 
 
 class TtlNeverEarly:
-    """Remembers until when each key with a TTL must be there, in virtual microseconds.
+    """Records the earliest permitted expiry of each key with a TTL, in virtual microseconds.
 
-    A TTL is counted by the leader's clock, which may run fast by `drift_ppm`.
+    The leader's clock measures the TTL, and may run fast by `drift_ppm`.
     """
 
     wants = (Ended,)
@@ -33,15 +35,15 @@ class TtlNeverEarly:
         self._loose = set()
         """Keys with a grant of unknown outcome."""
         self._value = {}
-        """What the last acknowledged grant of a key has written."""
+        """The value of each key's last acknowledged grant."""
         self._unsure = set()
-        """Keys that may have, or may yet get, another value than that."""
+        """Keys that may have a different value, now or later."""
         self.seen_alive = 0
         self.seen_gone = 0
         self.seen_cleared = 0
 
     def take(self, fact):
-        """A key that is not found must have been due."""
+        """A key may be absent only after its deadline."""
         operation = fact.operation
         if not operation.key.startswith("/ttl/") or operation.outcome == REJECTED:
             return
@@ -66,7 +68,7 @@ class TtlNeverEarly:
                 self._until[operation.key] = FOREVER
 
     def _not_known(self, write):
-        """It may have happened, or happen yet."""
+        """The write may have been applied, or may still be applied."""
         if write.ttl_ms is None or _written(write) != self._value.get(write.key):
             self._unsure.add(write.key)
         if write.ttl_ms is not None:
@@ -76,19 +78,19 @@ class TtlNeverEarly:
                 self._until.pop(write.key, None)
 
     def _check_refusal(self, swap):
-        """It expected what is there as long as the lease lasts."""
+        """A swap that expects the current value must succeed until the deadline."""
         until = self._until.get(swap.key, 0)
         if swap.key in self._unsure or self._value.get(swap.key) != swap.args[1]:
             return
         if swap.returned < until:
-            raise Violation(f"refused {(until - swap.returned) / MS} ms before its time: {swap}")
+            raise Violation(f"swap failed {(until - swap.returned) / MS} ms before its deadline: {swap}")
 
     def _check_renewal(self, grant):
         until = self._until.get(grant.key, 0)
         if grant.key in self._unsure or self._value.get(grant.key) != grant.args[1] or grant.result[3]:
             return
         if grant.returned < until:
-            raise Violation(f"written anew {(until - grant.returned) / MS} ms before its time: {grant}")
+            raise Violation(f"recreated {(until - grant.returned) / MS} ms before its deadline: {grant}")
 
     def _see(self, read):
         gone = read.result[0] is None
@@ -99,7 +101,7 @@ class TtlNeverEarly:
         if gone and until == FOREVER:
             raise Violation(f"gone, though its TTL was cleared: {read}")
         if gone and read.returned < until:
-            raise Violation(f"gone {(until - read.returned) / MS} ms before its time: {read}")
+            raise Violation(f"gone {(until - read.returned) / MS} ms before its deadline: {read}")
 
 
 def _written(write):

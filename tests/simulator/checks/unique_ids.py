@@ -1,6 +1,6 @@
-"""Ids are handed out once, and grow.
+"""Allocated IDs are unique and increasing.
 
-No two blocks overlap, and a block that was asked for after another one was answered lies above it.
+No two blocks of a counter overlap. A block requested after another block was returned has higher IDs.
 """
 
 from tests.simulator.checks.facts import Violation
@@ -18,8 +18,8 @@ def check_unique_ids(operations):
         last = None
         for block in blocks:
             if last is not None and last.result[0] + last.args[1] > block.result[0]:
-                raise Violation(f"an id was handed out twice:\n{last}\n{block}")
+                raise Violation(f"an ID was allocated twice:\n{last}\n{block}")
             if block.returned < latest_invoked:
-                raise Violation(f"a lower id was asked for after this was answered:\n{block}")
+                raise Violation(f"a later request received a lower ID than this block:\n{block}")
             latest_invoked = max(latest_invoked, block.invoked)
             last = block

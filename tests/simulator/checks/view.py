@@ -1,11 +1,11 @@
-"""What the checks know of every node, built from facts alone and before any check looks at a fact.
+"""The checks' model of the cluster. It is built only from facts, and is updated before any check receives a fact.
 
-Per node: its log as consensus has issued it, its log and hard state as the disk holds them, its role. For the cluster:
-what is committed. Logs are lists of terms, the entry of index i at place i - 1: with log matching checked, (index,
-term) says which entry it is.
+For each node, it has the log as issued by consensus, the durable log and hard state, and the role. For the cluster, it
+has the committed entries. A log is a list of terms, with index i at position i - 1. Because log matching is checked,
+(index, term) identifies an entry.
 
-A log that is purged still counts as holding what it has forgotten, and one that begins behind an installed snapshot as
-holding everything before: the snapshot does, and checks/snapshots.py sees to it that there is one.
+A purged log still counts as containing the purged entries, and a log that starts after an installed snapshot counts as
+containing all earlier entries. A snapshot covers them, and checks/snapshots.py verifies that it exists.
 """
 
 from collections import defaultdict
@@ -26,7 +26,7 @@ from tests.simulator.checks.facts import (
 
 
 class Replica:
-    """One node, as its messages and its disk show it."""
+    """One node, as observed through its messages and its disk."""
 
     def __init__(self):
         self.log = []
@@ -36,15 +36,15 @@ class Replica:
         self.role = "follower"
         self.term = 0
         self.delivered = 0
-        """Last entry handed to the state machine in this boot, 0 if there was none."""
+        """The last index delivered to the state machine in this boot, or 0."""
         self.loaded = 0
-        """End of the snapshot that it was told to load in this boot, 0 if there was none."""
+        """The index of the snapshot that the node was instructed to load in this boot, or 0."""
         self.purged = 0
-        """On disk: what the log begins behind."""
+        """The durable log starts after this index."""
 
     @property
     def handed(self):
-        """What the state machine was given, by entries or by a snapshot."""
+        """The highest index given to the state machine, as an entry or in a snapshot."""
         return max(self.delivered, self.loaded)
 
     def term_at(self, index):
@@ -65,7 +65,9 @@ def _write(log, write):
 
 
 def _install(log, begun, committed):
-    """The log holds all that is committed up to the snapshot's end, and what it has behind it only if it has that end."""
+    """Fill the log with the committed entries up to the snapshot's index. Keep later entries only if the log already
+    has the snapshot's last entry.
+    """
     index = begun.index
     if not (len(log) >= index and log[index - 1] == begun.term):
         log.clear()
@@ -73,8 +75,9 @@ def _install(log, begun, committed):
 
 
 class View:
-    """All nodes that ever were, also those that have left: they keep their promises, as if they had crashed for ever.
-    `committed[i]` is the committed entry of index i + 1."""
+    """Every node that ever existed. A node that has left counts as permanently crashed, so its votes and
+    acknowledgements remain valid. `committed[i]` is the committed entry at index i + 1.
+    """
 
     def __init__(self, founders):
         self.replicas = defaultdict(Replica)
@@ -82,9 +85,9 @@ class View:
         self._founders = founders
         self.committed = []
         self.configuration = Configuration()
-        """The newest that is committed; empty before there is one."""
+        """The newest committed configuration. Empty until the first is committed."""
         self.falsified = set()
-        """Nodes whose state a test has made wrong, until they begin with a right one."""
+        """Nodes whose state a test has corrupted, until they load a correct state."""
 
     @property
     def voters(self):
@@ -106,12 +109,12 @@ class View:
             if fact.installed:
                 committed = [entry.term for entry in self.committed[: fact.index]]
                 _install(replica.durable, fact, committed)
-                # Consensus takes nothing into its log meanwhile.
+                # Consensus appends nothing during an installation.
                 _install(replica.log, fact, committed)
         elif isinstance(fact, StateAwaited):
             self.replicas[fact.node].loaded = 0
         elif isinstance(fact, Inherited):
-            # What node `old` has promised stays promised.
+            # The votes and acknowledgements of node `old` remain valid.
             replica, old = self.replicas[fact.node], self.replicas[fact.old]
             replica.purged = fact.purged_index
             replica.durable = [*old.durable[: fact.purged_index], *fact.terms]
@@ -129,7 +132,7 @@ class View:
             )
 
     def after(self, fact):
-        """All checks have looked at the fact; what it was compared with may be renewed."""
+        """Update the state that the checks compare a fact with, after all of them have seen it."""
         if isinstance(fact, LoadTold):
             self.replicas[fact.node].loaded = fact.index
         elif isinstance(fact, Delivered):

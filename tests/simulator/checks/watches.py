@@ -1,14 +1,16 @@
-"""What a watch promises (etcd's "Watch APIs guarantees"): ordered by revision, unique,
-atomic, gap-free, resumable from any kept revision on any node; progress in step with events; Compacted instead of silence.
+"""Watch guarantees, as in etcd's "Watch APIs guarantees": events are ordered by revision, unique, atomic and gap-free.
+A watch can resume from any retained revision on any node. Progress marks are consistent with events, and a compacted
+watch fails with `Compacted` instead of going silent.
 
-- Followed event by event: each revision handed out is above all before it, was asked for, is above all that was already
-  said to be complete, and is made of single events that the watch asked for.
-- At the end, against the committed log: what was handed out is exactly what the log makes, filtered and encoded as the
-  watch asked, from its start to the revision that it says it has reached. So nothing is missing, nothing is made up, no
-  revision came in parts, previous records are right, and no mark was ahead of an event.
-- A node feeds no watch of a connection that it was told is gone.
-- A watch ends with an error only for what is really compacted: a revision that the log has compacted the store to,
-  and not below what the watch still had to get. (`history_max_events` and `history_max_bytes` say when a leader proposes it.)
+- During the run: each delivered revision is higher than all earlier revisions and progress marks, and contains only
+  distinct events that match the watch.
+- After the run: the delivered events are exactly those of the committed log, filtered and encoded as the watch
+  requested, from its start to the revision that it reports having reached. Thus no event is missing or invented, no
+  revision was split, previous records are correct, and no progress mark overtook an event.
+- A node serves no watch on a connection that has been reported to it as closed.
+- A watch fails only because of a real compaction: the log compacted the store to the reported revision, and the watch
+  had not reached that revision. `history_max_events` and `history_max_bytes` determine when a leader proposes a
+  compaction.
 """
 
 from danube_raft.client.record import DELETE, PUT
@@ -25,7 +27,7 @@ class WatchOrder:
         self.marks = 0
 
     def take(self, fact):
-        """It goes on from what was told before, and is what was asked for."""
+        """Each delivery follows the previous one in revision order, and matches the watch's filters."""
         if isinstance(fact, Marked):
             self.marks += 1
             if fact.revision < fact.watch.revision:
@@ -40,7 +42,9 @@ class WatchOrder:
             raise Violation(f"revision {revision} has no event, or one twice: {keys}, {watch}")
         for event in fact.events:
             if event.revision != revision or not _wanted(watch, event.key, event.kind):
-                raise Violation(f"not an event of revision {revision} that was asked for: {event}, {watch}")
+                raise Violation(
+                    f"not an event of revision {revision} that matches the watch: {event}, {watch}"
+                )
 
 
 def _wanted(watch, key, kind):
@@ -63,7 +67,7 @@ def _seen(event):
 
 
 def _expected(watch, archive):
-    """(revision, its events) that the log makes for this watch."""
+    """The (revision, events) pairs that the log produces for this watch."""
     events = []
     for event in archive.since(watch.start):
         if events and events[0][1][MOD_REVISION] != event[MOD_REVISION]:
@@ -84,11 +88,11 @@ def _dressed(watch, archive, kind, event):
 
 
 def check_watches(watches, archive):
-    """`archive` is what the whole committed log makes."""
+    """`archive` is the history of the whole committed log."""
     for watch in watches:
         if watch.revision > archive.revision:
             raise Violation(
-                f"told up to a revision that is not committed, the last is {archive.revision}: {watch}"
+                f"a watch reached a revision that is not committed, the last is {archive.revision}: {watch}"
             )
         expected = [each for each in _expected(watch, archive) if each[0] <= watch.revision]
         _compare([(each, tuple(map(_seen, events))) for each, events in watch.changes], expected, watch)
@@ -103,36 +107,36 @@ def _compare(found, expected, watch):
             raise Violation(f"change {place} is {one} instead of {other}: {watch}")
     if len(found) != len(expected):
         left = (found if len(found) > len(expected) else expected)[min(len(found), len(expected)) :]
-        what = "nothing makes" if len(found) > len(expected) else "it never got"
+        what = "event not in the log" if len(found) > len(expected) else "event never delivered"
         raise Violation(f"{what}: {left[0]}, {watch}")
 
 
 def _check_marks(watch):
-    """What was handed out is right as a whole, so a mark was ahead if any of it at or below the mark came later."""
+    """The events are already verified, so a mark was premature only if an event at or below it came later."""
     for before, revision in watch.marks:
         if before < len(watch.changes) and watch.changes[before][0] <= revision:
             raise Violation(
-                f"{revision} was told as complete before revision {watch.changes[before][0]} came: {watch}"
+                f"{revision} was marked complete before revision {watch.changes[before][0]} came: {watch}"
             )
 
 
 def _check_compacted(watch, archive):
     if not watch.compacted:
-        raise Violation(f"a watch ended with an error that it need not see: {watch}")
+        raise Violation(f"a watch failed with an unexpected error: {watch}")
     if watch.compacted not in archive.compactions:
         raise Violation(f"the store was never compacted to {watch.compacted}: {watch}")
     if watch.revision >= watch.compacted:
         raise Violation(
-            f"all up to {watch.compacted} had been handed out, and it ended as compacted: {watch}"
+            f"a watch failed as compacted after it had reached revision {watch.compacted}: {watch}"
         )
 
 
 def check_progress(watches, revision):
-    """Whether all that are open have reached `revision`."""
+    """Whether all open watches have reached `revision`."""
     return all(watch.revision >= revision for watch in watches if watch.open)
 
 
 def check_fed(node, watches, connections):
-    """`connections` are those of this node that it has not been told to be gone, with one watch each at most."""
+    """`connections` counts those that the node still considers open. Each has at most one watch."""
     if watches > connections:
-        raise Violation(f"node {node} feeds {watches} watches over {connections} connections")
+        raise Violation(f"node {node} serves {watches} watches over {connections} connections")

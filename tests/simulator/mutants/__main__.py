@@ -1,7 +1,7 @@
-"""`scripts/mutants`: puts faults into copies of the product, and shows which test or world notices each.
+"""`scripts/mutants`: injects known bugs into copies of the source, and reports which test or seed catches each.
 
-One line per mutant as it ends, counts at the end. Exit codes: 0 all were caught, 1 one or more survived, 2 wrong usage,
-a mutant that does not fit the product any more, or an unchanged product in which something is "caught".
+Prints one line per mutant as it finishes, and totals at the end. Exit codes: 0 all mutants were caught; 1 at least one
+survived; 2 usage error, a mutant that no longer applies, or a failure of the unchanged product.
 """
 
 import argparse
@@ -39,21 +39,21 @@ def main(arguments=None):
 def _parse(arguments):
     parser = argparse.ArgumentParser(
         prog="scripts/mutants",
-        description="Puts faults into copies of the product one by one: each must be caught by the unit tests or by a "
-        "simulated cluster. Without a NAME the unchanged product is tried too, and must pass.",
+        description="Inject known bugs into copies of the source, one at a time. The unit tests or the simulator must "
+        "catch each one. Without a NAME, the unchanged product is also tested, and must pass.",
     )
     parser.add_argument(
         "names",
         nargs="*",
         metavar="NAME",
-        help="13b-name, its number 13b, or the path of a .toml file (default: all)",
+        help="a mutant's full name, its number (such as 13b), or the path of a .toml file (default: all)",
     )
     parser.add_argument(
         "--seeds",
         type=int,
         default=300,
         metavar="N",
-        help="maximum number of simulated runs per mutant (300)",
+        help="maximum number of simulated runs per mutant (default: 300)",
     )
     parser.add_argument(
         "--seed",
@@ -61,11 +61,15 @@ def _parse(arguments):
         metavar="N",
         help="first seed (default: the recorded seed of a mutant, then from 1)",
     )
-    parser.add_argument("--only", choices=("unit", "simulator"), help="ask only these whether they notice it")
     parser.add_argument(
-        "--tests", action="append", metavar="PATH", help=f"unit tests in place of {' and '.join(UNIT)}"
+        "--only", choices=("unit", "simulator"), help="run only the unit tests or only the simulator"
     )
-    parser.add_argument("--jobs", type=int, default=JOBS, metavar="N", help=f"mutants at a time ({JOBS})")
+    parser.add_argument(
+        "--tests", action="append", metavar="PATH", help=f"unit tests to run instead of {' and '.join(UNIT)}"
+    )
+    parser.add_argument(
+        "--jobs", type=int, default=JOBS, metavar="N", help=f"mutants to test in parallel (default: {JOBS})"
+    )
     given = parser.parse_args(arguments)
     if given.seeds < 1 or given.jobs < 1:
         parser.error("--seeds and --jobs must be positive")
@@ -73,7 +77,7 @@ def _parse(arguments):
 
 
 def _choose(names):
-    """The mutants of these names; of all, and the unchanged product, if there are none."""
+    """The named mutants. Without names, all mutants and the unchanged product."""
     known = {path.stem: path for path in files()}
     if not names:
         mutants = [load(path) for path in known.values()]
@@ -86,7 +90,7 @@ def _choose(names):
             continue
         fit = [path for stem, path in known.items() if name in (stem, stem.split("-")[0])]
         if not fit:
-            raise BadMutant(f"there is no mutant {name}; there are: {', '.join(known)}")
+            raise BadMutant(f"unknown mutant {name}; choose from: {', '.join(known)}")
         found += [load(path) for path in fit]
     return found
 
@@ -94,14 +98,14 @@ def _choose(names):
 def _try_all(mutants, plan, jobs):
     children = Children()
     verdicts = []
-    # Whoever ends this command ends the trials with it.
+    # Terminating this command also terminates its trials.
     signal.signal(signal.SIGTERM, _interrupt)
     pool = ThreadPoolExecutor(jobs)
     try:
         with _uninterrupted():
             trials = {pool.submit(attempt, mutant, plan, children) for mutant in mutants}
         while trials:
-            # Not without end: an interrupt that another thread got from the system wakes nobody here.
+            # Wait with a timeout, because a signal delivered to another thread does not wake this thread.
             over, trials = wait(trials, LOOK_S, FIRST_COMPLETED)
             for future in over:
                 verdict = future.result()
@@ -115,8 +119,9 @@ def _try_all(mutants, plan, jobs):
 
 @contextmanager
 def _uninterrupted():
-    """An interrupt comes at the end: in the middle of the start of a thread it would leave one behind that its pool does
-    not know, and that nobody ends."""
+    """Defer interrupts until the block ends. An interrupt during thread startup would leave a thread that the pool does
+    not track and never stops.
+    """
     came = []
     numbers = (signal.SIGINT, signal.SIGTERM)
     before = {number: signal.signal(number, lambda found, _: came.append(found)) for number in numbers}
@@ -142,7 +147,7 @@ def _judge(verdicts):
         f"{counts['']} survived"
     )
     if any(verdict.by for verdict in unchanged):
-        _say("the unchanged product fails, so none of this shows anything")
+        _say("the unchanged product fails, so these results are invalid")
         return 2
     return 1 if counts[""] else 0
 

@@ -87,21 +87,27 @@ def _note(outcomes, trial, result):
 def _arguments():
     parser = argparse.ArgumentParser(
         prog="scripts/corruption",
-        description="Damages one file of one node of three; nothing may be read wrong or be lost in silence.",
+        description="Corrupt one file on one of three nodes, and check that there is no wrong read or silent data loss.",
     )
-    parser.add_argument("--per-kind", type=int, default=3, metavar="N", help="trials per file and damage (3)")
     parser.add_argument(
-        "--every", type=int, default=1, metavar="N", help="only each N-th file and damage (1)"
+        "--per-kind", type=int, default=3, metavar="N", help="trials per file and corruption (default: 3)"
     )
-    parser.add_argument("--seed", type=int, default=1, metavar="N", help="of where the damage is (1)")
     parser.add_argument(
-        "--kind", default="", metavar="NAME", help="only kinds of file whose name has this in it"
+        "--every", type=int, default=1, metavar="N", help="test only every Nth combination (default: 1)"
     )
-    parser.add_argument("--damage", default="", metavar="NAME", help="only damages whose name has this in it")
     parser.add_argument(
-        "--real", action="store_true", help="three real nodes under load; one trial per damage"
+        "--seed", type=int, default=1, metavar="N", help="seed for the corrupted positions (default: 1)"
     )
-    parser.add_argument("--jobs", type=int, default=2, metavar="N", help="trials at a time (2)")
+    parser.add_argument("--kind", default="", metavar="NAME", help="only file kinds whose name contains NAME")
+    parser.add_argument(
+        "--damage", default="", metavar="NAME", help="only corruptions whose name contains NAME"
+    )
+    parser.add_argument(
+        "--real", action="store_true", help="use three real nodes under load, with one trial per corruption"
+    )
+    parser.add_argument(
+        "--jobs", type=int, default=2, metavar="N", help="trials to run in parallel (default: 2)"
+    )
     given = parser.parse_args()
     if min(given.per_kind, given.every, given.jobs) < 1:
         parser.error("--per-kind, --every and --jobs must be positive")
@@ -120,7 +126,7 @@ def _make_origin(scratch):
             sys.stderr.flush()
             os._exit(code)
     _, status = os.waitpid(pid, 0)
-    assert status == 0, "the nodes' life before the damage went wrong"
+    assert status == 0, "failed to build the nodes' initial state"
 
 
 def _plan(origin, given):

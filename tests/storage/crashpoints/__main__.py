@@ -19,10 +19,14 @@ JOBS = 2
 def main():
     parser = argparse.ArgumentParser(
         prog="scripts/crashpoints",
-        description="Crashes at every durable call of a fixed workload; nothing that was promised may be missing.",
+        description="Crash a fixed workload at every call that makes data durable, and check that no acknowledged write is lost.",
     )
-    parser.add_argument("--every", type=int, default=1, metavar="N", help="only each N-th call (1)")
-    parser.add_argument("--call", type=int, default=0, metavar="N", help="only this call")
+    parser.add_argument(
+        "--every", type=int, default=1, metavar="N", help="test only every Nth call (default: 1)"
+    )
+    parser.add_argument(
+        "--call", type=int, default=0, metavar="N", help="test only the call with this number"
+    )
     given = parser.parse_args()
     if given.every < 1:
         parser.error("--every must be positive")
@@ -30,7 +34,7 @@ def main():
         shim = build_shim(Path(scratch))
         if shim is None:
             sys.stderr.write(
-                "error: no C compiler (cc) found, which the library that counts calls is built with\n"
+                "error: no C compiler (cc) found; it is needed to build the library that counts calls\n"
             )
             return 2
         _, calls = run(shim, Path(scratch) / "whole", None)
@@ -43,7 +47,7 @@ def main():
         print(problem)
     print(
         f"{calls} durable calls; {len(crashes)} crashes, each with {len(TAILS)} outcomes: "
-        f"{len(crashes) * len(TAILS)} starts, {len(problems)} in trouble"
+        f"{len(crashes) * len(TAILS)} starts, {len(problems)} failed"
     )
     return 1 if problems else 0
 
