@@ -13,7 +13,7 @@ MIB = 1 << 20
 
 
 def peak_mib(node, child="kv-server"):
-    """The most memory that this process of the node has had, in MiB."""
+    """The peak memory of this process of the node, in MiB."""
     process = node.child(child)
     assert process is not None, f"the {child} runs"
     (line,) = [
@@ -23,12 +23,12 @@ def peak_mib(node, child="kv-server"):
 
 
 def requests(op, *arguments, count=1, **header):
-    """A body with this many equal requests, which differ in their request ids."""
+    """A body with `count` requests that differ only in their request IDs."""
     return b"".join(pack_request(op, number, *arguments, **header) for number in range(1, count + 1))
 
 
 class Attacker:
-    """One connection that sends bodies without a pause. It takes the answers, or never reads one."""
+    """A connection that sends bodies continuously, and either reads all responses or none."""
 
     def __init__(self, context, endpoint, bodies, reads):
         self._socket = context.socket(zmq.DEALER)
@@ -60,7 +60,7 @@ class Attacker:
 
 @contextmanager
 def attack(node, *bodies, connections=1, reads=True):
-    """Send these bodies in turns, on some connections, as long as the `with` block runs."""
+    """Send these bodies in rotation, on several connections, for the duration of the `with` block."""
     with zmq.Context() as context:
         found = [Attacker(context, node.endpoint, bodies, reads) for _ in range(connections)]
         try:
@@ -71,7 +71,7 @@ def attack(node, *bodies, connections=1, reads=True):
 
 
 def worst_ms(operation, seconds):
-    """The longest time that this operation takes, of as many as fit into some seconds."""
+    """Repeat the operation for `seconds`, and return its maximum latency."""
     worst, until = 0.0, time.monotonic() + seconds
     while (began := time.monotonic()) < until:
         operation()

@@ -30,7 +30,7 @@ class LoopThread:
 
 
 class Blocking:
-    """Something asynchronous, whose methods wait."""
+    """Wraps an asynchronous object in blocking methods."""
 
     def __init__(self, thread, inner):
         self._thread = thread
@@ -74,14 +74,14 @@ class Blocking:
 
 
 class BlockingStore(Blocking):
-    """An AsyncMetadataStore on the loop of that thread, which outlives it."""
+    """An AsyncMetadataStore on a background thread's event loop, which outlives the store."""
 
     def __init__(self, thread, *args, **settings):
         super().__init__(thread, AsyncMetadataStore(*args, **settings))
 
 
 def closed(store):
-    """Whether all that a store of either kind had open is released."""
+    """Whether a store of either kind has released all its resources."""
     return store._pool.context.closed
 
 

@@ -18,11 +18,11 @@ from danube_raft.wire.entry import unpack_configuration
 from tests.simulator.memory_ledger import MemoryLedger
 
 CHILDREN_MS = 300
-"""From joining to the first entry in the log."""
+"""The time from joining until the first entry is in the log."""
 
 
 class CrashError(Exception):
-    """The node died in the middle of something."""
+    """The node crashed in the middle of an operation."""
 
 
 class Host:
@@ -56,7 +56,7 @@ class Host:
 
     @property
     def waiting(self):
-        """What the node says it waits for; empty if it is down or has joined."""
+        """What the node reports that it is waiting for. Empty if it is down or has joined."""
         return self.node.waiting if self.node is not None else ""
 
     def start(self, seeds=None):
@@ -79,7 +79,7 @@ class Host:
         self.node = None
 
     def act(self, what):
-        """One event for the node, its turn, then its messages, unless it dies on the way."""
+        """Deliver one event, run one iteration and send the node's messages, unless it crashes first."""
         node = self.node
         self._acts += 1
         try:
@@ -105,7 +105,7 @@ class Host:
             return
         if self.node is not None:
             if edge not in (PEERS, *[f"seed:{seed}" for seed in self.config.seed_nodes]):
-                # The answer to a question of a start with another list.
+                # This replies to a query from an earlier start, which had a different list.
                 return
             self.act(lambda node: node.receive(edge, message, self.world.now))
         elif edge == PEERS:
@@ -114,7 +114,7 @@ class Host:
     # ---------------------------------------------------------------- inside
 
     def _tick(self, act):
-        # What happened since has set a later timer.
+        # This timer is stale, because a later timer has been set.
         if self.node is not None and act == self._acts:
             self.act(lambda node: None)
 
@@ -140,7 +140,7 @@ class Host:
                 )
 
     def _serve(self):
-        """The processes of the node start; the initialiser's log gets its first entry, the others' from it."""
+        """Start the node's processes. The initialiser writes the first log entry, and the others replicate it."""
         boot = self.boots
 
         def begin():
@@ -205,7 +205,7 @@ class World:
         heapq.heappush(self._events, (when, self._serial, what))
 
     def run(self, until, limit_ms):
-        """Whether it came true within the time."""
+        """Whether the condition became true within the time limit."""
         end = self.now + limit_ms
         while not until():
             if not self._events or self._events[0][0] > end:
@@ -220,7 +220,7 @@ class World:
         self.run(lambda: False, ms)
 
     def carry(self, source, target, edge, message):
-        """Put a message on its way; False if there is no connection."""
+        """Send a message. Returns False if there is no connection."""
         host = self._by_address.get(target)
         if host is None or not host.up:
             return False
@@ -233,14 +233,14 @@ class World:
         return True
 
     def runs(self, cluster_id):
-        """Whether its first entry can be got from somebody."""
+        """Whether the cluster's first entry is available from some node."""
         return any(host.up and host.initialised and host.cluster_id == cluster_id for host in self.hosts)
 
     def joined(self):
         return all(host.cluster_id for host in self.hosts)
 
     def check_join(self, host):
-        """Two completed clusters have no member in common, and nobody joins one that is not completed."""
+        """No two completed clusters share a member, and no node joins an incomplete cluster."""
         founding = host.ledger.founding()
         members = set(unpack_configuration(founding.configuration).voters)
         if host.node_id not in members:

@@ -14,14 +14,17 @@ from real_cluster import PROCESSES, RealCluster
 
 NEXT_WRITE_MAX_S = 3.0
 SLOW_NEXT_WRITE_MAX_S = 6.0
-"""A leader that is cut off takes requests until it notices; whoever asked it asks again only then."""
+"""A partitioned leader accepts requests until it detects the partition, and its clients retry only then."""
 LASTS_S = 3.0
 
 
 class Case(NamedTuple):
-    """`strike` brings the fault about and returns what undoes it, or sees it over; it lasts for `lasts_s` at least.
-    `new_term`: whether an election must (or must not) be the consequence; None: it does not matter. `settings` of the
-    nodes, as pairs; `round_s`: what a round may take."""
+    """One fault scenario.
+
+    `strike` injects the fault and returns a function that removes it or waits for its end. The fault lasts at least
+    `lasts_s`. `new_term` says whether an election must or must not result; None allows both. `settings` are node
+    settings as pairs, and `round_s` is the time limit of a round.
+    """
 
     strike: Callable
     lasts_s: float = 0.0
@@ -33,7 +36,7 @@ class Case(NamedTuple):
 
 
 def nothing():
-    """The node comes back by itself."""
+    """The node recovers automatically."""
 
 
 def kill_supervisor(cluster):
@@ -47,14 +50,14 @@ def kill_role(chosen, role):
         node = chosen(cluster)
         before = node.child("consensus")
         node.kill_child(role)
-        # One fate: whichever was killed, all three are new.
+        # The processes share their fate: whichever was killed, all three restart.
         return lambda: await_restart(cluster, node, before)
 
     return strike
 
 
 def await_restart(cluster, node, before):
-    """The node has another consensus than `before`."""
+    """Wait until the node's consensus process differs from `before`."""
     cluster.until(lambda: node.child("consensus") not in {before, None}, f"{node.name} to start again")
 
 
@@ -88,14 +91,14 @@ def black_hole_follower(cluster):
 
 
 def deafen_leader(cluster):
-    """It is heard, and hears nobody: check-quorum must end its leadership."""
+    """The leader can send but not receive, so check-quorum must make it step down."""
     leader = cluster.await_leader()
     cluster.proxies[leader.name].black_hole()
     return cluster.heal
 
 
 def cut_leader(cluster):
-    """Connections are reset, not silent."""
+    """Reset the leader's connections, instead of silently dropping their traffic."""
     leader = cluster.await_leader()
     for name, proxy in cluster.proxies.items():
         proxy.cut(None if name == leader.name else leader.name)
@@ -103,7 +106,7 @@ def cut_leader(cluster):
 
 
 def silence(chosen):
-    """From one node to another nothing arrives; the other way is open."""
+    """Drop all traffic from one node to another, in that direction only."""
 
     def strike(cluster):
         source, target = chosen(cluster)
@@ -122,7 +125,7 @@ def silence(chosen):
 
 
 def lose_disk(chosen):
-    """The same `node start` on an empty directory must bring back three healthy voters."""
+    """The same `node start` on an empty directory must restore three healthy voters."""
 
     def strike(cluster):
         node = chosen(cluster)
@@ -141,7 +144,7 @@ def lose_disk(chosen):
 
 
 def move_all(cluster):
-    """One node after the other returns under another address. The others must follow it."""
+    """Restart each node in turn with a new address. The other nodes must find it."""
 
     def move():
         for node in cluster.nodes:
@@ -154,7 +157,7 @@ def move_all(cluster):
 
 
 def move_at_once(cluster):
-    """All return under other addresses, which only their seeds name."""
+    """Restart all nodes with new addresses, which appear only in their seed lists."""
     for node in cluster.nodes:
         stop_to_move(node)
     cluster.seed()
@@ -177,7 +180,7 @@ def transfer(cluster):
 
 
 NO_TIMEOUT = (("election_min_ms", 10_000), ("election_max_ms", 20_000))
-"""A new leader is there in time only if the others notice the closed connections of the old one."""
+"""With these timeouts, failover is fast enough only if followers detect the old leader's closed connections."""
 
 CASES = {
     "leader-supervisor": Case(kill_supervisor, settings=NO_TIMEOUT),
@@ -189,7 +192,7 @@ CASES = {
     "leader-deaf": Case(deafen_leader, LASTS_S, proxied=True, next_write_max_s=SLOW_NEXT_WRITE_MAX_S),
     "leader-cut": Case(cut_leader, LASTS_S, proxied=True, next_write_max_s=SLOW_NEXT_WRITE_MAX_S),
     "follower-black-holed": Case(black_hole_follower, lasts_s=LASTS_S, proxied=True, new_term=None),
-    # Pre-vote: who hears no leader must not depose one that the others hear.
+    # With pre-vote, a node that cannot reach the leader must not depose it while the others can.
     "follower-deaf": Case(
         silence(lambda cluster: (cluster.await_leader(), cluster.follower())),
         LASTS_S,
@@ -199,7 +202,7 @@ CASES = {
     "leader-disk-lost": Case(lose_disk(RealCluster.await_leader), round_s=60),
     "all-moved": Case(move_all, new_term=None, round_s=90),
     "all-moved-at-once": Case(move_at_once, next_write_max_s=None, round_s=60),
-    # It may pass so fast that no client notices.
+    # The fault may be too short for any client to notice.
     "leader-transferred": Case(transfer, next_write_max_s=1.0, new_term=None),
     "follower-unheard": Case(
         silence(lambda cluster: (cluster.follower(), cluster.await_leader())),

@@ -8,7 +8,7 @@ from danube_raft.wire.credentials import CLIENT_PORT, ClusterKey, UserKey, deriv
 
 
 class ClusterKeys:
-    """A cluster's key in the file `path`, and the secret key of its admin."""
+    """A cluster key in the file `path`, and the admin's secret key."""
 
     def __init__(self, path):
         self.path = path
@@ -17,7 +17,7 @@ class ClusterKeys:
         self.write(self.cluster)
 
     def write_admin(self, path, *lines):
-        """Write the admin's key file, for these keys of the cluster or the one that it has."""
+        """Write the admin's key file, for the given cluster keys or the current one."""
         ports = [derive(line.secret, CLIENT_PORT) for line in lines or (self.cluster,)]
         path.touch(0o600)
         path.write_text(
@@ -30,6 +30,6 @@ class ClusterKeys:
         self.path.write_text("".join(f"{to_line(line)}\n" for line in lines))
 
     def prove(self, socket, secret, label=CLIENT_PORT):
-        """Have `socket` connect with this secret key to ports that have the key `label`."""
+        """Configure `socket` to authenticate with this secret key to ports that use the key `label`."""
         socket.curve_secretkey, socket.curve_publickey = secret, public(secret).encode()
         socket.curve_serverkey = public(derive(self.cluster.secret, label)).encode()

@@ -31,18 +31,18 @@ REAL = "real"
 ENDS_WAIT_S = 60.0
 NOT_THERE = "not there"
 HISTORY_TRIALS = 12
-"""So many trials share one history: its checks take time with the square of its length."""
+"""The number of trials per history. Checking a history takes time quadratic in its length."""
 
 
 class _Ended(NamedTuple):
-    """How a start went: code None, it serves."""
+    """The outcome of a start. A code of None means that the node serves."""
 
     code: int | None
     said: str
 
 
 class RealTrials:
-    """One cluster, and one trial after the other on it. Use it in a `with`."""
+    """A context manager that runs trials sequentially on one cluster."""
 
     def __init__(self, scratch, seed):
         self._scratch = scratch
@@ -63,7 +63,7 @@ class RealTrials:
         return self
 
     def _live(self):
-        """Until there is something of everything, and an old copy of it."""
+        """Run until every kind of file exists, and keep an old copy of the files."""
         self._begin_history()
         self._cluster.until(
             lambda: all(
@@ -83,7 +83,7 @@ class RealTrials:
         self._cluster.close()
 
     def plan(self, kind, damage_name):
-        """Kinds and damages whose names have these in them."""
+        """The file kinds and corruptions whose names contain these strings."""
         node = self._cluster.nodes[0]
         node.kill_all()
         found = [
@@ -91,7 +91,7 @@ class RealTrials:
             for each, paths in kinds(node.data_dir).items()
             for name in names(each, paths, node.data_dir, self._old(node))
             if kind.lower() in f"{REAL} {each}".lower() and damage_name.lower() in name.lower()
-            # Whether a file of that name is still there differs from node to node.
+            # Whether a file with that name still exists varies between nodes.
             if not (name == OLD_COPY and each.startswith(("log: ", "newest", "older")))
         ]
         self._cluster.restart(node)
@@ -111,7 +111,7 @@ class RealTrials:
             done = damage(trial.kind, trial.damage, node.data_dir, self._old(node), Random(trial.seed))
             verified = _verify(node)
         if not there:
-            # It was there on the node for which this was planned.
+            # The file existed only on the node that the plan was made for.
             self._cluster.restart(node)
             return Result(NOT_THERE, "", node.name)
         before = len(node.log_path.read_text())
@@ -129,7 +129,7 @@ class RealTrials:
         return Result(outcome, said, f"{node.name}: {done}")
 
     def check(self):
-        """What is wrong with the history so far, empty if nothing is; another one begins."""
+        """Return the violation in the history so far, or "", and start a new history."""
         history, self._history = self._history, None
         try:
             history.finish()
@@ -189,12 +189,12 @@ class RealTrials:
 
 
 def _copy(source, target):
-    """Without the sockets of its processes."""
+    """Copy a data directory, without its sockets."""
     shutil.copytree(source, target, ignore=shutil.ignore_patterns("run"))
 
 
 def _start(node):
-    """Start it, and wait until it serves or has ended."""
+    """Start the node, and wait until it serves or exits."""
     process = node.spawn()
     if _speaks(process):
         node.await_ready()
@@ -204,7 +204,7 @@ def _start(node):
 
 
 def _speaks(process):
-    """Whether the ready line came before the end of the process."""
+    """Whether the process printed its ready line before exiting."""
 
     poll = select.poll()
     poll.register(process.stdout, select.POLLIN)
@@ -214,6 +214,6 @@ def _speaks(process):
 
 
 def _verify(node):
-    """What `node verify` says if there is any damage, empty if all is sound."""
+    """The output of `node verify` if it finds corruption, otherwise ""."""
     done = node.run("node", "verify", "--data-dir", str(node.data_dir))
     return (done.stdout + done.stderr) if done.returncode else ""

@@ -16,7 +16,7 @@ from danube_raft.storage.snapshot_file import FOOTER_BYTES, HEADER_BYTES, SHA_BY
 PAGE_BYTES = 4_096
 SST_FOOTER_BYTES = 53
 SST_META_BYTES = 1_200
-"""About so much before the footer: index, properties, and what says where they are."""
+"""The approximate size of the index, properties and metaindex that precede the footer."""
 WAL_HEADER_BYTES = 7
 WAL_BLOCK_BYTES = 32 << 10
 
@@ -37,7 +37,7 @@ DELETED, OLD_COPY = "deleted", "old copy"
 
 
 def kinds(data_dir):
-    """The files and directories that can be damaged, by kind; relative paths. Those of one kind are drawn from."""
+    """The relative paths that can be corrupted, by kind. A trial picks one path of a kind at random."""
     found = {}
     for path in sorted(path.relative_to(data_dir) for path in data_dir.rglob("*") if path.is_file()):
         found.setdefault(_kind(path), []).append(path)
@@ -68,7 +68,7 @@ def _kind(path):
 
 
 def places(kind, data):
-    """The parts of such a file by name; those that are empty are left out."""
+    """The non-empty regions of such a file, by name."""
     size = len(data)
     found = {}
     if kind in (WAL, MANIFEST):
@@ -101,8 +101,10 @@ def places(kind, data):
 
 
 def _records(data):
-    """Of RocksDB's log format: CRC 4 | length 2 | type 1 | payload, in blocks of 32 KiB. A record somewhere in the
-    middle, whose parts are told apart, and the last one."""
+    """The regions of a RocksDB log: the parts of one record in the middle, and the last record.
+
+    The format is CRC 4 | length 2 | type 1 | payload, in blocks of 32 KiB.
+    """
     starts, at = [], 0
     while at + WAL_HEADER_BYTES <= len(data):
         if WAL_BLOCK_BYTES - at % WAL_BLOCK_BYTES < WAL_HEADER_BYTES:
@@ -132,14 +134,14 @@ def _records(data):
 
 
 class Damage(NamedTuple):
-    """One way; `do(data, random)` returns the content after it, and what was done in words."""
+    """One kind of corruption. `do(data, random)` returns the new content and a description."""
 
     name: str
     do: Callable
 
 
 def damages(kind, data):
-    """Every way to change the content of a file of that kind which holds `data`."""
+    """Every way to corrupt a file of this kind whose content is `data`."""
     found = [Damage(f"bit flip: {name}", _flipping(place)) for name, place in places(kind, data).items()]
     if data:
         found += [
@@ -185,10 +187,10 @@ def _appended(data, random):
 
 
 def names(kind, paths, data_dir, old):
-    """The damages of a kind of file by name. `old`: the directory at an earlier time."""
+    """The names of the corruptions for a kind of file. `old` is an earlier copy of the directory."""
     found = {DELETED: None}
     if kind in WHOLE:
-        # All that a disk knows may be old: then nothing on it tells so.
+        # A rollback of the whole disk cannot be detected from the disk alone.
         if kind != LOG_AND_MARK and (old / paths[0]).exists():
             found[OLD_COPY] = None
         return list(found)
@@ -201,7 +203,7 @@ def names(kind, paths, data_dir, old):
 
 
 def damage(kind, name, data_dir, old, random):
-    """Do it to one file of that kind below `data_dir`; what was done, in words."""
+    """Corrupt one file of this kind under `data_dir`, and return a description."""
     paths = kinds(data_dir)[kind]
     if kind not in WHOLE:
         paths = [random.choice([path for path in paths if name in names(kind, [path], data_dir, old)])]

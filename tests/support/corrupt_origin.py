@@ -35,9 +35,11 @@ PADDING = b"." * 150
 
 
 class Truth(NamedTuple):
-    """`entries` and `hard_state`: what node 1 had durably when it was killed, all of it acknowledged to its leader.
-    `states`: digest of the state machine by applied index. `held`: what every key held at the end, acknowledged to
-    clients. `now`: when that was."""
+    """The expected data.
+
+    `entries` and `hard_state` were durable on node 1, and acknowledged to its leader, when it was killed. `states` has
+    the state digest by applied index. `held` has the final acknowledged value of every key, as of time `now`.
+    """
 
     entries: dict[int, Entry]
     hard_state: HardState
@@ -47,7 +49,7 @@ class Truth(NamedTuple):
 
 
 class Origin(NamedTuple):
-    """The data directory of node 1, which nobody touches, and what the others have."""
+    """The pristine data directory of node 1, and the disks of the other nodes."""
 
     path: Path
     old: Path
@@ -55,21 +57,22 @@ class Origin(NamedTuple):
     disks: tuple[MemoryDisk, ...]
 
     def of(self, age):
-        """The directory at that age, and what node 1 had promised by then."""
+        """The directory at that age, and what node 1 had acknowledged by then."""
         if age == GROWN:
             return self.path, self.truth
         return self.path.with_name(YOUNG), self.truth._replace(entries={}, hard_state=HardState())
 
 
 def make(scratch):
-    """Let it all happen below `scratch`; `load` gives it to another process: this one has had a RocksDB open, whose
-    threads no fork would have."""
+    """Build the starting state under `scratch`. Use `load` in another process, because this one has opened RocksDB,
+    whose threads do not survive a fork.
+    """
     with _Life(scratch / "alive") as life:
         life.begin()
         shutil.copytree(scratch / "alive", scratch / YOUNG)
         life.live(scratch / "old")
         shutil.copytree(scratch / "alive", scratch / GROWN)
-        # The others know batches of node 1: it is as if it had been started so often and had heard nothing.
+        # The other nodes have applied batches from node 1, so act as if it had booted that often and received nothing.
         shutil.copy(scratch / GROWN / "boot_epoch.json", scratch / YOUNG)
         life.go_on_without_victim()
         truth = life.truth()
@@ -103,7 +106,7 @@ class _Life:
         assert not self._victim.writes
 
     def live(self, old):
-        """Up to the moment when node 1 is killed. A copy of its disk, from in between, goes to `old`."""
+        """Run until node 1 is killed. An intermediate copy of its disk is saved to `old`."""
         cluster = self._cluster
         cluster.down = set()
         for _ in range(2):
@@ -121,11 +124,11 @@ class _Life:
         cluster.advance(3_000)
         self._write(20)
         self._vote_in_vain()
-        # The mark follows.
+        # Let the durable mark catch up.
         cluster.advance(CONFIG.mark_interval_ms * 2)
 
     def go_on_without_victim(self):
-        """The others are a majority."""
+        """Continue with the other two nodes, which form a quorum."""
         self._entries = self._log()
         self._hard_state = self._victim.writes[-1].hard_state or HardState()
         self._cluster.down = {VICTIM}
@@ -144,7 +147,7 @@ class _Life:
         return Truth(self._entries, self._hard_state, states, self._held, self._cluster.now)
 
     def _write(self, count):
-        """Most through the leader, some through node 1, whose batches carry its boot epoch."""
+        """Write mostly through the leader, and partly through node 1, whose batches carry its boot epoch."""
         leader = self._cluster.await_leader()
         away = VICTIM in self._cluster.cut | self._cluster.down
         for _ in range(count):
@@ -166,7 +169,7 @@ class _Life:
 
     @contextlib.contextmanager
     def _cut_off(self):
-        """Node 1 leads on and writes what nobody will ever acknowledge; the others elect another leader."""
+        """Partition node 1, which appends entries that never commit while the others elect a new leader."""
         self._cluster.cut = {VICTIM}
         for number in range(3):
             self._victim.send("put", f"/k/{number}", b"never" + PADDING, timeout_ms=1_000)
@@ -183,7 +186,7 @@ class _Life:
         self._cluster.advance(1_000)
 
     def _vote_in_vain(self):
-        """Node 1 promises its vote in a term that it knows nothing else of."""
+        """Node 1 casts a vote in a term from which it receives nothing else."""
         self._cluster.down = {2, 3}
         self._cluster.settle()
         last = max(self._log())
@@ -197,7 +200,7 @@ class _Life:
         assert wrote == HardState(term, CANDIDATE), f"{wrote} in place of a vote"
 
     def _log(self):
-        """All that node 1 has written, but for what it has cut off again."""
+        """All entries that node 1 has written and not truncated."""
         entries = {}
         cuts = 0
         for write in self._victim.writes:

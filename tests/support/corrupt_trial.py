@@ -41,20 +41,21 @@ from danube_raft.wire import local
 from tests.simulator.digest import digest
 
 LIMIT_S = 30
-"""For one trial. What never ends is shown with where it was."""
+"""The time limit of one trial. A trial that hangs is reported with its stack."""
 CATCH_UP_MS = 20_000
 CLEAN, OLDER, RENEWED, REFUSED = "normal start", "older snapshot", "new id, caught up", "refused"
-"""What may happen. A refusal has its exit code behind it."""
+"""The acceptable outcomes. A refusal is followed by its exit code."""
 WRONG, LOST = "WRONG READ", "SILENT LOSS"
-"""What the sweep is there for."""
+"""The violations that the sweep primarily looks for."""
 MUTE, UNSEEN, STUCK, DIED, BUG = "NO REMEDY", "MISSED BY VERIFY", "NEVER CAUGHT UP", "DIED", "BUG"
-"""What must not happen either: a refusal that helps nobody or leads nowhere, damage that `node verify` calls sound, a node that never
-comes back, a process that is killed or ends with something else than an error for people."""
+"""Other violations: a refusal without a working remedy, corruption that `node verify` misses, a node that never catches
+up, and a process that is killed or exits without a user-facing error.
+"""
 BAD = (WRONG, LOST, MUTE, UNSEEN, STUCK, DIED, BUG)
 
 
 class Trial(NamedTuple):
-    """Which file of a node of which age, what is done to it, and the seed of where."""
+    """The node's age, the kind of file, the corruption, and the seed for its position."""
 
     age: str
     kind: str
@@ -63,7 +64,7 @@ class Trial(NamedTuple):
 
 
 class Result(NamedTuple):
-    """`outcome` is one of those above, `said` what the node or the check said of it, `done` what was damaged."""
+    """`outcome` is one of the constants above, `said` the node's or check's message, and `done` the corruption."""
 
     outcome: str
     said: str
@@ -71,11 +72,11 @@ class Result(NamedTuple):
 
 
 class _Wrong(Exception):
-    """The check found something; (outcome, text)."""
+    """A check failed. The arguments are (outcome, text)."""
 
 
 def attempt(trial, origin, others, scratch):
-    """Do it, in this process and below `scratch`, which is empty."""
+    """Run the trial in this process, in the empty directory `scratch`."""
     path = scratch / "data"
     source, truth = origin.of(trial.age)
     shutil.copytree(source, path)
@@ -96,7 +97,7 @@ def attempt(trial, origin, others, scratch):
 
 
 def _verified(path):
-    """What `node verify` finds, empty if all is sound."""
+    """The findings of `node verify`, or "" if the directory is intact."""
     try:
         return "; ".join(each.said for each in verify.check(path) if each.error is not None)
     except Fatal as error:
@@ -104,7 +105,7 @@ def _verified(path):
 
 
 def _healed(path, truth, others):
-    """Start the node as a supervisor does: whenever its disk turns out to have lost promises, it gets a new id."""
+    """Start the node as the supervisor does, with a new ID whenever its disk has lost acknowledged data."""
     while True:
         try:
             return _started(path, truth, others)
@@ -119,7 +120,7 @@ def _started(path, truth, others):
     node = None
     with _warnings() as warned:
         try:
-            # They may have come further, in the trial of a node that ended later.
+            # The other nodes may have advanced further, in the trial of a node that stopped later.
             now = max([truth.now, *(other.now for other in others)])
             node = _boot(path, now)
             _check_recovered(node, truth)
@@ -140,7 +141,7 @@ def _started(path, truth, others):
 
 
 def _boot(path, now):
-    """As a supervisor does: a disk that failed gets one more chance."""
+    """Boot the node as the supervisor does, with one retry after a disk failure."""
     try:
         return DiskNode(VICTIM, CONFIG, now, path)
     except DiskFailed:
@@ -162,7 +163,7 @@ def _refused(error, path, source, truth, others):
         found, why = _healed(path, truth, others)
     except Fatal as again:
         found, why = f"{type(again).__name__}", again.message
-    # A node that had promised nothing has lost nothing.
+    # A node that had acknowledged nothing has lost nothing.
     if found != wanted and (truth.entries or found != CLEAN):
         return MUTE, f"{said}; after that: {found} {why}"
     return f"{REFUSED} {error.exit_code}", said
@@ -190,7 +191,7 @@ def _warnings():
 
 
 def _check_recovered(node, truth):
-    """What it promised is there, or it has a new id."""
+    """The node still has its votes and acknowledged entries, or has a new ID."""
     said = node.said
     assert said is not None, "the log-writer speaks first"
     if node.replaces:
@@ -207,7 +208,7 @@ def _older(found, promised):
 
 
 def _check_log(node, truth):
-    """Every entry that it has is one that was written there."""
+    """Every entry in the node's log equals the entry that was written."""
     index, last = node.said.purged_index + 1, node.said.last_index
     while index <= last:
         node.log.receive(CONSENSUS, local.ReadLog(index, last, 1 << 20), node.now)
@@ -215,14 +216,14 @@ def _check_log(node, truth):
         chunks = [message for _, message in node.log.outbox if isinstance(message, local.LogChunk)]
         node.log.outbox.clear()
         for entry in chunks[0].entries:
-            # What is behind that was written after this start.
+            # Later entries were written after this start.
             if entry.index in truth.entries and entry != truth.entries[entry.index]:
                 raise _Wrong(WRONG, f"entry {entry.index} differs from the entry that was written")
             index = entry.index + 1
 
 
 def _check_state(node, truth):
-    """The state machine is that of its applied index, as far as the truth goes."""
+    """The state machine matches the expected state at its applied index, where that is known."""
     machine = node.machine
     known = truth.states.get(machine.applied_index)
     if known is not None and digest(machine) != known:
@@ -259,7 +260,7 @@ def _check_state_is_shared(cluster):
 
 
 def _check_together(cluster, node, truth):
-    """Everything that clients were told is read from it; what they write now arrives there too."""
+    """Every acknowledged write is readable from the node, and new writes reach it."""
     _check_reads(cluster, node, truth)
     for asked in (cluster.await_leader(), node):
         for number in range(3):
@@ -271,7 +272,7 @@ def _check_together(cluster, node, truth):
 
 
 def _check_without(cluster, node, truth):
-    """With one of the others it is a majority that has everything, whichever of the two leads."""
+    """The node and one other node form a quorum that has all data, whichever of them leads."""
     cluster.down = {2}
     cluster.await_leader(other_than=2)
     _catch_up(cluster, node)
@@ -290,7 +291,9 @@ def _check_reads(cluster, node, truth):
 
 
 def fork(trial, origin, others, scratch):
-    """Begin the trial in a child, which writes its result to `scratch`; its pid. This process must have no threads."""
+    """Start the trial in a child that writes its result to `scratch`, and return its PID. The caller must have no
+    threads.
+    """
     scratch.mkdir()
     pid = os.fork()
     if pid:
@@ -310,7 +313,7 @@ def fork(trial, origin, others, scratch):
 
 
 def result_of(scratch, status):
-    """What the child has left, which ended with that status of `waitpid`."""
+    """The result of the child that exited with this `waitpid` status."""
     file = scratch / "result"
     if os.waitstatus_to_exitcode(status) == 0:
         result = Result(*json.loads(file.read_text()))

@@ -20,7 +20,7 @@ KEPT, LOST, HALVED, GARBAGE = TAILS = ("kept", "lost", "halved", "garbage")
 
 
 class Durable:
-    """What was durable: content by file, names of files and of directories by directory."""
+    """The durable state: the content of each file, and the entries of each directory."""
 
     def __init__(self, shadow):
         self.content = {}
@@ -34,7 +34,7 @@ class Durable:
                 uses[int(rest)] += 1
             elif kind == "S":
                 number, inode, _ = rest.split(" ", 2)
-                # The number of an inode may be used again.
+                # Inode numbers may be reused.
                 file = (int(inode), uses[int(inode)])
                 self.content[file] = (shadow / f"{number}.img").read_bytes()
             else:
@@ -52,14 +52,14 @@ class Durable:
         return self.content.get((inode, self._uses[inode]), b"")
 
     def leads_to(self, directory, root):
-        """Whether the way from `root`, which was always there, to `directory` is durable, name by name."""
+        """Whether every directory entry on the path from `root`, which always existed, to `directory` is durable."""
         way = [directory, *directory.parents]
         below = way[: way.index(root)]
         return all(each.name in self.directories.get(str(each.parent), ()) for each in below)
 
 
 def compose(tail, root, durable, target, seed):
-    """Lay out below `target` what a start finds after such a crash of `root`."""
+    """Create under `target` the files that this kind of crash would leave of `root`."""
     if tail == KEPT:
         shutil.copytree(root, target)
         return
@@ -80,7 +80,7 @@ def compose(tail, root, durable, target, seed):
 
 
 def _torn(tail, left, safe, random):
-    """`left` is what was written, `safe` what of it, or of what was there before, is surely there."""
+    """`left` is the written content, and `safe` the last synced content."""
     if left == safe:
         return left
     same = next((at for at, pair in enumerate(zip(left, safe, strict=False)) if pair[0] != pair[1]), None)
@@ -88,7 +88,7 @@ def _torn(tail, left, safe, random):
     if tail == HALVED:
         middle = first + (max(len(left), len(safe)) - first) // 2
         return left[:middle] + safe[middle:]
-    # Where both have bytes beyond the difference they may agree again: only what was written last is in doubt.
+    # The contents may agree again after the difference. Only the most recently written part is in doubt.
     last = len(left)
     while last > first and last <= len(safe) and left[last - 1 : last] == safe[last - 1 : last]:
         last -= 1

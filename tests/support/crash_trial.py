@@ -27,24 +27,24 @@ HERE = Path(__file__).parent
 BEFORE, AFTER = WHEN = ("before", "after")
 LIMIT_S = 60
 STRANGER = NODE_ID + 1
-"""Id of the node that begins where nothing was found."""
+"""The ID of the node that starts if no identity is found."""
 _STATES = states()
 _STARTS = starts()
 
 
 class Crash(NamedTuple):
-    """End at the `call`-th durable call, `when` it begins (before) or when it is over (after)."""
+    """Crash at the `call`-th durable call. `when` is "before" or "after" the call."""
 
     call: int
     when: str
 
 
 class Unusable(Exception):
-    """What was found cannot be what any crash leaves."""
+    """The files are in a state that no crash may leave."""
 
 
 class Found(NamedTuple):
-    """What a node that starts finds."""
+    """The state that a node recovers at startup."""
 
     node_id: int
     boot_epoch: int
@@ -56,7 +56,7 @@ class Found(NamedTuple):
 
 
 def build_shim(directory):
-    """The library to be loaded into the workload; None where there is no C compiler."""
+    """Build the library that is preloaded into the workload. Returns None if there is no C compiler."""
     compiler = shutil.which("cc") or shutil.which("gcc")
     if compiler is None:
         return None
@@ -67,8 +67,9 @@ def build_shim(directory):
 
 
 def run(shim, work, crash):
-    """Do the workload in `work`, which is made anew. Returns how many steps were promised, all before the highest one
-    included, and how many durable calls there were (0 after a crash)."""
+    """Run the workload in a new directory `work`. Returns the number of the highest acknowledged step, which implies
+    all earlier steps, and the number of durable calls (0 after a crash).
+    """
     shutil.rmtree(work, ignore_errors=True)
     for name in ("root", "shadow"):
         (work / name).mkdir(parents=True)
@@ -98,7 +99,7 @@ def run(shim, work, crash):
 
 
 def judge(work, crash, promised):
-    """What is wrong with what a node finds after `crash`, for each tail."""
+    """The problems in the state that a node recovers after `crash`, for each tail."""
     durable = Durable(work / "shadow")
     problems = []
     for tail in TAILS:
@@ -134,7 +135,7 @@ def _problem(target, promised):
 
 
 def find(target):
-    """Start on a directory and look at everything. Raises what a node would end with."""
+    """Open a directory and read all its data. Raises the error that a node would exit with."""
     data_dir = DataDir(target)
     try:
         identity, boot_epoch = begin(data_dir, STRANGER)
@@ -169,7 +170,7 @@ def find(target):
 
 
 def _fits(found, state):
-    """A purge alone may be forgotten, so the log may begin earlier."""
+    """A purge may be lost, so the log may start earlier than expected."""
     end = max(state.entries, default=state.purged)
     return (
         found.hard_state == state.hard_state

@@ -47,12 +47,12 @@ NODE_ID, CLUSTER_ID = 5, 7
 PIECE_BYTES = 200
 POLL_S = 0.002
 FOREIGN_CHAIN = bytes(range(16))
-"""Of an entry that this log never had."""
+"""The chain hash of an entry that was never in this log."""
 CONFIGURATION = pack_configuration(Configuration())
 
 
 class Append(NamedTuple):
-    """One write: entries from `first` to `last` in `term` (which cut what is there from `first` on), and a vote."""
+    """One write: a vote, and the entries `first` to `last` in `term`, which replace any entries from `first` on."""
 
     first: int
     last: int
@@ -61,7 +61,7 @@ class Append(NamedTuple):
 
 
 class Purge(NamedTuple):
-    """Forget the log up to `index`. Nobody is promised that it lasts."""
+    """Purge the log up to `index`. A purge is not guaranteed to be durable."""
 
     index: int
 
@@ -74,14 +74,14 @@ class Snapshot(NamedTuple):
 
 
 class Install(NamedTuple):
-    """Receive the leader's snapshot at (index, term), and let the log begin behind it."""
+    """Receive the leader's snapshot at (index, term), and restart the log after it."""
 
     index: int
     term: int
 
 
 class Restart(NamedTuple):
-    """End in order and start again."""
+    """Shut down cleanly and restart."""
 
 
 Step = Append | Purge | Snapshot | Install | Restart
@@ -110,11 +110,11 @@ STEPS = (
     (Restart(),),
     (Append(44, 46, 8, 3),),
 )
-"""Steps that stand together are given to the log-writer together."""
+"""The steps of one group are passed to the log-writer together."""
 
 
 class State(NamedTuple):
-    """What the log holds: hard state, purge point, entries behind it by index; and the snapshots that there were."""
+    """The hard state, the purge point, the entries after it by index, and the snapshots so far."""
 
     hard_state: HardState
     purged: int
@@ -123,7 +123,7 @@ class State(NamedTuple):
 
 
 def states():
-    """What is there before the first step and after each, by the meaning of the steps alone."""
+    """The expected state before the first step and after each step, computed from a model."""
     found = [State(HardState(), 0, {}, ())]
     for step in (step for together in STEPS for step in together):
         hard_state, purged, entries, snapshots = found[-1]
@@ -145,7 +145,7 @@ def states():
 
 
 def starts():
-    """How often the node was started before each of `states()` was reached."""
+    """The number of starts before each of `states()` is reached."""
     found = [1]
     for step in (step for together in STEPS for step in together):
         found.append(found[-1] + isinstance(step, Restart))
@@ -160,14 +160,14 @@ def numbered():
 
 
 def entry(index, term):
-    """The same for the same place, so that a conflict is one of terms."""
+    """The entry for an index and term. It is deterministic, so entries conflict only if their terms differ."""
     kind = KIND_CONFIGURATION if index == 1 else KIND_BATCH
     payload = CONFIGURATION if index == 1 else b"%d/%d " % (index, term) * 20
     return Entry(index, term, kind, index * 10, index, (1, term, index), payload)
 
 
 class Work:
-    """Does the steps below `root` with the real handler, and prints what was promised."""
+    """Runs the steps under `root` with the real handler, and prints each acknowledged step."""
 
     def __init__(self, root, source):
         self._root = root
@@ -182,7 +182,7 @@ class Work:
         self._snapshots = SnapshotDir(self._root / "snapshots", CLUSTER_ID)
         self._saved = SnapshotFiles(self._snapshots, Counter())
         self._saved.open()
-        # Consensus would choose the same one: the log goes on behind each of them.
+        # Consensus would choose the same snapshot, because the log continues after each of them.
         self._saved.load(*next(iter(self._saved.found().points), (0, 0)))
         self._writer = log_writer(self._root)
         self._seq = 0
@@ -203,7 +203,7 @@ class Work:
             else:
                 self.close()
                 self._start()
-        # Long enough for the durable mark to follow in each turn.
+        # Long enough for the durable mark to catch up in each iteration.
         self._now += 1_000
         self._writer.turn(self._now)
         self._take()
@@ -266,14 +266,14 @@ class Work:
 
 
 def begin(data_dir, node_id):
-    """What a supervisor does first: identity, cluster, boot epoch. A node that has no id yet gets this one."""
+    """Set up the identity, cluster and boot epoch, as the supervisor does. A node without an ID gets `node_id`."""
     data_dir.acquire()
     data_dir.load_or_create_identity(lambda _: node_id - 1)
     return data_dir.join_cluster(CLUSTER_ID), data_dir.next_boot_epoch()
 
 
 def log_writer(root):
-    """The handler over what is below `root`."""
+    """A log-writer handler for the files under `root`."""
     snapshots = SnapshotDir(root / "snapshots", CLUSTER_ID)
     stage = SnapshotStage(snapshots, CLUSTER_ID)
     return LogWriter(
@@ -285,7 +285,7 @@ def log_writer(root):
 
 
 def promise(number):
-    """Whoever reads standard output relies on this step from now on."""
+    """Acknowledge a step on standard output. From now on, it must survive a crash."""
     sys.stdout.write(f"{number}\n")
     sys.stdout.flush()
 

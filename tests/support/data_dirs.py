@@ -32,7 +32,7 @@ ENTRIES = 40
 
 
 def history(count=ENTRIES, term=3, boot_epoch=1):
-    """A configuration, and puts of the node itself."""
+    """A configuration entry, followed by puts that this node proposed."""
     entries = [Entry(1, 1, KIND_CONFIGURATION, 1, 1, NO_ORIGIN, pack_configuration(Configuration((MEMBER,))))]
     for index in range(2, count + 1):
         data = payload("put", f"/k/{index % 5}", b"%d" % index)
@@ -43,8 +43,8 @@ def history(count=ENTRIES, term=3, boot_epoch=1):
 def made(path, snapshots=(20, 30), purged=20, killed=False, boot_epoch=1):
     """A directory with a log of 40 entries, purged up to `purged`, and snapshots at these indexes.
 
-    `killed`: as a killed process leaves it, with the whole log in RocksDB's write-ahead log; else closed in order.
-    `boot_epoch`: the start that has written all of it; the directory was started once.
+    With `killed`, the whole log is still in RocksDB's write-ahead log, as after a kill; otherwise it was closed
+    cleanly. `boot_epoch` is the boot that wrote all of it. The directory itself was started once.
     """
     data_dir = DataDir(path)
     data_dir.acquire()

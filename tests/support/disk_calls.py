@@ -4,9 +4,8 @@ import os
 
 
 class Calls:
-    """Every call of `os` that changes a disk, by name; the n-th fails as told, a write after half of it.
-
-    `for_good`: so do all later ones but `close`, as if the process had ended.
+    """Records the name of every `os` call that modifies a disk, and fails the nth. A failing write writes half of its
+    data. With `for_good`, all later calls except `close` also fail, as if the process had exited.
     """
 
     NAMES = ("open", "pwrite", "fsync", "fdatasync", "close", "replace", "unlink", "ftruncate")

@@ -43,7 +43,7 @@ class Stream:
         self.checks.tell(Sent(peer.Header(77, sender, receiver, term, 1), message))
 
     def elect(self, node, term, *entries):
-        """The node and one more vote for it, it leads, and writes these."""
+        """The node and one other vote for it. It becomes leader and writes these entries."""
         self.write(node, state=HardState(term, node))
         replicas = self.checks.view.replicas
         free = [each for each in (1, 2, 3) if replicas[each].hard_state.term < term]
@@ -54,7 +54,7 @@ class Stream:
 
 
 def good():
-    """Node 1 leads term 1; entries 1 and 2 lie on nodes 1 and 2 and are committed; node 3 has the first alone."""
+    """Node 1 leads term 1. Entries 1 and 2 are on nodes 1 and 2 and are committed. Node 3 has only entry 1."""
     stream = Stream()
     stream.elect(1, 1, entry(1, 1), entry(2, 1, b"x"))
     stream.write(2, state=HardState(1, 1))

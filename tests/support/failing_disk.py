@@ -15,7 +15,7 @@ from skip_policy import NO_TRACING
 
 @cache
 def why_not():
-    """Why nobody can be traced here; empty if it works."""
+    """The reason why processes cannot be traced here, or "" if they can."""
     if shutil.which("strace") is None:
         return "strace is not installed"
     tried = subprocess.run(
@@ -26,10 +26,10 @@ def why_not():
 
 @contextlib.contextmanager
 def failing_sync(node, error="EIO", role="log-writer"):
-    """The next fdatasync or fsync of that process fails, and all that it and its own children make after that."""
+    """Fail every fdatasync and fsync of that process and its children from now on."""
     process = until(lambda: node.child(role), f"a {role}")
     calls = "fdatasync,fsync"
-    # Only these are told of: nobody reads what strace says, and once the pipe was full all would stand still.
+    # Trace only these calls. Nothing reads strace's output, and a full pipe would block the traced process.
     told = ("-e", f"trace={calls}", "-e", "signal=none", "-e", f"inject={calls}:error={error}:when=1+")
     tracer = subprocess.Popen(
         ["strace", "-f", "-p", str(process.pid), *told], stderr=subprocess.PIPE, text=True

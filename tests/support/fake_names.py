@@ -4,12 +4,12 @@ import socket
 
 
 class FakeNames:
-    """The addresses of each name. Other names do not exist; literal addresses work as ever."""
+    """The addresses of each name. Other names do not resolve, and literal addresses work as usual."""
 
     def __init__(self, monkeypatch):
         self.addresses = {}
         self.silent = {}
-        """Names whose lookup ends only after this `threading.Event`, or after `silent_s`."""
+        """Names whose lookup blocks until this `threading.Event` is set, or for `silent_s`."""
         self.silent_s = 30.0
         self.lookups = []
         self._real = socket.getaddrinfo

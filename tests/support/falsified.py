@@ -2,11 +2,11 @@
 
 RIGHT = b'"right"'
 WRONG = b'"wrong"'
-"""Of the same length: nothing that is counted in a snapshot changes."""
+"""The same length as RIGHT, so that no size in a snapshot changes."""
 
 
 def falsify(store):
-    """Where a value was RIGHT in any snapshot of this directory it is WRONG; how many snapshots changed."""
+    """Replace RIGHT with WRONG in every snapshot of this directory. Returns the number of snapshots changed."""
     changed = 0
     for meta in store.newest().candidates:
         payload = b"".join(store.read(meta))

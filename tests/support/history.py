@@ -27,11 +27,12 @@ from danube_raft.errors import DanubeRaftError, Uncertain
 
 KEYS = ("k0", "k1", "k2", "k3")
 PATIENCE_MS = 60_000
-"""A log-writer that is stopped is noticed after 15 s, and a node with some 300,000 operations in its log takes as long
-again to be back on a loaded machine: who asks only that node waits for more than half a minute."""
+"""A stopped log-writer is detected after 15 s, and on a loaded machine a node with about 300,000 operations in its log
+takes as long again to restart. A client of only that node therefore waits for more than 30 s.
+"""
 HASTE_MS = 50
 PAUSE_S = 0.02
-"""Between two operations of one client: the machine is to have time for elections too, and for other tests."""
+"""The pause between a client's operations, which leaves CPU time for elections and for other tests."""
 
 PUT, SWAP, TAKE_ID, READ, SESSION_READ = "put", "swap", "take id", "read", "session read"
 WRITES = (PUT, SWAP)
@@ -39,9 +40,12 @@ OK, REJECTED, UNCERTAIN = "ok", "rejected", "uncertain"
 
 
 class Operation(NamedTuple):
-    """One request. `wrote` is what it wants to store; `found` and `revision` are the value and mod_revision that are
-    there after it: those of its own write, or of the record that it read or lost to (None and 0: no record).
-    `expected` is what a swap wants to find, by its revision (0: no record)."""
+    """One request.
+
+    `wrote` is the value to store. `found` and `revision` are the key's value and mod_revision afterwards: from its own
+    write, or from the record that it read or lost to (None and 0 if absent). `expected` is the revision that a swap
+    expects (0 for absent).
+    """
 
     client: str
     kind: str
@@ -59,13 +63,14 @@ class Operation(NamedTuple):
 
     @property
     def changed(self):
-        """Whether it is a write that was acknowledged as done; a swap that lost is none."""
+        """Whether this is an acknowledged write. A failed swap does not count."""
         return self.outcome == OK and self.wrote is not None and self.found == self.wrote
 
 
 class Recorder(threading.Thread):
-    """One client. One that `hops` asks another node each time, and makes a pause only before it writes: what it wrote through one node
-    it reads from the next, which may not have it yet."""
+    """One client. With `hops`, it sends each request to a different node and pauses only before writes, so it reads its
+    own write from a node that may not have applied it yet.
+    """
 
     def __init__(self, history, name, store, enough, *, hops=0):
         super().__init__(name=name, daemon=True)
@@ -76,7 +81,7 @@ class Recorder(threading.Thread):
         self._store = store
         self._enough = enough
         self._hops = hops
-        # Which key comes next is no secret, and the same in every run.
+        # The sequence of keys is the same in every run.
         self._random = random.Random(name)
         self._numbers = itertools.count(1)
         self._last = dict.fromkeys(self._keys, 0)
@@ -91,7 +96,7 @@ class Recorder(threading.Thread):
                 if self._enough.wait(PAUSE_S if begins or not self._hops else 0):
                     return
                 if self._hops:
-                    # The order of preference is the store's own affair, but for this one.
+                    # The endpoint order is private to the store, but this client must override it.
                     self._store._endpoints.place = self._random.randrange(self._hops)
                 if begins:
                     key = self._random.choice(self._keys)
@@ -104,7 +109,7 @@ class Recorder(threading.Thread):
             raise
 
     def wrote_after(self, moment):
-        """When its first write that began after that moment was acknowledged; None: not yet."""
+        """The acknowledgement time of its first write that started after `moment`, or None if there is none yet."""
         found = None
         for one in reversed(list(self.operations)):
             if one.begun <= moment:
@@ -168,7 +173,7 @@ def _seen(record):
 
 
 class Watcher(threading.Thread):
-    """All events of the history, as one node tells them."""
+    """Collects all events of the history from one node."""
 
     def __init__(self, history, endpoint, store, from_revision):
         super().__init__(name=f"watcher of {endpoint}", daemon=True)
@@ -190,11 +195,12 @@ class Watcher(threading.Thread):
 
 
 class History:
-    """The clients and watchers of one cluster, from the start of the test to its end.
+    """The clients and watchers of one cluster, for the duration of a test.
 
-    `endpoints` are those of the nodes. Every node is the first choice of a client that may go elsewhere (`roamers`)
-    and the only choice of another (`residents`), which asks a node also while it is cut off from the rest. One more asks each node in turn. Two are hasty: one may go elsewhere, the other knows one node only. Only nodes
-    that are there to the end may have clients of their own: those in `lasting`, by default all.
+    `endpoints` are the nodes' endpoints. Each node is the preferred endpoint of one client that can fail over
+    (`roamers`), and the only endpoint of another (`residents`), which keeps using it even during a partition. One more
+    client rotates through the nodes. Two clients are hasty: one can fail over, and the other has a single endpoint.
+    Only nodes that remain until the end may have dedicated clients. `lasting` lists them, and defaults to all nodes.
     """
 
     def __init__(self, name, endpoints, patience_ms=PATIENCE_MS, lasting=None):
@@ -219,7 +225,7 @@ class History:
         ]
         hopper = self._client("hopper", endpoints, hops=len(endpoints))
         self.recorders = [*self.roamers, *self.residents, hopper, *self.hasty]
-        # Each watcher knows its own node only: it has to come back to it.
+        # Each watcher has only its own node's endpoint, so it must reconnect to that node.
         self.watchers = [
             Watcher(name, endpoint, self._kept([endpoint]), self.first_revision) for endpoint in lasting
         ]
@@ -234,7 +240,7 @@ class History:
         return [operation for recorder in self.recorders for operation in recorder.operations]
 
     def errors(self):
-        """What patient clients were told beside answers."""
+        """The errors that patient clients received."""
         hasty = {client.name for client in self.hasty}
         return [
             f"{one.client} {one.kind}: {one.error}"
@@ -243,27 +249,27 @@ class History:
         ]
 
     def given_up(self):
-        """What hasty clients asked and were not given."""
+        """The requests of hasty clients that failed."""
         return [one for client in self.hasty for one in list(client.operations) if one.outcome != OK]
 
     def next_write(self, after):
-        """When the first write that began after that moment was acknowledged; None: not yet."""
+        """The acknowledgement time of the first write that started after `after`, or None if there is none yet."""
         return min((ended for one in self.recorders if (ended := one.wrote_after(after))), default=None)
 
     def all_wrote(self, clients, after):
-        """When each of these had an acknowledged write that began after that moment; None: not yet."""
+        """The time by which each client had an acknowledged write that started after `after`, or None if not yet."""
         ends = [ended for one in clients if (ended := one.wrote_after(after))]
         return max(ends) if len(ends) == len(clients) else None
 
     def fail_if_broken(self):
-        """A client or watcher that ended by itself is a failure of the test, now."""
+        """Fail the test immediately if a client or watcher has stopped unexpectedly."""
         threads = [*self.recorders, *self.watchers]
         for thread in threads:
             if thread.failure is not None:
                 raise AssertionError(f"{thread.name} ended: {thread.failure!r}") from thread.failure
 
     def finish(self):
-        """Stop the clients; the watchers see everything to the end. The cluster must serve."""
+        """Stop the clients, and wait until the watchers have all events. The cluster must be serving."""
         self._enough.set()
         for recorder in self.recorders:
             recorder.join(self._patience_ms / 1000 + 5)

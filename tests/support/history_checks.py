@@ -28,13 +28,13 @@ from tests.simulator import linearizability
 
 COUNTERS = "/counters/"
 ERRORS = {"NoConnection", "NoLeader", "Overloaded", "Timeout", "Uncertain"}
-"""What a request may end in when its deadline comes too soon. Nobody asks for anything wrong, and no node is broken."""
+"""The errors that a short timeout may cause. All requests are valid, and no node is broken."""
 SEARCHED_MAX = 1_000
-"""Operations of one key that the search is given at a time."""
+"""The maximum number of operations on one key in a single linearizability search."""
 
 
 class Fault(NamedTuple):
-    """When it began, when it began to be undone, and when that had been done."""
+    """When the fault started, when its repair started, and when the repair finished."""
 
     begun: float
     lifted: float
@@ -42,8 +42,9 @@ class Fault(NamedTuple):
 
 
 class Applied:
-    """What happened, from the events of one watcher, in order: per key (revision, version, value) in `of`, per counter
-    the ids in `ids`, each of which was taken alone."""
+    """The applied changes in order, from one watcher's events. `of` has (revision, version, value) by key, and `ids`
+    has the IDs of each counter, which were allocated one at a time.
+    """
 
     def __init__(self, changes):
         self.of = defaultdict(list)
@@ -63,7 +64,7 @@ class Applied:
 
 
 def check_events(watched, first, last, alone=True):
-    """Every revision once, in order, the same for all watchers; none missing if nobody else wrote meanwhile."""
+    """All watchers saw the same revisions, once and in order. There are no gaps unless other clients also wrote."""
     for changes in watched:
         told = [events[0].revision for events in changes]
         assert told == sorted(set(told)), "a watcher saw revisions twice or out of order"
@@ -75,7 +76,7 @@ def check_events(watched, first, last, alone=True):
 
 
 def check_writes(operations, applied):
-    """Once only, not lost, not made up; the versions of a key count its changes."""
+    """No write is duplicated, lost or invented, and a key's version counts its changes."""
     asked = {one.wrote: one for one in operations if one.kind in WRITES}
     found = {}
     for key, changes in applied.of.items():
@@ -101,8 +102,9 @@ def check_writes(operations, applied):
 
 
 def check_real_time(operations, applied):
-    """Linearizable, over all keys. A swap that lost tells what it found, so it is a read; a session read may be old,
-    but what it saw was there before it ended."""
+    """The history is linearizable across all keys. A failed swap returns the current record, so it counts as a read. A
+    session read may be stale, but its value must have existed before it completed.
+    """
     revisions = {value: revision for changes in applied.of.values() for revision, _, value in changes}
     by_end = sorted((one for one in operations if one.outcome == OK), key=lambda one: one.ended)
     newest = _highest(by_end)
@@ -113,7 +115,7 @@ def check_real_time(operations, applied):
             continue
         before = newest[place - 1]
         if one.changed or one.outcome == UNCERTAIN:
-            # Without an answer: after it was sent, or not at all.
+            # An operation without a response took effect after it was sent, or not at all.
             revision = revisions.get(one.wrote) if one.wrote is not None else None
             assert revision is None or revision > before.revision, (
                 f"{one} is there at {revision}, {before} before"
@@ -124,7 +126,7 @@ def check_real_time(operations, applied):
 
 
 def _highest(operations):
-    """At each place the operation with the highest revision up to there."""
+    """For each position, the operation with the highest revision so far."""
     highest = []
     for one in operations:
         highest.append(one if not highest or one.revision > highest[-1].revision else highest[-1])
@@ -132,9 +134,8 @@ def _highest(operations):
 
 
 def check_registers(operations, applied, faults=()):
-    """The values alone, without revisions: some order of each key's operations explains what everybody was told.
-
-    The search takes time with the square of the number, so it is given the beginning, and what came with each fault.
+    """Each key is a linearizable register, judged by values alone and without revisions. The search takes quadratic
+    time, so it covers only the start of the history and the period of each fault.
     """
     values = {revision: value for changes in applied.of.values() for revision, _, value in changes}
     for key in sorted({one.key for one in operations if one.kind in WRITES}):
@@ -148,8 +149,9 @@ def check_registers(operations, applied, faults=()):
 
 
 def _quiet(own, moment):
-    """The last time up to that moment when nobody had an operation under way, but for those that were never answered:
-    there the search begins."""
+    """The latest time up to `moment` with no operation in flight, ignoring those that never got a response. The search
+    starts there.
+    """
     quiet = ended = -inf
     for one in own:
         if one.begun > moment:
@@ -161,10 +163,10 @@ def _quiet(own, moment):
 
 
 def _window(own, values, quiet):
-    """What began from then on, and what was there then: the newest that anybody had been told.
+    """The operations that started after `quiet`, with the newest value returned before then as the initial value.
 
-    What had not ended at the end of the window may have happened, as far as the window knows; and so may what was
-    never answered, also from before, unless it is known to be older than what was there, or never to have happened.
+    Operations that are unfinished at the end of the window count as uncertain. So do operations without a response,
+    even earlier ones, unless they are known to precede the initial value or never to have been applied.
     """
     revisions = {value: revision for revision, value in values.items()}
     there = max((one.revision for one in own if one.outcome == OK and one.begun < quiet), default=0)
@@ -208,8 +210,7 @@ def check_ids(operations):
 
 
 def check_allocations(operations, applied):
-    """A counter moves once for each id that was told, at most once for each allocation of unknown outcome, and never
-    for one that was refused."""
+    """A counter advances once per returned ID, at most once per uncertain allocation, and never for a rejected one."""
     asked = [one for one in operations if one.kind == TAKE_ID]
     for counter in {one.key for one in asked} | applied.ids.keys():
         own = [one for one in asked if one.key == counter]
@@ -224,7 +225,7 @@ def check_allocations(operations, applied):
 
 
 def check_reads(operations, applied):
-    """What was read, at any level, is what was there at the revision that it carries."""
+    """Every read, at any consistency level, returned the value at the revision that it reports."""
     for one in operations:
         if one.outcome == OK and one.kind != TAKE_ID:
             was = applied.at(one.key, one.revision)
@@ -232,7 +233,7 @@ def check_reads(operations, applied):
 
 
 def check_sessions(operations, applied):
-    """A client never reads something older than what it has seen or written, of any key."""
+    """A client never reads a state older than one that it has seen or written, across all keys."""
     clients = defaultdict(list)
     for one in operations:
         if one.outcome == OK:
@@ -247,7 +248,7 @@ def check_sessions(operations, applied):
 
 
 def check_errors(operations):
-    """Only what must be. An operation that failed tells its error, and any other has none."""
+    """Only unavoidable errors occur. An operation has an error if and only if it failed."""
     for one in operations:
         assert (one.outcome == OK) is (one.error == ""), f"outcome and error disagree: {one}"
         if one.error:
@@ -258,7 +259,7 @@ def check_errors(operations):
 
 
 def check_all(operations, watched, first, last, faults=(), alone=True):
-    """Everything above. `alone`: nobody else wrote meanwhile."""
+    """Run all checks. `alone` means that no other client wrote during the history."""
     check_errors(operations)
     check_events(watched, first, last, alone)
     applied = Applied(watched[0])
@@ -272,6 +273,6 @@ def check_all(operations, watched, first, last, faults=(), alone=True):
 
 
 def check_history(history, faults=()):
-    """Of a finished history, and of what was done to the cluster meanwhile."""
+    """Check a finished history, given the faults that were injected during it."""
     watched = [watcher.changes for watcher in history.watchers]
     check_all(history.operations(), watched, history.first_revision, history.end_revision, faults)

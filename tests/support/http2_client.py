@@ -17,7 +17,7 @@ REQUEST = ((":method", "POST"), (":scheme", "http"), (":path", "/service/Method"
 
 
 class Client:
-    """Both ends of a connection. `exchanges` are the requests that the server has got."""
+    """Both ends of a connection. `exchanges` are the requests that the server has received."""
 
     def __init__(self, serve=None):
         self.sent = []
@@ -29,7 +29,7 @@ class Client:
         self.step()
 
     def step(self):
-        """Let both ends take what the other one has sent."""
+        """Deliver each end's pending data to the other."""
         while (data := self.h2.data_to_send()) or self.sent:
             if data:
                 self.server.receive(data)
@@ -38,7 +38,7 @@ class Client:
                 self.events += self.h2.receive_data(answer)
 
     def request(self, body=b"", headers=REQUEST, end=True):
-        """Send a request. Returns the number of its stream."""
+        """Send a request. Returns its stream ID."""
         number = self.h2.get_next_available_stream_id()
         self.h2.send_headers(number, headers, end_stream=end and not body)
         if body:
@@ -47,7 +47,9 @@ class Client:
         return number
 
     def answer(self, number):
-        """Headers, body and trailers of an answer, and whether it has ended. A single block counts as both headers and trailers."""
+        """A response's headers, body and trailers, and whether it is complete. A single header block counts as both
+        headers and trailers.
+        """
         headers, body, trailers, ended = {}, b"", {}, False
         for event in self.events:
             if getattr(event, "stream_id", None) != number:
@@ -70,7 +72,7 @@ class Client:
         }
 
     def farewell(self):
-        """The error with which the server has ended the connection; None: it has not."""
+        """The error with which the server closed the connection, or None if it is open."""
         return next(
             (int(event.error_code) for event in self.events if isinstance(event, ConnectionTerminated)), None
         )

@@ -11,7 +11,7 @@ from danube_raft.wire.credentials import ClusterKey, NodeKeys
 
 KEYS = NodeKeys((ClusterKey(b"c" * 32, b"a" * 32),), b"n" * 32)
 (ADMIN,) = KEYS.admins
-"""The public key that every node knows as the admin's."""
+"""The admin's public key, which every node accepts."""
 
 
 class KeyedKv(SteppedKv):
@@ -22,11 +22,11 @@ class KeyedKv(SteppedKv):
         self.serve()
 
     def write(self, op, *args):
-        """A write of an admin, taken by another node, is committed."""
+        """Commit an admin's write that another node received."""
         self.commit(batch(self.machine.applied_index + 1, payload(op, *args)))
 
     def add(self, user, read=(), write=(), admin=False):
-        """Add a user with a key. Returns the public key."""
+        """Add a user with an access key. Returns the public key."""
         key = user.ljust(40, "x")
         self.write("user_set", user, read, write, admin)
         self.write("user_key_add", user, "host", key)

@@ -24,12 +24,12 @@ CREDIT = 1 << 30
 
 
 def request(op, *args, **header):
-    """A checked request, as it comes off the wire."""
+    """A validated request, as decoded from the wire."""
     return client.check(codec.unpack(client.pack_request(op, 1, *args, **header)))
 
 
 def keys_of(given):
-    """One key or several, as the check of a request makes them of bytes and strings."""
+    """One or several keys, normalized from bytes and strings as request validation does."""
     return (
         tuple(map(keys_of, given))
         if isinstance(given, tuple)
@@ -40,7 +40,7 @@ def keys_of(given):
 
 
 def dump(machine):
-    """All replicated state, with every order that could matter; those that decide nothing are sorted away."""
+    """All replicated state. Orders that can affect behaviour are preserved, and the rest are sorted."""
     history, sessions, leases = machine.history, machine.sessions, machine.leases
     return {
         "index": (machine.applied_index, machine.applied_term, machine.cluster_ms, machine.configuration),
@@ -67,7 +67,7 @@ def dump(machine):
 
 
 def kept_serials(machine):
-    """By owner, the one that wrote longest ago first: the serials whose results are kept."""
+    """The serials with retained results, by owner, least recent writer first."""
     return {owner: list(results) for owner, _, _, results in machine.sessions.each()}
 
 
@@ -84,11 +84,11 @@ class Driver:
         self.seq = 0
 
     def batch(self, requests, origin=None):
-        """Apply one entry; None if it was a copy."""
+        """Apply one entry. Returns None if it was a duplicate."""
         return self.apply([command_of(each) for each in requests], origin)
 
     def apply(self, commands, origin=None):
-        """As `batch`, of commands."""
+        """Like `batch`, but takes commands."""
         if origin is None:
             self.seq += 1
             origin = (NODE, 1, self.seq)
@@ -106,7 +106,7 @@ class Driver:
         return results
 
     def raw(self, payload):
-        """Apply a batch of these very bytes, which no node would have made."""
+        """Apply a batch with exactly these bytes, which no node would produce."""
         self.seq += 1
         entry = Entry(
             self.machine.applied_index + 1, 1, KIND_BATCH, self.now, 0, (NODE, 1, self.seq), payload
@@ -117,7 +117,7 @@ class Driver:
         return results
 
     def tick(self, ms):
-        """Cluster time goes on, with an entry that says so."""
+        """Advance cluster time by applying an entry."""
         self.now += ms
         entry = Entry(self.machine.applied_index + 1, 1, KIND_NOOP, self.now, 0, NO_ORIGIN, b"")
         assert self.machine.apply(entry) == self.twin.apply(entry) == []
@@ -128,12 +128,12 @@ class Driver:
         return results[0]
 
     def result_for(self, key, op, *args, **header):
-        """As `result`, sent with this key of a user."""
+        """Like `result`, but sent with this access key."""
         results = self.apply([command_of_key(request(op, *args, **header), key)])
         return results[0]
 
     def do(self, op, *args, **header):
-        """As `result`: its fields alone, or the error raised."""
+        """Like `result`, but returns only the fields, or raises the error."""
         status, _, fields = self.result(op, *args, **header)
         if status:
             raise from_wire(status, explain(status, *fields), *fields)
@@ -147,7 +147,7 @@ class Driver:
         return None if record is None else record[1]
 
     def expire(self):
-        """Propose what is due now, as the leader's kv-server does; the number that had expired."""
+        """Propose the expiries that are due, as the leader's kv-server does. Returns their number."""
         return self.do("expire", tuple(self.machine.leases.due(self.now, 1_000)))[0]
 
     def watch(self, key, prefixes, start=None, **options):
@@ -155,11 +155,11 @@ class Driver:
         return self.watches.add(key, keys_of(prefixes), start, CREDIT, EventOptions(**options))
 
     def poll(self, prefixes, after, options=ALL, max_bytes=1 << 20):
-        """Answer a long poll."""
+        """Serve a long poll."""
         return poll(self.watches.index, Selection(keys_of(prefixes), options), after, max_bytes)[:3]
 
     def events(self, max_bytes=1 << 20, max_events=50_000, calls=1_000_000):
-        """All that can be sent now, or in so many calls: events by watch, or the word compacted."""
+        """The events that can be sent now, or within `calls` calls, by watch. A compacted watch has "compacted"."""
         found = {}
         more = True
         while more and calls:

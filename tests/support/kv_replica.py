@@ -34,7 +34,7 @@ def _command(rng, serial):
 
 
 def entries(seed, count):
-    """`count` batches of any commands, some of them copies of older ones."""
+    """`count` batches of random commands, some of them duplicates of earlier batches."""
     rng = random.Random(seed)
     stamp = 0
     for index in range(1, count + 1):

@@ -11,7 +11,7 @@ def whole(machine):
 
 
 def grown(seed=20, count=142):
-    """A machine after so many entries of the random stream; by default one that has items of every kind."""
+    """A machine after `count` random entries. With the defaults, it has items of every kind."""
     machine = Machine()
     for entry in entries(seed, count):
         machine.apply(entry)

@@ -24,14 +24,14 @@ STUCK_S = {
 }
 DISK_STABLE_S = Config().disk_stable_ms / 1_000
 CLOSE_S = 15.0
-"""As close to `DISK_STABLE_S` nobody can say whether a node may start again."""
+"""Within this margin of `DISK_STABLE_S`, it is unpredictable whether a node may restart."""
 SNAPSHOTS_ALL_THE_TIME = (("snapshot_log_bytes", 20_000), ("snapshot_backoff_max_ms", 1_000))
 SNAPSHOT_WAIT_S = 60
-"""The process that writes them steps back for all others (nice 10)."""
+"""The snapshot process runs at a low priority (nice 10)."""
 
 
 def stop_role(chosen, role):
-    """The node's watchdog must end it, and start all three again, long before anybody would let it go on."""
+    """The watchdog must kill the stopped process and restart all three, long before the test would resume it."""
 
     def strike(cluster):
         node = chosen(cluster)
@@ -53,7 +53,7 @@ def stop_role(chosen, role):
 
 
 def stop_supervisor(chosen):
-    """Its children go on without it; what it did not hear meanwhile is no reason to end them."""
+    """The children continue without the supervisor. Messages that it missed while stopped must not make it kill them."""
 
     def strike(cluster):
         node = chosen(cluster)
@@ -71,8 +71,9 @@ def stop_supervisor(chosen):
 
 
 def fail_log(chosen):
-    """The log-writer's syncs fail, until it has ended of it. The node starts again by itself; if that was so shortly
-    before already, it stays down, and the test starts it as an operator would who has looked after the disk."""
+    """Fail the log-writer's fsyncs until it exits. The node restarts automatically, unless its disk also failed
+    recently. In that case it stays down, and the test starts it as an operator would after a repair.
+    """
 
     def strike(cluster):
         assert not why_not(), why_not()
@@ -99,7 +100,7 @@ def fail_log(chosen):
 
 
 def fail_snapshots(chosen):
-    """What the kv-server's child cannot sync is no snapshot. It costs nothing else, and later ones are made."""
+    """A snapshot that the kv-server's child cannot fsync is discarded. Nothing else fails, and later snapshots succeed."""
 
     def strike(cluster):
         assert not why_not(), why_not()
@@ -135,8 +136,9 @@ FAILED_SNAPSHOT = r"failed to take a snapshot at index \d+: .*nput/output error"
 
 
 def ask_for_snapshot(node):
-    """Without waiting for it. By itself one is due when the log has grown by the size of the last, and with every event of
-    all rounds in it each round would take longer than the one before."""
+    """Request a snapshot without waiting for it. An automatic snapshot is due only when the log has grown by the size
+    of the previous snapshot, so each round would take longer than the one before.
+    """
     with node.store() as store:
         store.snapshot_take()
 
@@ -153,7 +155,7 @@ LASTING_CASES = {
         f"leader-{role}-stopped": Case(
             stop_role(LEADER, role),
             STOPPED_S,
-            # The leader has to notice that its disk is silent, or its clients that their node is.
+            # The leader must detect that its disk hangs, or its clients must detect that their node does.
             next_write_max_s=SLOW_NEXT_WRITE_MAX_S,
             round_s=90,
         )
@@ -165,7 +167,7 @@ LASTING_CASES = {
     },
     "follower-disk-lost": Case(lose_disk(FOLLOWER), new_term=None, round_s=60),
     "leader-supervisor-stopped": Case(stop_supervisor(LEADER), STOPPED_S, new_term=False, round_s=90),
-    # Until strace has taken hold the disk is whole, so that counts in.
+    # The disk works until strace has attached, so allow for that time.
     "leader-log-eio": Case(fail_log(LEADER), next_write_max_s=SLOW_NEXT_WRITE_MAX_S, round_s=60),
     "follower-log-eio": Case(fail_log(FOLLOWER), new_term=None, round_s=60),
     "leader-snapshot-eio": Case(

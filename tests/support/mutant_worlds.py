@@ -20,7 +20,7 @@ TREE = Path(__file__).parent.parent.parent
 
 
 class Endless(BaseException):
-    """The time of a seed is up. Not an Exception, so that nothing on the way takes it for an error of its own."""
+    """A seed exceeded its time limit. This is not an Exception, so that no handler on the stack catches it."""
 
 
 def _stop(number, frame):

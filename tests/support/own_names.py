@@ -14,7 +14,7 @@ import pytest
 from skip_policy import NO_NAMESPACES
 
 SILENT_DNS = "127.0.0.53"
-"""The only name server. Whoever binds port 53 there decides how lookups fail."""
+"""The only name server. A test that binds port 53 there controls how lookups fail."""
 
 needs_namespaces = pytest.mark.skipif(
     os.geteuid() != 0 or not shutil.which("unshare") or not shutil.which("ip"),
@@ -23,7 +23,7 @@ needs_namespaces = pytest.mark.skipif(
 
 
 def run_inside(file, directory, wait_s):
-    """What the program prints. A failure of the program is one of the test."""
+    """Run the script and return its output. If the script fails, so does the test."""
     namespaces = ("--mount", "--net", "--pid", "--fork", "--kill-child", "--mount-proc")
     environment = {**os.environ, "PYTHONPATH": str(Path(__file__).parent), "DANUBE_RAFT_HEALTH_LISTEN": ""}
     done = subprocess.run(
@@ -41,20 +41,20 @@ def run_inside(file, directory, wait_s):
 
 
 class Hosts:
-    """The names that are known now."""
+    """The names that currently resolve."""
 
     def __init__(self, path):
         self._path = path
         self.write({})
 
     def write(self, addresses):
-        """From now on these names have these addresses, and no others have any."""
+        """From now on, resolve exactly these names, to these addresses."""
         lines = [f"{address} {name}\n" for name, address in addresses.items()]
         self._path.write_text("".join(["127.0.0.1 localhost\n", *lines]))
 
 
 def enter(directory):
-    """Take the names of this world from files in `directory`."""
+    """Resolve names in this namespace from the files in `directory`."""
     hosts, resolver = Hosts(directory / "hosts"), directory / "resolv.conf"
     resolver.write_text(f"nameserver {SILENT_DNS}\n")
     for command in (

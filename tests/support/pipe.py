@@ -26,10 +26,10 @@ class Pipe:
         self._next = 1
         self._sent = {}
         self.latencies = []
-        """Seconds, of every put so far."""
+        """The latency of every put so far, in seconds."""
 
     def write(self, puts, window=2_000):
-        """All of them, as fast as they are answered; how many there were."""
+        """Send all puts as fast as the node acknowledges them. Returns their number."""
         before = len(self.latencies)
         left = iter(puts)
         while batch := list(islice(left, BODY_REQUESTS)):
@@ -40,7 +40,7 @@ class Pipe:
         return len(self.latencies) - before
 
     def pace(self, puts, rate, until):
-        """So many per second, in small bodies, whatever the answers take, until told to end."""
+        """Send `rate` puts per second in small bodies, regardless of latency, until `until` returns true."""
         count = round(rate * PERIOD_S)
         due = time.monotonic()
         while not until():

@@ -7,11 +7,11 @@ Later versions may add to it. Each removal or change is a breaking change, and i
 import re
 
 _BOUNDS = {"lowest value": -1, "highest value": 1}
-"""A wider range is no break. The number tells in which direction it gets wider."""
+"""Widening a range is not a breaking change. The number is the direction in which the bound widens it."""
 
 
 def breaks(release, promised, now):
-    """One sentence for each promise of this release that does not hold."""
+    """One sentence for each guarantee of this release that is violated."""
     return [said for group, items in promised.items() for said in _broken(release, items, now.get(group, {}))]
 
 
@@ -29,7 +29,7 @@ def _broken(release, promised, now):
             found = now[name].get(fact)
             if fact == "required" or _holds(fact, was, found):
                 continue
-            # One new argument in front moves all that follow.
+            # One new leading argument shifts all later arguments.
             if fact != "place" or owner not in moved:
                 yield f"`{name}` had the {fact} {_text(was)} in {release}, and has {_text(found)} now"
             if fact == "place":

@@ -22,12 +22,12 @@ FROM_TARGET = "from target"
 BOTH = (TO_TARGET, FROM_TARGET)
 CHUNK_BYTES = 1 << 16
 QUEUE_MAX_CHUNKS = 64
-"""What one direction of a connection holds while it is delayed or black-holed; then the sender is not read any more."""
+"""The buffer of one direction while it is delayed or black-holed. When it is full, the proxy stops reading."""
 CALL_WAIT_S = 10.0
 
 
 class Gate:
-    """One direction of a link: what is done to its bytes now."""
+    """The current fault state of one direction of a link."""
 
     def __init__(self):
         self.closed = False
@@ -35,13 +35,13 @@ class Gate:
         self.changed = asyncio.Event()
 
     def set(self, closed, delay_s):
-        """A change wakes all who wait at the gate; they look at it again."""
+        """Change the state, and wake all waiters so that they re-evaluate it."""
         self.closed, self.delay_s = closed, delay_s
         self.changed.set()
         self.changed = asyncio.Event()
 
     async def passed(self, arrived):
-        """Return when bytes that arrived then may leave."""
+        """Wait until the bytes that arrived at this time may be forwarded."""
         loop = asyncio.get_running_loop()
         while self.closed or loop.time() < arrived + self.delay_s:
             due = None if self.closed else arrived + self.delay_s
@@ -58,13 +58,13 @@ class Link:
         self.connections = set()
 
     def abort(self):
-        """Reset every connection, with what waits at its gates."""
+        """Reset every connection, and discard its queued data."""
         for connection in self.connections:
             connection.cancel()
 
 
 class Proxy:
-    """Listens on a loopback port and passes on to `target` (`host:port`)."""
+    """Listens on a loopback port and forwards to `target` (`host:port`)."""
 
     def __init__(self, target, source_of=None, port=0):
         self._target = target
@@ -80,16 +80,16 @@ class Proxy:
     # ---------------------------------------------------------------- faults
 
     def cut(self, source=None):
-        """Reset the connections of the source (None: of all), and those that it opens."""
-        # The gates close too, so that what waits at them is lost with its connection.
+        """Reset the current and future connections of the source, or of all sources if it is None."""
+        # The gates close too, so queued data is lost with its connection.
         self._call(self._apply(source, True, BOTH, True, 0.0))
 
     def black_hole(self, source=None, direction=BOTH):
-        """Keep the connections and pass nothing."""
+        """Keep the connections open, but forward nothing."""
         self._call(self._apply(source, False, _several(direction), True, 0.0))
 
     def delay(self, seconds, source=None, direction=BOTH):
-        """Everything arrives so much later."""
+        """Delay all data by `seconds`."""
         self._call(self._apply(source, False, _several(direction), False, seconds))
 
     def heal(self, source=None):
@@ -132,7 +132,7 @@ class Proxy:
             task.cancel()
         self._loop.run_until_complete(asyncio.gather(*waiting, return_exceptions=True))
         self._loop.run_until_complete(self._loop.shutdown_default_executor())
-        # One more turn: the sockets of aborted connections are closed in it.
+        # One more event-loop iteration closes the sockets of aborted connections.
         self._loop.call_soon(self._loop.stop)
         self._loop.run_forever()
         self._loop.close()
@@ -148,7 +148,7 @@ class Proxy:
     async def _apply(self, source, cut, directions, closed, delay_s):
         states = {way: (closed, delay_s) if way in directions else (False, 0.0) for way in BOTH}
         if source is None:
-            # Sources that nothing has come from yet begin with this.
+            # The initial state for sources that have not connected yet.
             self._everybody = (cut, states)
         links = list(self._links.values()) if source is None else [self._link(source)]
         for link in links:
@@ -175,13 +175,13 @@ class Proxy:
         connection = asyncio.current_task()
         link = None
         try:
-            # Finding out who owns a port reads much of /proc: not in the thread that passes the bytes on.
+            # Finding a port's owner reads much of /proc, so do it outside the forwarding thread.
             link = self._link(await self._loop.run_in_executor(None, self._source_of, port))
             link.connections.add(connection)
             if not link.cut:
                 await self._serve(reader, writer, link)
         except asyncio.CancelledError:
-            # A cut, or the proxy closes. To the streams module a cancelled task is an error to be logged.
+            # The link was cut, or the proxy is closing. asyncio streams would log a cancelled task as an error.
             pass
         finally:
             if link is not None:
@@ -199,13 +199,13 @@ class Proxy:
                 both.create_task(self._pump(reader, far_writer, link, TO_TARGET))
                 both.create_task(self._pump(far_reader, writer, link, FROM_TARGET))
         except* OSError:
-            # One side has gone; the other is told so by its end.
+            # One side has disconnected. Closing the other side propagates that.
             pass
         finally:
             far_writer.transport.abort()
 
     async def _pump(self, reader, writer, link, way):
-        """One direction of one connection, until its end, which ends the other direction too."""
+        """Forward one direction of a connection until it closes, which also closes the other direction."""
         waiting = asyncio.Queue(QUEUE_MAX_CHUNKS)
 
         async def send():

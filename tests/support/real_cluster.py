@@ -29,7 +29,7 @@ from danube_raft.errors import DanubeRaftError
 FORM_WAIT_S = START_S
 STATUS_MS = 500
 NOBODY = "nobody"
-"""Source of a connection whose owner has gone before it could be found."""
+"""The source of a connection whose owner exited before it could be identified."""
 
 
 GUARD = """
@@ -48,12 +48,13 @@ for pid, at in started.items():
     except (FileNotFoundError, ProcessLookupError):
         pass
 """
-"""Kills the processes that it was told of when its standard input ends; a process is known by its pid and the time
-when it started, so a pid that was given to another one since is left alone."""
+"""Kills the registered processes when its standard input closes. A process is identified by PID and start time, so a
+reused PID is left alone.
+"""
 
 
 class Guard:
-    """A process of its own that outlives this one, for as long as it takes to kill what it was told of."""
+    """A separate process that outlives this one just long enough to kill the registered processes."""
 
     def __init__(self):
         self._process = subprocess.Popen(
@@ -83,10 +84,10 @@ class ClusterNode(RealNode):
         self.advertised = None
         """The address of an external proxy through which peers reach the node. Call `seed` after setting it."""
         self.disk_failed_at = None
-        """When its disk failed the last time, as far as its running supervisor can know."""
+        """The time of the last disk failure that its current supervisor has seen."""
 
     def command(self, *arguments):
-        """With what a member of a cluster is told beside the rest."""
+        """The command line, with the additional options of a cluster member."""
         _, *rest = super().command(
             *arguments, *(self.arguments if arguments[:2] == ("node", "start") else ())
         )
@@ -99,7 +100,7 @@ class ClusterNode(RealNode):
         return process
 
     def kill_supervisor(self):
-        """SIGKILL to the parent alone; returns when its children have gone too, as they must."""
+        """Send SIGKILL to the supervisor only, and wait until its children have exited too."""
         children = self.family()[1:]
         self.saw(children)
         self.process.kill()
@@ -107,7 +108,7 @@ class ClusterNode(RealNode):
         until(lambda: not any(map(runs, children)), f"the children of {self.name} to end")
 
     def signal(self, number, role=None):
-        """To all processes of the node, or to the child of that role."""
+        """Signal all processes of the node, or only the child with that role."""
         chosen = self.family() if role is None else [until(lambda: self.child(role), f"a running {role}")]
         self.saw(chosen)
         for process in chosen:
@@ -130,7 +131,7 @@ class ClusterNode(RealNode):
 
 
 def has_voters(endpoints, wanted):
-    """Whether the members are these nodes, address and id, all of them healthy voters."""
+    """Whether the members are exactly these nodes, by address and ID, and all are healthy voters."""
     with contextlib.suppress(DanubeRaftError), MetadataStore(endpoints) as store:
         rows = store.members()
         found = {
@@ -160,10 +161,10 @@ class RealCluster:
         self.seed()
         self.endpoints = [node.endpoint for node in self.nodes]
         self.started_by_hand = 0
-        """Nodes that stayed down after a fault as they must, and were started again by the test."""
+        """The number of nodes that correctly stayed down after a fault, and that the test restarted."""
 
     def seed(self):
-        """From its next start on, every node has the present addresses of all as its seeds."""
+        """Set every node's seeds to the current addresses of all nodes, effective at its next start."""
         addresses = [self.raft_address(node) for node in self.nodes]
         seeds = ("--seed-nodes", ",".join(addresses))
         for node in self.nodes:
@@ -179,7 +180,7 @@ class RealCluster:
     # ---------------------------------------------------------------- observation
 
     def status(self, node):
-        """What it says of itself; None if it does not answer."""
+        """The node's status, or None if it does not respond."""
         try:
             with MetadataStore(node.endpoint, timeout_ms=STATUS_MS) as store:
                 return store.status()
@@ -187,7 +188,7 @@ class RealCluster:
             return None
 
     def leader(self):
-        """The node that leads, if it and a majority agree on it; of several terms the newest counts."""
+        """The leader, if it and a majority agree on that. The newest term wins."""
         found = [(node, status) for node in self.nodes if (status := self.status(node))]
         for node, status in sorted(found, key=lambda each: -each[1]["term"]):
             if status["role"] == "leader":
@@ -202,18 +203,20 @@ class RealCluster:
         return self.until(self.leader, "a leader", wait_s)
 
     def follower(self):
-        """A node that does not lead, another one each time if chance will have it."""
+        """A random node that is not the leader."""
         leader = self.await_leader()
         return random.choice([node for node in self.nodes if node is not leader])
 
     def await_whole(self, wait_s=FORM_WAIT_S):
-        """Every node answers, follows the one leader and has applied what was committed when this was asked."""
+        """Wait until every node responds, follows the same leader, and has applied everything committed before the
+        call.
+        """
         leader = self.await_leader(wait_s)
         asked = self.until(lambda: self.status(leader), "the leader's status", wait_s)["commit_index"]
         self.until(lambda: self._is_whole(asked), "all nodes to follow one leader", wait_s)
 
     def _is_whole(self, index):
-        """Who led a moment ago may lead no more: all name the same leader and term, in one round of questions."""
+        """All nodes must report the same leader and term in one round of queries, because leadership may change."""
         found = [status for node in self.nodes if (status := self.status(node))]
         leaders = [(status["node_id"], status["term"]) for status in found if status["role"] == "leader"]
         followed = {(status["leader_id"], status["term"]) for status in found}
@@ -221,7 +224,7 @@ class RealCluster:
         return everybody and len(leaders) == 1 and followed == set(leaders)
 
     def await_voters(self, nodes, wait_s=FORM_WAIT_S):
-        """These are the members now, as healthy voters under their present addresses."""
+        """Wait until exactly these nodes are the members, as healthy voters at their current addresses."""
         wanted = {self.raft_address(node): node.node_id for node in nodes}
         endpoints = [node.endpoint for node in nodes]
         self.until(lambda: has_voters(endpoints, wanted), f"the voters {wanted}", wait_s)
@@ -230,12 +233,12 @@ class RealCluster:
         return max(int(status["term"]) for node in self.nodes if (status := self.status(node)))
 
     def store(self, preferred=0, **settings):
-        """A client that asks that node first and the others after it."""
+        """A client that prefers that node and fails over to the others."""
         order = [*self.endpoints[preferred:], *self.endpoints[:preferred]]
         return MetadataStore(order, **settings)
 
     def until(self, condition, what, wait_s=FORM_WAIT_S):
-        """As the function; a failure tells what the nodes said."""
+        """Like `real_node.until`, but a failure includes the nodes' output."""
         try:
             return until(condition, what, wait_s)
         except AssertionError as error:
@@ -264,21 +267,21 @@ class RealCluster:
         until(lambda: not any(map(runs, itertools.chain(*families))), "killed processes to end")
 
     def restart(self, *nodes):
-        """Start nodes whose supervisors have ended, all at once, and wait until each serves."""
+        """Start nodes whose supervisors have exited, all at once, and wait until each serves."""
         for node in nodes:
             node.spawn()
         for node in nodes:
             node.await_ready()
 
     def isolate(self, node):
-        """Nothing passes between the node and the others, in neither direction; connections stay."""
+        """Drop all traffic between the node and its peers, in both directions. Connections stay open."""
         self.proxies[node.name].black_hole()
         for name, proxy in self.proxies.items():
             if name != node.name:
                 proxy.black_hole(node.name)
 
     def silence(self, source, target):
-        """Nothing passes from one node to another; the other way is open."""
+        """Drop all traffic from one node to another, in that direction only."""
         self.proxies[target.name].black_hole(source.name)
 
     def heal(self):
@@ -297,7 +300,7 @@ class RealCluster:
         return self
 
     def close(self):
-        """Kill what runs; nothing may be left."""
+        """Kill all running processes, and verify that none is left."""
         with contextlib.ExitStack() as stack:
             stack.callback(self._guard.close)
             for proxy in self.proxies.values():
@@ -321,7 +324,7 @@ class RealCluster:
 
 
 def waited(seconds):
-    """Let a fault last. It is a length of time that is meant here, not a guess at how long something takes."""
+    """Let a fault last for `seconds`. Use this only for an intended duration, never to wait for a condition."""
     end = time.monotonic() + seconds
     until(lambda: time.monotonic() >= end, "a fault to last", seconds + 1)
 

@@ -23,13 +23,13 @@ PROCESSES = ("log-writer", "consensus", "kv-server")
 
 
 def own_node(data_dir, threads=True, **settings):
-    """A node of this very program on free ports. It is not started yet."""
+    """A node embedded in this process, on free ports. It is not started yet."""
     client, raft = (f"127.0.0.1:{port}" for port in free_ports(2))
     return Node(data_dir=str(data_dir), client_listen=client, raft_listen=raft, threads=threads, **settings)
 
 
 def until(condition, what, wait_s=WAIT_S):
-    """Wait until `condition` holds; its value. Fails the test at the deadline."""
+    """Wait until `condition` holds, and return its value. Fails the test at the deadline."""
     deadline = time.monotonic() + wait_s
     while not (value := condition()):
         assert time.monotonic() < deadline, f"waited {wait_s} s for: {what}"
@@ -38,17 +38,17 @@ def until(condition, what, wait_s=WAIT_S):
 
 
 def at_newest_level(store):
-    """Wait until a new cluster has its feature level, which takes a digest and a revision."""
+    """Wait until a new cluster has reached its feature level, which takes a digest and a revision."""
     until(lambda: store.status()["feature_level"] == FEATURE_LEVEL, "the newest feature level")
 
 
 def ran(*command):
-    """A command, and what it has printed until its end."""
+    """Run a command to completion and capture its output."""
     return subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
 
 
 def runs(process):
-    """Whether it still does anything; an orphan that ended may wait long for whoever adopted it to notice."""
+    """Whether the process is alive and not a zombie. An orphan may wait a long time to be reaped."""
     try:
         return process.is_running() and process.status() != psutil.STATUS_ZOMBIE
     except psutil.NoSuchProcess:
@@ -63,14 +63,14 @@ class RealNode:
         raft, client = free_ports(2)
         self.endpoint = f"127.0.0.1:{client}"
         self.raft_endpoint = f"127.0.0.1:{raft}"
-        # Nodes of one machine cannot share the default port of /health; a test that wants it names one.
+        # Nodes on one machine cannot share the default port of /health. A test that needs it specifies a port.
         settings = {"health_listen": "", **settings}
         self.environment = {
             **{name: value for name, value in os.environ.items() if not name.startswith("DANUBE_RAFT_")},
             **{f"DANUBE_RAFT_{name.upper()}": str(value) for name, value in settings.items()},
         }
         self.release = {}
-        """Which release it runs from its next start on, as `release.py` returns it; empty: this checkout."""
+        """The release to run from the next start on, as returned by `release.py`. Empty for this checkout."""
         self.process = None
         self.node_id = 0
         self.log_path = data_dir.with_suffix(".log")
@@ -82,7 +82,9 @@ class RealNode:
         return [sys.executable, "-m", "danube_raft_cli", *arguments]
 
     def run(self, *arguments, check=False, **options):
-        """That command with the settings of the node: its exit code and what it prints. `options` are those of `subprocess.run`."""
+        """Run that command with the node's settings, and return its exit code and output. `options` are passed to
+        `subprocess.run`.
+        """
         usual = {"capture_output": True, "text": True, "timeout": 60, "env": os.environ | self.environment}
         return subprocess.run(self.command(*arguments), check=check, **(usual | options))
 
@@ -104,7 +106,7 @@ class RealNode:
         return self.await_ready()
 
     def await_ready(self, wait_s=START_S):
-        # A measured run has so many connections that `select` cannot take a new descriptor.
+        # A benchmark has so many connections that a new descriptor exceeds the limit of `select`.
         with selectors.DefaultSelector() as selector:
             selector.register(self.process.stdout, selectors.EVENT_READ)
             ready = selector.select(wait_s)
@@ -115,16 +117,16 @@ class RealNode:
         return self
 
     def saw(self, processes):
-        """Remember that these are the node's: none may be left at the end."""
+        """Record these as the node's processes, none of which may survive the test."""
         self._seen.update(processes)
 
     def _forget_output(self):
-        """The pipe of a process that has ended."""
+        """Close the output pipe of a process that has exited."""
         if self.process is not None:
             self.process.stdout.close()
 
     def family(self):
-        """The supervisor and its children that live."""
+        """The supervisor and its live children."""
         if self.process is None or self.process.poll() is not None:
             return []
         try:
@@ -136,7 +138,7 @@ class RealNode:
     def child(self, name):
         for process in self.family()[1:]:
             try:
-                # A child of the kv-server's that makes a snapshot has its command line.
+                # The kv-server's forked snapshot writer has the same command line as the kv-server.
                 if process.cmdline()[4:5] == [name] and process.ppid() == self.process.pid:
                     self._seen.add(process)
                     return process
@@ -145,7 +147,7 @@ class RealNode:
         return None
 
     def kill_child(self, name):
-        """SIGKILL; its pid."""
+        """Send SIGKILL to the child, and return its PID."""
         process = until(lambda: self.child(name), f"a running {name}")
         process.send_signal(signal.SIGKILL)
         return int(process.pid)
@@ -164,7 +166,7 @@ class RealNode:
         until(lambda: not any(map(runs, family)), "killed processes to end")
 
     def stop(self, number=signal.SIGTERM):
-        """Signal the supervisor; its exit code and how long the stop took in seconds."""
+        """Signal the supervisor. Returns its exit code and the shutdown time in seconds."""
         self._seen.update(self.family())
         begun = time.monotonic()
         self.process.send_signal(number)

@@ -23,7 +23,7 @@ CHAIN = bytes(range(16))
 
 
 def old_machine():
-    """Something of everything, in a cluster of three."""
+    """A state with every kind of data, from a cluster of three."""
     machine = grown()
     index, stamp = machine.applied_index + 1, machine.cluster_ms + 3
     machine.apply(Entry(index, 2, KIND_CONFIGURATION, stamp, 5, NO_ORIGIN, pack_configuration(OLD)))
@@ -31,7 +31,7 @@ def old_machine():
 
 
 def saved(directory, machine=None, name="backup.snap"):
-    """The file, under a name as an operator gives it."""
+    """Save the snapshot under a name that an operator might choose."""
     machine = machine or old_machine()
     meta = SnapshotMeta(machine.applied_index, machine.applied_term, OLD_CLUSTER, CHAIN)
     writer = SnapshotWriter(directory, meta)

@@ -28,7 +28,7 @@ def names(store):
 
 
 def held(path):
-    """What a node that starts on the directory finds, the newest first; all of it must be whole."""
+    """The snapshots that a starting node finds in the directory, newest first. All must be intact."""
     store = opened(path)
     assert not list(path.glob("*.tmp"))
     candidates, skipped = store.newest()
@@ -37,7 +37,7 @@ def held(path):
 
 
 def spoil(path, place=70):
-    """One bit in the middle of a file flips."""
+    """Flip one bit in the middle of a file."""
     data = bytearray(path.read_bytes())
     data[place] ^= 1
     path.write_bytes(data)

@@ -43,7 +43,7 @@ QUIET_LIMIT = 10_000
 
 
 class MemoryDisk(NamedTuple):
-    """What outlives a node in memory; plain values, that may be pickled."""
+    """The in-memory state that outlives a node, as plain values that can be pickled."""
 
     log: MemoryLog
     mark: MemoryMark
@@ -52,7 +52,7 @@ class MemoryDisk(NamedTuple):
 
 
 class SteppedNode:
-    """One node of one voter; with `founding`, one of those who promised that. `left`: the disk of an earlier one."""
+    """A single-voter node or, with `founding`, one of the founding members. `left` is an earlier node's disk."""
 
     def __init__(self, config=None, seed=1, *, node_id=NODE_ID, founding=None, now=1_000, left=None):
         self.config = config or Config()
@@ -72,7 +72,7 @@ class SteppedNode:
         self.open = False
         self.paused = set()
         self.full = set()
-        """Identities of connections that take no answers now."""
+        """The identities of connections that currently accept no responses."""
         self._dropped = set()
         self.sent = Counter()
         self._random = random.Random(seed)
@@ -106,7 +106,7 @@ class SteppedNode:
         self.snapshots = MemorySnapshots(self._left.folder, CLUSTER_ID)
 
     def left(self):
-        """For a later node, after this one was closed."""
+        """The disk of this closed node, for use by a later node."""
         return self._left._replace(boot_epoch=self.boot_epoch)
 
     def close(self):
@@ -128,7 +128,7 @@ class SteppedNode:
     # ---------------------------------------------------------------- running
 
     def step(self, name):
-        """One turn of one handler; whether it had anything to do or say."""
+        """Run one iteration of one handler. Returns whether it had any input or output."""
         handler = self.handlers[name]
         queue = self._queues[name]
         busy = bool(queue)
@@ -153,7 +153,7 @@ class SteppedNode:
         raise AssertionError("the handlers never come to rest")
 
     def _check_timers(self):
-        """A timer that is due after a turn that had nothing to do would keep a real process from ever sleeping."""
+        """A timer that is due right after an idle iteration would make a real process spin."""
         for name, handler in self.handlers.items():
             timer = handler.next_timer()
             assert name in self.paused or timer > self.now, f"{name} spins"
@@ -197,36 +197,36 @@ class SteppedNode:
     # ---------------------------------------------------------------- a client
 
     def send(self, op, *args, envelope=ENVELOPE, **header):
-        """Put a request into the kv-server's queue; its request id."""
+        """Queue a request for the kv-server, and return its request ID."""
         number = self._next_request
         self._next_request += 1
         self._queues[KV].append((CLIENTS, FromClient(envelope, pack_request(op, number, *args, **header))))
         return number
 
     def peer_message(self, item):
-        """Put what a peer sent, or what a link did not take, into the queue of consensus."""
+        """Queue a peer's message, or a message that a link rejected, for consensus."""
         self._queues[CONSENSUS].append((PEERS if isinstance(item, FromPeer) else LINKS, item))
 
     def answer(self, item):
-        """Put the reply to a question into the queue of consensus."""
+        """Queue the reply to a query for consensus."""
         self._queues[CONSENSUS].append((QUESTIONS, item))
 
     def take(self, number, envelope=ENVELOPE):
-        """The replies to one request so far, taken."""
+        """Remove and return the replies to one request so far."""
         waiting = self.replies.get(envelope, [])
         mine = [reply for reply in waiting if reply[1] == number]
         self.replies[envelope] = [reply for reply in waiting if reply[1] != number]
         return mine
 
     def ask(self, op, *args, **header):
-        """Send, settle; the one reply: (status, revision, result…)."""
+        """Send a request, run until idle, and return its only reply: (status, revision, result…)."""
         number = self.send(op, *args, **header)
         self.settle()
         (reply,) = self.take(number)
         return (reply[2], *reply[6:])
 
     def events(self, number):
-        """(kind, key, mod_revision) of the events that a stream has brought since the last look."""
+        """(kind, key, mod_revision) of the events that a stream has delivered since the last call."""
         for reply in self.take(number):
             if reply[7] == 0:
                 for kind, record, _ in reply[8]:

@@ -25,11 +25,11 @@ MEMBERS = tuple(Member(node, VOTER, f"127.0.0.1:{node}", f"127.0.0.1:{node + 10}
 FOUNDING = Founding(CLUSTER_ID, 2, pack_configuration(Configuration(MEMBERS)), 1_700_000_000_000)
 
 SEEDED = Config(raft_advertise="127.0.0.1:9", seed_nodes=tuple(member.raft_addr for member in MEMBERS))
-"""Settings of a node that has others to ask."""
+"""The settings of a node that has seed nodes to query."""
 
 
 class ClusterNode(SteppedNode):
-    """One of the three, in memory. `committed`: what its kv-server was given."""
+    """An in-memory node of the cluster. `committed` has the entries delivered to its kv-server."""
 
     def __init__(self, node_id, config, now, left=None):
         self.committed = {}
@@ -49,11 +49,11 @@ class ClusterNode(SteppedNode):
 
 
 class DiskNode(ClusterNode):
-    """One of the three, on the data directory `path`, which it begins as a supervisor does.
+    """A node of the cluster on the data directory `path`, which it opens as the supervisor does.
 
-    `said` and `writes` are what its log-writer has recovered and what it was told to write, in this boot. Making one
-    raises what a node with this directory would end with, and so may every turn after that. Its id is another one than
-    `node_id` if the directory has a new one.
+    `said` is what its log-writer recovered in this boot, and `writes` are the writes that it received. The constructor
+    and any later iteration may raise the error that a real node would exit with. The node's ID differs from `node_id`
+    if the directory has a new ID.
     """
 
     def __init__(self, node_id, config, now, path):
@@ -85,7 +85,7 @@ class DiskNode(ClusterNode):
         self.snapshots = SnapshotDir(self.path / "snapshots", CLUSTER_ID)
 
     def close(self):
-        """End in order, as far as it has begun."""
+        """Cleanly close whatever has been opened."""
         for name in ("log", "kv"):
             with suppress(AttributeError):
                 getattr(self, name).close()
@@ -100,7 +100,7 @@ class DiskNode(ClusterNode):
 
 
 class SteppedCluster:
-    """The nodes that are up, by id. `down`, `cut`: those that take no part, or are only not heard by the others."""
+    """The running nodes, by ID. `down` are the stopped nodes, and `cut` the partitioned nodes."""
 
     def __init__(self, nodes, now):
         self.nodes = {node.node_id: node for node in nodes}
@@ -119,7 +119,7 @@ class SteppedCluster:
         raise AssertionError("the nodes never come to rest")
 
     def step(self):
-        """One turn of each handler, and what the nodes send each other in it. Returns whether anybody had anything to do or say."""
+        """Run one iteration of each handler, and deliver the peer messages. Returns whether there was any activity."""
         busy = False
         for node in self.up():
             node.now = self.now
@@ -142,7 +142,7 @@ class SteppedCluster:
             self.settle()
 
     def leader(self):
-        """Who leads those that are up, if all of them that are heard follow."""
+        """The leader of the running nodes, if all reachable nodes follow it."""
         heard = [node for node in self.up() if node.node_id not in self.cut]
         found = {node.status()["leader_id"] for node in heard}
         return self.nodes.get(found.pop()) if len(found) == 1 else None
@@ -155,7 +155,7 @@ class SteppedCluster:
         return leader
 
     def ask(self, node, op, *args, **header):
-        """Send to that node, and wait for the one reply: (status, revision, result…)."""
+        """Send a request to that node, and wait for its only reply: (status, revision, result…)."""
         number = node.send(op, *args, timeout_ms=5_000, **header)
         end = self.now + 6_000
         while not (replies := node.take(number)):
@@ -169,7 +169,7 @@ class SteppedCluster:
         return (reply[2], *reply[6:])
 
     def _ask(self, node):
-        """Pass on the questions of a node, and the replies to those that it was asked. Whether there were any."""
+        """Forward a node's queries, and its replies to queries. Returns whether there were any."""
         questions, node.questions = node.questions, []
         answers, node.peer_answers = node.peer_answers, []
         for address, header, message in questions:

@@ -126,7 +126,7 @@ class SteppedConsensus(SteppedHandler):
         self.sent.clear()
 
     def wait(self, ms, match=20):
-        """Time passes; node 1 answers heartbeats, so that this leader stays one, and has the log up to `match`."""
+        """Advance time. Node 1 has the log up to `match`, and replies to heartbeats so that this node stays leader."""
         end = self.now + ms
         while self.now < end:
             self.now = min(end, self.handler.next_timer())
@@ -135,7 +135,7 @@ class SteppedConsensus(SteppedHandler):
 
     @property
     def refused(self):
-        """Messages of peers that it has refused."""
+        """The peer messages that the node has rejected."""
         return self.handler.report(self.now)["counters"].get("peer_messages_refused", 0)
 
 
@@ -181,14 +181,14 @@ def leading(size=250, config=TINY, snapshots=(10, 15)):
 
 
 def take_snapshots(node, *indexes):
-    """The kv-server has made snapshots at these indexes, one after the other; how far the log is purged."""
+    """Report kv-server snapshots at these indexes in order. Returns how far the log is purged."""
     for index in indexes:
         node.receive(KV, done(index))
     return node.take(local.Purge)
 
 
 def read(node, data=b"x" * 1_000):
-    """The log-writer reads what it is asked for; what is sent."""
+    """Complete the log-writer's requested read, and return the resulting messages."""
     for chunk in node.take(local.ReadChunk):
         part = data[chunk.offset : chunk.offset + chunk.max_bytes]
         node.receive(LOG, local.Chunk(chunk.index, chunk.term, chunk.offset, part))

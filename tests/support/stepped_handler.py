@@ -5,7 +5,7 @@
 
 
 class SteppedHandler:
-    """A started handler. `sent`: (edge, message) of all that it has sent and that no `take` has removed."""
+    """A started handler. `sent` has (edge, message) for all its output that `take` has not removed."""
 
     def __init__(self, handler, now=1_000):
         self.handler = handler
@@ -14,13 +14,13 @@ class SteppedHandler:
         handler.start(now)
 
     def receive(self, edge, *messages):
-        """These messages arrive together, and a turn follows."""
+        """Deliver these messages together, and run one iteration."""
         for message in messages:
             self.handler.receive(edge, message, self.now)
         self.turn()
 
     def turn(self):
-        """One turn. A timer that is due right after it would keep a process from sleeping."""
+        """Run one iteration. A timer that is due right afterwards would make a real process spin."""
         self.handler.turn(self.now)
         self.sent += self.handler.outbox
         self.handler.outbox.clear()

@@ -35,7 +35,7 @@ TINY = replace(
     Config(), digest_ms=0, snapshot_log_bytes=1_000, snapshot_backoff_max_ms=600, snapshot_max_ms=5_000
 )
 NEVER_DUE = replace(Config(), snapshot_log_bytes=1 << 30)
-"""No snapshot is made that nobody has requested."""
+"""With these settings, snapshots are taken only on request."""
 FOLLOWER = local.Role("follower", 1, 9, 0, 0, 0)
 
 
@@ -53,7 +53,7 @@ def batch(index, data, origin=NO_ORIGIN):
 
 
 def members(index, *node_ids):
-    """An entry that says who belongs to the cluster."""
+    """A configuration entry with these members."""
     found = tuple(Member(node_id, VOTER, f"h{node_id}:1", f"h{node_id}:2") for node_id in node_ids)
     return Entry(
         index, 1, KIND_CONFIGURATION, index * 10, 0, NO_ORIGIN, pack_configuration(Configuration(found))
@@ -66,7 +66,7 @@ def puts(first, last):
 
 
 class SteppedKv(SteppedHandler):
-    """One boot of the kv-server of one node; the directory may be used by the next one."""
+    """One boot of a node's kv-server. A later boot may reuse the directory."""
 
     def __init__(
         self,
@@ -106,14 +106,14 @@ class SteppedKv(SteppedHandler):
         self.hear(local.Committed(entries))
 
     def serve(self, index=0, term=0):
-        """Load what consensus chooses; then a leader is heard that has committed no more than that."""
+        """Load the snapshot that consensus chooses, then report a leader that has committed no further."""
         self.hear(local.LoadSnapshot(index, term), FOLLOWER)
         self.hear(local.ReadReady(FIRST_ROUND, index))
         assert self.kv.ready
         self.take(local.ReadIndex)
 
     def snapshot(self, term=1):
-        """One that was asked for is made: consensus tells the point, and time passes."""
+        """Complete a requested snapshot: consensus reports the snapshot point, and time advances."""
         self.take(local.SnapshotDone)
         (asked,) = self.take(local.GetChain)
         self.hear(local.Chain(asked.index, term, chain(asked.index)))
@@ -122,7 +122,7 @@ class SteppedKv(SteppedHandler):
         return done
 
     def make(self, term=1):
-        """Somebody wants a snapshot, and gets it."""
+        """Request a snapshot and complete it."""
         self.kv.snapshots.request(self.now)
         self.turn()
         return self.snapshot(term)
@@ -130,7 +130,7 @@ class SteppedKv(SteppedHandler):
     # ---------------------------------------------------------------- clients
 
     def send(self, op, number, *args, key="", envelope=ENVELOPE, **header):
-        """A client's request arrives; the next turn takes it. `key` is the public key of its connection."""
+        """Queue a client request for the next iteration. `key` is the public key of its connection."""
         body = pack_request(op, number, *args, **header)
         self.kv.receive(CLIENTS, FromClient(envelope, body, key), self.now)
 
@@ -139,7 +139,7 @@ class SteppedKv(SteppedHandler):
         self.turn()
 
     def replies(self, number):
-        """All answers to a request so far: (status, revision, result…)."""
+        """All replies to a request so far: (status, revision, result…)."""
         bodies = [item[1] for edge, item in self.sent if edge == CLIENTS and not isinstance(item, OpenPort)]
         found = [reply for body in bodies for reply in unpack_replies(body)]
         return [(reply[2], *reply[6:]) for reply in found if reply[1] == number]
@@ -157,7 +157,7 @@ def state(*entries):
 
 
 def grown(directory, *lasts):
-    """A node that has made a snapshot at each of these indexes, makes none by itself, and has applied no more."""
+    """A node with a snapshot at each of these indexes, no later entries applied, and no automatic snapshots."""
     node = SteppedKv(directory, NEVER_DUE)
     node.hear(local.LoadSnapshot(0, 0))
     first = 1
@@ -169,7 +169,7 @@ def grown(directory, *lasts):
 
 
 def planted(directory, machine, encoded=b"", term=0):
-    """A whole snapshot in a directory, as the log-writer puts one there that came from the leader."""
+    """Put a complete snapshot into a directory, as the log-writer does with a snapshot from the leader."""
     store = SnapshotDir(directory, CLUSTER_ID)
     if not directory.exists():
         store.open()

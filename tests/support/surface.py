@@ -39,19 +39,20 @@ from danube_raft import errors
 
 VARIABLE = "DANUBE_RAFT_"
 TRIED = "tried-value"
-"""No setting accepts it but those that are any text."""
+"""Only settings that take arbitrary text accept this value."""
 
 MADE_BY_PROGRAMS = {
     "MetadataStore", "AsyncMetadataStore", "LeadershipHandle", "Node", "Key", "Prefix", "Counter",
 }  # fmt: skip
-"""A store makes the other classes, so the arguments of those are its own affair. Plain data and errors may be made by anybody."""
+"""Only a store constructs the other classes, so their arguments are private. Users may construct plain data and errors.
+"""
 SYNTAX = {
     "__enter__", "__aenter__", "__iter__", "__aiter__", "__next__", "__anext__", "__await__", "__getitem__", "__contains__",
     "__len__", "__bool__", "__index__",
 }  # fmt: skip
 """Methods behind `with`, `for`, `in` and the like."""
 INTERNAL = {"of", "arguments", "outcome", "conditions", "steps", "others"}
-"""What only the client itself uses, to read and write messages."""
+"""Members that only the client itself uses, to encode and decode messages."""
 
 
 # ---------------------------------------------------------------- Python
@@ -87,7 +88,7 @@ def _error(value):
 def _class(name, value, made):
     found = {name: {}}
     if hasattr(value, "_fields"):
-        # Programs unpack it.
+        # Applications unpack it.
         found[name]["length"] = len(value._fields)
     if made or is_dataclass(value) or hasattr(value, "_fields") or issubclass(value, Exception):
         found.update(_arguments(name, inspect.signature(value)))
@@ -143,13 +144,13 @@ def _arguments(name, signature):
             found[f"{name}({'*' if each.kind == each.VAR_POSITIONAL else '**'})"] = {}
             continue
         facts |= {"required": True} if each.default is each.empty else {"default": _plain(each.default)}
-        # A caller cannot name it, so it is another thing than an argument that he can.
+        # A caller cannot pass it by name, so it is distinct from a keyword argument.
         found[f"{name}({'/' if each.kind == each.POSITIONAL_ONLY else ''}{each.name})"] = facts
     return found
 
 
 def _plain(value):
-    """For JSON. An object without a text of its own is named by its type."""
+    """Convert to JSON. An object without its own string form is represented by its type."""
     if value is None or isinstance(value, bool | int | float | str):
         return value
     if isinstance(value, tuple | list):
@@ -195,7 +196,7 @@ def _command(command, parent, name):
 
 
 def _type(parameter):
-    """What it takes. A choice is a list."""
+    """The parameter's type, or the list of its choices."""
     if getattr(parameter, "is_flag", False):
         return "flag"
     declared = parameter.type_descriptor.annotation
@@ -206,7 +207,7 @@ def _type(parameter):
 
 
 def _default(option):
-    """What applies without the option. Where the command finds that out itself, the help has it."""
+    """The option's default. If the command computes the default itself, it is taken from the help."""
     if option.default is not None:
         return _plain(option.default)
     said = re.search(r"default: ([0-9~][^] ,;]*)", option.help or "")
@@ -232,7 +233,7 @@ def _settings():
 
 
 def _set_by_variable(name):
-    """The setting, if its variable has an effect."""
+    """The setting, if its environment variable has an effect."""
     from danube_raft.config import load
 
     with _environment(**{name.upper(): TRIED}):
@@ -244,7 +245,7 @@ def _set_by_variable(name):
 
 
 def _variables():
-    """Those of the command line and the client that belong to no single option: each is tried."""
+    """Probe the environment variables of the command line and the client that belong to no single option."""
     from danube_raft_cli import main
 
     found = {}
@@ -270,7 +271,7 @@ def _variables():
 
 
 def _environment(**variables):
-    """Only these variables of danube-raft."""
+    """Set these environment variables, and no others of danube-raft."""
     others = {name: value for name, value in os.environ.items() if not name.startswith(VARIABLE)}
     given = {f"{VARIABLE}{name}": value for name, value in variables.items()}
     return patch.dict(os.environ, others | given, clear=True)
@@ -280,7 +281,7 @@ def _environment(**variables):
 
 
 def _routes():
-    """The answers of a node that waits for its seeds."""
+    """The HTTP responses of a node that is waiting for its seeds."""
     from danube_raft.config import Config
     from danube_raft.node.supervisor.http_port import HealthPort
     from danube_raft.node.supervisor.view import NodeView
@@ -302,14 +303,14 @@ def _routes():
 
 
 class _FullReport(Mapping[str, Any]):
-    """The report of a process that knows whatever it is asked for."""
+    """A process report that has a value for every key."""
 
     def __getitem__(self, name):
         from danube_raft.node.histogram import Histogram
 
         if name.endswith("_seconds") and not name.endswith("_expiry_seconds"):
             return Histogram().report()
-        # A process id has to be a real one. Any number will do for the others.
+        # A process ID must be real. Any number works for the other keys.
         return {
             "members": [{"node_id": 9, "lag_entries": 1}],
             "alarms": [],

@@ -25,19 +25,19 @@ from mutants import UNCHANGED, BadMutant, Mutant, make_copy
 
 UNIT = ("tests/raft", "tests/kv")
 CLOCKED = "tests/raft/test_core.py::test_cost_of_a_proposal"
-"""Measures time, which says nothing of a mutant while another trial runs beside it: left out."""
+"""This test measures time, which is unreliable while other trials run, so it is skipped."""
 LAST = ("tests/kv/test_model.py",)
-"""Long random runs: most mutants are caught by a test that takes no time, so these come last."""
+"""Long randomized tests. They run last, because a fast test catches most mutants."""
 UNIT_LIMIT_S = 900.0
 SEED_LIMIT_S = 60
-"""A seed takes about 0.4 s; those of a mutant may well take longer."""
+"""A seed normally takes about 0.4 s, but may take much longer with a mutant."""
 MEMORY_BYTES = 4 << 30
 SAYS_MAX = 150
-"""Characters of what the simulator says."""
+"""The maximum length of a simulator failure message, in characters."""
 
 
 class Plan(NamedTuple):
-    """What a trial consists of: `tests` are paths of unit tests, `seeds` how many worlds; empty and 0 for none."""
+    """The unit test paths and the number of seeds in a trial. Either may be empty or 0."""
 
     tests: tuple[str, ...] = UNIT
     seeds: int = 300
@@ -46,7 +46,7 @@ class Plan(NamedTuple):
 
 
 class Verdict(NamedTuple):
-    """`by`: "unit", "simulator", or empty when nothing noticed the fault. `what` says more, for people."""
+    """`by` is "unit", "simulator", or empty if the mutant survived. `what` is a human-readable detail."""
 
     mutant: Mutant
     by: str
@@ -59,11 +59,11 @@ class Verdict(NamedTuple):
 
 
 class Stopped(Exception):
-    """`Children.kill` was called meanwhile."""
+    """`Children.kill` was called during the trial."""
 
 
 class Children:
-    """The processes of all trials under way. Thread-safe."""
+    """The processes of all running trials. Thread-safe."""
 
     def __init__(self):
         self._running = set()
@@ -71,7 +71,7 @@ class Children:
         self._lock = threading.Lock()
 
     def run(self, arguments, copy, limit_s):
-        """(exit code, output) of a Python in `copy`; code None: it did not end in time. Raises Stopped."""
+        """Run Python in `copy`. Returns (exit code, output), with code None on timeout. Raises Stopped."""
         child = self._start(arguments, copy)
         try:
             output, _ = child.communicate(timeout=limit_s)
@@ -83,7 +83,7 @@ class Children:
             self._running.discard(child)
             if self._stopped:
                 raise Stopped
-        # What a test has started and not ended would go on beside the next trial.
+        # Processes that a test left behind would keep running during the next trial.
         _kill(child)
         return code, output
 
@@ -113,7 +113,7 @@ class Children:
         return child
 
     def kill(self):
-        """End them, and let none start any more."""
+        """Kill all processes, and prevent new ones from starting."""
         with self._lock:
             self._stopped = True
             for child in self._running:
@@ -126,7 +126,7 @@ def _kill(child):
 
 
 def attempt(mutant, plan, children):
-    """Let the tests and the simulator look at the mutant. Raises BadMutant or Stopped."""
+    """Run the unit tests and the simulator on the mutant. Raises BadMutant or Stopped."""
     with tempfile.TemporaryDirectory(prefix="mutant-") as directory:
         copy = Path(directory)
         make_copy(mutant, copy)
@@ -144,7 +144,7 @@ def attempt(mutant, plan, children):
 
 
 def _again(mutant, plan, copy, children):
-    """What has caught the mutant before does so in seconds."""
+    """First try the test or seed that caught the mutant before, which takes only seconds."""
     kind, _, seed = mutant.caught_by.partition(" ")
     if kind == "seed" and plan.seeds and plan.first_seed is None:
         what = _simulator(1, copy, children, int(seed))
@@ -204,7 +204,7 @@ def _last_test(output):
 
 
 def _simulator(seeds, copy, children, first):
-    """What a world raised and its seed, empty if all passed."""
+    """The failing seed and its error, or "" if all seeds passed."""
     program = copy / "tests" / "support" / "mutant_worlds.py"
     arguments = [str(program), str(first), str(seeds), str(SEED_LIMIT_S)]
     code, output = children.run(arguments, copy, SEED_LIMIT_S + 6.0 * seeds)

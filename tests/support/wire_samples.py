@@ -39,9 +39,9 @@ PEER: list[peer.Message] = [
 ]
 
 LEASE = 3
-"""What `lease_grant` returns where these requests are recorded."""
+"""The lease ID that `lease_grant` returns when these requests are recorded."""
 REQUEST_ID = 5
-"""Of all requests; so `watch_cancel` and the like name the watch that `watch` opens."""
+"""All requests share this ID, so `watch_cancel` and similar requests refer to the watch that `watch` opens."""
 
 REQUESTS: dict[str, tuple[tuple[Any, ...], tuple[Any, ...]]] = {
     "put": (("/a", b"v"), ("/a", b"v", False, 0)),
@@ -110,4 +110,4 @@ REQUESTS: dict[str, tuple[tuple[Any, ...], tuple[Any, ...]]] = {
     "snapshot_chunk": ((7, 2, 1_048_576, 65_536), (7, 2, 1_048_576, 65_536)),
     "leadership_poll": ((3, 1), (3, 1, 0)),
 }
-"""By operation: the arguments that a client sends, and all that the node takes them for."""
+"""By operation: the arguments that a client sends, and the full arguments that the node decodes."""
