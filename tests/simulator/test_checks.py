@@ -131,7 +131,7 @@ BY_NODES = {
     "purges its log up to 2": lambda s: s.checks.tell(PurgeIssued(1, 2, ((2, 1),))),
     "no such snapshot": lambda s: s.checks.tell(facts.Begun(3, 2, 1, installed=True)),
     "and has applied 2": lambda s: s.checks.tell(snapshot(3)),
-    "another snapshot": lambda s: (s.checks.tell(snapshot(2)), s.checks.tell(snapshot(2, b"d"))),
+    "a different snapshot": lambda s: (s.checks.tell(snapshot(2)), s.checks.tell(snapshot(2, b"d"))),
     "is already at 2": lambda s: s.checks.tell(LoadTold(1, 2, 1, installed=True)),
     "does not match the log": lambda s: (s.checks.tell(LoadTold(1, 2, 1, False)), s.checks.tell(Loaded(1, 2, digest(Machine())))),
     "a digest of 3 in entry 3": lambda s: report(s, bytes(32), of=3),
