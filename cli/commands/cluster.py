@@ -96,9 +96,8 @@ def _shared_settings(assignments: list[str] | None, cluster_key_file: str | None
             f"--set {fixed[0]}: `cluster start` derives this setting from --data-dir, --nodes, --base-port and --etcd"
         )
     if not settings.keys() <= documentation().keys():
-        load(
-            flags=settings
-        )  # raises the error for an unknown setting, which could be taken for an argument of `running`
+        # Reject an unknown setting now, because its name could match an argument of `running`.
+        load(flags=settings)
     return settings
 
 

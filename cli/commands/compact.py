@@ -30,7 +30,8 @@ def compact(
     \b
       danube-raft compact
 
-    Current keys and values are not affected. Afterwards, reads and watches at older revisions fail.
+    Current keys and values are not affected. Afterwards, reads at older revisions fail, and a watch must start at
+    a later revision.
     """
     from danube_raft.errors import Compacted
 

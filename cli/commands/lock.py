@@ -164,6 +164,6 @@ def _show(holder: Record, waiting: int, how: Format, *, broken: bool) -> None:
     text = printable(name) if isinstance(name, str) else text_value(holder.raw)
     if name in (None, ""):  # a client acquired the lock without a value
         text = f"lease {holder.key.rpartition('/')[2]}"
-    simple = f"taken away from {text}, who held it since {since}" if broken else f"{text}\tsince {since}"
+    simple = f"released the lock held by {text} since {since}" if broken else f"{text}\tsince {since}"
     row = (text, since, holder.key, holder.create_revision, waiting)
     show(how, shown, ("HOLDER", "SINCE", "KEY", "TOKEN", "WAITING"), [row], [simple])

@@ -298,7 +298,8 @@ def verify(
 ) -> None:
     """Verify the data directory of a stopped node.
 
-    Checks every file, and reports the contents, any corruption and the remedy. Nothing is modified.
+    Checks every file, and reports the contents, any corruption and the remedy. Nothing is modified. The last line is
+    `sound` if the data is intact.
 
     Exit codes: 0 intact, 10 the directory is in use by a running node, 11 corrupt, 12 disk read error, 14 written by a
     newer version.
@@ -323,7 +324,7 @@ def verify(
     ]
     lines.append(verdicts.get(code, "damaged: see above"))
     parts = [{"part": part, "state": state, "said": said} for part, state, said in rows]
-    show(settings.format(), {"sound": code == 0, "parts": parts}, ("PART", "STATE", "SAID"), rows, lines)
+    show(settings.format(), {"sound": code == 0, "parts": parts}, ("PART", "STATE", "DETAILS"), rows, lines)
     raise typer.Exit(code)
 
 

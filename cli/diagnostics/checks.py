@@ -182,7 +182,7 @@ def writes(survey: Survey) -> list[Remark]:
                 )
             )
     return (
-        or_else(found, f"{rate:,.0f} requests per second; `danube-raft top` lists them by client")
+        or_else(found, f"{rate:,.0f} requests/s; `danube-raft top` lists them by client")
         if _diagnosed(survey)
         else []
     )
@@ -265,7 +265,7 @@ def clocks(survey: Survey) -> list[Remark]:
             Remark(
                 WARNING,
                 text,
-                "synchronise the clocks (NTP); skew affects log timestamps and the backup schedule, but not TTLs",
+                "synchronize the clocks (NTP); skew affects log timestamps and the backup schedule, but not TTLs",
             )
         ]
     return [Remark(OK, f"clock skew is below {shown_time(ahead - behind + doubt_ms + 1)}")]

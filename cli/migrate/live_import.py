@@ -226,7 +226,7 @@ class ImportReport:
         numbers = ", ".join(f"{name} {count}" for name, count in counts.items())
         line(f"{state}: {numbers}" + (f"; {advice}" if advice else ""))
         if only_here:
-            line(f"keys that etcd does not have: {only_here}; they stay")
+            line(f"keys that etcd does not have: {only_here}; they were kept")
 
 
 def import_from(settings: Settings, addresses: str, follow: bool) -> int:

@@ -233,7 +233,7 @@ def lease_id(lease: SupportsIndex) -> int:
 
 
 class MetaOptions(Enum):
-    """Options for `get` and `put`, compatible with the Rust implementation of danube-raft."""
+    """Options for `get` and `put`, as in Danube's Rust `MetadataStore` trait."""
 
     NONE = "none"
     """No option."""

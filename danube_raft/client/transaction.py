@@ -137,8 +137,9 @@ class Fields(TypedDict, total=False):
 class Field:
     """A record field of a key or range. Compare it with `==`, `!=`, `<` or `>` to build a condition.
 
-    A missing key has no value, and its numeric fields are 0. A condition on a range must hold for every key in it. The
-    field `value` is compared as bytes, and a client that uses JSON rejects it: open the client with `raw=True`.
+    A missing key has no value, and its numeric fields are 0. A condition on a range must hold for every key in it.
+    A client that uses JSON can compare `value` only with `==`, on a single key and outside nested transactions. Other
+    comparisons of `value` use the stored bytes, and require a client with `raw=True`.
     """
 
     __slots__ = ("_end", "_key", "_name")
@@ -175,7 +176,7 @@ class _Comparable:
 
     @property
     def value(self) -> Field:
-        """The stored bytes, for comparison with `==`, `!=`, `<` or `>`. Use a client with `raw=True`."""
+        """The value. With JSON, only `==` on a single key is allowed. With `raw=True`, bytes are compared."""
         return Field("value", *self._span)
 
     @property

@@ -116,8 +116,9 @@ class Config:
         doc="Private key of the certificate in `etcd_cert_file`. If empty, the private key is read from the "
             "certificate file.")
     etcd_client_ca_file: str = setting(ETCD, "",
-        doc="CA certificates that verify the certificates of etcd clients. If set, every client must present a "
-            "certificate, whose common name is the user name. If empty, no client certificate is requested.")
+        doc="CA certificates that verify the certificates of etcd clients. The common name of a certificate is the "
+            "user name. If set, every client must present a certificate, except that a password is enough with a "
+            "cluster key and `auth enable`. If empty, no client certificate is requested.")
     etcd_certificates_admin: bool = setting(ETCD, False,
         doc="Grant all permissions to every certificate signed by `etcd_client_ca_file` while authentication is "
             "disabled.")
@@ -159,7 +160,8 @@ class Config:
     backup_keep: int = setting(BACKUPS, 24, low=1,
         doc="Number of backups retained in `backup_dir`. Older backups are deleted.")
     connections_max: int = setting(CONNECTIONS, 0, low=0,
-        doc="Maximum number of client connections. 0 means half of the node's limit on open files.")
+        doc="Maximum number of client connections. 0 means half of the node's limit on open files. Admins and "
+            "other nodes can always connect.")
     heartbeat_ms: int = setting(TIMING, 150, low=10, high=10_000,
         doc="Interval between the leader's heartbeats. Must be at most a third of `election_min_ms`.")
     election_min_ms: int = setting(TIMING, 1_000, low=50, high=60_000,
@@ -307,7 +309,7 @@ class Config:
 
     @property
     def is_exposed(self) -> bool:
-        """Whether other hosts can reach the client port or the peer port without an access key."""
+        """Whether other hosts can reach the client port or the Raft port without an access key."""
         hosts = [split_address(name, getattr(self, name))[0] for name in ("raft_listen", "client_listen")]
         return not self.cluster_key_file and not all(map(is_loopback, hosts))
 

@@ -162,7 +162,7 @@ class _Reading:
         for key, data in self._file.items(buckets.LEASES):
             lease_id, ttl_s, remaining_s = protobuf.decode(data, 0, 0, 0)
             if not lease_id or key != lease_id.to_bytes(8) or not 0 < ttl_s <= MAX_TTL_S:
-                raise Corrupt(f"lease {key[:8].hex()} has an invalid id or TTL")
+                raise Corrupt(f"lease {key[:8].hex()} has an invalid ID or TTL")
             lease = LeaseState(lease_id, ttl_s * 1_000, 0, private=False)
             known = details.get(lease_id)
             if known is not None and ttl_seconds(known.ttl_ms) == ttl_s:

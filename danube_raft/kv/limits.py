@@ -72,6 +72,6 @@ def check_feature_level(level: int) -> None:
     """Raise NewerFormat if this version cannot apply the entries of a cluster with feature level `level`."""
     if level > FEATURE_LEVEL:
         raise NewerFormat(
-            f"the cluster has feature level {level}, this version supports up to {FEATURE_LEVEL}; use the "
+            f"the cluster has feature level {level}, but this version supports up to {FEATURE_LEVEL}; use the "
             "version that the other nodes run"
         )

@@ -178,7 +178,7 @@ class Machine:
         return kept if kept is None or type(session) is int else self._readable(kept, command)
 
     def _readable(self, kept: Result, command: Command) -> Result:
-        """Return a cached result, stripped of its records if the sender may no longer read any one of them.
+        """Return a cached result, with all records removed unless the sender may still read every one of them.
 
         The keys are taken from the records, because the retried command could name different keys.
         """

@@ -72,7 +72,7 @@ def restore(chunks: Iterable[bytes], report: Callable[[int], None] = lambda _: N
 def _refuse_format(found: int) -> None:
     if found == 0:
         raise Corrupt("the snapshot is empty or zeroed")
-    raise NewerFormat(f"the snapshot has format {found}, this version reads up to {FORMAT}")
+    raise NewerFormat(f"the snapshot has format {found}, but this version reads only up to {FORMAT}")
 
 
 def _machine(objects: list[Any], report: Callable[[int], None]) -> Machine:

@@ -42,7 +42,7 @@ TOO_MUCH_READ = (
     f"{level_2.MAX_READ_BYTES} below feature level 3): read less, or read outside the transaction"
 )
 EXPOSED_NODE = (
-    "authentication cannot be enabled because other hosts can reach the client port or the peer port of a node without a credential. "
+    "authentication cannot be enabled because other hosts can reach the client port or the Raft port of a node without a credential. "
     "Run `danube-raft key new`, set cluster_key_file on all nodes, remove `insecure`, and restart them; or let these ports listen on loopback only"
 )
 

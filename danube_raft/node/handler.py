@@ -30,7 +30,7 @@ AUTHENTICATOR = "authenticator"
 SEED = "seed:"
 """Followed by an address, this prefix names the edge to a seed node during bootstrapping."""
 PROCESSES = (LOG, CONSENSUS, KV)
-"""The three child processes, in start order."""
+"""The three core processes, in start order."""
 ETCD = "etcd"
 """The optional process that serves etcd clients. The other processes do not depend on it."""
 ETCD_LEVEL = 2
@@ -41,7 +41,7 @@ PEER_RECEIVED_BYTES = "peer_received_bytes"
 
 
 class Handler:
-    """The logic of one of a node's three child processes, or of its bootstrap phase."""
+    """The logic of one of a node's three core processes, or of its bootstrap phase."""
 
     name = ""
     done = False
@@ -186,7 +186,7 @@ class Question(NamedTuple):
 
 
 class NoNode(NamedTuple):
-    """The listener at this address is not a peer port."""
+    """The listener at this address is not a Raft port."""
 
     address: str
 

@@ -6,7 +6,7 @@
    and the seeds are merely addresses to probe. A new node without seeds becomes a single-node cluster: it picks a
    random cluster ID, and consensus writes the first configuration to the empty log. A new node with seeds goes through
    the bootstrap phase (`bootstrap/handler.py`).
-3. The supervisor starts the three child processes, and restarts them when one fails.
+3. The supervisor starts the three core processes, and restarts them when one fails.
 
 Every step can be interrupted at any point; the next start repeats it.
 """

@@ -414,9 +414,7 @@ class Core:
 
     @property
     def passive(self) -> bool:
-        """Whether this node is read-only because its disk is full. It then grants no votes and acknowledges no
-        entries.
-        """
+        """Whether this node is read-only because its disk is full. It then neither votes nor acknowledges entries."""
         return self._state.passive
 
     @property

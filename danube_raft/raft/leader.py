@@ -132,8 +132,9 @@ def _agreed(state: RaftState, own_index: int) -> int:
 
 
 def waits_for_peers(state: RaftState) -> bool:
-    """Whether a completed local write could make no progress before a peer replies. False while a log read is
-    pending.
+    """Whether the leader can make no progress until a peer replies, even if its own pending writes complete.
+
+    False while a log read is pending, because a peer may be waiting for those entries.
     """
     writes = state.writes
     return (
@@ -207,7 +208,7 @@ def on_heartbeat_reply(state: RaftState, header: peer.Header, message: peer.Hear
 
 def on_second_leader(state: RaftState, header: peer.Header, message: peer.Message) -> None:
     """Fail, because a second leader in this term violates Election Safety."""
-    raise AssertionError(f"node {header.sender} leads term {state.term} too: {type(message).__name__}")
+    raise AssertionError(f"node {header.sender} also leads term {state.term}: {type(message).__name__}")
 
 
 def _replied(state: RaftState, progress: PeerProgress, counted: bool) -> None:

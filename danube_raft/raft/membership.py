@@ -66,9 +66,7 @@ class Membership:
         return next((item for item in reversed(self._history) if item[0] <= index), (0, Configuration()))
 
     def has(self, node_id: int) -> bool:
-        """Whether `node_id` is a member or a voter being removed. True for every node if there is no
-        configuration yet.
-        """
+        """Whether `node_id` is a member or a voter being removed. Always true until there is a configuration."""
         return not self._ids or node_id in self._ids
 
     def is_sole_voter(self, node_id: int) -> bool:

@@ -17,9 +17,7 @@ from danube_raft.wire import local, peer
 from danube_raft.wire.entry import Configuration, Entry
 
 ReadId = tuple[int, int, int]
-"""(node, boot epoch, counter). Each retry of a read has a new ID, because a reply to an earlier attempt may be
-stale.
-"""
+"""(node, boot epoch, counter). Each retry has a new ID, because a reply to an earlier attempt may be stale."""
 
 
 class RandomSource(Protocol):

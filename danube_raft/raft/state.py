@@ -79,9 +79,7 @@ class LeaderState:
         """
         self.reads = ReadRounds(first_of_term, max_reads)
         self.confirmers: set[int] | None = None
-        """The peers that receive a ReadIndex round immediately. None: all peers do, and the first quorum to reply is
-        kept.
-        """
+        """The peers that get a ReadIndex round immediately. None: all do, and the first quorum to reply is kept."""
         self.heartbeat_at = heartbeat_at
         """When the next periodic heartbeat is due.
 
@@ -96,9 +94,7 @@ class LeaderState:
         self.needs_snapshot = False
         """Whether a peer needs entries that are purged, as of the last output."""
         self.late: set[int] | None = None
-        """The peers whose new entries are deferred. None: choose again at the next entry, which replaces a slow
-        peer.
-        """
+        """The peers whose new entries are deferred. None: choose again at the next entry, to replace a slow peer."""
         self.later_at = NEVER
         """When deferred messages are sent: deferred entries, an unconfirmed ReadIndex round, and the commit index.
 
@@ -229,9 +225,7 @@ class RaftState:
             self.election_at = min(self.election_at, self.now + self.config.heartbeat_ms + self.retry_ms())
 
     def is_led(self) -> bool:
-        """Whether this node is the leader or has heard from a leader so recently that an election would be
-        disruptive.
-        """
+        """Whether this node is the leader, or heard from one so recently that an election would be disruptive."""
         if self.role == LEADER:
             return True  # otherwise check-quorum would have made it step down
         return self.leader_id != 0 and self.now - self.leader_contact_at < self.config.election_min_ms
@@ -333,9 +327,7 @@ class RaftState:
         self.delivery.jump(index)
 
     def finish_install(self, seq: int) -> None:
-        """Writes up to `seq` are durable. If they include a snapshot installation, make the log start after the
-        snapshot.
-        """
+        """Writes up to `seq` are durable. If one installed a snapshot, make the log start after the snapshot."""
         point = self.installing
         if point is None or point.seq > seq:
             return

@@ -30,9 +30,7 @@ from danube_raft.storage.rocks_database import RocksDatabase
 from danube_raft.wire.entry import Entry
 
 _REWRITTEN = "rocksdict-config.json"
-"""The file that rocksdict rewrites on every open. It is not linked, so rocksdict writes a new file next to the
-links.
-"""
+"""The file that rocksdict rewrites on every open. It is not linked, so a new file is written next to the links."""
 _WRITTEN_BYTES = 64 << 10
 """Disk space that opening the database needs in addition to the links, rounded up."""
 _MEMORY = "/dev/shm"  # noqa: S108 -- the directory that is created there has a random name, and is private

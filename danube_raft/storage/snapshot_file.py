@@ -208,7 +208,7 @@ def glance(path: Source, cluster_id: int | None = None) -> SnapshotMeta:
     meta = _meta_of(path, header, cluster_id)
     if NAME.fullmatch(path.name) and path.name != meta.name:
         raise _damaged(
-            path, f"has the wrong name: it contains the snapshot of index {meta.index} and term {meta.term}"
+            path, f"has the wrong name: it contains the snapshot at index {meta.index}, term {meta.term}"
         )
     if size < MIN_BYTES:
         raise _damaged(path, f"is truncated: it has {size} bytes")

@@ -206,7 +206,7 @@ class IncomingSnapshot(Unfinished):
         with self._writing("write"):
             if offset + len(chunk) > self.meta.size:
                 raise Corrupt(
-                    f"the snapshot of index {self.meta.index} is longer than the {self.meta.size} bytes that the peer announced"
+                    f"the snapshot at index {self.meta.index} is longer than the {self.meta.size} bytes that the peer announced"
                 )
             self._append(chunk)
         return self._size
@@ -221,7 +221,7 @@ class IncomingSnapshot(Unfinished):
         with self._writing("finish"):
             if verify(self._files.source(self._unfinished), self.meta.cluster_id, report) != self.meta:
                 raise Corrupt(
-                    f"the received snapshot of index {self.meta.index} differs from the snapshot that the peer announced"
+                    f"the received snapshot at index {self.meta.index} differs from the snapshot that the peer announced"
                 )
             self._publish()
         return self.meta
@@ -233,4 +233,4 @@ def _check_possible(meta: SnapshotMeta) -> None:
     if not all(0 < number < 1 << 63 for number in numbers) or meta.size < MIN_BYTES:
         raise Corrupt(f"a peer announced a snapshot with an invalid (index, term, size): {numbers}")
     if len(meta.sha256) != SHA_BYTES:
-        raise Corrupt(f"a peer announced the snapshot of index {meta.index} without a SHA-256")
+        raise Corrupt(f"a peer announced the snapshot at index {meta.index} without a SHA-256")

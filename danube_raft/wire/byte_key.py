@@ -51,7 +51,7 @@ def unpacked_key(value: Any) -> AnyKey:
         return value
     if type(value) is bytes:
         return ByteKey(value)
-    raise TypeError("a key is a string or bytes")
+    raise TypeError("a key must be a string or bytes")
 
 
 def bytes_of(key: str | bytes) -> bytes:

@@ -32,7 +32,7 @@ LINES_MAX = 2
 CLIENT_PORT = "danube-raft client port"
 """Derivation label of the key that authenticates every client port as part of the cluster."""
 PEER_PORT = "danube-raft peer port"
-"""Derivation label of the corresponding key for peer ports."""
+"""Derivation label of the corresponding key for Raft ports. Keys are derived from the labels: never reword them."""
 JOINING = "danube-raft joining"
 """Derivation label of the key that a node uses until it is a member."""
 
@@ -142,7 +142,5 @@ class NodeKeys(NamedTuple):
 
     @property
     def client_ports(self) -> tuple[str, ...]:
-        """The public keys of the client ports, in Z85: the active key, then the next or previous key if there
-        is one.
-        """
+        """The public keys of the client ports, in Z85: the active key, then any next or previous key."""
         return tuple(public(derive(key.secret, CLIENT_PORT)) for key in self.cluster)

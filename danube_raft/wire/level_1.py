@@ -44,7 +44,7 @@ def check(request: Request) -> None:
 def _later(what: str) -> ProtocolVersion:
     return ProtocolVersion(
         f"{what} needs feature level 2, but the cluster stays at level 1 until all nodes run this version; "
-        "`danube-raft node status` shows the level"
+        "`danube-raft node status -o simple` shows the level"
     )
 
 

@@ -36,7 +36,7 @@ def check(request: Request) -> None:
     if op == "compact" and arguments[1]:
         raise _later("a strict compaction")
     if op == "user_remove" and not is_user_name(arguments[0]):
-        raise _later("a user with such a name")
+        raise _later("this user name")
     if _has_large_lease(arguments):
         raise _later("a lease ID of 2^63 or higher")
     if op == TXN:
@@ -47,7 +47,7 @@ def check(request: Request) -> None:
 
 def _later(what: str) -> ProtocolVersion:
     return ProtocolVersion(
-        f"{what} needs feature level 3, which the cluster reaches after all nodes run this version; `danube-raft node status` shows the level"
+        f"{what} needs feature level 3, which the cluster reaches after all nodes run this version; `danube-raft node status -o simple` shows the level"
     )
 
 

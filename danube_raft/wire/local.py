@@ -347,9 +347,7 @@ class Durable(NamedTuple):
 
 
 class FreeSpace(NamedTuple):
-    """Free disk space, reported periodically. `syncs` is (count, total ms, longest ms) of fsyncs since the last
-    report.
-    """
+    """Periodic free space report. `syncs` is (count, total ms, longest ms) of fsyncs since the last report."""
 
     free_bytes: int
     syncs: tuple[int, float, float] = (0, 0.0, 0.0)

@@ -422,9 +422,7 @@ def unpack(frame: bytes) -> tuple[Header, Message]:
 
 
 def _entries(body: tuple[Any, ...], term: int) -> tuple[Entry, ...]:
-    """Validate and unpack entries: they follow `prev_index` without gaps; terms never decrease or exceed the
-    sender's.
-    """
+    """Unpack entries, which must follow `prev_index` without gaps. Terms never decrease or exceed the sender's."""
     last_index, last_term = body[:2]
     expect(last_index >= 0 <= last_term, "prev_index and prev_term of an AppendEntries must not be negative")
     entries = []

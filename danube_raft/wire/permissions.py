@@ -55,8 +55,9 @@ nothing = _always()
 admin = _always(Need(ADMIN))
 node = _always(Need(NODE))
 write_anything = _always(Need(ANY_WRITE))
-"""Requires write permission on at least one key, as does every operation that goes through the log and so loads all
-nodes.
+"""Requires write permission on at least one key.
+
+Every operation that goes through the log needs at least this, because it costs time on every node.
 """
 read_key, read_prefix = _first(READ), _first(READ, below=True)
 write_prefix = _first(WRITE, below=True)
@@ -99,9 +100,7 @@ def read_children(arguments: Arguments) -> tuple[Need, ...]:
 
 
 def span(right: str, start: AnyKey, end: AnyKey | None, prefix: AnyKey = "") -> tuple[Need, ...]:
-    """Require `right` on the keys with `prefix` in [start, end). An end of None is unbounded; an empty range needs
-    nothing.
-    """
+    """Require `right` on the keys with `prefix` in [start, end). None is unbounded. An empty range needs nothing."""
     if end is not None:
         if end <= start:
             return ()

@@ -178,7 +178,7 @@ def _condition(name: str, condition: Any) -> Any:
         )
     check_key = arguments.bound if end is not None else arguments.prefix if field == EMPTY else arguments.key
     made = check_key(f"a key in {name}", key)
-    made_end = None if end is None else arguments.bound(f"an end in {name}", end)
+    made_end = None if end is None else arguments.bound(f"a range end in {name}", end)
     check(f"the expected {field}", expected)
     if made is None and made_end is None:
         return None

@@ -14,13 +14,14 @@ import textwrap
 from collections.abc import Iterator
 from enum import Enum
 from functools import cache
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, is_typeddict
 
 import danube_raft
 from danube_raft import errors, pytest_plugin
 from danube_raft.client.core.operation import NodeDigest, SavedMeta
 from danube_raft.client.transaction import RangeResult, Txn
 from danube_raft.client.value import JSON, Codec
+from danube_raft.wire.status import MemberStatus, NodeDiagnostics, NodeStatus, NodeUsage
 from scripts.reference.markdown import code, escape, table
 
 SECTIONS = {
@@ -32,9 +33,22 @@ SECTIONS = {
     "Transactions": ("when", "Txn", "Key", "Keys", "Prefix", "Counter", "Outcome", "RangeResult"),
     "Watches and mirrors": ("Watch", "Mirror", "Connection", "State"),
     "Leases, locks and elections": ("Lease", "Lock", "Election", "LeadershipHandle", "Leadership"),
+    "Status reports": ("NodeStatus", "MemberStatus", "NodeDiagnostics", "NodeUsage"),
     "asyncio": tuple(name for name in danube_raft.__all__ if name.startswith("Async")),
     "Embedded node": ("Node",),
 }  # fmt: skip
+UNEXPORTED = (
+    Codec,
+    MemberStatus,
+    NodeDiagnostics,
+    NodeDigest,
+    NodeStatus,
+    NodeUsage,
+    RangeResult,
+    SavedMeta,
+    Txn,
+)
+"""Types of arguments and results that applications do not import."""
 CONSTRUCTED = {
     "MetadataStore",
     "AsyncMetadataStore",
@@ -50,7 +64,7 @@ INTERNAL = {"of", "arguments", "outcome", "conditions", "steps", "others"}
 """Members without a leading underscore that only the client itself uses."""
 INTRODUCTION = """\
 Import these names from `danube_raft`, and the exceptions from `danube_raft.errors`. `danube_raft.__version__` is the installed version.
-Other modules are internal, so `Txn`, `Codec`, `RangeResult`, `SavedMeta` and `NodeDigest` only describe arguments and results.
+Other modules are internal. Some types on this page, such as `Txn` and `NodeStatus`, are not exported and only describe arguments or results.
 The [Python guide](../guides/python.md) has examples."""
 
 
@@ -65,7 +79,7 @@ class Member(NamedTuple):
 def blocks() -> Iterator[str]:
     """The blocks of the page."""
     public = {name: getattr(danube_raft, name) for name in danube_raft.__all__}
-    public |= {kind.__name__: kind for kind in (Codec, NodeDigest, RangeResult, SavedMeta, Txn)}
+    public |= {kind.__name__: kind for kind in UNEXPORTED}
     listed = {"errors", "__version__", *vars(errors), *itertools.chain(*SECTIONS.values())}
     assert public.keys() <= listed, f"add {public.keys() - listed} to SECTIONS"
     yield from ("# Python API reference", INTRODUCTION)
@@ -103,7 +117,10 @@ def _item(name: str, value: Any) -> Iterator[str]:
         yield code("\n".join(each.signature or each.name for each in members if each.name in documented))
         members = [member for member in members if member.name not in documented]
     attributes = (member for member in members if not member.signature)
-    yield table(("Attribute", "Description"), ((f"`{each.name}`", each.doc) for each in attributes))
+    yield table(
+        ("Key" if is_typeddict(value) else "Attribute", "Description"),
+        ((f"`{each.name}`", each.doc) for each in attributes),
+    )
     for member in members:
         if member.signature:
             yield from (f"#### {name}.{member.name}", code(member.signature), *_paragraphs(member.doc))
@@ -112,7 +129,7 @@ def _item(name: str, value: Any) -> Iterator[str]:
 def _members(kind: type) -> Iterator[Member]:
     """The public members in source order, starting with those of the class itself."""
     seen = set(INTERNAL)
-    for base in kind.__mro__:
+    for base in _lineage(kind):
         if base.__module__.startswith("danube_raft"):
             for name, field_doc in _declarations(base):
                 if name not in seen and not name.startswith("_"):
@@ -126,11 +143,26 @@ def _members(kind: type) -> Iterator[Member]:
                         yield Member(name, _doc(getattr(kind, name)))
 
 
+def _lineage(kind: type) -> Iterator[type]:
+    """The class and its bases. A TypedDict drops its bases from the MRO, so they are read from the source."""
+    yield from kind.__mro__
+    if is_typeddict(kind):
+        for base in _class_tree(kind).bases:
+            found = vars(inspect.getmodule(kind)).get(ast.unparse(base))
+            if isinstance(found, type):
+                yield from _lineage(found)
+
+
+def _class_tree(kind: type) -> ast.ClassDef:
+    (tree,) = ast.parse(textwrap.dedent(inspect.getsource(kind))).body
+    assert isinstance(tree, ast.ClassDef)
+    return tree
+
+
 @cache
 def _declarations(kind: type) -> list[tuple[str, str | None]]:
     """The names that a class body or its `__init__` declares. A field comes with its type and docstring, a function with None."""
-    (tree,) = ast.parse(textwrap.dedent(inspect.getsource(kind))).body
-    assert isinstance(tree, ast.ClassDef)
+    tree = _class_tree(kind)
     functions = [node for node in tree.body if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)]
     statements = [*tree.body, *(node for each in functions if each.name == "__init__" for node in each.body)]
     found: list[tuple[str, str | None]] = []

@@ -80,9 +80,9 @@ def test_wrong_arguments_are_refused_before_anything_is_sent(node, store, use):
 def test_silence_from_a_port_that_never_answered_asks_whether_it_is_one_for_clients(node, make):
     node.script += [LOST] * 99
     with make(node.endpoint, timeout_ms=150) as store:
-        with pytest.raises(errors.Timeout, match=r"is this a client port\?$"):
+        with pytest.raises(errors.Timeout, match=r"check that the endpoints are client ports$"):
             store.get("/a")
-        with pytest.raises(errors.Uncertain, match=r"is there a leader, and is this a client port\?$"):
+        with pytest.raises(errors.Uncertain, match=r"has a leader and that the endpoints are client ports$"):
             store.put("/a", 1)
         node.script.clear()
         store.put("/a", 1)

@@ -136,7 +136,7 @@ def test_a_listing_never_has_pages_of_two_clusters(node, other, store):
         assert [record.value for record in listing.records] == ["other"] * 5
     other.script += [OK, lambda _: other._down()]
     node.up()
-    with pytest.raises(errors.ClusterIdMismatch, match="the store uses cluster"):
+    with pytest.raises(errors.ClusterIdMismatch, match="the client has switched to cluster"):
         store.get_prefix("/a/")
 
 

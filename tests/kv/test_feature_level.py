@@ -45,7 +45,7 @@ def test_the_level_is_part_of_the_state_and_never_falls():
 
 
 def test_a_version_that_does_not_know_the_level_stops_before_it_applies_anything_of_it():
-    with pytest.raises(NewerFormat, match="feature level 4, this version supports up to 3"):
+    with pytest.raises(NewerFormat, match="feature level 4, but this version supports up to 3"):
         raised(4)
 
 
@@ -53,7 +53,7 @@ def test_a_version_that_does_not_know_the_level_loads_no_snapshot_of_it(monkeypa
     snapshot = whole(raised(2).machine)
     assert restore([snapshot]).feature_level == 2
     monkeypatch.setattr(limits, "FEATURE_LEVEL", 1)
-    with pytest.raises(NewerFormat, match="feature level 2, this version supports up to 1"):
+    with pytest.raises(NewerFormat, match="feature level 2, but this version supports up to 1"):
         restore([snapshot])
 
 

@@ -46,7 +46,7 @@ def test_a_snapshot_that_is_cut_short_anywhere_is_refused(rich):
 
 
 def test_a_newer_format_is_told_apart_from_damage(rich):
-    with pytest.raises(NewerFormat, match="format 2, this version reads up to 1"):
+    with pytest.raises(NewerFormat, match="format 2, but this version reads only up to 1"):
         restore([b"\x02" + rich[1:]])
     with pytest.raises(Corrupt, match="zeroed"):
         restore([b"\0" + rich[1:]])

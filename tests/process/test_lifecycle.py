@@ -157,7 +157,7 @@ def test_an_older_version_stops_where_the_feature_level_was_raised(tmp_path, mon
         store.put("/a", 1)
     code, text = refused(RealNode(tmp_path / "data"))
     assert code == NewerFormat.exit_code
-    assert f"feature level {level}, this version supports up to {level - 1}" in text
+    assert f"feature level {level}, but this version supports up to {level - 1}" in text
 
 
 @pytest.mark.parametrize(

@@ -71,7 +71,7 @@ def test_messages_for_others_are_inert():
 def test_a_second_leader_of_a_term_is_a_bug():
     """Such a message must stop the node."""
     core = leader()
-    with pytest.raises(AssertionError, match="leads term 2 too"):
+    with pytest.raises(AssertionError, match="also leads term 2"):
         core.step(peer.Header(CLUSTER, 2, 1, 2, 1), peer.Heartbeat(0, 0, 0), 0)
 
 

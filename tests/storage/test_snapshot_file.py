@@ -236,7 +236,7 @@ def test_both_ends_alone_show_that_the_middle_is_longer_or_shorter(tmp_path):
 def test_another_snapshot_under_this_name_is_refused(tmp_path):
     path = made(tmp_path)
     other = made(tmp_path, PAYLOAD, META._replace(index=1233)).read_bytes()
-    assert "has the wrong name: it contains the snapshot of index 1233 and term 5" in refuses(path, other)
+    assert "has the wrong name: it contains the snapshot at index 1233, term 5" in refuses(path, other)
 
 
 def test_a_snapshot_of_another_cluster_is_refused(tmp_path):

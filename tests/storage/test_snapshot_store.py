@@ -99,7 +99,7 @@ def test_what_is_passed_over_is_named_with_the_reason(store):
     for name, reason in (
         (cut.name, "truncated"),
         (foreign.name, "belongs to cluster 98"),
-        (wrong.name, "has the wrong name: it contains the snapshot of index 4"),
+        (wrong.name, "has the wrong name: it contains the snapshot at index 4"),
         (newer.name, "format 9"),
         ("notes.txt", "not a valid snapshot file name"),
         (empty.name, "has 0 bytes"),

@@ -51,7 +51,7 @@ async fn a_node_serves_those_who_have_a_key() {
     open.client().put("/a", "1").await.unwrap();
     let needless = refusal(&client(&open.endpoints(), &admin)).await;
     assert!(
-        needless.contains("has authentication disabled") && needless.contains("admin.key"),
+        needless.contains("does not use access keys") && needless.contains("admin.key"),
         "{needless}"
     );
 

@@ -249,7 +249,7 @@ class AsyncPool:
             room = self._locks
         if not room.try_take(weight) and not await room.take(timeout_ms, weight):
             raise Overloaded(
-                f"{op} was not sent within {timeout_ms} ms: too many requests of this store are waiting already"
+                f"{op} was not sent within {timeout_ms} ms: this client has too many requests in flight"
             )
         permits = 0
         try:

@@ -224,7 +224,7 @@ class AsyncMetadataStore(AsyncBulk, AsyncAdministration):
         return [key async for page in self._pages(request, consistency) for key in page.items]
 
     async def get_childrens(self, path: str | bytes) -> list[str]:
-        """Call `get_children`. This alias matches the method name in the Rust implementation of danube-raft."""
+        """Call `get_children`. This alias matches the method name in Danube's Rust `MetadataStore` trait."""
         return await self.get_children(path)
 
     async def get_bulk(
@@ -299,6 +299,9 @@ class AsyncMetadataStore(AsyncBulk, AsyncAdministration):
 
         Up to 100,000 keys are deleted in a single revision. Deleting millions of keys can take a minute, so the timeout
         restarts whenever the node reports progress.
+
+        Raises:
+            KeyEmpty: The prefix is empty.
         """
         return await self._send(Request("delete_prefix", (prefix,), number))
 
@@ -340,7 +343,10 @@ class AsyncMetadataStore(AsyncBulk, AsyncAdministration):
         return await self._follow(comparison.transact(self._codec, what))
 
     async def compact(self, revision: int) -> int:
-        """Discard the history before `revision`, and return the resulting compaction revision."""
+        """Discard the history before `revision`, and return the resulting compaction revision.
+
+        Afterwards, the oldest readable revision is `revision`, and watches can start at `revision + 1` or later.
+        """
         return await self._send(Request("compact", (revision,), number))
 
     async def _follow(self, plan: RequestSequence[T]) -> T:

@@ -258,9 +258,9 @@ class Call:
         used = 0 if token is None else token[0]
         if cluster_id == used or not cluster_id or not used or self._op in _OF_ANY_CLUSTER:
             return
-        text = f"{self._op} was for cluster {cluster_id}, but the store uses cluster {used} now"
+        text = f"{self._op} was for cluster {cluster_id}, but the client has switched to cluster {used}"
         if self._has_effect and self._unsettled:
-            raise errors.Uncertain(f"{text}; it may be applied in the old one")
+            raise errors.Uncertain(f"{text}; it may have been applied in the old cluster")
         raise errors.ClusterIdMismatch(text)
 
     def _body(self, now: float) -> bytes:
@@ -289,7 +289,7 @@ class Call:
             # An earlier attempt may have been sent, because its lower request ID may have needed fewer bytes.
             raise self.unable(
                 errors.RequestTooLarge(
-                    f"the request has {len(body)} bytes; the limit is {limits.REQUEST_BYTES}"
+                    f"the request is too large: {len(body)} bytes, limit {limits.REQUEST_BYTES}"
                 )
             )
         return body
@@ -350,22 +350,24 @@ class Call:
         waited = f"within {round(self._deadline - self._started)} ms"
         names = ", ".join(self._endpoints.names)
         if not self._begun:
-            return errors.Overloaded(f"not sent {waited}: too many requests of this store are waiting")
+            return errors.Overloaded(
+                f"{self._op} was not sent {waited}: this client has too many requests in flight"
+            )
         if not self._attempts and self._refusal:
             return errors.Unauthenticated(self._refusal)
         if not self._attempts:
             trouble = unresolved(self._endpoints.names)
             hint = trouble and f": {trouble}"
-            return errors.NoConnection(f"no connection to {names} {waited}; nothing was sent{hint}")
+            return errors.NoConnection(f"no connection to {names} {waited}; the request was not sent{hint}")
         # A connection that never produced a reply may lead to the wrong port, such as the Raft port.
-        hint = "" if self._endpoints.answered else "; is this a client port?"
+        hint = "" if self._endpoints.answered else "; check that the endpoints are client ports"
         if self._has_effect and self._unsettled:
             details = (
                 {"client_id": self._session.client_id, "serial": self._serial} if self.is_write else None
             )
-            hint = hint and "; is there a leader, and is this a client port?"
+            hint = hint and "; check that the cluster has a leader and that the endpoints are client ports"
             return errors.Uncertain(
-                f"no response to {self._op} from {names} {waited}; it may be applied{hint}", details
+                f"no response to {self._op} from {names} {waited}; it may have been applied{hint}", details
             )
         if self._error is not None:
             return self._error

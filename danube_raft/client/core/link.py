@@ -141,7 +141,9 @@ def dealer(context: zmq.Context[Any], key: CurveKey | None) -> zmq.Socket[bytes]
 
 def _no_socket(error: zmq.ZMQError | RuntimeError) -> Overloaded:
     why = getattr(error, "strerror", error)
-    return Overloaded(f"no socket or thread for another connection: {why} (see `ulimit -n` and `ulimit -u`)")
+    return Overloaded(
+        f"cannot create a socket or thread for a connection: {why} (see `ulimit -n` and `ulimit -u`)"
+    )
 
 
 class Link:

@@ -169,7 +169,9 @@ class Pool:
     def _enter(self, timeout_ms: float) -> None:
         """Admit a request, until `_leave`. Raises Overloaded if too many others are in flight for all that time."""
         if not self._room.take(timeout_ms):
-            raise Overloaded(f"{CHANNELS_MAX} requests of this store are waiting already")
+            raise Overloaded(
+                f"the request was not sent: this client already has {CHANNELS_MAX} requests in flight"
+            )
         try:
             self.hold()
         except Rejected:

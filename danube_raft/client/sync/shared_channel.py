@@ -104,7 +104,7 @@ class SharedChannel:
         self._multiplexer = Multiplexer(self._channel.prepare)
         for flight in self._waiters.copy():
             flight.error = Uncertain(
-                "the thread that was sending the request was interrupted; a write may be applied"
+                "the thread that was sending the request was interrupted; a write may have been applied"
             )
             self._landed(flight)
         self._channel.close()

@@ -219,7 +219,7 @@ class MetadataStore(Bulk, Administration):
         return [key for page in self._pages(request, consistency) for key in page.items]
 
     def get_childrens(self, path: str | bytes) -> list[str]:
-        """Call `get_children`. This alias matches the method name in the Rust implementation of danube-raft."""
+        """Call `get_children`. This alias matches the method name in Danube's Rust `MetadataStore` trait."""
         return self.get_children(path)
 
     def get_bulk(
@@ -294,6 +294,9 @@ class MetadataStore(Bulk, Administration):
 
         Up to 100,000 keys are deleted in a single revision. Deleting millions of keys can take a minute, so the timeout
         restarts whenever the node reports progress.
+
+        Raises:
+            KeyEmpty: The prefix is empty.
         """
         return self._send(Request("delete_prefix", (prefix,), number))
 
@@ -335,7 +338,10 @@ class MetadataStore(Bulk, Administration):
         return self._follow(comparison.transact(self._codec, what))
 
     def compact(self, revision: int) -> int:
-        """Discard the history before `revision`, and return the resulting compaction revision."""
+        """Discard the history before `revision`, and return the resulting compaction revision.
+
+        Afterwards, the oldest readable revision is `revision`, and watches can start at `revision + 1` or later.
+        """
         return self._send(Request("compact", (revision,), number))
 
     def _follow(self, plan: RequestSequence[T]) -> T:

@@ -98,7 +98,7 @@ class Consensus(Handler):
         )
         nodes = self._nodes = KnownNodes(config, identity, boot.founding, boot.keys)
         self.knows = nodes.knows
-        """Whether a public key may connect to the peer port."""
+        """Whether a public key may connect to the Raft port."""
         self._snapshots = SnapshotCoordinator(config, self.outbox, self._send, nodes.name)
         self._lookup = Lookup(identity, self.outbox)
         self._discovery = Discovery(boot, nodes, self._lookup, self.outbox)

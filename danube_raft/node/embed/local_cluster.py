@@ -9,8 +9,8 @@ With n nodes and base port P, the client ports start at P, the Raft ports at P+n
 /metrics) at P+2n, and the etcd ports at P+3n. Members keep their client and Raft addresses permanently, so the node
 count and base port of a directory cannot change.
 
-Each node is an ordinary node with a supervisor and three processes. It stops when this process exits, because the pipe
-to its supervisor closes. A node that exits on its own is not restarted, and the others continue without it.
+Each node is an ordinary node with a supervisor and three core processes. It stops when this process exits, because the
+pipe to its supervisor closes. A node that exits on its own is not restarted, and the others continue without it.
 """
 
 from __future__ import annotations

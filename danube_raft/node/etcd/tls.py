@@ -88,7 +88,7 @@ class Certificates:
 
 
 def first_expiry(pem: bytes) -> int | None:
-    """The Unix time at which the first certificate of a PEM file expires; None if it has none."""
+    """Return the earliest expiry of the certificates in a PEM file, as Unix time; None if it has none."""
     times = []
     for body in _PEM.findall(pem):
         # OpenSSL also accepts some encodings that RFC 5280 forbids. They must not keep the port from serving.

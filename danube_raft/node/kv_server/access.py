@@ -207,7 +207,7 @@ class Access(Service):
         self._replica.counters[reason] += 1
         if len(self._refusals) < LINES_MAX:
             # Escape the message, because a key may contain line breaks that would forge log lines.
-            who = f" (access key owner {holder.name})" if holder.name else ""
+            who = f" (key owner {holder.name})" if holder.name else ""
             self._refusals.append(ascii(error.message)[1:-1] + who)
         else:
             self._more_refusals += 1

@@ -252,7 +252,7 @@ class ReadService(Service):
         else:
             stage = READ_INDEX
             error = NoLeader(
-                "timed out waiting for a leader to confirm the read; check that a majority of the nodes is running"
+                "timed out waiting for a leader to confirm the read; check that a majority of the nodes are running"
             )
             self._joined -= number == self._next_round
         self._replica.slow.waited(request.fields, request.deadline, now, stage)

@@ -204,7 +204,7 @@ class BatchQueue:
     def rejected(self, seq: int, reason: str, by_other_node: bool, now: int) -> None:
         """Schedule the retry of a rejected proposal.
 
-        A proposal that this node rejected is in no log. If another node did, a duplicate may still be in flight.
+        If this node rejected it, the proposal is in no log. If another node did, a duplicate may still be in flight.
         """
         batch = self.pending.get(seq)
         if batch is None:

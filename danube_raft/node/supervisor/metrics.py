@@ -171,7 +171,7 @@ class NodeCollector(Collector):
     def _leadership(self, report: ProcessStatus) -> Iterator[Metric]:
         identity = self._view.identity
         node = InfoMetricFamily(
-            PREFIX + "node", "Node ID, cluster ID and boot epoch of this node, as labels."
+            PREFIX + "node", "Node ID, cluster ID, boot epoch and public key of this node, as labels."
         )
         node.add_metric([], {name: str(value) for name, value in identity._asdict().items()})
         yield node
@@ -268,7 +268,7 @@ def _histogram(name: str, what: str, found: HistogramCounts) -> Metric:
 def _counted(reports: Mapping[str, ProcessStatus]) -> Iterator[Metric]:
     family = CounterMetricFamily(
         PREFIX + "refused",
-        "Number of messages that this node rejected or dropped, by kind. `danube-raft node status` shows the same counters.",
+        "Number of messages that this node rejected or dropped, by kind. `danube-raft node status -o simple` shows the same counters.",
         labels=["kind"],
     )
     for report in reports.values():

@@ -434,7 +434,7 @@ class SeedLink:
 
 @contextmanager
 def forming_endpoints(config: Config, keys: NodeKeys | None = None) -> Iterator[dict[str, Endpoint]]:
-    """Yield the endpoints of the bootstrap phase by edge: the peer port, its authenticator, and one link per seed.
+    """Yield the endpoints of the bootstrap phase by edge: the Raft port, its authenticator, and one link per seed.
 
     They have their own ZeroMQ context. Leaving the `with` block closes every connection and the port, so that the
     node's processes can then listen on the same address. Raises PortInUse or ConfigInvalid.

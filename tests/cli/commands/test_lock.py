@@ -55,7 +55,7 @@ def test_a_broken_lock_ends_even_a_command_that_ignores_sigterm(live, tell, star
     it = start("elect", "/lock/broken", "--value", "b1", "--ttl", "3s", "--", "sh", "-c", script)
     family = [psutil.Process(int(pid)) for pid in line(it).split()]
     done = tell("lock", "/lock/broken", "--break")
-    assert done.out.startswith("taken away from b1, who held it since 2")
+    assert done.out.startswith("released the lock held by b1 since 2")
     out, err = it.communicate(timeout=LIMIT_S)
     assert (it.returncode, out) == (1, "")
     assert err == "error: LeaseNotFound: lost /lock/broken: its key was deleted or modified\n"

@@ -442,7 +442,9 @@ def test_a_write_in_flight_is_never_repeated_in_another_cluster():
     session.use(11)
     assert session.token == (11, 0)
     write.wait()
-    with pytest.raises(errors.Uncertain, match="was for cluster 9, but the store uses cluster 11 now"):
+    with pytest.raises(
+        errors.Uncertain, match="was for cluster 9, but the client has switched to cluster 11"
+    ):
         write.call.next(write.now)
     with pytest.raises(errors.ClusterIdMismatch):
         read.call.next(write.now)

@@ -178,7 +178,7 @@ def test_a_write_that_is_never_answered_is_uncertain(node, make):
 def test_no_node_at_all_is_no_connection_within_the_deadline(make):
     with (
         make(NOWHERE, timeout_ms=300) as store,
-        pytest.raises(errors.NoConnection, match="nothing was sent"),
+        pytest.raises(errors.NoConnection, match="the request was not sent"),
     ):
         store.put("/a", 1)
 

@@ -1,4 +1,4 @@
-"""Authorization on the peer port with a cluster key, tested with real sockets and every kind of message."""
+"""Authorization on the Raft port with a cluster key, tested with real sockets and every kind of message."""
 
 import secrets
 from collections import Counter
@@ -67,7 +67,7 @@ def remove_node_3(node):
 
 
 class Port:
-    """The peer port of a stepped node."""
+    """The Raft port of a stepped node."""
 
     def __init__(self, node, keys):
         self.node, self._keys = node, keys

@@ -321,7 +321,7 @@ def test_refusals_are_counted_and_logged_but_not_without_end(node, caplog):
     assert len(lines) == LINES_MAX + 2
     assert (
         lines[0]
-        == "access denied: user viewer may not write /a\\nforged; it may not access any key (access key owner host)"
+        == "access denied: user viewer may not write /a\\nforged; it may not access any key (key owner host)"
     )
     assert lines[LINES_MAX] == f"denied access for {100 - LINES_MAX} more requests"
     assert "canary" not in caplog.text

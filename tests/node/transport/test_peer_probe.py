@@ -138,7 +138,7 @@ def test_a_node_that_belongs_to_a_cluster_starts_whatever_its_seeds_are(tmp_path
 
 
 def answer_all(endpoints, reply, enough):
-    """Reply to every probe that arrives at the peer port while the test runs."""
+    """Reply to every probe that arrives at the Raft port while the test runs."""
     authenticator, port = endpoints[AUTHENTICATOR], endpoints[PEERS]
     while not enough.is_set():
         zmq.select([authenticator.socket, port.socket], [], [], 0.02)

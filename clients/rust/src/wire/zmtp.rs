@@ -155,7 +155,7 @@ pub(crate) async fn shake_hands(
         }
         (b"NULL", Some(_)) => {
             let text = format!(
-                "has authentication disabled, but this client has an access key ({source}) and will not connect \
+                "does not use access keys, but this client has one ({source}) and will not connect \
                  unencrypted"
             );
             return Err(Failure::Refused(text));
@@ -355,7 +355,7 @@ pub(crate) mod tests {
                 b"NULL",
                 Some(&key),
                 STAYS,
-                "has authentication disabled, but this client has an access key (a.key)",
+                "does not use access keys, but this client has one (a.key)",
             ),
             (
                 b"CURVE",

@@ -7,7 +7,7 @@ Rules:
   token has a lane apart from those that do not.
 - The cache is consulted only at the head of a lane, and a miss is charged before any wait. Otherwise an attacker could test guesses against
   the cache at full speed.
-- Repeating a wrong password is no new guess and is not charged. So a client with an outdated password does not delay its neighbors.
+- Repeating a wrong password is not charged as a new guess, so a client with an outdated password does not delay others.
 - An unknown user is treated like a known user with another password.
 """
 
