@@ -298,7 +298,7 @@ class Day:
             self.while_moving(node.kill_all, *gone)
             node.spawn()
             node.await_ready(self.wait_s)
-        self.until(lambda: not self.witness.owners.count(*gone), "every topic to have an owner that lives")
+        self.until(lambda: not self.witness.owners.count(*gone), "every topic to have a live owner")
         ended = time.monotonic()
         self.check()
         latencies = sorted(

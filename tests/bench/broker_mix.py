@@ -249,7 +249,7 @@ class Brokers(Program):
 
     def answer(self) -> Any:
         """The next line that it prints."""
-        return json.loads(until(self.lines, "brokers to answer", LONG_S)[0])
+        return json.loads(until(self.lines, "brokers to respond", LONG_S)[0])
 
     def ask(self, line: str) -> None:
         """Send it a line."""
@@ -279,7 +279,7 @@ class Readers:
     def check(self) -> None:
         """Raises BrokenPromise if the thread has ended."""
         if not self._thread.is_alive():
-            raise BrokenPromise("a watch of the whole store has ended, or its revisions were out of order")
+            raise BrokenPromise("a watch of the whole store was closed, or its revisions were out of order")
 
 
 class Look(NamedTuple):
@@ -367,7 +367,7 @@ class Trial:
         with ProcessorTime(self._nodes) as cost:
             waited(lasts_s)
         found = self._measured()
-        assert cost.nodes_s is not None, "a process of a node was started anew"
+        assert cost.nodes_s is not None, "a process of a node restarted"
         brokers_s = cost.generator_s + sum(found["cpu"]) - sum(before["cpu"])
         return Look(self.brokers, self.topics, found, cost.nodes_s / lasts_s, brokers_s / lasts_s)
 

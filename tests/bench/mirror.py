@@ -50,11 +50,11 @@ class Program:
         before = self._memory()
         begun = time.monotonic()
         mirror = self._store.mirror(PREFIX, on_change=self._changed).open()
-        tell("time to build it", time.monotonic() - begun, "s")
-        tell("memory that it takes", self._memory() - before, "MiB")
-        tell("the same as it counts it", mirror.size_bytes / MIB, "MiB")
+        tell("time to build the mirror", time.monotonic() - begun, "s")
+        tell("measured memory of the mirror", self._memory() - before, "MiB")
+        tell("size reported by the mirror", mirror.size_bytes / MIB, "MiB")
         self._measure_reads(mirror)
-        for what in ("behind the store", "the same while a thread reads it all the time"):
+        for what in ("lag", "lag while a thread reads continuously"):
             self._measure_lag(mirror, what)
             self._reading = True
         mirror.wait(self._store.revision(consistency="linearizable"))
@@ -77,7 +77,7 @@ class Program:
     def _measure_reads(self, mirror: Mirror) -> None:
         keys = [key_name(number % len(mirror)) for number in range(READS)]
         per_second("reads of the mirror", lambda: [mirror[key] for key in keys], READS)
-        per_second("the same with the value decoded", lambda: [mirror[key].value for key in keys], READS)
+        per_second("reads of the mirror with decoding", lambda: [mirror[key].value for key in keys], READS)
         per_second("reads with get", lambda: [self._store.get(key) for key in keys[:GETS]], GETS)
 
     def _measure_lag(self, mirror: Mirror, what: str) -> None:

@@ -123,7 +123,7 @@ def _written(
     with closing(Pipe(endpoint)) as pipe, cost:
         count = pipe.write(puts)
     yield Measure("rate", count / (time.monotonic() - began), "puts/s")
-    assert cost.nodes_s is not None, "a process of a node was started anew"
+    assert cost.nodes_s is not None, "a process of a node restarted"
     generator_s = cost.generator_s - sum(look.spent_s for look in looks)
     yield Measure("CPU time of the nodes", cost.nodes_s / count * 1e6, "µs per put")
     yield Measure("CPU time of the load generator", generator_s / count * 1e6, "µs per put")

@@ -102,7 +102,7 @@ class Done(NamedTuple):
 def replace_node(node: ClusterNode, release: Release) -> None:
     """Stop a node, and start that release on its data."""
     code, _ = node.stop()
-    assert code == 0, f"{node.name} has ended with exit code {code}"
+    assert code == 0, f"{node.name} exited with code {code}"
     node.release = release.variables
     node.start()
     with node.store() as store:
@@ -187,7 +187,7 @@ def check_refused(node: ClusterNode, old: Release) -> str:
     node.release = old.variables
     code = node.spawn().wait(START_S)
     told = node.log_path.read_text().splitlines()[-1]
-    assert code == NewerFormat.exit_code, f"{node.name} has ended with exit code {code}: {told}"
+    assert code == NewerFormat.exit_code, f"{node.name} exited with code {code}: {told}"
     return told
 
 

@@ -59,7 +59,7 @@ class Seen:
         for event in events:
             before = None if event.previous is None else event.previous.mod_revision
             if self.told.pop(event.key, None) != before:
-                raise Violation(f"a mirror has told another predecessor of {event}")
+                raise Violation(f"a mirror reported the wrong previous record for {event}")
             if event.kind == "put":
                 self.told[event.key] = event.revision
         revision = max([event.revision for event in events], default=1)
@@ -132,7 +132,7 @@ class Keeper:
                 with suppress(errors.DanubeRaftError):
                     await self._random.choice((self._write, self._sweep, self._lock, self._empty))(mirror)
                 if mirror.state is State.LOST:
-                    raise Violation(f"a mirror has ended: {mirror._contents.error}")
+                    raise Violation(f"a mirror failed: {mirror._contents.error}")
                 self.counts["mirrors_suspended"] += mirror.state is State.SUSPENDED
             await self._finish(mirror, seen)
 
@@ -149,7 +149,7 @@ class Keeper:
             if seen.has_told():
                 return
             await self._loop.passes(LOOK_S)
-        raise Violation(f"a mirror has told {seen.told} and shows {seen.contents[-1][1]}")
+        raise Violation(f"a mirror reported {seen.told} but contains {seen.contents[-1][1]}")
 
     async def _write(self, mirror):
         """Write something, and find it in the mirror."""
@@ -158,7 +158,7 @@ class Keeper:
         await mirror.wait(written.revision, 3_000)
         self.counts["mirror_waits"] += 1
         if mirror.revision < written.revision or (mirror._contents.prefix == KEPT and key not in mirror):
-            raise Violation(f"{mirror} does not show revision {written.revision}, which it was to wait for")
+            raise Violation(f"{mirror} does not show revision {written.revision}, after waiting for it")
 
     async def _sweep(self, _mirror):
         """Two keys end with their lease, in one revision, which a mirror reports as a whole."""
@@ -212,12 +212,12 @@ class Keeper:
         outcome = await self._store.txn(when(lock.fence).then(Key(FENCED + name).put(lock.token)))
         self.counts["kept_fenced_off"] += not outcome
         if not outcome and self._held.get(name) is lock and lock.state is State.CONNECTED:
-            raise Violation(f"{lock.key} is gone, and its owner believes to have it")
+            raise Violation(f"{lock.key} is gone, but its owner still considers the lock held")
 
     def _check_alone(self, name, lock):
         other = self._held.get(name)
         if other is not None and other.state is not State.LOST and lock.state is not State.LOST:
-            raise Violation(f"{other.key} and {lock.key} believe that they have the lock")
+            raise Violation(f"{other.key} and {lock.key} both consider the lock held")
         self._held[name] = lock
 
 

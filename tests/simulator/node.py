@@ -207,7 +207,7 @@ class Node:
             self.leave("removed")
             return
         if not self.may_be_lost:
-            raise Violation(f"node {self.node_id} gives up its id, and has lost nothing: {error}")
+            raise Violation(f"node {self.node_id} discards its ID without any data loss: {error}")
         self.leave("promises lost")
         around.renew(self.node_id)
 
