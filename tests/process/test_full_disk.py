@@ -2,6 +2,7 @@
 
 import contextlib
 import json
+import re
 import subprocess
 import threading
 from http.client import HTTPConnection, HTTPException
@@ -32,8 +33,9 @@ def small(tmp_path):
         timeout=WAIT_S,
         check=False,
     )
-    if made.returncode:
+    if re.search(rb"permission denied|superuser|not permitted", made.stderr, re.IGNORECASE):
         pytest.skip(NO_MOUNT)
+    assert made.returncode == 0, made.stderr
     yield place
     subprocess.run(["umount", "-l", str(place)], timeout=WAIT_S, check=True)
 

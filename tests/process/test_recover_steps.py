@@ -70,7 +70,10 @@ def steps(node, config):
 @pytest.mark.skipif(not shutil.which("runuser") or not shutil.which("setpriv"), reason="needs util-linux")
 def test_the_documented_restore_works_for_the_user_of_the_node(place):
     node, config, home = Service(place / "data"), place / "node.yaml", place / "home"
-    if node.run("--help", cwd=place).returncode:
+    readable = ["setpriv", f"--reuid={USER.pw_uid}", "--clear-groups", f"--regid={USER.pw_gid}", "head"]
+    if subprocess.run(
+        [*readable, PAGE, sys.executable, os.__file__], capture_output=True, check=False
+    ).returncode:
         pytest.skip(PRIVATE_CHECKOUT)
     config.write_text(
         f"data_dir: {node.data_dir}\nraft_listen: {node.raft_endpoint}\nclient_listen: {node.endpoint}\n"

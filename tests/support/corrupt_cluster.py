@@ -156,7 +156,7 @@ class RealTrials:
         log = node.log_path.read_text()[before:]
         if outcome == CLEAN:
             renewed = re.search(r".* it rejoins its cluster as node .*", log)
-            older = re.search(r"snapshot .* (cannot be used|is damaged).*", log)
+            older = re.search(r"snapshot .* (cannot be used|is corrupt).*", log)
             if renewed or older:
                 outcome, said = (RENEWED, renewed[0]) if renewed else (OLDER, older[0] if older else "")
         if "Traceback" in log:
@@ -171,8 +171,6 @@ class RealTrials:
         file = re.search(r"(\S+\.json) .*; restore the file from a copy", ended.said)
         if file is not None:
             shutil.copy(backup / Path(file[1]).name, node.data_dir)
-        elif "move log/ out of it and start the node again" in ended.said:
-            shutil.move(node.data_dir / "log", self._scratch / f"log-moved-{self._turn}")
         else:
             self._repair(node, backup)
             return MUTE, f"{ended.code}: {ended.said}"

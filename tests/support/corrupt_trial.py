@@ -136,7 +136,7 @@ def _started(path, truth, others):
                     node.close()
     if node.replaces:
         return RENEWED, f"it was {node.replaces}"
-    older = [said for said in warned if "cannot be used" in said or "is damaged" in said]
+    older = [said for said in warned if "cannot be used" in said or "is corrupt" in said]
     return (OLDER, older[0]) if older else (CLEAN, "")
 
 
@@ -151,20 +151,14 @@ def _boot(path, now):
 def _refused(error, path, source, truth, others):
     said = f"{type(error).__name__}: {error.message}"
     file = re.match(r"(\S+\.json) .*; restore the file from a copy", error.message)
-    if file is not None:
-        shutil.copy(source / Path(file[1]).name, path)
-        wanted = CLEAN
-    elif "move log/ out of it and start the node again" in error.message:
-        shutil.move(path / "log", path.with_name("log-moved"))
-        wanted = RENEWED
-    else:
+    if file is None:
         return MUTE, said
+    shutil.copy(source / Path(file[1]).name, path)
     try:
         found, why = _healed(path, truth, others)
     except Fatal as again:
         found, why = f"{type(again).__name__}", again.message
-    # A node that had acknowledged nothing has lost nothing.
-    if found != wanted and (truth.entries or found != CLEAN):
+    if found != CLEAN:
         return MUTE, f"{said}; after that: {found} {why}"
     return f"{REFUSED} {error.exit_code}", said
 

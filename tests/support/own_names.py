@@ -34,7 +34,7 @@ def run_inside(file, directory, wait_s):
         timeout=wait_s,
         check=False,
     )
-    if "Operation not permitted" in done.stderr:
+    if done.returncode and "Operation not permitted" in done.stderr and "PermissionError" not in done.stderr:
         pytest.skip(NO_NAMESPACES)
     assert done.returncode == 0, done.stdout + done.stderr
     return done.stdout
