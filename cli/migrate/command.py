@@ -58,7 +58,9 @@ def import_(
         bool, typer.Option("--empty-values", help="Accept a file in which no key has a value.")
     ] = False,
 ) -> None:
-    """Import keys from etcd or another cluster, overwriting existing keys.
+    """Import keys from etcd or another cluster.
+
+    Existing keys are overwritten.
 
     \b
       etcdctl get --prefix "" --write-out json > etcd.json

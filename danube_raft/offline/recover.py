@@ -92,7 +92,7 @@ def _describe_access(users: Users) -> list[str]:
         lines.append(f"roles: {len(accounts.roles)}")
     for role, permissions in sorted(accounts.roles.items()):
         lines.append(f"  {role}: {'; '.join(map(_describe_permission, permissions)) or 'no permissions'}")
-    lines.append(f"auth enabled: {'yes' if accounts.is_enabled else 'no'}")
+    lines.append(f"etcd auth enabled: {'yes' if accounts.is_enabled else 'no'}")
     return [*lines, _ACCESS_WARNING] if names or accounts.roles else lines
 
 

@@ -35,7 +35,7 @@ class Trial(RealNode):
         super().__init__(data_dir)
         del self.environment["DANUBE_RAFT_HEALTH_LISTEN"]
         text = PAGE.read_text().partition("## Test a restore on one machine")[2]
-        text = text.replace("127.0.0.1:7660", self.raft_endpoint).replace("127.0.0.1:7760", self.endpoint)
+        text = text.replace("127.0.0.1:7660", self.raft_endpoint).replace("127.0.0.1:7790", self.endpoint)
         self.config = textwrap.dedent(re.findall(r"```yaml\n(.*?) *```", text, re.DOTALL)[0])
         lines = re.findall(r"^ +danube-raft (.*)$", text, re.MULTILINE)
         self.recover, self._start, self.get = map(shlex.split, lines)

@@ -72,6 +72,7 @@ extended while that number grows."""
 
 _OF_ANY_CLUSTER = ("status", "leadership_poll")
 """Operations that describe a node, regardless of which cluster it belongs to."""
+_WRONG_PORT = ". Check that a node is running, and that the endpoint is its client port (default 7750)"
 
 
 class Attempt(NamedTuple):
@@ -357,7 +358,7 @@ class Call:
             return errors.Unauthenticated(self._refusal)
         if not self._attempts:
             trouble = unresolved(self._endpoints.names)
-            hint = trouble and f": {trouble}"
+            hint = f": {trouble}" if trouble else "" if self._endpoints.answered else _WRONG_PORT
             return errors.NoConnection(f"no connection to {names} {waited}; the request was not sent{hint}")
         # A connection that never produced a reply may lead to the wrong port, such as the Raft port.
         hint = "" if self._endpoints.answered else "; check that the endpoints are client ports"

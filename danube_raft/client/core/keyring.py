@@ -116,11 +116,15 @@ class Keyring:
             return f"requires an access key: set {FILE_VARIABLE} or --key-file"
         if mechanism == b"CURVE" and key is not None and not _refuses_strangers(address, key.server):
             return (
-                f"failed to authenticate as a node of the cluster that {self._source} is for: the access key belongs to another "
-                "cluster, or the cluster key was rotated; an admin can generate a new key: danube-raft user key add USER HOLDER"
+                f"failed to authenticate as a node of the cluster that {self._source} is for: check that this is a client port "
+                "(default 7750), not a Raft port (7650). Otherwise the access key belongs to another cluster, or the cluster "
+                "key was rotated; an admin can generate a new one: danube-raft user key add USER HOLDER"
             )
         if mechanism == b"NULL" and key is not None:
-            return f"does not use access keys, but this client has one ({self._source}) and will not connect unencrypted"
+            return (
+                f"does not use access keys, but this client has one ({self._source}) and will not connect unencrypted; "
+                f"to use none, set {FILE_VARIABLE} or --key-file to ''"
+            )
         return ""
 
 

@@ -150,7 +150,7 @@ class MemberRequests:
             return _state(
                 0,
                 address,
-                "waiting for it to respond; it must be running, with this cluster's addresses as seed nodes",
+                "waiting for it to respond; it must be running with this Raft address, and with this cluster's addresses as seed nodes",
             )
         info = self._fit(address, recent.pop(address))
         self._check_seeds(info, recent)

@@ -26,7 +26,7 @@ from pathlib import Path
 from typing import Any, Unpack
 
 from danube_raft import errors
-from danube_raft.config import MIB, Config
+from danube_raft.config import Config
 from danube_raft.node.handler import KV
 from danube_raft.node.supervisor.view import NodeView
 from danube_raft.node.transport.client_port import OwnPort
@@ -218,7 +218,7 @@ class Backups:
             with suppress(OSError):
                 unfinished.unlink()
         log.info(
-            "backup %s written and verified: %.1f MiB in %.1f s", path, meta.size / MIB, time.time() - began,
+            "backup %s written and verified: %d bytes in %.1f s", path, meta.size, time.time() - began,
             extra={"fields": {"file": str(path), "index": meta.index, "size_bytes": meta.size}},
         )  # fmt: skip
         self._tell(backup_at_ms=int(began) * 1_000, backup_bytes=meta.size, backup_error="")

@@ -116,19 +116,19 @@ def test_recover_lists_users_credentials_and_roles_but_no_secret(recover, tmp_pa
         "roles: 2",
         "  empty: no permissions",
         r"  patroni: readwrite from '/service/' to '/service0'; write from '/z'; read '/\xff'",
-        "auth enabled: yes",
+        "etcd auth enabled: yes",
     ]
     assert "even if they were removed or replaced later" in lines[start + 8]
     assert password_hash.decode() not in "".join(lines)
 
 
 def test_recover_lists_the_users_of_etcd(recover, tmp_path):
-    assert {"users: 3", "roles: 1", "auth enabled: yes"} <= set(recover(real(tmp_path)))
+    assert {"users: 3", "roles: 1", "etcd auth enabled: yes"} <= set(recover(real(tmp_path)))
 
 
 def test_a_state_without_users_gets_no_warning(recover, tmp_path):
     lines = recover(saved(tmp_path, updated()))
-    assert {"users: 0", "auth enabled: no"} <= set(lines)
+    assert {"users: 0", "etcd auth enabled: no"} <= set(lines)
     assert not any(line.startswith("warning") for line in lines)
 
 

@@ -185,7 +185,8 @@ pub(crate) async fn shake_hands(
         // down does the same, but not repeatedly.
         Err(Failure::Lost(_)) => {
             return Err(Failure::Refused(format!(
-                "failed the handshake with the access key from {source}: the access key belongs to another cluster, or \
+                "failed the handshake with the access key from {source}: check that this is a client port (default \
+                 7750), not a Raft port (7650). Otherwise the access key belongs to another cluster, or \
                  the cluster key was rotated; an admin can generate a new one with `danube-raft user key add`"
             )))
         }
