@@ -220,6 +220,20 @@ def test_no_bare_or_broad_except(path):
             assert not broad, f"{path}:{node.lineno} catches {broad}"
 
 
+def test_storage_code_never_mistakes_an_error_for_a_missing_file():
+    """Since Python 3.14, these methods of `Path` return False for every error. Use `storage.files.file_type`."""
+    # ownership.py ignores such errors on purpose.
+    paths = [
+        path for path in SOURCES if _area(path) in ("storage", "offline") and path.name != "ownership.py"
+    ]
+    assert [
+        f"{path.name}:{node.lineno}"
+        for path in paths
+        for node in ast.walk(parsed(path))
+        if isinstance(node, ast.Attribute) and node.attr in ("exists", "is_dir", "is_file", "is_symlink")
+    ] == []
+
+
 def test_the_tree_is_seen_at_all():
     """A glob that finds nothing would make every test above pass."""
     assert len(SOURCES) > 20

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import os
 import shutil
+import stat
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -58,9 +59,11 @@ def _output(file: Path) -> IO[bytes] | None:
 
     The stream is opened early, so that the reader of a named pipe receives EOF even after an error.
     """
+    from danube_raft.storage.files import file_type
+
     if is_stdout(file):
         stream = os.fdopen(os.dup(sys.stdout.fileno()), "wb")
-    elif not file.exists() or file.is_file():
+    elif file_type(file) in (None, stat.S_IFREG):
         return None
     else:
         stream = os.fdopen(os.open(file, os.O_WRONLY), "wb")
@@ -86,10 +89,13 @@ def _explained(file: Path) -> Iterator[None]:
 @contextmanager
 def read(file: Path) -> Iterator[Path]:
     """Yield the path to read from, staging `file` if it is a stream. Raises typer.BadParameter if it does not exist."""
-    if file != DASH and file.is_file():
+    from danube_raft.storage.files import file_type
+
+    kind = stat.S_IFIFO if file == DASH else file_type(file)
+    if kind == stat.S_IFREG:
         yield file
         return
-    if file != DASH and not file.exists():
+    if kind is None:
         raise typer.BadParameter(f"file {str(file)!r} does not exist")
     with TemporaryDirectory(prefix="danube-raft-") as scratch:
         path = Path(scratch, "stdin" if file == DASH else file.name)

@@ -21,6 +21,7 @@ from contextlib import closing, suppress
 from danube_raft.config import Config
 from danube_raft.errors import Corrupt
 from danube_raft.storage.data_dir import DataDir
+from danube_raft.storage.files import is_directory
 from danube_raft.wire.entry import Configuration, unpack_configuration
 
 log = logging.getLogger("danube_raft.bootstrap")
@@ -74,7 +75,7 @@ def renew(config: Config, data_dir: DataDir, lost: str) -> None:
 
 def _newest_configuration(data_dir: DataDir) -> Configuration:
     """Return the newest configuration in the intact part of the log, else the bootstrap one, else an empty one."""
-    if data_dir.log_path.is_dir():
+    if is_directory(data_dir.log_path):
         # Imported lazily because RocksDB takes 20 MiB of memory and the supervisor rarely needs it.
         from danube_raft.storage.inspection import InspectedLog  # noqa: PLC0415
 

@@ -30,7 +30,7 @@ from danube_raft.storage import durable_mark, snapshot_file
 from danube_raft.storage.auth_marker import AuthMarker
 from danube_raft.storage.data_dir import NODE_ID_LIMIT, SNAPSHOTS_DIR, DataDir, SavedIdentity
 from danube_raft.storage.durable_mark import MarkFile
-from danube_raft.storage.files import guarded
+from danube_raft.storage.files import guarded, is_directory
 from danube_raft.storage.inspection import entries_after
 from danube_raft.storage.log_store import RocksLogStore
 from danube_raft.storage.mark_keeper import MarkKeeper
@@ -137,7 +137,7 @@ def read_data_dir(path: Path, node: SavedIdentity | None) -> Left:
         raise Corrupt(f"cannot determine which node and cluster {path} belongs to. {_OTHER_WAYS}")
     left_out: list[str] = []
     machine, point, time, *_ = _newest_snapshot(path / SNAPSHOTS_DIR, node.cluster_id, left_out)
-    if (path / "log").is_dir():
+    if is_directory(path / "log"):
         try:
             for entry, place in entries_after(path / "log", point):
                 machine.apply(entry)
@@ -156,7 +156,7 @@ def read_data_dir(path: Path, node: SavedIdentity | None) -> Left:
 def _newest_snapshot(directory: Path, cluster_id: int, left_out: list[str]) -> Left:
     """Load the newest intact snapshot, or return an empty state if there is none."""
     with guarded(directory, "read"):
-        names = [file.name for file in directory.iterdir()] if directory.is_dir() else []
+        names = [file.name for file in directory.iterdir()] if is_directory(directory) else []
     for name in sorted(filter(NAME.fullmatch, names), reverse=True):
         try:
             return _left_by(LoadedSnapshot(*load(directory / name, cluster_id)))

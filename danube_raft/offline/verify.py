@@ -22,7 +22,7 @@ from danube_raft.offline.saved_snapshot import load
 from danube_raft.storage import durable_mark
 from danube_raft.storage.data_dir import SNAPSHOTS_DIR
 from danube_raft.storage.durable_mark import Mark, MarkFile
-from danube_raft.storage.files import guarded
+from danube_raft.storage.files import exists, guarded, is_directory
 from danube_raft.storage.inspection import InspectedDir, InspectedLog
 from danube_raft.storage.mark_keeper import MISSING, UNREADABLE, judge
 from danube_raft.storage.recovery import Point, Recovery
@@ -132,7 +132,7 @@ class _Check:
         with self._part("founding"):
             # Only the identity shows whether a missing founding.json was lost. Without an identity, check the file
             # only if it exists.
-            there = known or (self._data_dir.path / "founding.json").exists()
+            there = known or exists(self._data_dir.path / "founding.json")
             promise = self._data_dir.founding() if there else None
             if promise is not None:
                 self._say(
@@ -175,7 +175,7 @@ class _Check:
             self._good.append(meta)
 
     def _log(self) -> None:
-        if not self._data_dir.log_path.is_dir():
+        if not is_directory(self._data_dir.log_path):
             self._no_log()
             return
         with closing(InspectedLog(self._data_dir.log_path, self._report)) as log, self._part("log"):
@@ -222,7 +222,7 @@ class _Check:
         file = self._data_dir.path / durable_mark.NAME
         known = MarkFile(file).known()
         if known is None:
-            raise Corrupt(UNREADABLE if file.exists() else MISSING)
+            raise Corrupt(UNREADABLE if exists(file) else MISSING)
         return known
 
     def _mark(self, found: Recovery, log: InspectedLog) -> None:

@@ -33,7 +33,7 @@ from danube_raft.errors import ConfigInvalid, Corrupt, DiskFailed
 from danube_raft.storage import auth_marker, durable_mark
 from danube_raft.storage.durable_mark import Mark, MarkFile
 from danube_raft.storage.entry_format import newer_format
-from danube_raft.storage.files import DISK, make_private
+from danube_raft.storage.files import DISK, exists, make_private
 from danube_raft.storage.held_dir import HeldDir
 from danube_raft.storage.ownership import is_shared
 from danube_raft.storage.set_aside import NAME as SET_ASIDE
@@ -108,7 +108,7 @@ class DataDir(HeldDir):
     def expect_data(self) -> None:
         """Raise ConfigInvalid if no node has run on the directory. Creates nothing, and needs no lock."""
         with self._disk("open it"):
-            used = any((self.path / name).exists() for name in ("identity.json", "log"))
+            used = any(exists(self.path / name) for name in ("identity.json", "log"))
         if not used:
             raise ConfigInvalid(
                 f"data_dir = {str(self.path)!r} is empty, but expect_data is set: mount the volume with the node's data "
@@ -139,7 +139,7 @@ class DataDir(HeldDir):
         fields = self._read("identity.json")
         if fields is None:
             epoch = self._read("boot_epoch.json")
-            if self.log_path.exists() or (epoch is not None and epoch["boot_epoch"] != 0):
+            if exists(self.log_path) or (epoch is not None and epoch["boot_epoch"] != 0):
                 raise self._damaged("identity.json", "is missing, but the node was started before")
             return None
         replaces, renewed_at = tuple(fields["replaces"]), tuple(fields["renewed_at"])
@@ -309,16 +309,14 @@ class DataDir(HeldDir):
         self._describe_holder(identity.node_id)
 
     def _check_format(self) -> None:
-        if any((self.path / name).exists() for name in (RECOVERED, RECOVERED_UNFINISHED)):
+        if any(exists(self.path / name) for name in (RECOVERED, RECOVERED_UNFINISHED)):
             raise Corrupt(f"`danube-raft node recover` was interrupted in {self.path}: run it again")
         try:
             fields = self._read("format.json")
         except Corrupt as error:
             raise Corrupt(f"{error.message}; {_FORMAT_WAY_OUT}") from None
         if fields is None:
-            old = [
-                name for name in ("identity.json", "boot_epoch.json", "log") if (self.path / name).exists()
-            ]
+            old = [name for name in ("identity.json", "boot_epoch.json", "log") if exists(self.path / name)]
             if old:
                 raise self._damaged("format.json", f"is missing, but {old[0]} exists; {_FORMAT_WAY_OUT}")
             self._write("format.json", {"format": FORMAT})

@@ -13,6 +13,7 @@ from pathlib import Path
 
 from danube_raft.errors import DiskFailed
 from danube_raft.storage import set_aside
+from danube_raft.storage.files import exists
 
 
 def free_bytes(path: Path) -> int:
@@ -46,7 +47,7 @@ class Ballast:
             if not self._size_bytes:
                 self._path.unlink(missing_ok=True)
                 return
-            held = self._path.stat().st_size if self._path.exists() else 0
+            held = self._path.stat().st_size if exists(self._path) else 0
             if (
                 held < self._size_bytes
                 and free_bytes(self._path.parent) >= self._size_bytes + keep_free_bytes

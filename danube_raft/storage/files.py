@@ -18,6 +18,7 @@ from danube_raft.errors import DiskFailed, DiskFull
 from danube_raft.storage.ownership import wrong_owner
 
 _FULL = (errno.ENOSPC, errno.EDQUOT)
+_ABSENT = (errno.ENOENT, errno.ENOTDIR, errno.ELOOP)
 FORBIDDEN = (errno.EACCES, errno.EPERM)
 CHECK_DISK = "check the disk and its free space"
 CHECK_OWNER = "run this as the owner of the files, or change their owner to this user (chown)"
@@ -39,6 +40,30 @@ def trouble(error: OSError) -> str:
     """The last part of an error message: the operating system's reason and the remedy."""
     way_out = check_owner(error.filename) if error.errno in FORBIDDEN else CHECK_DISK
     return f"{error.strerror or error}; {way_out}"
+
+
+def file_type(path: Path, *, follow_symlinks: bool = True) -> int | None:
+    """Return the type of a file, such as `stat.S_IFDIR`, or None if it does not exist. Raises OSError.
+
+    Use this instead of `Path.exists` and `Path.is_dir`. Since Python 3.14, they return False for every error, so a file
+    on a failing disk or in an inaccessible directory would appear to be missing.
+    """
+    try:
+        return stat.S_IFMT(path.stat(follow_symlinks=follow_symlinks).st_mode)
+    except OSError as error:
+        if error.errno in _ABSENT:
+            return None
+        raise
+
+
+def exists(path: Path) -> bool:
+    """Whether `path` exists. Raises OSError if that cannot be determined."""
+    return file_type(path) is not None
+
+
+def is_directory(path: Path) -> bool:
+    """Whether `path` is a directory. Raises OSError if that cannot be determined."""
+    return file_type(path) == stat.S_IFDIR
 
 
 class Source(Protocol):
@@ -106,7 +131,7 @@ class Files:
 
     def make_directory(self, path: Path) -> None:
         """Create a directory durably if it does not exist."""
-        if not path.is_dir():
+        if not is_directory(path):
             path.mkdir(mode=0o700, parents=True)
             sync_directory(path.parent)
 

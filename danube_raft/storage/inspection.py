@@ -23,7 +23,7 @@ from rocksdict import AccessType, DBRecoveryMode, Rdict, WriteBatch
 from danube_raft.errors import ConfigInvalid, Corrupt, DiskFailed, Fatal
 from danube_raft.storage import entry_format
 from danube_raft.storage.data_dir import DataDir
-from danube_raft.storage.files import guarded
+from danube_raft.storage.files import exists, guarded
 from danube_raft.storage.log_store import LogStore
 from danube_raft.storage.recovery import Point, check_next
 from danube_raft.storage.rocks_database import RocksDatabase
@@ -59,7 +59,7 @@ class InspectedDir(DataDir):
 
     def check_format(self) -> None:
         """Check the format of the directory. Raises Corrupt or NewerFormat."""
-        if not (self.path / "format.json").exists():
+        if not exists(self.path / "format.json"):
             raise self._damaged("format.json", "is missing")
         self._check_format()
 

@@ -14,6 +14,7 @@ If root runs `recover`, the new files get the owner of the directory, so that th
 from __future__ import annotations
 
 import shutil
+import stat
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -21,7 +22,7 @@ from pathlib import Path
 from danube_raft.errors import ConfigInvalid
 from danube_raft.storage import durable_mark, set_aside
 from danube_raft.storage.data_dir import RECOVERED, RECOVERED_UNFINISHED, DataDir
-from danube_raft.storage.files import sync_directory
+from danube_raft.storage.files import exists, file_type, is_directory, sync_directory
 from danube_raft.storage.ownership import inherit_owner
 
 _IGNORED = frozenset(("lock", "lost+found", RECOVERED_UNFINISHED))
@@ -50,7 +51,7 @@ class RecoveredDir(DataDir):
             with self._disk("set the owner of its lock"):
                 inherit_owner(self.path / "lock")
             self._describe_holder(0)
-            finished = (self.path / RECOVERED).is_dir()
+            finished = is_directory(self.path / RECOVERED)
             if finished:
                 self._move_in()
             self._discard()
@@ -78,7 +79,7 @@ class RecoveredDir(DataDir):
         self._move_in()
 
     def _check_names(self, empty: bool) -> None:
-        names = {file.name for file in self.path.iterdir()} - _IGNORED if self.path.exists() else set()
+        names = {file.name for file in self.path.iterdir()} - _IGNORED if exists(self.path) else set()
         if RECOVERED in names:
             return
         if empty and names:
@@ -92,7 +93,7 @@ class RecoveredDir(DataDir):
 
     def _check_links(self) -> None:
         for path in (self.path / name for name in _NEVER_LINKS):
-            if path.is_symlink():
+            if file_type(path, follow_symlinks=False) == stat.S_IFLNK:
                 raise ConfigInvalid(
                     f"cannot recover into {self.path}: {path} is a symbolic link; remove the link"
                 )
@@ -102,9 +103,9 @@ class RecoveredDir(DataDir):
         new = self.path / RECOVERED
         with self._disk("replace its files"):
             names = sorted(file.name for file in new.iterdir())
-            old = [name for name in names if (self.path / name).exists()]
+            old = [name for name in names if exists(self.path / name)]
             # If a crash came after all old files were moved, `set-aside.tmp` still has to be renamed.
-            if old or (self.path / set_aside.UNFINISHED).exists():
+            if old or exists(self.path / set_aside.UNFINISHED):
                 set_aside.set_aside(self.path, old)
                 inherit_owner(self.path / set_aside.NAME)
             for name in names:
@@ -114,7 +115,7 @@ class RecoveredDir(DataDir):
 
     def _discard(self) -> None:
         with self._disk("delete the files left by an interrupted `recover`"):
-            if (self.path / RECOVERED_UNFINISHED).exists():
+            if exists(self.path / RECOVERED_UNFINISHED):
                 shutil.rmtree(self.path / RECOVERED_UNFINISHED)
 
 

@@ -8,10 +8,11 @@ resumes it.
 from __future__ import annotations
 
 import shutil
+import stat
 from collections.abc import Iterable
 from pathlib import Path
 
-from danube_raft.storage.files import guarded, sync_directory
+from danube_raft.storage.files import file_type, guarded, sync_directory
 
 NAME = "set-aside"
 UNFINISHED = "set-aside.tmp"
@@ -36,7 +37,7 @@ def set_aside(data_dir: Path, names: Iterable[str]) -> None:
 
 
 def _delete(path: Path) -> None:
-    if path.is_dir() and not path.is_symlink():
+    if file_type(path, follow_symlinks=False) == stat.S_IFDIR:
         shutil.rmtree(path)
     else:
         path.unlink(missing_ok=True)
