@@ -6,6 +6,7 @@ import threading
 from functools import partial
 from pathlib import Path
 
+import pytest
 from fake_node import put_event
 from real_node import until
 
@@ -97,7 +98,18 @@ def renewed(store, lease, lefts):
     return lefts[-1] > lefts[-2]
 
 
-def test_what_was_opened_for_its_effect_stays_without_a_holder(danube_node):
+@pytest.fixture
+def short_collections():
+    """Exclude the objects of earlier tests from garbage collection.
+
+    A collection stops all threads. On a busy machine, scanning the whole heap of pytest can outlast a lease.
+    """
+    gc.freeze()
+    yield
+    gc.unfreeze()
+
+
+def test_what_was_opened_for_its_effect_stays_without_a_holder(danube_node, short_collections):
     seen = []
     states = []
     with MetadataStore(danube_node.endpoint) as store:

@@ -25,13 +25,15 @@ MODULES = ["fcntl", "grp", "pwd", "resource", "termios"]
 """What Windows lacks as a whole."""
 
 PROGRAM = """
-import asyncio, ctypes, importlib, pkgutil, subprocess, sys
+import asyncio, ctypes, importlib, os, pkgutil, subprocess, sys
 import msgpack, psutil, pydantic, typer, yaml, zmq  # these know all systems
 
 endpoint, windows, missing = sys.argv[1], sys.argv[2] == "Windows", eval(sys.argv[3])
 for module, names in missing:
     for name in names.split():
         vars(importlib.import_module(module)).pop(name, None)
+if hasattr(os, "process_cpu_count"):
+    os.process_cpu_count = os.cpu_count  # as on every platform without sched_getaffinity
 for module in eval(sys.argv[4]):
     sys.modules[module] = None
 ctypes.CDLL = lambda *_: object()  # the library of C has no prctl

@@ -2,8 +2,10 @@
 
 import asyncio
 import threading
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
+from real_node import WAIT_S
 
 from danube_raft.errors import InvalidArgument
 from danube_raft.node.etcd.auth import logins
@@ -36,6 +38,23 @@ def test_an_unusable_hash_matches_no_password(password_hash):
     assert (is_usable(password_hash), verify_password(b"", password_hash)) == (False, False)
 
 
+class SlowerThanTheLoop(ThreadPoolExecutor):
+    """Holds each job until the next event-loop iteration, because a real hash takes longer than an iteration.
+
+    On Python 3.14, awaiting a job that has already finished does not suspend the task, so no queue would form.
+    """
+
+    def submit(self, work):
+        iterated = threading.Event()
+        asyncio.get_running_loop().call_soon(iterated.set)
+
+        def run():
+            assert iterated.wait(WAIT_S)
+            return work()
+
+        return super().submit(run)
+
+
 @pytest.fixture
 def hashed(monkeypatch):
     """The passwords in the order in which they were hashed. A hash is the password itself, and a slowed lane never continues."""
@@ -47,6 +66,7 @@ def hashed(monkeypatch):
         return password == password_hash
 
     monkeypatch.setattr(logins, "verify_password", verify)
+    monkeypatch.setattr(logins, "ThreadPoolExecutor", SlowerThanTheLoop)
     for name, value in (("THREADS", 1), ("FAILURE_S", 1_000), ("FORGET_S", 1_000)):
         monkeypatch.setattr(logins, name, value)
     return order

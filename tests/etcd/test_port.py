@@ -268,8 +268,9 @@ async def test_a_request_leaves_no_garbage():
     with collector_paused():
         call.link.asked.pop()[2](reply(2, 1, None))
         assert len(call.answers()) == 1
-        # The only references are this variable and the call's argument.
-        assert sys.getrefcount(stream) == 2
+        # Only the variable refers to the stream. Whether the call's argument also counts depends on the Python version.
+        unshared = object()
+        assert sys.getrefcount(stream) == sys.getrefcount(unshared)
 
 
 async def test_silent_watches_are_kept_alive(monkeypatch):

@@ -70,7 +70,8 @@ class Pod(ClusterNode):
             with urlopen(f"http://{self.address}:7850/ready", timeout=WAIT_S):
                 return ""
         except HTTPError as error:
-            return " ".join(json.load(error)["reasons"])
+            with error:
+                return " ".join(json.load(error)["reasons"])
         except OSError:
             return None
 

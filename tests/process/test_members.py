@@ -39,7 +39,8 @@ def unready(node):
         with urlopen(f"http://{node.environment['DANUBE_RAFT_HEALTH_LISTEN']}/ready", timeout=WAIT_S):
             return ""
     except HTTPError as error:
-        return " ".join(json.load(error)["reasons"])
+        with error:
+            return " ".join(json.load(error)["reasons"])
     except OSError:
         return ""
 

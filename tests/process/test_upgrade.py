@@ -513,6 +513,8 @@ def check_new_node(cluster, node, old, threads):
         assert added.result(START_S)["kind"] == "voter"
 
 
+# The clients compete with every step for the CPU, so a busy machine needs minutes. Each step has its own deadline.
+@pytest.mark.timeout(900, method="signal")
 def test_a_cluster_with_users_is_updated(old, tmp_path, monkeypatch, threads):
     """One node goes back meanwhile. Then the feature level rises. All the time, clients of both versions work, no operation of theirs fails,
     and every user keeps exactly its permissions. At last, nodes of the release are refused."""

@@ -184,7 +184,11 @@ class RealNode:
         return MetadataStore(self.endpoint, **settings)
 
     def __enter__(self):
-        return self.start()
+        try:
+            return self.start()
+        except BaseException:
+            self.__exit__(*sys.exc_info())
+            raise
 
     def __exit__(self, kind, error, trace):
         self._seen.update(self.family())

@@ -5,6 +5,7 @@ node starts, which inherit them. A release uses the libraries of the tests.
 """
 
 import importlib.util
+import os
 import subprocess
 from pathlib import Path
 from typing import NamedTuple
@@ -29,6 +30,19 @@ RELEASES = {
     "0.2.0": Source("279c4735622e61de7a4be4f39eb843660553861e", 2),
 }
 """Oldest first."""
+PIDFD_OPEN = """
+import ctypes, os
+
+def pidfd_open(pid, flags=0):
+    SYS_PIDFD_OPEN = 434
+    descriptor = ctypes.CDLL(None, use_errno=True).syscall(SYS_PIDFD_OPEN, pid, flags)
+    if descriptor < 0:
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+    return descriptor
+
+os.pidfd_open = pidfd_open
+"""
+"""Release 0.1.0 needs `os.pidfd_open`, which a Python lacks if it was built with old kernel headers, as on conda-forge."""
 
 
 class Release(NamedTuple):
@@ -66,6 +80,8 @@ def take_out(version, directory):
     directory.mkdir(parents=True, exist_ok=True)
     subprocess.run(["tar", "-x", "-C", str(directory)], input=packed.stdout, check=True)
     (directory / "cli").rename(directory / "danube_raft_cli")
+    if version == "0.1.0" and not hasattr(os, "pidfd_open"):
+        (directory / "sitecustomize.py").write_text(PIDFD_OPEN)
     # Without its own metadata, the release would report the version of this checkout.
     metadata = directory / f"danube_raft-{version}.dist-info"
     metadata.mkdir()

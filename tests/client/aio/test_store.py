@@ -309,8 +309,12 @@ async def test_a_cancelled_wait_for_an_event_loses_none(node):
     async with AsyncMetadataStore(node.endpoint) as store, store.watch("/a/", from_revision=2) as watch:
         seen = []
         for revision in range(2, 8):
-            with pytest.raises(TimeoutError):
-                await asyncio.wait_for(anext(watch), 0.05)
+            # The watch connects only during a wait, so on a busy machine it may need several.
+            while True:
+                with pytest.raises(TimeoutError):
+                    await asyncio.wait_for(anext(watch), 0.05)
+                if node.streams:
+                    break
             event = put_event(f"/a/{revision}", b"1", revision)
             await asyncio.to_thread(node.frame, wire.FRAME_EVENTS, (event,), revision, False)
             seen.append((await asyncio.wait_for(anext(watch), LIMIT_S)).revision)
