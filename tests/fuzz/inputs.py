@@ -31,7 +31,7 @@ from danube_raft.wire.declarations import READ, WATCH, WRITE
 from danube_raft.wire.limits import FRAME_BYTES, FRAME_REQUESTS
 from danube_raft.wire.operations import OPERATIONS
 from tests.fuzz.etcd_inputs import ETCD_KINDS, EtcdInputs
-from tests.fuzz.values import ROOT, Values
+from tests.fuzz.values import Values
 
 CLIENT_PORT, PEER_PORT, BARE, ETCD_PORT = "client port", "peer port", "bare connection", "etcd port"
 
@@ -50,8 +50,10 @@ KINDS = (
     *ETCD_KINDS,
 )
 
+OTHERS = ("/beside/", "/calm/", "/round", "/stored/")
+"""The key prefixes of the ordinary clients. Without authentication, nothing else keeps the fuzzer from deleting their keys."""
 HARMFUL = ("change_members", "compact", "alarm", "auth_enable")
-"""What these do to others is their purpose. Without keys everybody may do it."""
+"""Operations that disrupt other clients by design, and that any client may use without authentication."""
 
 
 class Input(NamedTuple):
@@ -133,7 +135,7 @@ class Inputs:
     def _spares(self, op, arguments):
         """Whether it leaves alone what others have written, also in the steps of a transaction."""
         return not any(
-            need.right == permissions.WRITE and begins(ROOT, need.key) and need.key != ROOT
+            need.right == permissions.WRITE and any(begins(prefix, need.key) for prefix in OTHERS)
             for need in (OPERATIONS[op].needs(arguments) if OPERATIONS[op].kind == WRITE else ())
         )
 
@@ -243,6 +245,8 @@ class Inputs:
                 data[place:place] = data[: rng.randrange(len(data)) + 1]
             else:
                 data[place] = rng.randrange(256)
+        if kind != "peer" and self._tame and not self._is_harmless(bytes(data)):
+            return self._damaged(rng)
         return PEER_PORT if kind == "peer" else CLIENT_PORT, bytes(data)
 
     def _noise(self, rng):
