@@ -6,6 +6,7 @@ An error message starts with the name of the setting, so that `sources.py` can a
 from __future__ import annotations
 
 import importlib.util
+import stat
 from itertools import combinations
 from pathlib import Path
 
@@ -85,8 +86,18 @@ def _check_key(config: Config) -> None:
 
         _expect(not config.insecure, "insecure and cluster_key_file are mutually exclusive")
         # A pipe can be read only once, and the node must read the cluster key at startup.
-        if not Path(config.cluster_key_file).is_fifo():
+        if not stat.S_ISFIFO(_mode("cluster_key_file", config.cluster_key_file)):
             credentials.read_file(config.cluster_key_file, credentials.ClusterKey)
+
+
+def _mode(name: str, path: str) -> int:
+    """Return the mode of the file that the setting `name` specifies, or 0 if it does not exist. Raises ConfigInvalid."""
+    try:
+        return Path(path).stat().st_mode
+    except (FileNotFoundError, NotADirectoryError, ValueError):
+        return 0
+    except OSError as error:
+        raise ConfigInvalid(f"{name} = {path!r}: cannot access the file: {error.strerror}") from None
 
 
 def _are_installed(*modules: str) -> bool:
@@ -113,7 +124,7 @@ def _check_etcd(config: Config) -> None:
     )
     for name in ("etcd_cert_file", "etcd_key_file", "etcd_client_ca_file"):
         path = getattr(config, name)
-        _expect(not path or Path(path).is_file(), f"{name} = {path!r}: no such file")
+        _expect(not path or stat.S_ISREG(_mode(name, path)), f"{name} = {path!r}: no such file")
     if has_files:
         from danube_raft.config.certificates import server_context  # noqa: PLC0415 -- importing ssl takes 10 ms
 

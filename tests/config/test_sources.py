@@ -279,3 +279,12 @@ def test_a_key_file_that_is_of_no_use_is_explained(tmp_path):
     keys.path.unlink()
     with pytest.raises(ConfigInvalid, match=r"cannot read key file .*: No such file"):
         load(flags=flags)
+
+
+def test_an_inaccessible_file_is_not_reported_as_missing(tmp_path):
+    loop = tmp_path / "loop"
+    loop.symlink_to(loop)
+    with pytest.raises(
+        ConfigInvalid, match=r"cluster_key_file = .*: cannot access the file: Too many levels"
+    ):
+        load(flags={"cluster_key_file": str(loop)})

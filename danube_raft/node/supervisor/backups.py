@@ -31,7 +31,7 @@ from danube_raft.node.handler import KV
 from danube_raft.node.supervisor.view import NodeView
 from danube_raft.node.transport.client_port import OwnPort
 from danube_raft.storage.data_dir import SNAPSHOTS_DIR
-from danube_raft.storage.files import DISK, guarded
+from danube_raft.storage.files import DISK, guarded, is_directory
 from danube_raft.storage.snapshot_file import SYNC_BYTES, UNFINISHED_SUFFIX, Chunks, SnapshotMeta, verify
 from danube_raft.wire import client
 from danube_raft.wire.limits import MAX_INTEGER
@@ -127,7 +127,7 @@ class Backups:
         now, interval_s = time.time(), self._config.backup_ms / 1_000
         with guarded(self._directory, "use backup_dir"):
             # Do not create the directory, because its volume may not be mounted.
-            if not self._directory.is_dir():
+            if not is_directory(self._directory):
                 raise errors.DanubeRaftError(
                     f"cannot use backup_dir {self._directory}: no such directory; create it or mount its volume"
                 )
