@@ -1,5 +1,6 @@
 """Random changes of users and roles, and requests of those users, get the same responses from a node as from a real etcd."""
 
+import itertools
 import random
 import subprocess
 from contextlib import contextmanager
@@ -90,6 +91,15 @@ def test_random_requests_of_several_users(program, tmp_path):
             assert ours == theirs, (
                 f"seed {SEED}, request {number}: {user} {method} {request} over {transport}"
             )
+
+
+def test_an_unknown_user_is_reported_before_an_empty_role(program, tmp_path):
+    with RealEtcd(program("bin/server"), tmp_path, 1) as etcd, new_node(tmp_path / "node") as address:
+        servers = sessions(address), sessions(etcd.addresses[0])
+        for method, field in (("Auth/UserGrantRole", "user"), ("Auth/UserRevokeRole", "name")):
+            for caller, user in itertools.product(("root", "ann"), ("none", "ann", "")):
+                ours, theirs = (each[caller].over("grpc")(method, **{field: user}) for each in servers)
+                assert ours == theirs, (caller, method, user)
 
 
 @contextmanager

@@ -109,15 +109,22 @@ async def _user_delete(request: Any, client: Client) -> Any:
     return _done(reply)
 
 
+async def _require_names(client: Client, user: str, role: str, no_role: tuple[Status, str]) -> None:
+    """Reject an empty user or role name. As in etcd, an unknown user is reported before the role."""
+    await _require(client, user, _NO_USER)
+    if not role:
+        await client.result(require_admin())
+        users = (await _listed(client, "user_list", user))[R_RESULT]
+        raise refused(*(no_role if user in users else _NO_USER))
+
+
 async def _user_grant_role(request: Any, client: Client) -> Any:
-    await _require(client, request.user, _NO_USER)
-    await _require(client, request.role, _NO_ROLE)
+    await _require_names(client, request.user, request.role, _NO_ROLE)
     return _done(await _change(client, "user_grant_role", request.user, request.role))
 
 
 async def _user_revoke_role(request: Any, client: Client) -> Any:
-    await _require(client, request.name, _NO_USER)
-    await _require(client, request.role, AUTH_ERRORS[accounts.ROLE_NOT_GRANTED])
+    await _require_names(client, request.name, request.role, AUTH_ERRORS[accounts.ROLE_NOT_GRANTED])
     return _done(await _change(client, "user_revoke_role", request.name, request.role))
 
 
