@@ -3,6 +3,7 @@
 import itertools
 import random
 import subprocess
+from base64 import b64encode
 from contextlib import contextmanager
 
 import pytest
@@ -78,6 +79,14 @@ def sessions(address):
     return logins | {"anonymous": anonymous, "forger": Session(address, "forged.1")}
 
 
+def is_ambiguous_regrant(root, request):
+    """Whether etcd may duplicate a permission instead of replacing it ("Repeated grants" in docs/etcd-compatibility.md)."""
+    key, end = (b64encode(request["perm"][field]).decode() for field in ("key", "range_end"))
+    granted = root.over("grpc")("Auth/RoleGet", role=request["name"]).get("perm", ())
+    ends = [permission.get("range_end", "") for permission in granted if permission["key"] == key]
+    return end in ends and len(ends) > 1
+
+
 def test_random_requests_of_several_users(program, tmp_path):
     requests = Requests(SEED)
     with RealEtcd(program("bin/server"), tmp_path, 1) as etcd, new_node(tmp_path / "node") as address:
@@ -87,6 +96,8 @@ def test_random_requests_of_several_users(program, tmp_path):
             method, request = requests.change() if is_change else requests.use()
             user = requests.choice([*["root"] * (40 if is_change else 2), *USERS * 6, "anonymous", "forger"])
             transport = requests.choice(["grpc", "json"])
+            if "perm" in request and is_ambiguous_regrant(servers[1]["root"], request):
+                continue
             ours, theirs = (comparable(each[user].over(transport)(method, **request)) for each in servers)
             assert ours == theirs, (
                 f"seed {SEED}, request {number}: {user} {method} {request} over {transport}"
