@@ -2,6 +2,7 @@
 
 import itertools
 import random
+import re
 import subprocess
 from base64 import b64encode
 from contextlib import contextmanager
@@ -87,6 +88,12 @@ def is_ambiguous_regrant(root, request):
     return end in ends and len(ends) > 1
 
 
+def is_denied_for_an_unused_lease(request, ours, theirs):
+    """Whether only etcd denied a put with a lease that did not run ("Leases in transactions" in the same table)."""
+    has_lease = re.search(r"'request_put': .*'lease': [12]", str(request))
+    return has_lease and theirs.get("code") == 7 and "header" in ours and "response_put" not in str(ours)
+
+
 def test_random_requests_of_several_users(program, tmp_path):
     requests = Requests(SEED)
     with RealEtcd(program("bin/server"), tmp_path, 1) as etcd, new_node(tmp_path / "node") as address:
@@ -99,7 +106,7 @@ def test_random_requests_of_several_users(program, tmp_path):
             if "perm" in request and is_ambiguous_regrant(servers[1]["root"], request):
                 continue
             ours, theirs = (comparable(each[user].over(transport)(method, **request)) for each in servers)
-            assert ours == theirs, (
+            assert ours == theirs or is_denied_for_an_unused_lease(request, ours, theirs), (
                 f"seed {SEED}, request {number}: {user} {method} {request} over {transport}"
             )
 
