@@ -50,6 +50,8 @@ def node():
 def live(tmp_path_factory):
     """A real node, which all tests share: each has keys of its own."""
     with own_node(tmp_path_factory.mktemp("live") / "data") as node:
+        with MetadataStore(node.endpoint) as store:
+            at_newest_level(store)
         yield node
 
 

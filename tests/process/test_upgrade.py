@@ -297,9 +297,10 @@ def check_programs(shell, *pages):
 
 def sources(node):
     """Where the code of a node's processes lies. They print their stacks on SIGUSR1."""
-    for process in filter(None, map(node.child, PROCESSES)):
-        process.send_signal(signal.SIGUSR1)
-    until(lambda: node.logged(r"/danube_raft/node/process\.py.* in main") == len(PROCESSES), "all stacks")
+    # One process at a time, because concurrent stack dumps interleave within a line of the shared log.
+    for count, name in enumerate(PROCESSES, 1):
+        until(lambda name=name: node.child(name), f"a running {name}").send_signal(signal.SIGUSR1)
+        until(lambda count=count: node.logged(r" in _run_module_as_main\n") == count, f"the stack of {name}")
     return set(re.findall(r'File "(.*)/danube_raft/', node.log_path.read_text()))
 
 
