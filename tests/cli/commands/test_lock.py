@@ -149,7 +149,8 @@ def test_a_holder_without_a_value_is_shown_by_its_lease(live, tell):
 
 
 def test_a_lease_may_have_an_id_of_its_own_and_names_its_keys(tell):
-    lease = str(1 << 61)
+    # The import tests leave leases with powers of two as IDs on the shared node.
+    lease = str((1 << 61) + 4_711)
     assert tell("lease", "grant", "50s", "--id", lease).out == f"{lease}\n"
     assert tell("put", "/ll/ü", "1", "--lease", lease).code == 0
     assert tell("lease", "show", lease, "--keys").out == "/ll/ü\n"
