@@ -59,7 +59,7 @@ class Handler:
         return True
 
     def start(self, now: int) -> None:
-        """Initialise the handler. Called once, before any other method."""
+        """Initialize the handler. Called once, before any other method."""
 
     def receive(self, edge: str, message: Any, now: int) -> None:
         """Process one message, now or in `turn`."""

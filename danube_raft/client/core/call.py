@@ -72,7 +72,6 @@ extended while that number grows."""
 
 _OF_ANY_CLUSTER = ("status", "leadership_poll")
 """Operations that describe a node, regardless of which cluster it belongs to."""
-_WRONG_PORT = ". Check that a node is running, and that the endpoint is its client port (default 7750)"
 
 
 class Attempt(NamedTuple):
@@ -356,12 +355,12 @@ class Call:
             )
         if not self._attempts and self._refusal:
             return errors.Unauthenticated(self._refusal)
+        # An endpoint that has never responded may be the wrong port, such as the Raft port or the etcd port.
+        hint = "" if self._endpoints.answered else "; check that the endpoints are client ports"
         if not self._attempts:
             trouble = unresolved(self._endpoints.names)
-            hint = f": {trouble}" if trouble else "" if self._endpoints.answered else _WRONG_PORT
+            hint = f": {trouble}" if trouble else hint and f"{hint} of running nodes"
             return errors.NoConnection(f"no connection to {names} {waited}; the request was not sent{hint}")
-        # A connection that never produced a reply may lead to the wrong port, such as the Raft port.
-        hint = "" if self._endpoints.answered else "; check that the endpoints are client ports"
         if self._has_effect and self._unsettled:
             details = (
                 {"client_id": self._session.client_id, "serial": self._serial} if self.is_write else None

@@ -6,7 +6,7 @@ A follower can only see that its leader went silent, closed its connection or tr
 reason, such as a slow disk, a pause or unreachable peers, is in the leader's own line. `danube-raft doctor` merges the
 lines of all nodes.
 
-`doctor`, including that of earlier releases, matches two phrases in these lines, so they must not change: "handed
+Every release of `doctor` matches two phrases in these lines, so the phrases must not change: "handed
 over" marks a deliberate transfer, and "this node" is replaced with the node's name and starts the winner's line.
 """
 
