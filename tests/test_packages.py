@@ -127,8 +127,8 @@ def test_a_later_commit_makes_a_later_version(checkout, wheels):
     later = Version(run(sys.executable, "setup.py", "--version", cwd=checkout).split()[-1])
     assert Version("0.1.0") < built < later
     assert later.local == "g" + run("git", "rev-parse", "--short", "HEAD", cwd=checkout).strip()
-    run("git", "tag", "v0.3.0", cwd=checkout)
-    assert run(sys.executable, "setup.py", "--version", cwd=checkout).split()[-1] == "0.3.0"
+    run("git", "tag", "v0.4.0", cwd=checkout)
+    assert run(sys.executable, "setup.py", "--version", cwd=checkout).split()[-1] == "0.4.0"
 
 
 def test_everything_runs_outside_the_checkout(installed, tmp_path):

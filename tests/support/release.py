@@ -28,6 +28,7 @@ class Source(NamedTuple):
 RELEASES = {
     "0.1.0": Source("a07a2de20d7bdec62c6b1b5f33f17336e6e32bdc", 1, "pydantic_settings"),
     "0.2.0": Source("279c4735622e61de7a4be4f39eb843660553861e", 2),
+    "0.3.0": Source("38d26d715d916ba2a3956ce397d7e92e2edf790e", 3),
 }
 """Oldest first."""
 PIDFD_OPEN = """
