@@ -14,12 +14,13 @@ from __future__ import annotations
 
 from danube_raft.errors import NewerFormat
 
-FEATURE_LEVEL = 3
+FEATURE_LEVEL = 4
 """The highest feature level that this release can apply.
 
 The cluster's current level is `Machine.feature_level`. Apply must depend only on the cluster's level, because nodes of
-two releases apply the same entries during a rolling upgrade. Release 0.1.0 has level 1 and release 0.2.0 has level 2;
-`wire/level_1.py` and `wire/level_2.py` list what they lack. Every new command, argument or limit needs a new level."""
+two releases apply the same entries during a rolling upgrade. Releases 0.1.0, 0.2.0 and 0.3.0 have levels 1, 2 and 3, and
+`wire/level_N.py` rejects the writes that level N lacks. A released level never changes: every new command, argument,
+limit or rule of apply belongs to the next level."""
 
 MAX_STATE_BYTES = 2 << 30
 """Maximum total size of the state: records, history, leases and cached session results.

@@ -14,11 +14,13 @@ from danube_raft.kv.digests import Digests, Report
 from danube_raft.kv.relocation import relocate
 from danube_raft.kv.restorer import restore
 
+NEXT_LEVEL = limits.FEATURE_LEVEL + 1
+
 
 @pytest.fixture
 def later_version(monkeypatch):
-    """Simulate a release that supports four levels."""
-    monkeypatch.setattr(limits, "FEATURE_LEVEL", 4)
+    """Simulate a release that supports one more level."""
+    monkeypatch.setattr(limits, "FEATURE_LEVEL", NEXT_LEVEL)
 
 
 def raised(level):
@@ -34,19 +36,19 @@ def test_the_level_is_part_of_the_state_and_never_falls():
     driver = Driver(level=2)
     before = whole(driver.machine)
     assert driver.machine.feature_level == 2
-    for proposed, level in ((3, 3), (4, 4), (3, 4)):
+    for proposed, level in ((3, 3), (NEXT_LEVEL, NEXT_LEVEL), (3, NEXT_LEVEL)):
         driver.do("raise_feature_level", proposed)
         assert driver.machine.feature_level == level
     driver.check_equal()
     assert whole(driver.machine) != before
-    assert restore([whole(driver.machine)]).feature_level == 4
+    assert restore([whole(driver.machine)]).feature_level == NEXT_LEVEL
     relocate(driver.machine, b"")
-    assert driver.machine.feature_level == 4
+    assert driver.machine.feature_level == NEXT_LEVEL
 
 
 def test_a_version_that_does_not_know_the_level_stops_before_it_applies_anything_of_it():
-    with pytest.raises(NewerFormat, match="feature level 4, but this version supports up to 3"):
-        raised(4)
+    with pytest.raises(NewerFormat, match=f"level {NEXT_LEVEL}, but .* supports up to {NEXT_LEVEL - 1}"):
+        raised(NEXT_LEVEL)
 
 
 def test_a_version_that_does_not_know_the_level_loads_no_snapshot_of_it(monkeypatch, later_version):

@@ -8,6 +8,7 @@ from stepped import CLUSTER_ID, ENVELOPE, NODE_ID, SteppedNode
 
 from danube_raft import errors
 from danube_raft.config import Config
+from danube_raft.kv.limits import FEATURE_LEVEL
 from danube_raft.node.handler import CLIENTS, CONSENSUS, KV, LOG, ClientGone, FromClient, FromPeer
 from danube_raft.node.kv_server.watches import REPORT_EVERY_MS
 from danube_raft.wire import local, peer
@@ -276,7 +277,7 @@ def test_a_watch_of_a_key_gets_nothing_of_the_keys_that_begin_with_it(key):
     node = SteppedNode()
     for _ in range(20):
         node.advance(100)
-    assert node.ask("status")[2]["feature_level"] == 3
+    assert node.ask("status")[2]["feature_level"] == FEATURE_LEVEL
     longer = key + ("2" if isinstance(key, str) else b"2")
     live, prefix = node.send("watch_key", key), node.send("watch", key)
     node.ask("put", longer, b"1")

@@ -170,7 +170,7 @@ def _with_update(seed, settings):
     config = replace(
         settings.config, digest_ms=source.choice(UPDATE_DIGESTS_MS), client_queue_max_messages=queue
     )
-    return settings._replace(update=True, old_level=source.choice((1, 2)), config=config)
+    return settings._replace(update=True, old_level=source.choice((1, 2, 3)), config=config)
 
 
 def _with_logins(seed, settings):

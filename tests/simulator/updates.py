@@ -1,4 +1,4 @@
-"""A rolling upgrade: nodes that support only feature level 1 or 2 are replaced one at a time.
+"""A rolling upgrade: nodes that support only an earlier feature level are replaced one at a time.
 
 Such a node exits if it encounters anything from a higher level. That must never happen to a member, whatever faults
 occur during the upgrade.

@@ -18,7 +18,7 @@ The seed enables these variations:
 - The real store (a quarter). Applications use its mirrors and locks (`keepers.py`).
 - Authentication (a quarter). A user's clients write while an admin revokes and restores their access keys and
   permissions. No write may be applied after its revocation.
-- Rolling upgrade (a quarter). Some nodes start with a version that supports only feature level 1 or 2, and are upgraded
+- Rolling upgrade (a quarter). Some nodes start with a version that supports only an earlier feature level, and are upgraded
   one at a time. Some applications use level 2 features from the start (`pioneers.py`).
 - Logins (some runs). Clients log in on the etcd port while an operator changes passwords and roles (`logins.py`).
 - Membership changes (a third). Nodes join, move to other hosts, and are removed, promoted and demoted. Disks are lost,
