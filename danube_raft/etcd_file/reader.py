@@ -53,6 +53,7 @@ class EtcdFile(NamedTuple):
     unsupported: tuple[str, ...]
     """The keys, users, roles and permissions that the machine lacks, each with the reason."""
     warnings: tuple[str, ...]
+    unsupported_keys: frozenset[bytes]
 
 
 def read_etcd_file(descriptor: int, report: Callable[[int], None] = lambda _: None) -> EtcdFile:
@@ -96,6 +97,7 @@ class _Reading:
         self._is_original = has_supplement and file.meta.transaction <= INITIAL_TRANSACTION
         self._machine = Machine()
         self._unsupported: list[str] = []
+        self._unsupported_keys: frozenset[bytes] = frozenset()
         self._warnings: list[str] = []
 
     def run(self) -> EtcdFile:
@@ -127,7 +129,13 @@ class _Reading:
         self._fit_quota(floor)
         cluster_id = extra.cluster_id if self._is_original else 0
         return EtcdFile(
-            machine, cluster_id, file.size, file.sha256, tuple(self._unsupported), tuple(self._warnings)
+            machine,
+            cluster_id,
+            file.size,
+            file.sha256,
+            tuple(self._unsupported),
+            tuple(self._warnings),
+            self._unsupported_keys,
         )
 
     def _warn_about_file(self) -> None:
@@ -150,8 +158,9 @@ class _Reading:
 
     def _history(self, compaction_revision: int) -> History:
         reader = RevisionReader(self._extra.revision, dict(self._extra.created_ms))
-        history = reader.read(self._file.items(buckets.KEYS), compaction_revision)
+        history = reader.read(self._file.items(buckets.KEYS), compaction_revision, self._is_original)
         self._unsupported += [f"key {shown(key)}: {reason}" for key, reason in reader.unsupported.items()]
+        self._unsupported_keys = frozenset(reader.unsupported)
         if past := reader.skipped_versions - len(reader.unsupported):
             self._warnings.append(f"the history lacks {past} past versions of oversized or reserved keys")
         return history

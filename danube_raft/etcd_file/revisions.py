@@ -1,11 +1,13 @@
 """Converts between etcd's bucket `key`, which lists all retained versions in revision order, and the history.
 
 etcd keeps the events of its compaction revision, and the history does not. As on the etcd port, etcd's revision C is therefore C - 1 here.
+etcd has dropped the versions that those events replaced, so the history has a gap, and reads start at C.
 
 Reading keeps every revision number. The compaction revision rises further only if the history exceeds the quota, or if one
 revision changes a key twice, which the history cannot represent.
 
 A version that the store cannot hold is replayed as a delete, so that no older value of its key takes its place.
+If that version is an oversized past value, reads start at the revision that replaced it.
 """
 
 from __future__ import annotations
@@ -20,7 +22,7 @@ from danube_raft.etcd_file import protobuf
 from danube_raft.etcd_file.buckets import REVISION, TOMBSTONE, pack_revision, shown
 from danube_raft.kv import limits
 from danube_raft.kv.history import History
-from danube_raft.kv.record import KEY, MOD_REVISION, VALUE, Record, tombstone
+from danube_raft.kv.record import CREATED_AT_MS, KEY, MOD_REVISION, VALUE, VERSION, Record, tombstone
 from danube_raft.wire.arguments import OWN
 from danube_raft.wire.byte_key import AnyKey, bytes_of, key_of
 from danube_raft.wire.limits import MAX_INTEGER, MAX_KEY_BYTES, MAX_READ_BYTES
@@ -69,13 +71,16 @@ class RevisionReader:
         self._trusted_revision = trusted_revision
         self._created_ms = created_ms
         self._revision = 1
+        self._gap_revision = 0
         self.unsupported: dict[bytes, str] = {}
         """By key: why its present version is left out."""
         self.skipped_versions = 0
         """All versions that are left out, present and past."""
 
-    def read(self, items: Iterable[tuple[bytes, bytes]], compaction_revision: int) -> History:
-        """Raises Corrupt."""
+    def read(
+        self, items: Iterable[tuple[bytes, bytes]], compaction_revision: int, is_original: bool = False
+    ) -> History:
+        """Build the history. `is_original` means that etcd has never opened the file. Raises Corrupt."""
         versions = self._versions(items)
         records: dict[AnyKey, Record] = {}
         # etcd has dropped the versions that its oldest events replaced, so those events cannot be replayed.
@@ -100,6 +105,11 @@ class RevisionReader:
         history = History.restore(revision, compaction_revision, records, chains, list(oldest.values()))
         _replay(history, versions)
         history.revision = max(history.revision, self._revision)
+        # A key without a creation time shows that danube-raft has itself imported that revision from etcd.
+        is_imported = any(event[VERSION] == 1 and not event[CREATED_AT_MS] for event in oldest.values())
+        if compaction_revision and (is_imported or not is_original):
+            history.gap_revision = min(compaction_revision + 1, history.revision)
+        history.gap_revision = max(history.gap_revision, self._gap_revision)
         return history
 
     def _versions(self, items: Iterable[tuple[bytes, bytes]]) -> Iterator[Record]:
@@ -113,8 +123,8 @@ class RevisionReader:
             if not data:
                 continue
             key, created, modified, version, value, lease = protobuf.decode(data, b"", 0, 0, 0, b"", 0)
-            if self.unsupported:
-                self.unsupported.pop(key, None)
+            if self.unsupported and self.unsupported.pop(key, None) == _oversized_reason():
+                self._gap_revision = revision
             if len(place) > REVISION.size:
                 yield tombstone(key_of(key), revision)
             elif not (key and 0 < created <= modified == revision and 0 < version <= MAX_INTEGER):
@@ -131,10 +141,14 @@ class RevisionReader:
         if len(key) > MAX_KEY_BYTES:
             return f"it is longer than {MAX_KEY_BYTES} bytes"
         if len(value) > MAX_VALUE_BYTES:
-            return f"its value is larger than {MAX_VALUE_BYTES} bytes"
+            return _oversized_reason()
         if revision > self._trusted_revision and key.startswith(_RESERVED):
             return "its prefix is reserved"
         return ""
+
+
+def _oversized_reason() -> str:
+    return f"its value is larger than {MAX_VALUE_BYTES} bytes"
 
 
 def _replay(history: History, versions: Iterable[Record]) -> None:

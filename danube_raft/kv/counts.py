@@ -7,9 +7,6 @@ An event with version 1 creates a key, and a tombstone (version 0) deletes a key
 This costs one step per event after R, regardless of the number of keys in the span. A span with few keys is cheaper to
 scan directly, so that is tried first.
 
-A history imported from etcd can lack the version that an event replaced. The formula does not hold for revisions before
-such an event (`History.gap_revision`).
-
 Write transactions do not use this method, because the number of records that they visit determines whether they are
 rejected, and must be the same on every replica.
 """
@@ -29,14 +26,12 @@ EVENTS_PER_KEY = 10
 def count_at(history: History, span: Span, revision: int, max_keys: int) -> tuple[int | None, int]:
     """Count the keys in `span` at a readable revision. Returns the count, and the work done, in keys.
 
-    The count is None if both methods would cost more than looking up `max_keys` keys, or if the history has a gap after `revision`.
+    The count is None if both methods would cost more than looking up `max_keys` keys.
     """
     start, end = span
     present = history.count(start, end)
     if revision == history.revision:
         return present, 0
-    if revision < history.gap_revision:
-        return None, 0
     first = history.position(revision + 1)
     event_work = (len(history.events) - first) // EVENTS_PER_KEY
     most, work = min(event_work, max_keys), 0

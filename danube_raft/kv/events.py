@@ -188,8 +188,7 @@ def poll(
     events, and the next poll uses the same revision. Raises Compacted.
     """
     history = index.history
-    if after_revision < history.compaction_revision:
-        raise compacted(history)
+    check_complete(history, selection.options, after_revision)
     if after_revision >= history.revision:
         return [], after_revision, False, 0
     start = history.position(after_revision + 1)
@@ -215,6 +214,13 @@ def _make_whole(history: History, selection: Selection, found: list[WireEvent], 
     rest = [event for event in history.events[place:end] if selection.matches(history, event)]
     found.extend(selection.wire_event(history, event) for event in rest)
     return end
+
+
+def check_complete(history: History, options: EventOptions, after_revision: int) -> None:
+    """Raise Compacted if events after this revision are missing, or previous records that `options` requests."""
+    oldest = history.oldest_revision if options.prev else history.events_after
+    if after_revision < oldest:
+        raise Compacted(f"events up to revision {oldest} are compacted", oldest)
 
 
 def compacted(history: History) -> Compacted:

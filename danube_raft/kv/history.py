@@ -1,4 +1,4 @@
-"""The multi-version key space: every key at every revision from the compaction revision to the current revision.
+"""The multi-version key space: every key at every revision from `oldest_revision` to the current revision.
 
     records   key → current record
     events    all changes above the compaction revision, in revision order
@@ -6,7 +6,11 @@
               tombstone. A chain retains at most one version at or below the compaction revision: the version that
               a read at that revision returns
 
-    0 ≤ compaction_revision ≤ revision; every event e: compaction_revision < e.mod_revision ≤ revision
+    0 ≤ compaction_revision ≤ oldest_revision ≤ revision
+    every event e: compaction_revision < e.mod_revision ≤ revision
+
+`oldest_revision` exceeds `compaction_revision` only after an import from etcd. An etcd that is compacted at C keeps the
+events of C, but not the versions that they replaced. The events stay available to watches, and C - 1 is unreadable.
 
 The current record of a key and the event that wrote it are the same object. Live and deleted keys have separate sorted
 indexes, so a range read at the current revision never visits deleted keys. Compaction never splits a revision.
@@ -71,7 +75,7 @@ class History:
         self.state_bytes = 0
         """Size of all retained versions, as `record.cost` counts it. Each version counts once."""
         self.gap_revision = 0
-        """Revision of the newest event whose previous version is missing, or 0. Only an etcd import leaves gaps."""
+        """Versions that reads below this revision need may be missing. Only an etcd import leaves such a gap."""
         self.before_compaction: Callable[[int], None] | None = None
         """Called with the target revision before a compaction, so that watches can take their events first."""
         self.progress: Callable[[], None] = lambda: None
@@ -90,10 +94,12 @@ class History:
         records: dict[AnyKey, Record],
         chains: dict[AnyKey, list[Record]],
         events: list[Record],
+        gap_revision: int = 0,
     ) -> History:
         """Build a history from the contents of a snapshot.
 
         `records` are in key order. If a version is in more than one of the collections, it must be the same object.
+        Gaps that the events reveal are added to `gap_revision`, because snapshots below feature level 4 record no gap.
         """
         restored = cls()
         restored.revision = revision
@@ -106,7 +112,8 @@ class History:
         restored.state_bytes += sum(sum(map(cost, chain)) for chain in chains.values())
         restored._live = KeyIndex(records)
         restored._dead = KeyIndex(key for key in chains if key not in records)
-        for event in events:
+        restored.gap_revision = gap_revision
+        for event in events[restored.position(gap_revision + 1) :]:
             if event[VERSION] != 1 and restored.previous(event) is None:
                 restored.gap_revision = event[MOD_REVISION]
         return restored
@@ -252,14 +259,37 @@ class History:
 
     # ---------------------------------------------------------------- reading
 
+    @property
+    def events_after(self) -> int:
+        """The revision after which the events are complete.
+
+        A revision without events was a delete that etcd compacted: older releases of etcd drop the tombstones of the
+        compaction revision too.
+        """
+        floor = self.compaction_revision
+        is_next_empty = not self.events or self.events[0][MOD_REVISION] > floor + 1
+        return floor + 1 if is_next_empty and 0 < floor < self.revision else floor
+
+    @property
+    def oldest_revision(self) -> int:
+        """The oldest revision at which a read finds every key."""
+        return max(self.events_after, self.gap_revision)
+
     def check_revision(self, revision: int, watchable: bool = False) -> None:
-        """Raise Compacted or FutureRevision if `revision` cannot be read. With `watchable`, a past revision also needs its events."""
-        if revision < self.compaction_revision or (
-            watchable and revision == self.compaction_revision < self.revision
-        ):
+        """Raise Compacted or FutureRevision if `revision` cannot be read.
+
+        With `watchable`, a past revision also needs its events.
+        """
+        self._check_from(self.oldest_revision, revision, watchable)
+
+    def check_uncompacted(self, revision: int, watchable: bool = False) -> None:
+        """Like `check_revision`, but accept a revision in a gap."""
+        self._check_from(self.compaction_revision, revision, watchable)
+
+    def _check_from(self, oldest: int, revision: int, watchable: bool) -> None:
+        if revision < oldest or (watchable and revision == self.compaction_revision < self.revision):
             raise Compacted(
-                f"revision {revision} is compacted; the oldest readable revision is {self.compaction_revision}",
-                self.compaction_revision,
+                f"revision {revision} is compacted; the oldest readable revision is {oldest}", oldest
             )
         if revision > self.revision:
             raise FutureRevision(
@@ -278,8 +308,7 @@ class History:
     def previous(self, event: Record) -> Record | None:
         """Return the version that `event` replaced, or None if the key did not exist.
 
-        It is available for every retained event, because compaction retains the version that a read at the compaction
-        revision returns. The exception is a gap in an imported history (`gap_revision`).
+        The result is reliable for every event above `oldest_revision`.
         """
         found = self._before(event[KEY], event[MOD_REVISION])
         return None if found is None or found[VALUE] is None else found

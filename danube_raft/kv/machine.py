@@ -315,7 +315,7 @@ class Machine:
 
     def _compact(self, command: Command) -> tuple[Any, ...]:
         revision, *strict = command[ARGUMENTS:]
-        self.history.check_revision(revision)
+        self.history.check_uncompacted(revision)
         if any(strict) and revision == self.history.compaction_revision:
             raise Compacted(details=revision)
         self.history.compact(revision)

@@ -114,11 +114,13 @@ def _machine(objects: list[Any], report: Callable[[int], None]) -> Machine:
     machine.configuration = header.configuration
     machine.feature_level = header.feature_level
     machine.etcd_urls = dict(header.etcd_urls)
-    machine.history = _history(header, records, past, events)
+    cluster_fields = list(cluster)
+    gap_revision = cluster_fields.pop() if header.feature_level >= 4 else 0
+    machine.history = _history(header, records, past, events, gap_revision)
     machine.reserved = reserved_at(header.feature_level)
     machine.users = Users.of(machine.history, machine.reserved.users)
     if header.feature_level >= 3:
-        *auth, etcd_urls, machine.wall_ms = cluster
+        *auth, etcd_urls, machine.wall_ms = cluster_fields
         machine.etcd_urls = dict(etcd_urls)
         machine.users.use_accounts(_accounts(accounts, roles, auth))
     machine.leases = _leases(header.next_lease_id, leases, lease_keys, records)
@@ -138,7 +140,11 @@ def _record(fields: Any) -> Record:
 
 
 def _history(
-    header: SnapshotHeader, records: dict[AnyKey, Record], past: Iterable[Record], items: Iterable[Any]
+    header: SnapshotHeader,
+    records: dict[AnyKey, Record],
+    past: Iterable[Record],
+    items: Iterable[Any],
+    gap_revision: int,
 ) -> History:
     deleted: dict[AnyKey, AnyKey] = {}
 
@@ -161,7 +167,7 @@ def _history(
         event = tombstone(key, item[1]) if len(item) == 2 else (key, *item[1:])
         events.append(event)
         chains.setdefault(key, []).append(event)
-    return History.restore(header.revision, header.compaction_revision, records, chains, events)
+    return History.restore(header.revision, header.compaction_revision, records, chains, events, gap_revision)
 
 
 def _leases(next_id: int, items: Iterable[Any], keys: Iterator[Any], records: dict[AnyKey, Record]) -> Leases:

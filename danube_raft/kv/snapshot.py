@@ -22,7 +22,8 @@ From feature level 3 on, these follow:
     ACCOUNTS     [user, password hash or nil, secret, roles], by user
     ROLES        [role, [key, range end, access] of each permission], by role
     CLUSTER      five items: whether authentication is enabled, its revision, the sorted ids of the exposed members, the members'
-                 [node id, etcd URL] by id, and the wall clock of the last entry
+                 [node id, etcd URL] by id, and the wall clock of the last entry. Feature level 4 adds the oldest
+                 readable revision
 
 No fields may be added to the header, because an older release must be able to read the feature level from it and reject
 the snapshot for that reason.
@@ -159,6 +160,7 @@ def _sections(machine: Machine) -> list[list[Any]]:
             sorted(accounts.exposed),
             sorted(machine.etcd_urls.items()),
             machine.wall_ms,
+            *([history.oldest_revision] if machine.feature_level >= 4 else []),
         ],
     ]
     return sections[: section_count(machine.feature_level)]

@@ -283,8 +283,11 @@ class Draft:
         order: str, descending: bool, min_mod: int, max_mod: int | None, min_create: int, max_create: int | None, total: bool,
         watchable: bool,
     ) -> tuple[Any, ...]:  # fmt: skip
-        if revision is not None:
+        if revision is not None and self._feature_level >= 4:
             self._history.check_revision(revision, watchable)
+        elif revision is not None:
+            # Replicas of release 0.3.0 accept a read in a gap, and all replicas must get the same result.
+            self._history.check_uncompacted(revision, watchable)
         self._spend_on_changes()
         span = span_of_prefix(prefix, start, end)
         by_key, more = order == "key", False

@@ -40,6 +40,8 @@ class LoadedSnapshot(NamedTuple):
     unsupported: tuple[str, ...] = ()
     """The keys, users, roles and permissions of the file that the machine lacks, each with the reason. Callers must report them."""
     warnings: tuple[str, ...] = ()
+    unsupported_keys: frozenset[bytes] = frozenset()
+    """The keys among `unsupported`."""
 
     @property
     def is_from_etcd(self) -> bool:
@@ -72,11 +74,13 @@ def load_any(path: Path, report: Callable[[int], None] = lambda _: None) -> Load
     """
     with guarded(path, "read"), path.open("rb") as file, _named(path), collector_paused():
         if file.read(len(snapshot_file.MAGIC)) != snapshot_file.MAGIC and is_bolt_file(file.fileno()):
-            machine, cluster_id, size, sha256, unsupported, warnings = read_etcd_file(file.fileno(), report)
+            machine, cluster_id, size, sha256, unsupported, warnings, keys = read_etcd_file(
+                file.fileno(), report
+            )
             meta = SnapshotMeta(
                 machine.applied_index, machine.applied_term, cluster_id, size=size, sha256=sha256
             )
-            return LoadedSnapshot(meta, machine, True, unsupported, warnings)
+            return LoadedSnapshot(meta, machine, True, unsupported, warnings, keys)
     return LoadedSnapshot(*load(path, report=report))
 
 

@@ -1,12 +1,16 @@
 """Reads of a history that was imported from etcd."""
 
+import etcd_files
 import pytest
 from kv_driver import Driver
 
+from danube_raft.errors import Compacted
 from danube_raft.etcd_file import protobuf, revisions
 from danube_raft.etcd_file.buckets import TOMBSTONE, pack_revision
+from danube_raft.kv.events import EventOptions
 from danube_raft.kv.restorer import restore
 from danube_raft.kv.snapshot import encode
+from danube_raft.offline.saved_snapshot import load_any
 
 
 def put(key, created, revision, version, value=b"v"):
@@ -17,23 +21,92 @@ def delete(key, revision):
     return pack_revision(revision) + TOMBSTONE, protobuf.encode(key)
 
 
-@pytest.mark.parametrize(
-    ("compaction_revision", "items"),
-    [
-        (0, [put(b"/k", 3, 3, 1), put(b"/k", 3, 4, 2, b"too large"), put(b"/k", 3, 5, 3)]),
-        (4, [put(b"/k", 3, 5, 3)]),
-        (4, [delete(b"/k", 5)]),
-    ],
-    ids=["skipped version", "oldest event is an update", "oldest event is a delete"],
-)
-def test_past_counts_match_the_records_if_a_previous_version_is_missing(
-    monkeypatch, compaction_revision, items
-):
-    monkeypatch.setattr(revisions, "MAX_VALUE_BYTES", 5)
-    store = Driver()
+def imported(items, compaction_revision=4, level=4):
+    """A store that has loaded the snapshot of an import. Release 0.3.0 wrote that snapshot at level 3."""
+    store = Driver(level)
     items = [put(b"/a", 2, 2, 1), *items, put(b"/z", 6, 6, 1)]
     store.machine.history = revisions.RevisionReader(0, {}).read(items, compaction_revision)
-    store.machine = restore(encode(store.machine))
-    for revision in range(max(compaction_revision, 1), 7):
-        records = store.read("range", "/", None, None, revision)[0]
-        assert store.read("range", "/", None, None, revision, False, True)[3] == len(records), revision
+    store.machine, store.twin = restore(encode(store.machine)), restore(encode(store.machine))
+    store.watches.attach(store.machine.history)
+    return store
+
+
+def range_step(revision):
+    return "range", "/", None, False, None, None, revision
+
+
+UPDATE = [put(b"/k", 3, 5, 3)]
+CREATION = [put(b"/k", 5, 5, 1)]
+OVERSIZED = [put(b"/k", 3, 3, 1), put(b"/k", 3, 4, 2, b"too large")]
+
+
+@pytest.mark.parametrize(
+    ("compaction_revision", "items", "levels"),
+    [
+        pytest.param(4, UPDATE, (3, 4), id="update"),
+        pytest.param(4, [delete(b"/k", 5)], (3, 4), id="delete"),
+        pytest.param(4, [], (3, 4), id="dropped delete"),
+        pytest.param(4, CREATION, (4,), id="creation that may hide a dropped delete"),
+        pytest.param(0, [*OVERSIZED, *UPDATE], (3, 4), id="oversized value, then an update"),
+        pytest.param(0, [*OVERSIZED, delete(b"/k", 5)], (4,), id="oversized value, then a delete"),
+    ],
+)
+def test_every_read_in_a_gap_is_compacted(monkeypatch, compaction_revision, items, levels):
+    monkeypatch.setattr(revisions, "MAX_VALUE_BYTES", 5)
+    reads = (
+        lambda store, revision: store.read("get", "/k", revision),
+        lambda store, revision: store.read("range", "/", None, None, revision),
+        lambda store, revision: store.read("range", "/", None, None, revision, False, True),
+        lambda store, revision: store.read("get_children", "/", None, None, revision),
+        lambda store, revision: store.read("get_bulk", "/", None, None, revision),
+        lambda store, revision: store.read("read_txn", (), (range_step(revision),), ()),
+        lambda store, revision: store.poll("/", revision, EventOptions(prev=True)),
+    )
+    for store in (imported(items, compaction_revision, level) for level in levels):
+        for read in reads:
+            with pytest.raises(Compacted) as raised:
+                read(store, 4)
+            assert raised.value.details == 5
+            read(store, 5)
+        assert reads[2](store, 5)[3] == len(reads[1](store, 5)[0])
+
+
+def test_write_transaction_rejects_a_gap_from_level_4():
+    store = imported(UPDATE, level=3)
+    steps = (("put", "/new", b""), range_step(4))
+    assert store.do("txn", (), steps, ())[0]
+    for machine in (store.machine, store.twin):
+        machine.use_level(4)
+    with pytest.raises(Compacted):
+        store.do("txn", (), steps, ())
+
+
+def test_events_of_a_gap_are_served_unless_etcd_dropped_them():
+    assert len(imported(UPDATE).poll("/", 4)[0]) == 2
+    with pytest.raises(Compacted):
+        imported([]).poll("/", 4)
+
+
+@pytest.mark.parametrize("items", [UPDATE, []])
+@pytest.mark.parametrize("revision", [2, 3, 4, 5, 6])
+def test_replicas_agree_on_the_gap_whenever_they_restart(monkeypatch, items, revision):
+    monkeypatch.setattr(revisions, "MAX_VALUE_BYTES", 5)
+    store = imported([*OVERSIZED, *items], 0, level=3)
+    store.do("compact", revision)
+    restarted = restore(encode(store.machine))
+    for machine in (store.machine, restarted):
+        machine.use_level(4)
+    assert list(encode(restarted)) == list(encode(store.machine))
+
+
+def test_gap_survives_a_backup_in_etcd_format(tmp_path):
+    file = etcd_files.written(tmp_path, imported(CREATION).machine)
+    assert load_any(file).machine.history.oldest_revision == 5
+
+
+def test_native_compaction_revision_is_readable_in_etcd_format(tmp_path):
+    store = Driver()
+    for key in ("/a", "/b", "/c"):
+        store.do("put", key, b"")
+    store.do("compact", 3)
+    assert load_any(etcd_files.written(tmp_path, store.machine)).machine.history.oldest_revision == 3

@@ -29,7 +29,7 @@ from typing import cast
 
 from danube_raft.config import NEVER
 from danube_raft.errors import DanubeRaftError, InvalidArgument, Overloaded, Timeout
-from danube_raft.kv.events import EventOptions, Selection, compacted, event_bytes, poll
+from danube_raft.kv.events import EventOptions, Selection, check_complete, compacted, event_bytes, poll
 from danube_raft.kv.watches import Watches
 from danube_raft.node.handler import Envelope, behalf_of
 from danube_raft.node.kv_server.key_waiters import KeyWaiters
@@ -152,8 +152,11 @@ class WatchService(Service):
             raise Overloaded(f"this connection has reached the limit of {len(mine)} watches")
         credit = min(credit, self._config.watch_credit_max_bytes)
         chosen = EventOptions(*options)._replace(exact=request.fields[OP] == "watch_key", span=span)
-        first = self._watches.add(key, prefixes, from_revision, credit, chosen)
         is_relayed = any(behalf_of(request.envelope))
+        if from_revision is not None and not is_relayed:
+            # Like etcd, the etcd port serves the events of its compaction revision without previous records.
+            check_complete(self._replica.machine.history, chosen, from_revision - 1)
+        first = self._watches.add(key, prefixes, from_revision, credit, chosen)
         watch = self._open[key] = _OpenWatch(request, now, min(first - 1, self._revision), is_relayed)
         if is_relayed and first <= self._revision:
             self._replaying[key] = self._revision
