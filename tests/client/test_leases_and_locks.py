@@ -473,9 +473,10 @@ async def test_what_is_closed_while_it_opens_stays_closed(danube_node):
         assert asyncio.all_tasks() == before
 
 
-def test_the_list_of_leases_ends_at_the_highest_id(danube_node, danube_store):
+@pytest.mark.parametrize("highest", [2**63 - 1, 2**63, 2**64 - 1])
+def test_the_list_of_leases_ends_at_the_highest_id(danube_node, danube_store, highest):
     at_newest_level(danube_store)
-    highest = danube_store.lease_grant(60_000, lease=2**63 - 1)
+    danube_store.lease_grant(60_000, lease=highest)
 
     async def listed():
         async with AsyncMetadataStore(danube_node.endpoint) as store:

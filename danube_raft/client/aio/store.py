@@ -37,7 +37,7 @@ from danube_raft.client.record import (
     lease_id,
 )
 from danube_raft.client.transaction import Outcome, Txn
-from danube_raft.errors import Compacted
+from danube_raft.errors import Compacted, Rejected
 from danube_raft.wire.client import SESSION
 
 T = TypeVar("T")
@@ -416,7 +416,12 @@ class AsyncMetadataStore(AsyncBulk, AsyncAdministration):
         found: list[LeaseInfo] = []
         first: int | None = 0
         while first is not None:
-            more = await self._send(operation.leases(first))
+            try:
+                more = await self._send(operation.leases(first))
+            except Rejected as error:
+                if operation.is_end_of_leases(first, error):
+                    break
+                raise
             found += more
             first = operation.next_lease(first, more)
         return found

@@ -26,11 +26,11 @@ from danube_raft.client.record import (
 )
 from danube_raft.client.transaction import Outcome, Txn
 from danube_raft.client.value import JSON, Codec
-from danube_raft.errors import InvalidArgument, LeaseNotFound, Uncertain
+from danube_raft.errors import InvalidArgument, LeaseNotFound, ProtocolVersion, Rejected, Uncertain
 from danube_raft.wire import arguments
 from danube_raft.wire.byte_key import key_of, prefix_end
 from danube_raft.wire.client import READ_NOTHING
-from danube_raft.wire.limits import MAX_INTEGER, NEGATIVE_LEASES
+from danube_raft.wire.limits import MAX_INTEGER, MAX_LEASE, NEGATIVE_LEASES
 from danube_raft.wire.passwords import hash_password
 from danube_raft.wire.status import MemberAnswer, NodeStatus
 
@@ -173,12 +173,16 @@ def leases(first: int) -> Request[list[LeaseInfo]]:
 def next_lease(first: int, page: list[LeaseInfo]) -> int | None:
     """Return the ID at which the next page of leases starts, or None after the last page.
 
-    IDs from 2^53 up are listed on separate pages. The negative IDs of etcd clients are omitted, because a node of
-    release 0.2.0 would reject a request for them.
+    IDs from 2^53 up are listed on separate pages, and so are IDs from 2^63 up, which are negative for etcd clients.
     """
     if page:
-        return page[-1].lease + 1 if page[-1].lease < NEGATIVE_LEASES - 1 else None
-    return MAX_INTEGER if first < MAX_INTEGER else None
+        return page[-1].lease + 1 if page[-1].lease < MAX_LEASE else None
+    return next((start for start in (MAX_INTEGER, NEGATIVE_LEASES) if first < start), None)
+
+
+def is_end_of_leases(first: int, error: Rejected) -> bool:
+    """Whether a page was rejected only because the cluster is below feature level 3, and has no such lease IDs."""
+    return first >= NEGATIVE_LEASES and isinstance(error, InvalidArgument | ProtocolVersion)
 
 
 def lock(codec: Codec, name: str, lease: int, wait_ms: int, value: Any) -> Request[Place]:

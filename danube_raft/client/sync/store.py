@@ -32,7 +32,7 @@ from danube_raft.client.sync.lease import Lease, Lock
 from danube_raft.client.sync.mirror import Connection, Mirror
 from danube_raft.client.sync.requests import Consistency
 from danube_raft.client.transaction import Outcome, Txn
-from danube_raft.errors import Compacted
+from danube_raft.errors import Compacted, Rejected
 from danube_raft.wire.client import SESSION
 
 T = TypeVar("T")
@@ -411,7 +411,12 @@ class MetadataStore(Bulk, Administration):
         found: list[LeaseInfo] = []
         first: int | None = 0
         while first is not None:
-            more = self._send(operation.leases(first))
+            try:
+                more = self._send(operation.leases(first))
+            except Rejected as error:
+                if operation.is_end_of_leases(first, error):
+                    break
+                raise
             found += more
             first = operation.next_lease(first, more)
         return found
