@@ -125,6 +125,9 @@ class KvStatus(_SharedStatus, total=False):
     revision: int
     keys: int
     history_events: int
+    history_max_events: int
+    history_max_bytes: int
+    """This node's retention limits, with which `restore` predicts whether it can be undone."""
     compaction_revision: int
     state_bytes: int
     feature_level: int

@@ -52,6 +52,8 @@ FOR_USERS: Final = (
     "term",
     "revision",
     "compaction_revision",
+    "history_max_events",
+    "history_max_bytes",
     "commit_index",
     "applied_index",
     "version",
@@ -60,7 +62,8 @@ FOR_USERS: Final = (
     "auth_enabled",
     "auth_revision",
 )
-"""The `status` fields that non-admin users receive: enough to find the leader and to see how far this node lags."""
+"""The `status` fields that non-admin users receive: enough to find the leader, to see how far this node lags, and to
+plan a restore."""
 
 
 class StatusService(Service):

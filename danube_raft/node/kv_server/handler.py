@@ -376,6 +376,8 @@ class KvServer(Handler):
             "revision": machine.revision,
             "keys": len(machine.history.records),
             "history_events": len(machine.history.events),
+            "history_max_events": replica.config.history_max_events,
+            "history_max_bytes": replica.config.history_max_bytes,
             "compaction_revision": machine.history.compaction_revision,
             "state_bytes": machine.state_bytes,
             "feature_level": machine.feature_level,
