@@ -13,7 +13,7 @@ import typer
 
 from ..options import KeyOrPrefix, KeysOnlyOption, PrefixOption, Settings, count_option, with_settings
 from ..output import Format, heading, line, plain_key, show_json, shown_key, table_lines
-from .key_history import changes, compaction_revision
+from .key_history import changes
 from .watch import show, show_header
 
 if TYPE_CHECKING:
@@ -53,6 +53,7 @@ def history(
     Changes are listed oldest first, including deletes. To undo the change at revision N, run `danube-raft restore` with revision N-1.
     """
     how = settings.format()
+    compacted: list[int] = []
     with settings.store() as store:
         if from_revision and from_revision > (current := store.revision(consistency="linearizable")) + 1:
             raise typer.BadParameter(f"--from-revision {from_revision}: the cluster is at revision {current}")
@@ -63,18 +64,18 @@ def history(
             since=from_revision or 0,
             keys_only=keys_only or summary,
             puts=not deletes,
+            on_compacted=compacted.append,
         )
         if summary:
             printed = _show_summaries(list(deque(_summaries(events), limit)), how)
         else:
             printed = _show_events(deque(events, limit) if limit else events, how)
-        compacted = compaction_revision(store)
         may_be_prefix = not printed and not prefix and store.get(key) is None
     if not printed:
         hint = "; for all keys that start with it, use --prefix" if may_be_prefix else ""
         print(f"no retained changes match {shown_key(key)}{hint}", file=sys.stderr)
-    if compacted >= (from_revision or 1):
-        print(f"changes up to revision {compacted} are compacted and not listed", file=sys.stderr)
+    if compacted:
+        print(f"changes up to revision {compacted[0]} are compacted and not listed", file=sys.stderr)
 
 
 def _summaries(events: Iterable[Event]) -> Iterator[RevisionSummary]:

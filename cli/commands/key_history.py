@@ -6,7 +6,7 @@ the read started. A watch is the only read that returns deletes.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
@@ -30,11 +30,13 @@ def changes(
     since: int = 0,
     keys_only: bool = False,
     puts: bool = True,
+    on_compacted: Callable[[int], None] = lambda _: None,
 ) -> Iterator[Event]:
     """Yield the retained changes of `key` from revision `since` on, oldest first, including deletes.
 
     With `prefix`, yields the changes of every key that starts with `key`. Raises Compacted if a compaction overtakes the read
-    after the first event, and Timeout if no node serves the watch.
+    after the first event, and Timeout if no node serves the watch. If compacted changes are missing from the result,
+    `on_compacted` finally receives their newest revision.
     """
     from danube_raft.errors import Compacted, Timeout
 
@@ -57,4 +59,6 @@ def changes(
                 raise
             first = max(first, error.details) + 1
         else:
-            return
+            break
+    if first > max(since, 1):
+        on_compacted(first - 1)

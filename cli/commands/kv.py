@@ -270,13 +270,17 @@ def put(
         lines += [] if old is None else [text_value(old.raw)]
     show(settings.format(), shown, header, [row], lines)
     if value == "-" and not written.renewed:
-        _warn_if_empty(settings, key, data, raw, written.revision)
+        _warn_if_empty(settings, key, data, raw, written.revision, is_leased=bool(ttl_ms or lease))
 
 
-def _warn_if_empty(settings: Settings, key: str | bytes, data: bytes, raw: bool, revision: int) -> None:
+def _warn_if_empty(
+    settings: Settings, key: str | bytes, data: bytes, raw: bool, revision: int, *, is_leased: bool
+) -> None:
     """Warn about an empty value from stdin, which usually means that the previous command in the pipeline has failed."""
     if data == (b"" if raw else b'""'):
         options = f"--exact --revision {revision - 1} --endpoints {shell_word(settings.endpoints)}"
+        if is_leased:
+            options += " --include-leased"
         if settings.key_file is not None:
             options += f" --key-file {shell_word(settings.key_file)}"
         argument = shell_word(key)
@@ -361,7 +365,7 @@ def cas(
     if not result.swapped:
         raise typer.Exit(FAILED)
     if values[-1] == "-":
-        _warn_if_empty(settings, key, given[-1], raw, result.revision)
+        _warn_if_empty(settings, key, given[-1], raw, result.revision, is_leased=ttl is not None)
 
 
 def _show_swapped(key: str, result: Swapped, how: Format) -> None:

@@ -3,6 +3,7 @@
 command.py      the options
 procedure.py    the steps, in order
 plan.py         compares the earlier state with the current state; no I/O
+undo.py         predicts what a second restore could not undo; no I/O
 cluster.py      reads the cluster's keys, and writes the plan with a guard on each key
 checkpoint.py   keeps the earlier state in a file until the restore is complete
 preview.py      formats the plan and the result

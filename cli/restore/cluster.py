@@ -2,28 +2,41 @@
 
 Each key is written by its own transaction, which compares the key's `mod_revision` with the previewed one. A key that a client has
 changed since the preview is therefore left alone. The transactions are pipelined.
+
+Every change of the plan ends up in the `Tally`: as done, as a conflict, as rejected, or as unconfirmed.
 """
 
 from __future__ import annotations
 
 import re
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
-from itertools import chain, count
+from functools import partial
+from itertools import chain
 
 from danube_raft.client.record import Record
 from danube_raft.client.sync.store import MetadataStore
 from danube_raft.client.transaction import Key, Outcome, Txn, when
-from danube_raft.errors import DanubeRaftError, LeaseNotFound, PermissionDenied
+from danube_raft.config import Config
+from danube_raft.errors import (
+    DanubeRaftError,
+    InvalidArgument,
+    LeaseNotFound,
+    PermissionDenied,
+    RequestTooLarge,
+)
 from danube_raft.wire.arguments import COUNTERS, MARKS
 from danube_raft.wire.byte_key import AnyKey, begins, bytes_of, key_of, next_key, prefix_end
 
 from ..migrate.revision_order import is_queue_item
 from .plan import Action, KeyRestore, Plan, Skip, Version
+from .undo import HistoryLimits
 
 PAGE_KEYS = 2_000
 _COUNTER_VALUE = re.compile(rb"[0-9]{1,16}")
+_ERRORS_OF_ONE_KEY = (InvalidArgument, LeaseNotFound, PermissionDenied, RequestTooLarge)
+"""A restore continues after these errors, because other keys can still be written."""
 
 
 @dataclass
@@ -33,6 +46,15 @@ class Tally:
     done: dict[Action, int] = field(default_factory=lambda: dict.fromkeys(Action, 0))
     conflicts: list[bytes] = field(default_factory=list)
     """The keys that a client changed after the preview."""
+    rejected: dict[bytes, str] = field(default_factory=dict)
+    """The error message for each key whose write the cluster rejected."""
+    unconfirmed: deque[KeyRestore] = field(default_factory=deque)
+    """The changes that have no result yet, in the order of writing."""
+
+    @property
+    def failures(self) -> int:
+        """The number of previewed changes that were certainly not applied."""
+        return len(self.conflicts) + len(self.rejected)
 
 
 def version_of(record: Record, is_counter: bool = False) -> Version:
@@ -47,6 +69,7 @@ class Scope:
         self.store = store
         self.prefix = key_of(bytes_of(prefix))
         self.exact = exact
+        self.status = store.status()
 
     def at(self, revision: int) -> Iterator[Version]:
         """Yield the keys as they were at `revision`. Raises Compacted or FutureRevision.
@@ -84,6 +107,14 @@ class Scope:
         except PermissionDenied:
             return True
 
+    def history_limits(self) -> HistoryLimits:
+        """The limits of the history. Nodes before 0.4.0 do not report them, and are assumed to use the defaults."""
+        defaults = Config()
+        return HistoryLimits(
+            self.status.get("history_max_events", defaults.history_max_events),
+            self.status.get("history_max_bytes", defaults.history_max_bytes),
+        )
+
     def alive_leases(self) -> set[int]:
         """The IDs of the leases that this user may attach keys to."""
         try:
@@ -94,30 +125,28 @@ class Scope:
 
 def write(scope: Scope, plan: Plan, result: Tally, report: Callable[[int], None]) -> None:
     """Write the changes of `plan`, and keep `result` up to date. `report` receives the number of processed keys."""
-    in_flight: deque[KeyRestore] = deque()
-    processed = count(1)
-
-    def transactions(changes: Iterable[KeyRestore]) -> Iterator[Txn]:
-        for change in changes:
-            in_flight.append(change)
-            yield _guarded(change)
+    groups = list(_groups(plan.changes))
+    result.unconfirmed.extend(chain.from_iterable(groups))
 
     def on_result(_: Txn, is_written: Outcome) -> None:
-        change = in_flight.popleft()
+        change = result.unconfirmed.popleft()
         if is_written:
             result.done[change.action] += 1
         else:
             result.conflicts.append(change.key)
-        report(next(processed))
+        report(len(plan.changes) - len(result.unconfirmed))
 
     def on_error(_: Txn, error: DanubeRaftError) -> None:
-        if not isinstance(error, LeaseNotFound):
+        if not isinstance(error, _ERRORS_OF_ONE_KEY):
             raise error
-        plan.skip(Skip.EXPIRED_LEASE, in_flight.popleft().key)
-        report(next(processed))
+        key = result.unconfirmed.popleft().key
+        result.rejected[key] = error.message
+        if isinstance(error, LeaseNotFound):
+            plan.skip(Skip.EXPIRED_LEASE, key)
+        report(len(plan.changes) - len(result.unconfirmed))
 
-    for group in _groups(plan.changes):
-        scope.store.txn_many(transactions(group), on_result=on_result, on_error=on_error)
+    for group in groups:
+        scope.store.txn_many(map(partial(_guarded, scope), group), on_result=on_result, on_error=on_error)
 
 
 def _groups(changes: list[KeyRestore]) -> Iterator[list[KeyRestore]]:
@@ -132,7 +161,12 @@ def _groups(changes: list[KeyRestore]) -> Iterator[list[KeyRestore]]:
     yield from ([change] for _, change in sorted(queued))
 
 
-def _guarded(change: KeyRestore) -> Txn:
+def _guarded(scope: Scope, change: KeyRestore) -> Txn:
     key, wanted, current = Key(key_of(change.key)), change.wanted, change.current
     guard = key.is_absent() if current is None else key.has(mod_revision=current.mod_revision)
-    return when(guard).then(key.delete() if wanted is None else key.put(wanted.value, lease=wanted.lease))
+    if wanted is None:
+        return when(guard).then(key.delete())
+    if change.keeps_lease and scope.status.get("feature_level", 1) >= 2:
+        # The lease of a TTL cannot be named in a put. Feature level 1 lacks `keep_lease`.
+        return when(guard).then(key.put(wanted.value, keep_lease=True))
+    return when(guard).then(key.put(wanted.value, lease=wanted.lease))

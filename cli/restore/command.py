@@ -22,6 +22,12 @@ def restore(
     only_missing: Annotated[
         bool, plain_option(None, "Create missing keys; do not change or delete any key.", "--only-missing")
     ] = False,
+    include_leased: Annotated[
+        bool,
+        plain_option(
+            None, "Also change or delete keys that another live lease or TTL holds now.", "--include-leased"
+        ),
+    ] = False,
     dry_run: Annotated[bool, plain_option(None, "List every change and write nothing.", "--dry-run")] = False,
     yes: Annotated[bool, plain_option(None, "Do not ask for confirmation.", "--yes", "-y")] = False,
 ) -> None:
@@ -36,8 +42,9 @@ def restore(
     unless you pass --only-missing. The changes are ordinary writes, one for each key. If the command is interrupted, run
     it again.
 
-    Skips users, locks, keys whose lease has expired, and counters that would move back. Exit code 1 if you decline, or if a key was
-    skipped because it changed after the preview.
+    Skips users, locks, keys whose lease has expired, keys that another live lease holds now, and counters that would
+    move back. The preview lists them, and warns if the restore cannot be undone. Exit code 1 if you decline, or if a
+    previewed change was not applied.
 
     To replace a whole cluster with a backup, use `danube-raft node recover`.
     """
@@ -48,4 +55,4 @@ def restore(
         )
     from .procedure import RestoreOptions, run
 
-    run(settings, RestoreOptions(prefix, revision, backup, exact, only_missing, dry_run, yes))
+    run(settings, RestoreOptions(prefix, revision, backup, exact, only_missing, include_leased, dry_run, yes))

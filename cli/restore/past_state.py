@@ -80,9 +80,13 @@ class Backup:
         self.cluster_id = loaded.meta.cluster_id
         """0 if etcd wrote the file."""
         self.revision = revision or history.revision
-        if not history.compaction_revision <= self.revision <= history.revision:
+        self.unreadable = loaded.unsupported_keys
+        """The keys of an etcd backup that `records` omits, because the store cannot hold them."""
+        if not history.oldest_revision <= self.revision <= history.revision:
+            cause = "is compacted" if self.revision < history.revision else "is newer than the backup"
             raise typer.BadParameter(
-                f"--revision {revision}: the backup retains revisions {max(1, history.compaction_revision)} to {history.revision}"
+                f"--revision {revision} {cause}: the backup retains revisions "
+                f"{max(1, history.oldest_revision)} to {history.revision}"
             )
 
     def records(self, prefix: str | bytes) -> Iterator[Record]:
@@ -97,11 +101,15 @@ class Backup:
                 yield Record(*readable(history, record))  # type: ignore[arg-type]  # a key may be binary
 
     def is_counter(self, key: str | bytes) -> bool:
-        """Whether `key` is a counter in the backup."""
+        """Whether `key` is a counter at the revision of the backup. It may have been an ordinary key before."""
+        from danube_raft.kv.record import CREATE_REVISION
         from danube_raft.kv.reserved import reserved_at
         from danube_raft.wire.arguments import COUNTERS
 
-        reserved = reserved_at(self._machine.feature_level)
+        history = self._machine.history
         return (
-            isinstance(key, str) and key.startswith(COUNTERS) and reserved.covers(self._machine.history, key)
+            isinstance(key, str)
+            and key.startswith(COUNTERS)
+            and reserved_at(self._machine.feature_level).covers(history, key)
+            and history.records[key][CREATE_REVISION] <= self.revision
         )

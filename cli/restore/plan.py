@@ -5,6 +5,8 @@ Rules:
 - Each change carries the `mod_revision` that the preview saw. It is written only if the key still has that revision.
 - A counter never moves back and is never deleted. A counter that is lower than in the source is advanced.
 - A key that had a lease is restored only under that same lease, while the lease is alive.
+- A key that another live lease holds now is neither changed nor deleted, unless the operator requests it. The client
+  with that lease relies on the key, for example to be the leader or a member of a group.
 - Lock keys and users are never written. Restoring a lock key would queue a waiter that no client waits for, and deleting one would
   release a lock that a client still holds.
 """
@@ -17,6 +19,7 @@ from enum import StrEnum
 from typing import NamedTuple
 
 from danube_raft.wire.arguments import COUNTERS, MARKS, USER_COPIES, USERS
+from danube_raft.wire.limits import MAX_LEASE, NEGATIVE_LEASES
 
 from ..migrate.counters import COUNTER_MAX
 from ..migrate.dump_format import is_user, refusal
@@ -46,6 +49,7 @@ class Skip(StrEnum):
     """Why a key that differs from the source is left as it is."""
 
     EXPIRED_LEASE = "the lease has expired, belongs to another cluster, or belongs to another user (which an admin can restore)"
+    OTHER_LEASE = "another live lease or TTL holds the key now (--include-leased overrides this)"
     COUNTER = "a counter never moves back"
     COUNTER_CONFLICT = "the counter's name is taken by an ordinary key, or its value is too high to reach"
     LOCK = "a restore never changes locks and elections"
@@ -67,6 +71,20 @@ class KeyRestore(NamedTuple):
             return Action.DELETE
         return Action.CREATE if self.current is None else Action.CHANGE
 
+    @property
+    def keeps_lease(self) -> bool:
+        """Whether the key has a lease now, and has the same lease afterwards."""
+        return (
+            self.wanted is not None
+            and self.current is not None
+            and self.wanted.lease == self.current.lease != 0
+        )
+
+    @property
+    def takes_from_lease(self) -> bool:
+        """Whether the key has a lease now, and loses it."""
+        return self.current is not None and self.current.lease != 0 and not self.keeps_lease
+
 
 @dataclass
 class Plan:
@@ -84,22 +102,33 @@ class Plan:
 
 
 class LeaseRule(NamedTuple):
-    """Decides whether a key can return to the lease that it had."""
+    """Decides whether a key can leave its current lease, and return to the lease that it had."""
 
     alive: Container[int]
     is_same_cluster: bool
     """Another cluster's lease ID may name an unrelated lease here. It counts only if the key still has it."""
+    include_leased: bool = False
 
-    def allows(self, wanted: Version, current: Version | None) -> bool:
-        """Whether `wanted` has no lease, or a lease that is alive."""
-        is_kept = current is not None and current.lease == wanted.lease
-        return not wanted.lease or is_kept or (self.is_same_cluster and wanted.lease in self.alive)
+    def obstacle(self, change: KeyRestore) -> Skip | None:
+        """The reason why the leases forbid this change, if there is one."""
+        lease = 0 if change.wanted is None else change.wanted.lease
+        if lease and not change.keeps_lease and not (self.is_same_cluster and lease in self.alive):
+            return Skip.EXPIRED_LEASE
+        return Skip.OTHER_LEASE if change.takes_from_lease and not self.include_leased else None
 
 
 def compare(
-    wanted: Iterable[Version], current: Iterable[Version], leases: LeaseRule, *, only_missing: bool = False
+    wanted: Iterable[Version],
+    current: Iterable[Version],
+    leases: LeaseRule,
+    *,
+    only_missing: bool = False,
+    unreadable: Container[bytes] = (),
 ) -> Plan:
-    """Plan the restore of `wanted` over `current`. Both must be in key order."""
+    """Plan the restore of `wanted` over `current`. Both must be in key order.
+
+    The `unreadable` keys exist in the source, but are too large to be in `wanted`.
+    """
     plan = Plan()
     for change in _paired(wanted, current):
         key, old, new = change
@@ -108,6 +137,8 @@ def compare(
             continue
         if old is not None and new is not None and (old.value, old.lease) == (new.value, new.lease):
             plan.unchanged += 1
+        elif old is None and key in unreadable:
+            plan.skip(Skip.TOO_LARGE, key)
         elif (old is not None and old.is_counter) or (new is not None and new.is_counter):
             _compare_counter(plan, change)
         elif reason := _obstacle(change, leases):
@@ -148,8 +179,14 @@ def _compare_counter(plan: Plan, change: KeyRestore) -> None:
 
 
 def is_lock_key(key: bytes, lease: int) -> bool:
-    """Whether the last segment of `key` is its lease ID: decimal for the locks of native clients, hexadecimal for etcd's."""
-    return lease != 0 and key.endswith((b"/%d" % lease, b"/%x" % lease))
+    """Whether the last segment of `key` is its lease ID: decimal for native locks, signed hexadecimal for etcd's."""
+    signed = lease if lease < NEGATIVE_LEASES else lease - MAX_LEASE - 1
+    return lease != 0 and key.endswith((b"/%d" % lease, b"/%x" % lease, b"/%x" % signed))
+
+
+def is_too_large(version: Version) -> bool:
+    """Whether no request can write this version. Only a migration from etcd creates such versions."""
+    return refusal(version.key, len(version.key) + len(version.value)) is not None
 
 
 def _obstacle(change: KeyRestore, leases: LeaseRule) -> Skip | None:
@@ -161,8 +198,6 @@ def _obstacle(change: KeyRestore, leases: LeaseRule) -> Skip | None:
             return Skip.USER
         if is_lock_key(key, version.lease):
             return Skip.LOCK
-    if old is None:
-        return None
-    if not leases.allows(old, new):
-        return Skip.EXPIRED_LEASE
-    return Skip.TOO_LARGE if refusal(key, len(key) + len(old.value)) else None
+    if old is not None and is_too_large(old):
+        return Skip.TOO_LARGE
+    return leases.obstacle(change)

@@ -3,21 +3,24 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from itertools import chain
 from typing import Any
 
+from danube_raft.wire.arguments import COUNTERS
 from danube_raft.wire.byte_key import key_of
 
-from ..output import cut_to, plain_key, shown_key, text_value
+from ..output import cut_to, plain_key, printable, shown_key, text_value
 from .cluster import Tally
 from .plan import Action, KeyRestore, Plan, Version
+from .undo import UndoLimit
 
 SAMPLE_KEYS = 10
 """Keys listed per action or reason. `--dry-run` lists all keys."""
 VALUE_COLUMNS = 40
 
 
-def plan_lines(plan: Plan, *, is_complete: bool) -> Iterator[str]:
-    """List the changes and the skipped keys, then their totals."""
+def plan_lines(plan: Plan, undo_limits: list[UndoLimit], *, is_complete: bool) -> Iterator[str]:
+    """List the changes and the skipped keys, then their totals, then what prevents an undo."""
     limit = None if is_complete else SAMPLE_KEYS
     by_action = _by_action(plan)
     for action, changes in by_action.items():
@@ -32,31 +35,48 @@ def plan_lines(plan: Plan, *, is_complete: bool) -> Iterator[str]:
         yield from _rest(len(keys), limit, "to skip")
     totals = ", ".join(f"{len(changes):,} to {action}" for action, changes in by_action.items())
     yield f"{totals}, {plan.unchanged:,} unchanged, {_skipped(plan):,} skipped"
+    for reason_text in undo_limits:
+        yield f"warning: this restore cannot be fully undone, because {reason_text}"
 
 
-def plan_fields(plan: Plan) -> dict[str, Any]:
+def plan_fields(plan: Plan, undo_limits: list[UndoLimit]) -> dict[str, Any]:
     """The result of `--dry-run` as JSON."""
     listed = {
         action.value: [_plain(change.key) for change in changes]
         for action, changes in _by_action(plan).items()
     }
-    return listed | _common_fields(plan)
+    return listed | _common_fields(plan) | {"undo_limits": [limit.name.lower() for limit in undo_limits]}
 
 
 def result_lines(plan: Plan, result: Tally) -> Iterator[str]:
-    """List the conflicts, then the totals."""
+    """List every previewed change that was not applied, then the totals."""
     if result.conflicts:
         yield f"skipped {_keys(len(result.conflicts))} that changed after the preview:"
         yield from (f"  {_shown(key)}" for key in result.conflicts)
+    if result.rejected:
+        yield f"skipped {_keys(len(result.rejected))} that the cluster rejected:"
+        yield from (f"  {_shown(key)}: {printable(message)}" for key, message in result.rejected.items())
     totals = ", ".join(f"{count:,} {action}d" for action, count in result.done.items())
     counters = f", counters advanced: {len(plan.counters):,}" if plan.counters else ""
-    yield f"restored: {totals}, {_skipped(plan) + len(result.conflicts):,} skipped{counters}"
+    skipped = {*chain.from_iterable(plan.skipped.values()), *result.conflicts, *result.rejected}
+    yield f"restored: {totals}, {len(skipped):,} skipped{counters}"
+
+
+def interruption_lines(plan: Plan, result: Tally) -> Iterator[str]:
+    """List the previewed changes that were not applied, or may not have been, when the restore stopped early."""
+    keys = [*result.conflicts, *result.rejected, *(change.key for change in result.unconfirmed)]
+    keys += [(COUNTERS + name).encode() for name in plan.counters]
+    yield f"{_keys(len(keys))} may not have been restored:"
+    yield from (f"  {_shown(key)}" for key in keys[:SAMPLE_KEYS])
+    yield from _rest(len(keys), SAMPLE_KEYS, "to restore")
 
 
 def result_fields(plan: Plan, result: Tally) -> dict[str, Any]:
     """The result of a restore as JSON."""
     counts = {f"{action}d": count for action, count in result.done.items()}
-    return counts | {"conflicts": list(map(_plain, result.conflicts))} | _common_fields(plan)
+    conflicts = list(map(_plain, result.conflicts))
+    rejected = [{"key": _plain(key), "reason": message} for key, message in result.rejected.items()]
+    return counts | {"conflicts": conflicts, "rejected": rejected} | _common_fields(plan)
 
 
 def _common_fields(plan: Plan) -> dict[str, Any]:

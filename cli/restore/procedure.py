@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterable, Iterator
+from collections.abc import Container, Iterable, Iterator
 from itertools import takewhile
 from pathlib import Path
 from typing import NamedTuple
 
 import typer
 
+from danube_raft.errors import DanubeRaftError
 from danube_raft.kv.gc_tuning import collector_paused
 from danube_raft.wire.byte_key import bytes_of
 
@@ -23,6 +24,7 @@ from .checkpoint import Checkpoint
 from .cluster import Scope, Tally, version_of, write
 from .past_state import Backup, explained_revision
 from .plan import LeaseRule, Plan, Version, compare
+from .undo import undo_limits
 
 
 class RestoreOptions(NamedTuple):
@@ -33,6 +35,7 @@ class RestoreOptions(NamedTuple):
     backup: Path | None
     exact: bool
     only_missing: bool
+    include_leased: bool
     dry_run: bool
     yes: bool
 
@@ -43,10 +46,11 @@ class RestoreSource(NamedTuple):
     versions: list[Version]
     is_same_cluster: bool = True
     checkpoint: Checkpoint | None = None
+    unreadable: Container[bytes] = ()
 
 
 def run(settings: Settings, options: RestoreOptions) -> None:
-    """Run the command. Raises typer.Exit if the user declines or a key has a conflict."""
+    """Run the command. Raises typer.Exit if the user declines or a previewed change is not applied."""
     is_json = settings.format() is Format.JSON
     with settings.store(raw=True) as store:
         scope = Scope(store, options.prefix, options.exact)
@@ -54,10 +58,11 @@ def run(settings: Settings, options: RestoreOptions) -> None:
         with collector_paused():
             source = _read_source(scope, options)
             plan = _plan(scope, source, options)
+        limits = undo_limits(plan, scope.history_limits())
         if options.dry_run and is_json:
-            show_json(preview.plan_fields(plan))
+            show_json(preview.plan_fields(plan, limits))
         else:
-            for text in preview.plan_lines(plan, is_complete=options.dry_run):
+            for text in preview.plan_lines(plan, limits, is_complete=options.dry_run):
                 print(text, file=sys.stderr if is_json else sys.stdout)
             sys.stdout.flush()
         if options.dry_run:
@@ -67,27 +72,31 @@ def run(settings: Settings, options: RestoreOptions) -> None:
             if not options.yes:
                 _confirm()
             _write(settings, scope, source, plan, result)
-    if source.checkpoint is not None and not result.conflicts:
+    if source.checkpoint is not None and not result.failures:
         source.checkpoint.delete()
     if is_json:
         show_json(preview.result_fields(plan, result))
     else:
         for text in preview.result_lines(plan, result):
             line(text)
-    if result.conflicts:
+    if result.failures:
         fail(
-            "some keys changed after the preview and were not restored; run the command again to review them",
+            f"{result.failures:,} of the previewed changes were not applied; run the command again to review them",
             FAILED,
         )
 
 
 def _read_source(scope: Scope, options: RestoreOptions) -> RestoreSource:
-    cluster_id = scope.store.status()["cluster_id"]
+    cluster_id = scope.status["cluster_id"]
     if options.backup is not None:
         backup = Backup(options.backup, options.revision)
         if backup.cluster_id != cluster_id:
             warn("the backup is from another cluster, or from this cluster before a recovery or migration")
-        return RestoreSource(list(_backup_versions(backup, scope)), backup.cluster_id == cluster_id)
+        return RestoreSource(
+            list(_backup_versions(backup, scope)),
+            backup.cluster_id == cluster_id,
+            unreadable=backup.unreadable,
+        )
     assert options.revision is not None
     checkpoint = Checkpoint(cluster_id, bytes_of(scope.prefix), scope.exact, options.revision)
     versions = checkpoint.load()
@@ -109,10 +118,13 @@ def _plan(scope: Scope, source: RestoreSource, options: RestoreOptions) -> Plan:
         where = "in the backup" if options.backup else f"at revision {options.revision}"
         warn(f"no key starts with {shown_key(scope.prefix)} {where}")
     has_leases = any(version.lease for version in source.versions)
-    leases = LeaseRule(scope.alive_leases() if has_leases else (), source.is_same_cluster)
+    alive = scope.alive_leases() if has_leases else ()
+    leases = LeaseRule(alive, source.is_same_cluster, options.include_leased)
     with ProgressBar("comparing with the current keys", unit="keys") as progress:
         current = _counted(scope.current(), progress)
-        return compare(source.versions, current, leases, only_missing=options.only_missing)
+        return compare(
+            source.versions, current, leases, only_missing=options.only_missing, unreadable=source.unreadable
+        )
 
 
 def _counted(versions: Iterable[Version], progress: ProgressBar) -> Iterator[Version]:
@@ -136,7 +148,12 @@ def _write(settings: Settings, scope: Scope, source: RestoreSource, plan: Plan, 
         source.checkpoint.save(source.versions)
     before = scope.store.revision(consistency="linearizable")
     print(f"the revision before this run is {before}", file=sys.stderr)
-    with resumable("restore"), ProgressBar("restoring", len(plan.changes), "keys") as progress:
-        write(scope, plan, result, progress.reach)
-        progress.begin("advancing counters")
-        counters.advance(settings, plan.counters)
+    with resumable("restore"):
+        try:
+            with ProgressBar("restoring", len(plan.changes), "keys") as progress:
+                write(scope, plan, result, progress.reach)
+                progress.begin("advancing counters")
+                counters.advance(settings, plan.counters)
+        except (DanubeRaftError, KeyboardInterrupt):
+            print(*preview.interruption_lines(plan, result), sep="\n", file=sys.stderr)
+            raise

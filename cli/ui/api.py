@@ -312,6 +312,12 @@ class Answers:
         key, revision = key_of(key_field(change, "key")), number(change.get("revision", ""))
         old = version_at(self._store, key, number(change.get("at", "")))
         if revision:
+            current = self._store.get(key, consistency="linearizable")
+            if current is not None and current.lease not in (0, old.lease):
+                raise InvalidArgument(
+                    f"cannot restore this version: the key now belongs to another live lease ({current.lease}). "
+                    "To take it from that lease, run `danube-raft restore` with --include-leased"
+                )
             step = Key(key).put(old.raw or b"", keep_lease=True)
         elif is_lock_key(bytes_of(key), old.lease):
             raise InvalidArgument(

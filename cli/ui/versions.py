@@ -4,6 +4,7 @@ A list of versions has only previews. Each entry names a revision, `at`, at whic
 
 Restoring a version is an ordinary write. It cannot move a counter back, because the store rejects every put to a counter, and it
 never grants a lease: an existing key keeps its current lease, and a deleted key returns only with its old lease, if that is still alive.
+A key that another live lease holds now is not restored, because the value would misrepresent the client with that lease.
 """
 
 from __future__ import annotations

@@ -159,13 +159,73 @@ def test_leases_and_locks_are_not_revived(tell, store, p, monkeypatch):
         "expired_lease": [p + "expired", p + "taken", p + "expiring"],
         "lock": [f"{p}etcd-lock/{alive:x}", f"{p}held/{alive}", f"{p}released/{alive}"],
     }
+    assert [each["key"] for each in done.json["rejected"]] == [p + "expiring"]
     found = state(store, p)
     assert (done.code, len(found), found[p + "alive"], found[p + "taken"]) == (
-        0,
+        1,
         4,
         (b"old", alive),
         (b"new", 0),
     )
+
+
+def test_keys_of_another_live_lease_need_a_flag(tell, store, p):
+    old_leader, new_leader = (store.lease_grant(3_600_000) for _ in range(2))
+    store.put(p + "config", b"good")
+    store.put(p + "leader", b"a", lease=old_leader)
+    revision, before = str(store.revision()), state(store, p)
+    for name in ("leader", "members/b"):
+        store.put(p + name, b"b", lease=new_leader)
+    expected = state(store, p)
+    store.put(p + "config", b"bad")
+    done = tell("restore", p, "--revision", revision, "-y")
+    assert (done.code, state(store, p), "undone" in done.out) == (0, expected, False)
+    assert f"(--include-leased overrides this):\n  {p}leader\n  {p}members/b\n" in done.out
+    done = tell("restore", p, "--revision", revision, "-y", "--include-leased")
+    assert (done.code, state(store, p), "cannot be fully undone" in done.out) == (0, before, True)
+
+
+def test_rejected_key_is_named_and_the_others_are_restored(tell, store, p, monkeypatch):
+    lease = store.lease_grant(3_600_000)
+    store.put(p + "a", b"1", lease=lease)
+    revision = str(store.put(p + "b", b"1").revision)
+    store.delete_prefix(p)
+    monkeypatch.setattr(procedure, "_confirm", lambda: store.lease_revoke(lease))
+    done = tell("restore", p, "--revision", revision)
+    assert (done.code, list(state(store, p))) == (1, [p + "b"])
+    assert f"  {p}a: lease {lease} has expired" in done.out
+    assert done.out.endswith("restored: 1 created, 0 changed, 0 deleted, 1 skipped\n")
+
+
+def test_preview_warns_if_the_values_exceed_the_history(run, tmp_path):
+    with own_node(tmp_path / "data", history_max_bytes=4_096) as node, MetadataStore(node.endpoint) as store:
+        at_newest_level(store)
+        store.put("/a", "x" * 5_000)
+        backup = str(tmp_path / "backup.snap")
+        run("snapshot", "save", backup, "--endpoints", node.endpoint)
+        store.delete("/a")
+        done = run("restore", "/a", "--from", backup, "--dry-run", "-o", "json", "--endpoints", node.endpoint)
+    assert done.json["undo_limits"] == ["history"]
+
+
+def test_key_that_is_too_large_in_an_etcd_backup_is_not_deleted(tell, store, p, tmp_path, monkeypatch):
+    monkeypatch.setattr("danube_raft.etcd_file.revisions.MAX_VALUE_BYTES", 10_000)
+    file = etcd_files.Edited(etcd_files.real(tmp_path))
+    file.put(p.encode() + b"large", bytes(10_001))
+    store.put(p + "large", b"small")
+    done = tell("restore", p, "--from", str(file.save()), "-y", "-o", "json")
+    assert (done.json["skipped"], store.count(p)) == ({"too_large": [p + "large"]}, 1)
+
+
+def test_key_that_later_became_a_counter_is_no_counter_in_a_backup(run, other, tmp_path):
+    endpoint, store = other
+    revision = str(store.put("/counters/x", b"text").revision)
+    store.delete("/counters/x")
+    store.allocate_monotonic_id("x")
+    backup = str(tmp_path / "backup.snap")
+    run("snapshot", "save", backup, "--endpoints", endpoint)
+    options = ("--from", backup, "--revision", revision, "-y", "-o", "json", "--endpoints", endpoint)
+    assert run("restore", "/counters/", *options).json["skipped"] == {"counter": ["/counters/x"]}
 
 
 def test_counters_never_move_back_and_users_stay(run, other):
@@ -203,6 +263,7 @@ def test_an_interrupted_restore_continues_after_its_revision_is_compacted(
         done = run(*command)
     assert (done.code, store.count("/k/")) == (4, 128)
     assert "the restore is incomplete" in done.err
+    assert "499 keys may not have been restored:\n  /k/00001\n" in done.err
     assert "run the same command again" in done.err
     store.compact(store.revision())
     (checkpoint,) = checkpoints.iterdir()
@@ -339,7 +400,13 @@ def test_history_starts_after_the_compaction(run, other):
 @pytest.mark.parametrize("key", ["/empty/it's a key", "-empty"])
 @pytest.mark.parametrize(
     ("command", "old", "given"),
-    [(("put",), (), b""), (("put",), (), b"\r\n"), (("put", "--raw"), (), b""), (("cas",), ("1",), b"")],
+    [
+        (("put",), (), b""),
+        (("put",), (), b"\r\n"),
+        (("put", "--raw"), (), b""),
+        (("put", "--ttl", "1h"), (), b""),
+        (("cas",), ("1",), b""),
+    ],
 )
 def test_an_empty_stdin_is_stored_with_a_warning_whose_command_undoes_it(
     tell, store, typing, key, command, old, given

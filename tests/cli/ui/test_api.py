@@ -286,6 +286,15 @@ def test_a_restore_keeps_a_live_lease_and_does_not_revive_an_expired_one(answers
     assert (store.get("/ui/leased").raw, store.get("/ui/leased").lease) == (b"1", 0)
 
 
+def test_restore_rejects_a_key_of_another_live_lease(answers, store):
+    old_leader, new_leader = store.lease_grant(60_000), store.lease_grant(60_000)
+    at = store.put("/ui/leader", b"a", lease=old_leader).revision
+    revision = store.put("/ui/leader", b"b", lease=new_leader).revision
+    with pytest.raises(DanubeRaftError, match="another live lease"):
+        answers.restore({"key": "/ui/leader", "at": str(at), "revision": str(revision)})
+    assert store.get("/ui/leader").raw == b"b"
+
+
 def test_a_restore_does_not_queue_a_released_lock_again(answers, store):
     lease = store.lease_grant(60_000)
     key = f"/ui/lock/{lease}"
