@@ -61,7 +61,9 @@ def test_a_mutant_fits_the_product_and_compiles(path):
     found = load(path)
     for file, text in changed(found, ROOT).items():
         twin = file.startswith("tests/simulator/memory_")
-        assert twin or file.startswith("danube_raft/"), "only the product is changed, and its twins in memory"
+        assert twin or file.startswith(("danube_raft/", "cli/")), (
+            "only the product is changed, and its twins in memory"
+        )
         compile(text, file, "exec")
     assert all((ROOT / test).is_file() for test in found.tests)
 

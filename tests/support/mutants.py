@@ -23,7 +23,7 @@ from typing import NamedTuple
 ROOT = Path(__file__).parent.parent.parent
 MUTANTS = ROOT / "tests" / "simulator" / "mutants"
 
-COPIED = ("danube_raft", "tests", "pyproject.toml")
+COPIED = ("danube_raft", "cli", "tests", "pyproject.toml")
 
 
 class BadMutant(Exception):
@@ -108,5 +108,7 @@ def make_copy(mutant, copy):
             shutil.copytree(ROOT / name, copy / name, ignore=shutil.ignore_patterns("__pycache__"))
         else:
             shutil.copy(ROOT / name, copy / name)
+    # The command line is installed under another name than that of its directory.
+    (copy / "danube_raft_cli").symlink_to("cli")
     for file, text in changed(mutant, copy).items():
         (copy / file).write_text(text)
