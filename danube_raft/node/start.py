@@ -1,7 +1,7 @@
 """Node startup: from a data directory to running processes.
 
 1. `held_data_dir` locks the data directory and assigns a new node its ID. It rejects an exposed node if authentication
-   is enabled.
+   is enabled, and a new store in a data directory of etcd.
 2. `belongs` determines the node's cluster. Once the node belongs to a cluster, the identity on disk is authoritative
    and the seeds are merely addresses to probe. A new node without seeds becomes a single-node cluster: it picks a
    random cluster ID, and consensus writes the first configuration to the empty log. A new node with seeds goes through
@@ -66,12 +66,18 @@ def held_data_dir(config: Config, inheritable: bool) -> Iterator[DataDir]:
     If `inheritable` is true, child processes inherit the lock.
     """
     data_dir = DataDir(config.data_dir)
+    etcd_member = data_dir.etcd_member_dir()
+    # This check precedes the lock, so that nothing is created in etcd's directory.
+    if etcd_member is not None and data_dir.is_new():
+        raise data_dir.etcd_data_error(etcd_member)
     if config.expect_data:
         data_dir.expect_data()
     data_dir.acquire(
         config.raft_address, config.client_address, wait_ms=ORPHANS_WAIT_MS, inheritable=inheritable
     )
     try:
+        if etcd_member is not None:
+            _check_store_beside_etcd(data_dir, etcd_member)
         marker = AuthMarker(data_dir.path)
         if config.is_exposed and marker.read():
             raise marker.exposure_error()
@@ -79,6 +85,17 @@ def held_data_dir(config: Config, inheritable: bool) -> Iterator[DataDir]:
         yield data_dir
     finally:
         data_dir.release()
+
+
+def _check_store_beside_etcd(data_dir: DataDir, etcd_member: Path) -> None:
+    """Warn that an existing store does not use etcd's data. Raises ConfigInvalid if there is no store yet."""
+    if not data_dir.has_store():
+        raise data_dir.etcd_data_error(etcd_member)
+    log.warning(
+        "%s holds the data of etcd, which this node does not use: it serves only its own store. To convert "
+        "etcd's data, run `danube-raft node recover --from` with a new data directory. Otherwise, move it away",
+        etcd_member,
+    )
 
 
 def belongs(

@@ -17,6 +17,9 @@ Reading a corrupt file raises Corrupt, as does a missing file if the other files
 case, or if the log has lost data, the directory gets a new node ID (`renew`). Under the old ID the node could vote
 twice in one term, and the cluster would discard its new batches as duplicates. A replaced ID is never reused.
 
+A new store is never created beside the data of etcd (`etcd_member_dir`), because it would start empty and without
+etcd's authentication.
+
 `held_dir.py` locks the directory and reads and writes the small files. This module does not read `log/`.
 """
 
@@ -24,6 +27,7 @@ from __future__ import annotations
 
 import base64
 import os
+import shlex
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
@@ -56,6 +60,8 @@ RECOVERED, RECOVERED_UNFINISHED = "recovered", "recovered.tmp"
 """Subdirectories that exist while `danube-raft node recover` is in progress."""
 SNAPSHOTS_DIR = "snapshots"
 """Subdirectory for snapshots, whether written by the kv-server or received from a peer."""
+ETCD_DATABASE = "snap/db"
+"""The database file of etcd, relative to its directory `member`."""
 _STATE = frozenset(
     name + ending
     for name in (
@@ -99,7 +105,7 @@ class SavedIdentity(NamedTuple):
 
 
 class DataDir(HeldDir):
-    """A data directory. Only its paths and `expect_data` may be used before `acquire`."""
+    """A data directory. Only its paths, `expect_data`, `etcd_member_dir` and `is_new` may be used before `acquire`."""
 
     def __init__(self, path: str | Path) -> None:
         super().__init__(path)
@@ -114,6 +120,38 @@ class DataDir(HeldDir):
                 f"data_dir = {str(self.path)!r} is empty, but expect_data is set: mount the volume with the node's data "
                 "and restart the node. If the data is lost, start the node once without expect_data"
             )
+
+    def is_new(self) -> bool:
+        """Whether the directory holds no state of a node. Creates nothing, and needs no lock."""
+        with self._disk("open it"):
+            return not any(exists(self.path / name) for name in (*_STATE, RECOVERED))
+
+    def has_store(self) -> bool:
+        """Whether the node has a log or belongs to a cluster. A node that still waits for its seeds has neither."""
+        with self._disk("open it"):
+            return exists(self.log_path) or self.last_identity() is not None
+
+    def etcd_member_dir(self) -> Path | None:
+        """Return etcd's directory `member` if the data directory contains it or is it. Needs no lock."""
+        with self._disk("open it"):
+            if exists(self.path / ETCD_DATABASE):
+                return self.path
+            member = self.path / "member"
+            try:
+                return member if exists(member / "snap") or exists(member / "wal") else None
+            except PermissionError:
+                # etcd makes the directory private, and often runs as another user.
+                return member
+
+    def etcd_data_error(self, member: Path) -> ConfigInvalid:
+        """The error for an attempt to create a store beside etcd's directory `member`."""
+        return ConfigInvalid(
+            f"data_dir = {str(self.path)!r} holds the data of etcd ({member}), and a new store there would start "
+            "without etcd's keys and users. To convert the data, stop etcd and run `danube-raft node recover --from "
+            f"{shlex.quote(str(member / ETCD_DATABASE))} --data-dir NEW_DIRECTORY` on one host, then start the node "
+            "with that directory. If etcd has several members, convert a file from `etcdctl snapshot save` instead. "
+            "For a node that joins a cluster, or for an empty store, choose an empty data_dir"
+        )
 
     def acquire(
         self, raft_address: str = "", client_address: str = "", *, wait_ms: int = 0, inheritable: bool = False

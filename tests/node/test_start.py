@@ -14,8 +14,9 @@ from real_node import WAIT_S
 from skip_policy import NO_IPV6
 
 from danube_raft.config import load
-from danube_raft.errors import PortInUse
+from danube_raft.errors import ConfigInvalid, PortInUse
 from danube_raft.node.start import _check_port, belongs, held_data_dir
+from danube_raft.storage import data_dir as data_dir_module
 
 
 def test_a_node_reports_a_misspelt_variable_before_it_begins_a_cluster_of_its_own(
@@ -72,3 +73,64 @@ def test_a_port_is_checked_at_the_address_where_the_node_will_listen(monkeypatch
         else pytest.raises(PortInUse, match=r"cannot listen on host1:.* \(raft_listen\)"),
     ):
         _check_port("raft_listen", f"host1:{other.getsockname()[1]}")
+
+
+def create(directory, *names):
+    for name in names:
+        (directory / name).parent.mkdir(parents=True, exist_ok=True)
+        (directory / name).touch()
+
+
+@pytest.mark.parametrize(
+    ("file", "data_dir", "flags"),
+    [
+        ("member/snap/db", ".", {}),
+        ("member/wal/0.wal", ".", {}),
+        ("member/snap/db", "member", {}),
+        ("member/snap/db", ".", {"expect_data": True}),
+    ],
+)
+def test_new_store_in_etcd_directory_is_rejected(tmp_path, file, data_dir, flags):
+    create(tmp_path, file)
+    before = sorted(tmp_path.rglob("*"))
+    config = load(flags={"data_dir": tmp_path / data_dir, **flags})
+    with pytest.raises(ConfigInvalid) as raised, held_data_dir(config, inheritable=False):
+        pass
+    assert f"`danube-raft node recover --from {tmp_path}/member/snap/db --data-dir " in raised.value.message
+    assert sorted(tmp_path.rglob("*")) == before
+
+
+def test_unreadable_member_directory_counts_as_etcd_data(tmp_path, monkeypatch):
+    def exists(path):
+        if path.parent.name == "member":
+            raise PermissionError
+        return path.exists()
+
+    monkeypatch.setattr(data_dir_module, "exists", exists)
+    assert data_dir_module.DataDir(tmp_path).etcd_member_dir() == tmp_path / "member"
+
+
+def test_node_without_cluster_creates_no_store_beside_etcd(tmp_path):
+    config = load(flags={"data_dir": tmp_path})
+    with held_data_dir(config, inheritable=False):
+        create(tmp_path, "member/snap/db")
+    with (
+        pytest.raises(ConfigInvalid, match="holds the data of etcd"),
+        held_data_dir(config, inheritable=False),
+    ):
+        pass
+
+
+@pytest.mark.parametrize(("file", "warnings"), [("member/snap/db", 1), ("member/notes", 0), ("member", 0)])
+def test_existing_store_beside_etcd_opens_with_warning(tmp_path, monkeypatch, caplog, file, warnings):
+    log = logging.getLogger("danube_raft.bootstrap")
+    monkeypatch.setattr(log, "handlers", [caplog.handler])
+    monkeypatch.setattr(log, "propagate", False)
+    config = load(flags={"data_dir": tmp_path})
+    with held_data_dir(config, inheritable=False) as data_dir:
+        assert belongs(config, data_dir, ())
+        identity = data_dir.identity()
+    create(tmp_path, file)
+    with held_data_dir(config, inheritable=False) as data_dir:
+        assert data_dir.identity() == identity
+    assert caplog.text.count("holds the data of etcd") == warnings
