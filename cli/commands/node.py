@@ -104,7 +104,7 @@ def recover(
             metavar="SNAPSHOT",
             dir_okay=False,
             readable=False,
-            help="Start from a snapshot of danube-raft or etcd, or from etcd's member/snap/db; `-` reads stdin. The data directory must be new or empty.",
+            help="Start from a snapshot of danube-raft or etcd, or from etcd's member/snap/db, optionally in a gzip or zip file; `-` reads stdin. The data directory must be new or empty.",
         ),
     ] = None,
     yes: Annotated[

@@ -102,7 +102,8 @@ def _save(settings: Settings, file: Path, wait_ms: int) -> tuple[str, SnapshotMe
 def status(settings: Settings, file: SavedFile) -> None:
     """Verify and summarize a snapshot file.
 
-    Reads snapshots of danube-raft and of etcd. Exit code 11 if the file is corrupt.
+    Reads snapshots of danube-raft and of etcd, also from a gzip file or a zip file with one entry. Exit code 11 if the
+    file is corrupt.
 
     `time` is the time of the snapshot's last entry. If the snapshot does not record it, `not_before` may show a lower bound.
     """
@@ -120,7 +121,7 @@ def status(settings: Settings, file: SavedFile) -> None:
 
 @contextlib.contextmanager
 def snapshot_path(file: Path) -> Iterator[Path]:
-    """The path from which to read the snapshot `file`, which may be a pipe or `-`.
+    """The path from which to read the snapshot `file`, which may be compressed, a pipe or `-`.
 
     Raises typer.BadParameter if the file is missing or this user may not read it, and DiskFailed.
     """
@@ -132,7 +133,6 @@ def snapshot_path(file: Path) -> Iterator[Path]:
     with guarded(file, "read"):
         try:
             with read(file) as whole:
-                whole.open("rb").close()
                 yield whole
         except PermissionError as error:
             cause = wrong_owner(file) or error.strerror

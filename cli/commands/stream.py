@@ -2,6 +2,7 @@
 
 A snapshot must be complete and verified before it is passed on, and verification reads its end first, which a pipe does
 not allow. A snapshot that comes from or goes to a stream is therefore staged in a temporary file in $TMPDIR.
+The content of a compressed snapshot is staged there too.
 
 Symbolic links are preserved: the target of the link is replaced.
 """
@@ -13,12 +14,14 @@ import shutil
 import stat
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import IO
 
 import typer
+
+from ..progress import ProgressBar
 
 DASH = Path("-")
 
@@ -88,7 +91,44 @@ def _explained(file: Path) -> Iterator[None]:
 
 @contextmanager
 def read(file: Path) -> Iterator[Path]:
-    """Yield the path to read from, staging `file` if it is a stream. Raises typer.BadParameter if it does not exist."""
+    """Yield the path of the uncompressed snapshot in `file`, which may be a stream, a gzip file or a zip file.
+
+    Errors of the block name `file` instead of that path. Raises typer.BadParameter if `file` does not exist, and the
+    errors of `archive.extract`.
+    """
+    from danube_raft.errors import DanubeRaftError
+    from danube_raft.offline import archive
+
+    name = "stdin" if file == DASH else str(file)
+    with _seekable(file) as path, path.open("rb") as source, ExitStack() as cleanup:
+        chunks, snapshot = archive.extract(source, name, archive.SNAPSHOT), path
+        if chunks is not None:
+            snapshot = Path(cleanup.enter_context(TemporaryDirectory(prefix="danube-raft-")), "snapshot")
+            _stage(chunks, snapshot, name)
+        try:
+            yield snapshot
+        except DanubeRaftError as error:
+            raise type(error)(error.message.replace(str(snapshot), name), error.details) from None
+
+
+def _stage(chunks: Iterator[bytes], path: Path, name: str) -> None:
+    """Write the decompressed content of the file `name` to `path`."""
+    from danube_raft.storage.files import disk_failed
+
+    try:
+        with ProgressBar("decompressing the snapshot"), path.open("wb") as copy:
+            copy.writelines(chunks)
+    except OSError as error:
+        raise disk_failed(
+            error,
+            f"cannot decompress {name} into {path.parent}: {error.strerror or error}; if that disk is full, set "
+            "TMPDIR to a directory with enough space",
+        ) from None
+
+
+@contextmanager
+def _seekable(file: Path) -> Iterator[Path]:
+    """Yield the path of a regular file with the content of `file`, which is staged if it is a stream."""
     from danube_raft.storage.files import file_type
 
     kind = stat.S_IFIFO if file == DASH else file_type(file)

@@ -6,6 +6,7 @@ lease TTLs, so the keys of each original lease share a new lease.
 
 from __future__ import annotations
 
+import io
 import time
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, NoReturn
@@ -35,7 +36,10 @@ def import_(
     settings: Settings,
     file: Annotated[
         str | None,
-        typer.Argument(metavar="[FILE]", help="JSON output of `etcdctl get` or `export`; `-` reads stdin."),
+        typer.Argument(
+            metavar="[FILE]",
+            help="JSON output of `etcdctl get` or `export`, optionally in a gzip or zip file; `-` reads stdin.",
+        ),
     ] = None,
     from_etcd: Annotated[
         str | None,
@@ -84,7 +88,7 @@ def import_(
             "--follow requires --from-etcd" if follow else "specify a file or --from-etcd HOST:PORT"
         )
     ttl_ms = None if lease_ttl is None else duration_ms("--lease-ttl", lease_ttl)
-    data = read_stdin() if file == "-" else Path(file).read_bytes()
+    data = _read_dump(file)
     with ProgressBar("reading the file") as progress:
         found = dump_format.read(data, file, empty_values)
         entries = [entry for entry in found.entries.values() if ttl_ms or not entry.lease]
@@ -97,6 +101,15 @@ def import_(
     _report(found, len(entries), settings.format())
     if found.refused or found.missing:
         raise typer.Exit(FAILED)
+
+
+def _read_dump(file: str) -> bytes:
+    """Return the uncompressed content of `file`. Raises the errors of `archive.extract`."""
+    from danube_raft.offline import archive
+
+    data = read_stdin() if file == "-" else Path(file).read_bytes()
+    chunks = archive.extract(io.BytesIO(data), "stdin" if file == "-" else file, archive.DUMP)
+    return data if chunks is None else b"".join(chunks)
 
 
 def _copy(settings: Settings, addresses: str, follow: bool) -> NoReturn:

@@ -32,13 +32,15 @@ from danube_raft.etcd_file.bolt_pages import (
 
 PAGE_SIZES: Final = tuple(1024 << shift for shift in range(7))
 """bbolt uses the page size of the host that created the file."""
+HEAD_BYTES: Final = PAGE_SIZES[-1] + PAGE.size + META_BYTES
+"""The start of a file that contains both meta pages, whatever the page size."""
 READ_BYTES: Final = 1 << 20
 
 
-def is_bolt_file(descriptor: int) -> bool:
-    """Whether either meta page has bbolt's magic number."""
+def is_bolt_file(head: bytes) -> bool:
+    """Whether either meta page in the first `HEAD_BYTES` of a file has bbolt's magic number."""
     magic = MAGIC.to_bytes(4, "little")
-    return any(os.pread(descriptor, len(magic), start + PAGE.size) == magic for start in (0, *PAGE_SIZES))
+    return any(head.startswith(magic, start + PAGE.size) for start in (0, *PAGE_SIZES))
 
 
 class BoltReader:

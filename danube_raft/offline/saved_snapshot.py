@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from danube_raft.errors import Corrupt, DataDirInUse, NewerFormat, NoSpace
-from danube_raft.etcd_file.bolt_reader import is_bolt_file
+from danube_raft.etcd_file.bolt_reader import HEAD_BYTES, is_bolt_file
 from danube_raft.etcd_file.reader import read_etcd_file
 from danube_raft.kv.gc_tuning import collector_paused
 from danube_raft.kv.machine import Machine
@@ -73,7 +73,8 @@ def load_any(path: Path, report: Callable[[int], None] = lambda _: None) -> Load
     Raises Corrupt, NewerFormat, DiskFailed, DataDirInUse (etcd is running) or NoSpace (over the quota), with the file's path.
     """
     with guarded(path, "read"), path.open("rb") as file, _named(path), collector_paused():
-        if file.read(len(snapshot_file.MAGIC)) != snapshot_file.MAGIC and is_bolt_file(file.fileno()):
+        head = file.read(HEAD_BYTES)
+        if not head.startswith(snapshot_file.MAGIC) and is_bolt_file(head):
             machine, cluster_id, size, sha256, unsupported, warnings, keys = read_etcd_file(
                 file.fileno(), report
             )

@@ -1,0 +1,179 @@
+"""Reads a snapshot or a dump from a gzip file, or from a zip file with one entry, as k3s writes it.
+
+- The format is detected from the content, never from the file name.
+- Decompression is streamed, and stops at the size limit of the expected content. Unexpected content is rejected after
+  its first chunk.
+- A truncated or corrupt archive raises Corrupt. A format that is recognized but not supported raises InvalidArgument,
+  because the file may well be intact.
+
+The caller stores the content and verifies it.
+"""
+
+from __future__ import annotations
+
+import errno
+import gzip
+import zipfile
+import zlib
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import IO, Final, NamedTuple
+
+from danube_raft.errors import Corrupt, InvalidArgument
+from danube_raft.etcd_file.bolt_reader import is_bolt_file
+from danube_raft.storage.snapshot_file import MAGIC
+
+CHUNK_BYTES: Final = 1 << 20
+GZIP: Final = "gzip"
+ZIP: Final = "zip"
+_SIGNATURES: Final = (
+    (GZIP, 0, b"\x1f\x8b"),
+    (ZIP, 0, b"PK\x03\x04"),
+    (ZIP, 0, b"PK\x05\x06"),
+    ("xz", 0, b"\xfd7zXZ\0"),
+    ("lzma", 0, b"\x5d\0\0"),
+    ("zstd", 0, b"\x28\xb5\x2f\xfd"),
+    ("bzip2", 0, b"BZh"),
+    ("lz4", 0, b"\x04\x22\x4d\x18"),
+    ("lzip", 0, b"LZIP"),
+    ("Snappy", 0, b"\xff\x06\0\0sNaPpY"),
+    ("Unix compress", 0, b"\x1f\x9d"),
+    ("7z", 0, b"7z\xbc\xaf\x27\x1c"),
+    ("RAR", 0, b"Rar!\x1a\x07"),
+    ("tar", 257, b"ustar"),
+    ("age encryption", 0, b"age-encryption.org/"),
+    ("OpenSSL encryption", 0, b"Salted__"),
+    ("PGP encryption", 0, b"-----BEGIN PGP MESSAGE"),
+)
+"""(format, offset, magic number)"""
+_ENCRYPTED: Final = 0x1
+"""A flag of a zip entry."""
+
+
+class Content(NamedTuple):
+    """A kind of file that a command reads."""
+
+    name: str
+    matches: Callable[[bytes], bool]
+    """Whether a file that starts with these bytes is of this kind."""
+    max_bytes: int
+    """The size at which decompression stops."""
+    command: str
+    """The command that loads such a file."""
+
+
+SNAPSHOT: Final = Content(
+    "a snapshot",
+    lambda head: head.startswith(MAGIC) or is_bolt_file(head),
+    16 << 30,
+    "`danube-raft restore --from` or `danube-raft node recover --from`",
+)
+"""The limit is twice the largest database size that etcd recommends."""
+DUMP: Final = Content(
+    "JSON",
+    lambda head: head.lstrip(b"\xef\xbb\xbf\xff\xfe\0 \t\r\n").startswith(b"{"),
+    1 << 30,
+    "`danube-raft import`",
+)
+"""The limit is lower, because a dump is held in memory."""
+
+
+def extract(source: IO[bytes], name: str, expected: Content) -> Iterator[bytes] | None:
+    """Return the decompressed chunks of the seekable file `source`, or None if the file is no archive.
+
+    `name` is the file's name in messages. The call and the iteration raise Corrupt, InvalidArgument or OSError.
+    """
+    head = source.read(CHUNK_BYTES)
+    source.seek(0)
+    # The keys and values in an uncompressed file could imitate the signature of tar.
+    if expected.matches(head):
+        return None
+    found = _detect_format(head)
+    if found in (GZIP, ZIP):
+        return _decompress(source, name, found, expected)
+    if found:
+        raise InvalidArgument(
+            f"cannot read {name}: its format is {found}, but only gzip and zip are supported; unpack the file first"
+        )
+    if expected is DUMP and SNAPSHOT.matches(head):
+        raise InvalidArgument(f"{name} is a snapshot, not JSON: load it with {SNAPSHOT.command}")
+    return None
+
+
+def _detect_format(head: bytes) -> str:
+    return next((name for name, offset, magic in _SIGNATURES if head.startswith(magic, offset)), "")
+
+
+def _decompress(source: IO[bytes], name: str, kind: str, expected: Content) -> Iterator[bytes]:
+    archive = f"the {kind} file {name}"
+    with (
+        _report_corruption(archive),
+        gzip.GzipFile(fileobj=source, mode="rb") if kind == GZIP else _open_entry(source, archive) as content,
+    ):
+        chunk, size = content.read(CHUNK_BYTES), 0
+        _check_content(chunk, archive, expected)
+        while chunk:
+            size += len(chunk)
+            if size > expected.max_bytes:
+                raise InvalidArgument(
+                    f"{archive} expands to more than {expected.max_bytes} bytes; if you trust it, unpack it first"
+                )
+            yield chunk
+            chunk = content.read(CHUNK_BYTES)
+
+
+def _check_content(head: bytes, archive: str, expected: Content) -> None:
+    """Raise an error unless `head` is the start of the expected content."""
+    if expected.matches(head):
+        return
+    if inner := _detect_format(head):
+        raise InvalidArgument(f"{archive} contains a file in the format {inner}; unpack both layers first")
+    for other in (SNAPSHOT, DUMP):
+        if other.matches(head):
+            raise InvalidArgument(
+                f"{archive} contains {other.name}, not {expected.name}: load it with {other.command}"
+            )
+    raise Corrupt(f"{archive} does not contain {expected.name}" if head else f"{archive} has no content")
+
+
+@contextmanager
+def _open_entry(source: IO[bytes], archive: str) -> Iterator[IO[bytes]]:
+    """Open the only file in a zip file. Directories and the metadata that macOS adds do not count."""
+    with zipfile.ZipFile(source) as opened:
+        entries = [
+            entry
+            for entry in opened.infolist()
+            if not entry.filename.endswith("/") and not entry.filename.startswith("__MACOSX/")
+        ]
+        if len(entries) != 1:
+            raise InvalidArgument(
+                f"{archive} contains {len(entries)} files, but exactly one is supported; unpack the file to read first"
+            )
+        (entry,) = entries
+        if entry.flag_bits & _ENCRYPTED:
+            raise InvalidArgument(f"{archive} is encrypted; unpack it first")
+        # Python decompresses the other methods without a bound on the output of one call.
+        if entry.compress_type not in (zipfile.ZIP_STORED, zipfile.ZIP_DEFLATED):
+            raise InvalidArgument(
+                f"{archive} uses compression method {entry.compress_type}, but only deflate is supported; unpack it first"
+            )
+        with opened.open(entry) as content:
+            yield content
+
+
+@contextmanager
+def _report_corruption(archive: str) -> Iterator[None]:
+    """Convert the errors of the decompressors to Corrupt."""
+    try:
+        yield
+    except EOFError:
+        raise Corrupt(f"{archive} is truncated") from None
+    except zipfile.BadZipFile as error:
+        # The directory of a zip file is at its end, so truncation cannot be distinguished from corruption.
+        raise Corrupt(f"{archive} is truncated or corrupt: {error}") from None
+    except (gzip.BadGzipFile, zlib.error, ValueError, NotImplementedError, OverflowError) as error:
+        raise Corrupt(f"{archive} is corrupt: {error}") from None
+    except OSError as error:
+        if error.errno != errno.EINVAL:
+            raise
+        raise Corrupt(f"{archive} is corrupt: it has an invalid offset") from None
