@@ -34,11 +34,15 @@ from danube_raft.kv.record import LEASE, VALUE, successor
 from danube_raft.kv.sessions import Sessions
 from danube_raft.kv.users import User, Users
 from danube_raft.wire.arguments import COUNTERS, MARKS, USERS
-from danube_raft.wire.byte_key import AnyKey, below, bytes_of, key_of
-from danube_raft.wire.limits import MAX_INTEGER
+from danube_raft.wire.byte_key import AnyKey, below, bytes_of
+from danube_raft.wire.limits import MAX_INTEGER, REQUEST_BYTES
 from danube_raft.wire.passwords import COST_MAX, is_usable
 
 NEWEST_STORAGE_VERSION: Final = (3, 7)
+REWRITABLE_BYTES: Final = REQUEST_BYTES - 128
+"""A key and its value of this combined size fit into a put, together with the other fields of the request."""
+LISTED_KEYS: Final = 10
+"""Maximum number of oversized keys that the warnings name."""
 
 
 class EtcdFile(NamedTuple):
@@ -115,7 +119,9 @@ class _Reading:
         )
         floor = extra.compaction_revision if self._is_original else max(0, oldest - 1)
         machine.history = self._history(floor)
-        machine.history.revision = max(machine.history.revision, oldest)
+        # The file that a node writes may end one revision later than its state: see `etcd_compaction_revision`.
+        machine.history.revision = extra.revision if self._is_original else max(machine.revision, oldest)
+        self._warn_about_large_values()
         accounts, leases = auth.read_accounts(file, self._unsupported), self._leases()
         self._warn_about_passwords(accounts)
         self._repair(auth.from_roles(accounts, extra.users), leases)
@@ -141,7 +147,10 @@ class _Reading:
     def _warn_about_file(self) -> None:
         if not self._file.sha256:
             self._warnings.append(
-                "the file has no checksum; unless etcd shut down cleanly, its last writes may be only in its WAL"
+                "the file has no checksum, so it is the database of one etcd member. It may lack acknowledged writes "
+                "even after a clean shutdown, because other members may have continued without it, and after a crash "
+                "its last writes are only in the WAL. Use `etcdctl snapshot save`, or stop all members cleanly and "
+                "use the file for which `danube-raft snapshot status` shows the highest index"
             )
         if not self._file.has_both_metas:
             self._warnings.append("one meta page is corrupt, so etcd's last commit may be missing")
@@ -155,6 +164,18 @@ class _Reading:
                     f"user {shown(name.encode())} cannot log in, because its password hash is not bcrypt with a cost of "
                     f"at most {COST_MAX}; set a new password with `danube-raft user password set`"
                 )
+
+    def _warn_about_large_values(self) -> None:
+        large = sorted(
+            (bytes_of(key), len(value))
+            for key, record in self._machine.history.records.items()
+            if len(value := record[VALUE] or b"") + len(bytes_of(key)) > REWRITABLE_BYTES
+        )
+        consequence = f"can be read and deleted, but not rewritten, because a request is limited to {REQUEST_BYTES} bytes"
+        for key, size in large[:LISTED_KEYS]:
+            self._warnings.append(f"the value of key {shown(key)} has {size} bytes: it {consequence}")
+        if len(large) > LISTED_KEYS:
+            self._warnings.append(f"the values of {len(large) - LISTED_KEYS} more keys {consequence}")
 
     def _history(self, compaction_revision: int) -> History:
         reader = RevisionReader(self._extra.revision, dict(self._extra.created_ms))
@@ -188,8 +209,9 @@ class _Reading:
             if record[LEASE]:
                 leases[record[LEASE]].keys[key] = None
         for known in self._extra.leases:
-            if known.private_key and known.id in leases:
-                leases[known.id].private = list(leases[known.id].keys) == [key_of(known.private_key)]
+            lease = leases.get(known.id)
+            if lease is not None and len(lease.keys) == 1:
+                lease.private = known.is_private_to(bytes_of(min(lease.keys)))
         self._machine.leases = Leases.restore(self._extra.next_lease_id, list(leases.values()))
 
     def _repair(self, users: Mapping[str, User | None], leases: Mapping[int, LeaseState]) -> None:

@@ -40,8 +40,12 @@ def _in_order(history: History) -> Iterator[Record]:
 
 
 def etcd_compaction_revision(history: History) -> int:
-    """The oldest revision that etcd's clients can read and watch; 0: nothing is compacted."""
-    return history.compaction_revision and min(history.compaction_revision + 1, history.revision)
+    """The oldest revision that etcd's clients can read and watch; 0: nothing is compacted.
+
+    If the history is compacted up to its last revision, the result is the next revision, at which etcd then starts.
+    etcd would otherwise accept a watch from the last revision, although the file lacks the deletes of that revision.
+    """
+    return history.compaction_revision and history.compaction_revision + 1
 
 
 def write_revisions(history: History) -> Iterator[tuple[bytes, bytes]]:
@@ -55,9 +59,10 @@ def write_revisions(history: History) -> Iterator[tuple[bytes, bytes]]:
             yield place + TOMBSTONE, protobuf.encode(bytes_of(key))
         else:
             yield place, protobuf.encode(bytes_of(key), created, revision, version, value, lease)
-    if history.revision > max(last, etcd_compaction_revision(history), 1):
+    newest = max(history.revision, etcd_compaction_revision(history))
+    if newest > max(last, 1):
         # etcd derives its revision from the last item. `etcdutl snapshot restore --bump-revision` adds the same empty item.
-        yield pack_revision(history.revision), b""
+        yield pack_revision(newest), b""
 
 
 class RevisionReader:

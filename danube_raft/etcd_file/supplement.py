@@ -3,6 +3,8 @@
 etcd ignores the bucket, but keeps it through restores, defragmentation and snapshots. The supplement may therefore be much older than
 the rest of the file, and `reader.py` uses each part only where etcd's buckets still agree with it. No etcd client can change it.
 
+No delete in etcd removes anything from the bucket either, so it must never contain a key or a value of the store.
+
     key     section 1 | block number 4
     value   CRC32 4 | a MessagePack array of items
 
@@ -11,6 +13,7 @@ Section 0 has the format and the integer fields of `Supplement`. Each list of `S
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import starmap
 from typing import Any, Final, NamedTuple
@@ -33,8 +36,17 @@ class LeaseDetails(NamedTuple):
     ttl_ms: int
     deadline_ms: int
     owner: str
-    private_key: bytes
-    """The key of a private lease; empty: the lease is not private."""
+    key_hash: bytes
+    """The SHA-256 of the key of a private lease; empty: the lease is not private. Release 0.3.0 wrote the key itself."""
+
+    def is_private_to(self, key: bytes) -> bool:
+        """Whether this is the private lease of `key`."""
+        return self.key_hash in (hash_key(key), key)
+
+
+def hash_key(key: bytes) -> bytes:
+    """The value of `LeaseDetails.key_hash` for this key."""
+    return hashlib.sha256(key).digest()
 
 
 class Supplement(NamedTuple):
@@ -52,7 +64,7 @@ class Supplement(NamedTuple):
     leases: Sequence[LeaseDetails] = ()
     users: Sequence[RecordedUser] = ()
     sessions: Sequence[Any] = ()
-    """(owner, used_ms, floor, (serial, result) pairs)"""
+    """(owner, used_ms, floor, (serial, result) pairs). The results have no records."""
 
     def items(self) -> Iterator[tuple[bytes, bytes]]:
         """The items of the bucket."""

@@ -16,9 +16,11 @@ from typing import Final
 from danube_raft.etcd_file import auth, buckets, protobuf, supplement
 from danube_raft.etcd_file.bolt_writer import Buckets, Item, write_bolt
 from danube_raft.etcd_file.revisions import etcd_compaction_revision, write_revisions
-from danube_raft.etcd_file.supplement import LeaseDetails, Supplement
+from danube_raft.etcd_file.supplement import LeaseDetails, Supplement, hash_key
+from danube_raft.kv.leases import LeaseState
 from danube_raft.kv.machine import Machine
 from danube_raft.kv.record import CREATE_REVISION, CREATED_AT_MS, VALUE
+from danube_raft.kv.results import Result, records_in, without_records
 from danube_raft.kv.users import LOGIN
 from danube_raft.wire.arguments import COUNTERS
 from danube_raft.wire.byte_key import below, bytes_of
@@ -64,6 +66,16 @@ def _meta(machine: Machine) -> list[Item]:
     return sorted(items.items())
 
 
+def _lease_details(lease: LeaseState) -> LeaseDetails:
+    key_hash = hash_key(bytes_of(min(lease.keys))) if lease.private else b""
+    return LeaseDetails(lease.id, lease.ttl_ms, lease.deadline_ms, lease.owner, key_hash)
+
+
+def _redact(result: Result) -> Result:
+    """A cached result without its records. A retry gets the same response as if the result had been too large to cache."""
+    return without_records(result) if any(records_in(result[2])) else result
+
+
 def _supplement(machine: Machine, cluster_id: int, users: list[auth.RecordedUser]) -> Supplement:
     history = machine.history
     versions = chain(history.records.values(), chain.from_iterable(history.chains.values()))
@@ -73,13 +85,10 @@ def _supplement(machine: Machine, cluster_id: int, users: list[auth.RecordedUser
         for key in history.keys(*below(COUNTERS))
         if machine.reserved.covers(history, key)
     ]
-    leases = [
-        LeaseDetails(x.id, x.ttl_ms, x.deadline_ms, x.owner, bytes_of(min(x.keys)) if x.private else b"")
-        for x in machine.leases.all()
-    ]
+    leases = list(map(_lease_details, machine.leases.all()))
     # The owner of a session with a token is derived from the token secret, and cannot return after a restore.
     sessions = [
-        (owner, used_ms, floor, sorted(results.items()))
+        (owner, used_ms, floor, [(serial, _redact(results[serial])) for serial in sorted(results)])
         for owner, used_ms, floor, results in machine.sessions.each()
         if not (isinstance(owner, tuple) and owner[0].startswith(LOGIN))
     ]

@@ -18,6 +18,7 @@ class RealEtcd:
         self.addresses, peers = ports[:nodes], ports[nodes:]
         cluster = ",".join(f"{peer}=http://{peer}" for peer in peers)
         self._nodes = []
+        self._directories = [directory / peer for peer in peers]
         for client, peer in zip(self.addresses, peers, strict=True):
             urls = {
                 "listen-client-urls": client, "advertise-client-urls": client, "listen-peer-urls": peer, "initial-advertise-peer-urls": peer
@@ -53,6 +54,12 @@ class RealEtcd:
                 node.wait()
                 break
         await_another_leader(self.addresses, leader)
+
+    def stop_member(self, number):
+        """Shut a member down cleanly, and return its database file."""
+        self._nodes[number].terminate()
+        self._nodes[number].wait(START_S)
+        return self._directories[number] / "member" / "snap" / "db"
 
     def lose_quorum(self):
         """Kill all nodes except the first."""

@@ -47,7 +47,7 @@ def node_at(directory, snapshot=None):
 
 
 @contextmanager
-def etcd_at(program, directory, snapshot=None):
+def etcd_at(program, directory, snapshot=None, options=()):
     address, peer = (f"127.0.0.1:{port}" for port in free_ports(2))
     member = f"--data-dir={directory}", f"--initial-cluster=default=http://{peer}", f"--initial-advertise-peer-urls=http://{peer}"  # fmt: skip
     if snapshot is not None:
@@ -57,7 +57,7 @@ def etcd_at(program, directory, snapshot=None):
     urls = f"--listen-peer-urls=http://{peer}", f"--listen-client-urls=http://{address}", f"--advertise-client-urls=http://{address}"  # fmt: skip
     guard = Guard()
     with directory.with_suffix(".log").open("wb") as log:
-        command = [program("bin/server"), *member, *urls, "--unsafe-no-fsync", "--bcrypt-cost=4"]
+        command = [program("bin/server"), *member, *urls, *options, "--unsafe-no-fsync", "--bcrypt-cost=4"]
         process = subprocess.Popen(command, stdout=log, stderr=log)
     try:
         guard.watch(process.pid)

@@ -13,10 +13,12 @@ from danube_raft.errors import Corrupt, DataDirInUse, NewerFormat, NoSpace
 from danube_raft.etcd_file import buckets, protobuf
 from danube_raft.etcd_file.bolt_pages import BRANCH, HASH_BYTES, META_BYTES, PAGE, BoltMeta
 from danube_raft.etcd_file.bolt_writer import PAGE_BYTES, write_bolt
+from danube_raft.etcd_file.reader import LISTED_KEYS, REWRITABLE_BYTES
 from danube_raft.kv import limits
 from danube_raft.kv.accounts import Permission
 from danube_raft.kv.restorer import restore
 from danube_raft.offline.saved_snapshot import load_any
+from danube_raft.wire.limits import REQUEST_BYTES
 from danube_raft.wire.passwords import verify_password
 
 LEASE = 2**64 - 2
@@ -60,6 +62,20 @@ def test_a_password_that_cannot_be_verified_is_reported(tmp_path):
     assert "slow" in warning
     assert "$2a$" not in warning
     assert loaded.machine.users.accounts.by_name["slow"].password_hash == costly
+
+
+def test_values_above_the_request_limit_are_kept_with_warnings(tmp_path):
+    file = Edited(real(tmp_path))
+    file.put(b"/fits", bytes(REWRITABLE_BYTES - len(b"/fits")))
+    file.put(b"/shrunk", bytes(REQUEST_BYTES))
+    file.put(b"/shrunk", b"1")
+    for number in range(LISTED_KEYS + 2):
+        file.put(b"/large/%02d" % number, bytes(REQUEST_BYTES))
+    loaded = load_any(file.save())
+    *named, others = [text for text in loaded.warnings if "not rewritten" in text]
+    assert [text.split("'")[1] for text in named] == [f"/large/{number:02}" for number in range(LISTED_KEYS)]
+    assert "2 more keys" in others
+    assert len(loaded.machine.history.records["/large/11"][1]) == REQUEST_BYTES
 
 
 def test_a_file_that_etcd_has_locked_is_rejected(tmp_path):

@@ -6,12 +6,13 @@ from kv_driver import Driver, dump
 from kv_replica import entries
 from kv_snapshots import whole
 
-from danube_raft.etcd_file import buckets, protobuf
+from danube_raft.etcd_file import buckets, protobuf, writer
 from danube_raft.etcd_file.auth import as_roles
 from danube_raft.etcd_file.bolt_reader import BoltReader
 from danube_raft.etcd_file.bolt_writer import write_bolt
 from danube_raft.kv.accounts import Account, Permission
 from danube_raft.kv.restorer import restore
+from danube_raft.kv.results import without_records
 from danube_raft.kv.users import User, key_of_login
 from danube_raft.offline.saved_snapshot import load_any
 from danube_raft.wire.passwords import hash_password
@@ -44,12 +45,19 @@ def machine():
 
 
 def comparable(machine):
-    """The state without the parts that belong to one cluster: origins, secrets, their sessions, and lease generations."""
+    """The state without the parts that belong to one cluster: origins, secrets, their sessions, and lease generations.
+
+    Cached results are compared without their records, which the file omits.
+    """
     found = dump(machine)
     accounts = found["accounts"]
     accounts[0] = {name: account._replace(secret=b"") for name, account in accounts[0].items()}
     found["leases"] = [lease[:3] + lease[4:] for lease in found["leases"]]
-    found["sessions"] = [each for each in found["sessions"] if type(each[0]) is int]
+    found["sessions"] = [
+        (owner, used_ms, floor, [(serial, without_records(result)) for serial, result in results])
+        for owner, used_ms, floor, results in found["sessions"]
+        if type(owner) is int
+    ]
     return found | {"origins": None, "kept_bytes": None, "users": machine.users.by_name}
 
 
@@ -77,6 +85,22 @@ def test_the_file_has_no_token_secret(tmp_path, machine):
     data = written(tmp_path, machine).read_bytes()
     assert SECRET not in data
     assert key_of_login("root", machine.users.accounts.by_name["root"]).encode() not in data
+
+
+def test_retry_after_restore_is_deduplicated_without_records(tmp_path):
+    driver = Driver()
+    driver.do("put", "/a", b"secret")
+    put = "put", "/a", b"new", True
+    session = {"client_id": 1, "serial": 1, "low_water": 1}
+    assert driver.do(*put, **session)[2][1] == b"secret"
+    file = written(tmp_path, driver.machine)
+    driver.machine, driver.twin = load_any(file).machine, load_any(file).machine
+    assert (driver.do(*put, **session), driver.machine.revision) == ((3, 2, None), 3)
+
+
+def test_private_lease_of_release_0_3_0_stays_private(tmp_path, machine, monkeypatch):
+    monkeypatch.setattr(writer, "hash_key", bytes)
+    assert load_any(written(tmp_path, machine)).machine.leases.get(1).private
 
 
 def test_paths_and_admin_flags_become_roles(machine):

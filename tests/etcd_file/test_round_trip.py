@@ -1,0 +1,49 @@
+"""Random stores in etcd's format, compared with a model. `tests/etcd/test_migration.py` repeats this with a real etcd."""
+
+import pytest
+from etcd_files import Edited, written
+from random_stores import KEY_MARK, VALUE_MARK, RandomStore, as_model
+
+from danube_raft.etcd_file import buckets, supplement
+from danube_raft.offline.saved_snapshot import load_any
+
+SEEDS = range(40)
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_file_has_every_event_that_etcd_lets_clients_watch(tmp_path, seed):
+    store = RandomStore(seed)
+    file = Edited(written(tmp_path, store.driver.machine))
+    oldest = int.from_bytes(file[buckets.META].get(buckets.FINISHED_COMPACTION, b"")[:8])
+    assert oldest <= store.compacted + 1
+    revisions = [int.from_bytes(place[:8]) for place, data in file[buckets.KEYS].items() if data]
+    wanted = [event[3] for event in store.events_from(max(1, oldest))]
+    assert [each for each in revisions if each >= oldest] == wanted
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_supplement_contains_no_key_and_no_value(tmp_path, seed):
+    file = Edited(written(tmp_path, RandomStore(seed).driver.machine))
+    data = b"".join(file[supplement.BUCKET].values())
+    assert KEY_MARK not in data
+    assert VALUE_MARK not in data
+
+
+@pytest.mark.parametrize("through_etcd", [False, True])
+@pytest.mark.parametrize("seed", SEEDS)
+def test_round_trip_preserves_reads_events_and_leases(tmp_path, seed, through_etcd):
+    store = RandomStore(seed)
+    file = written(tmp_path, store.driver.machine)
+    machine = load_any(Edited(file).save() if through_etcd else file).machine
+    history = machine.history
+    skips_revision = through_etcd and store.compacted == store.revision
+    assert history.revision == store.revision + skips_revision
+    for revision in range(max(1, store.compacted + through_etcd), history.revision + 1):
+        history.check_revision(revision)
+        found = filter(None, (history.at(key, revision) for key in history.past_keys("", None)))
+        assert list(map(as_model, found)) == store.records(revision)
+    assert list(map(as_model, history.events)) == store.events_from(store.compacted + 1)
+    leases = [
+        [(x.id, x.private, *x.keys) for x in each.leases.all()] for each in (machine, store.driver.machine)
+    ]
+    assert leases[0] == leases[1]
