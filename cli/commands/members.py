@@ -148,8 +148,12 @@ def _change(settings: Settings, outcome: str, change: Callable[..., MemberAnswer
     `outcome` is the end of that line, and may contain format fields of the response.
     """
     requests = replace(settings, timeout_ms=min(settings.timeout_ms, REQUEST_MS))
-    with requests.store() as store, _progress() as progress:
-        done = change(store, timeout_ms=settings.timeout_ms, progress=progress)
+    try:
+        with requests.store() as store, _progress() as progress:
+            done = change(store, timeout_ms=settings.timeout_ms, progress=progress)
+    except KeyboardInterrupt:
+        warn("the cluster may still complete the change; run the same command again to wait for it")
+        raise
     node = {name: done[name] for name in ("raft_addr", "node_id")}
     show_result(settings.format(), node, printable(f"{_name(done)} {outcome.format(**done)}"))
 

@@ -75,3 +75,34 @@ def test_a_refusal_ends_the_wait(store, node):
 
 def test_the_history_lists_what_the_configuration_keeps(store):
     assert store.member_history() == [Change(1_700_000_000_000, "added", 3, "host3:7650", "members add")]
+
+
+@pytest.mark.parametrize("error", [errors.Rejected, errors.MembersChanging, errors.InvalidArgument])
+def test_rejection_after_the_change_started_is_uncertain(store, node, error):
+    """For example, the new member was added, and the leader rejects the removal of the member that it replaces."""
+    node.waits.append(("catching up", 7, 700))
+    node.script.extend([OK, error("2 of 2 voters must be reachable")])
+    with pytest.raises(errors.Uncertain, match=r"outcome .* is unknown.*: 2 of 2 voters"):
+        store.add_member("h:1", replace="h:2")
+
+
+def test_rejection_after_a_lost_attempt_is_uncertain(store, node):
+    node.script.extend([errors.Uncertain("no response"), errors.MembersChanging("in progress")])
+    with pytest.raises(errors.Uncertain, match=r"outcome .* is unknown.*: in progress"):
+        store.remove_member("h:1")
+
+
+@pytest.mark.parametrize(
+    ("script", "error"),
+    [
+        ([OK], errors.MemberExists),
+        ([errors.Uncertain("no response"), OK], errors.Uncertain),
+        ([OK, errors.Uncertain("no response"), OK], errors.Uncertain),
+    ],
+)
+def test_rejection_before_any_invitation_stays_a_rejection(store, node, monkeypatch, script, error):
+    silent = {"node_id": 0, "raft_addr": "h:1", "done": False, "waiting": "waiting for it to respond"}
+    monkeypatch.setattr(type(node), "_change_members", lambda *_: (silent,))
+    node.script.extend([*script, errors.MemberExists("another cluster")])
+    with pytest.raises(error, match="another cluster"):
+        store.add_member("h:1")

@@ -15,7 +15,14 @@ AGAIN_MS = 200
 GIVE_UP_MS = 8_000
 LATE_MS = 10_000
 """A request that was given up may still be carried out: a process of a node may have been stopped meanwhile."""
-TRY_AGAIN = (errors.NoLeader, errors.MembersChanging, errors.Overloaded, errors.Timeout, errors.NoConnection)
+TRY_AGAIN = (
+    errors.NoLeader,
+    errors.MembersChanging,
+    errors.Overloaded,
+    errors.Timeout,
+    errors.NoConnection,
+    errors.Uncertain,
+)
 
 
 class Operator:

@@ -87,12 +87,26 @@ impl Request {
     }
 }
 
+/// Returns the error for a membership change that was rejected after an earlier request may have started it.
+pub(crate) fn unknown_outcome(error: Error) -> Error {
+    match error {
+        // No request can change a member that does not exist.
+        Error::Rejected(Reason::MemberNotFound, _) => error,
+        _ => Error::Uncertain(format!(
+            "the outcome of the membership change is unknown, because an earlier request may have started it: {}",
+            error.message()
+        )),
+    }
+}
+
 /// The successful response that completed a request.
 #[derive(Debug)]
 pub(crate) struct Reply {
     pub result: Fields,
     pub revision: u64,
     pub cluster_id: u64,
+    /// Whether, besides the attempt that completed the call, another attempt may have taken effect.
+    pub has_lost_attempt: bool,
 }
 
 /// An instruction to send `body` to `endpoint`. The endpoint is unreachable if not connected by `connect_until`.
@@ -284,6 +298,7 @@ impl<'a> Call<'a> {
                     result,
                     revision: answer.revision,
                     cluster_id: answer.cluster_id,
+                    has_lost_attempt: self.unsettled.len() > 1,
                 }));
             }
             Err(refusal) => refusal,
@@ -427,6 +442,8 @@ impl<'a> Call<'a> {
             let jitter = Duration::from_micros(random(1 + u64::try_from(half.as_micros()).unwrap_or(0)));
             self.again(now + half + jitter);
             self.backoff = BACKOFF_MAX.min(2 * self.backoff);
+        } else if self.request.op == "change_members" && !self.unsettled.is_empty() {
+            return Err(unknown_outcome(error));
         } else {
             return Err(error);
         }
@@ -639,6 +656,19 @@ mod tests {
 
     fn is_uncertain(error: &Error) -> bool {
         matches!(error, Error::Uncertain(_))
+    }
+
+    #[test]
+    fn rejected_membership_change_is_uncertain_after_a_lost_attempt() {
+        for (status, has_lost_attempt, expected) in [(25, false, false), (25, true, true), (16, true, false)] {
+            let mut dialogue = talk("change_members", "a:1,b:1");
+            if has_lost_attempt {
+                dialogue.send();
+                dialogue.wait();
+            }
+            let sent = dialogue.send();
+            assert_eq!(is_uncertain(&dialogue.refuse(sent.id, status).unwrap_err()), expected);
+        }
     }
 
     #[test]

@@ -5,6 +5,7 @@ use std::time::Duration;
 use rmpv::Value;
 use tokio::time::{sleep, Instant};
 
+use crate::call::unknown_outcome;
 use crate::client::Client;
 use crate::error::{Error, Reason, Result};
 use crate::state::after;
@@ -101,8 +102,9 @@ impl Client {
     /// Like the other membership methods, this waits at most `patience` for the change to complete.
     ///
     /// # Errors
-    /// Returns [`Error::Uncertain`] if the change does not complete in time. The cluster may still complete it; repeat
-    /// the call to keep waiting. Returns [`Error::Rejected`] if the cluster rejects the change.
+    /// Returns [`Error::Uncertain`] if the change does not complete in time, or is rejected after it may have started.
+    /// The cluster may still complete it; repeat the call to keep waiting. Returns [`Error::Rejected`] if the call has
+    /// changed nothing.
     pub async fn add_member(&self, address: &str, patience: Duration) -> Result<u64> {
         self.change_members("add", address, false, patience).await
     }
@@ -154,6 +156,7 @@ impl Client {
         let arguments = vec![action.into(), node.into(), learner.into()];
         let mut request = self.0.request("change_members", arguments);
         let mut waits_for: Option<Value> = None;
+        let mut may_have_started = false;
         loop {
             let left = deadline.saturating_duration_since(Instant::now());
             if left.is_zero() {
@@ -176,6 +179,7 @@ impl Client {
                     if field(&answer, "done").as_bool() == Some(true) {
                         return Ok(node_id);
                     }
+                    may_have_started |= node_id != 0 || reply.has_lost_attempt;
                     request.cluster_id = reply.cluster_id;
                     if node.is_empty() && node_id != 0 {
                         // Pin the target that the leader chose, because a new leader would choose another target.
@@ -184,8 +188,9 @@ impl Client {
                     waits_for = Some(answer);
                 }
                 // The leader may change in the meantime. A joining node continues with the new leader.
-                Err(Error::Uncertain(_) | Error::Rejected(Reason::NoConnection | Reason::NoLeader, _))
-                    if waits_for.is_some() => {}
+                Err(Error::Uncertain(_)) if waits_for.is_some() => may_have_started = true,
+                Err(Error::Rejected(Reason::NoConnection | Reason::NoLeader, _)) if waits_for.is_some() => {}
+                Err(error) if may_have_started => return Err(unknown_outcome(error)),
                 Err(error) => return Err(error),
             }
             sleep(AGAIN.min(left)).await;

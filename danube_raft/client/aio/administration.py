@@ -8,6 +8,7 @@ from typing import Any, cast
 from danube_raft.client.aio.channel import in_thread, pause
 from danube_raft.client.aio.requests import AsyncRequests
 from danube_raft.client.core import operation
+from danube_raft.client.core.call import unknown_outcome
 from danube_raft.client.core.link import now_ms
 from danube_raft.client.core.operation import (
     NodeDigest,
@@ -26,6 +27,7 @@ from danube_raft.errors import (
     NoConnection,
     NoLeader,
     PermissionDenied,
+    Rejected,
     Uncertain,
 )
 from danube_raft.wire.client import LINEARIZABLE
@@ -164,8 +166,9 @@ class AsyncAdministration(AsyncRequests):
             A dict with the member's `node_id` and `raft_addr`.
 
         Raises:
-            Uncertain: The change did not complete in time. The cluster may still complete it: call the method again to
-                keep waiting.
+            Rejected: The call has changed nothing.
+            Uncertain: The change did not complete in time, or was rejected after it may have started. The cluster may
+                still complete it: call the method again to keep waiting.
         """
         request = operation.change_members("add", address, learner=learner, replace=replace)
         return await self._change(request, timeout_ms, progress)
@@ -227,7 +230,9 @@ class AsyncAdministration(AsyncRequests):
         call = await self._call(request, None, None, min(timeout_ms, self._timeout_ms))
         assert call.result is not None
         answer = request.read(call.result)
+        may_have_started = call.has_lost_attempt
         while not answer["done"]:
+            may_have_started |= answer["node_id"] != 0
             if progress is not None:
                 progress(answer)
             await pause(min(operation.CHANGE_AGAIN_MS, deadline - now_ms()))
@@ -235,10 +240,19 @@ class AsyncAdministration(AsyncRequests):
             if left_ms <= 0:
                 raise operation.not_done(answer, timeout_ms)
             request = operation.repeated(request, answer)
-            # The leader may change during the wait. A node that has started to join continues with the next leader.
-            with suppress(NoConnection, NoLeader, ClusterIdMismatch, Uncertain):
-                left_ms = min(left_ms, self._timeout_ms)
-                answer = await self._send(request, None, None, left_ms, call.cluster_id)
+            try:
+                call = await self._call(request, None, None, min(left_ms, self._timeout_ms), call.cluster_id)
+            except (NoConnection, NoLeader, ClusterIdMismatch, Uncertain) as error:
+                # The leader may change during the wait. A node that has started to join continues with the next leader.
+                may_have_started |= isinstance(error, Uncertain)
+            except Rejected as error:
+                if not may_have_started:
+                    raise
+                raise unknown_outcome(error) from None
+            else:
+                assert call.result is not None
+                answer = request.read(call.result)
+                may_have_started |= call.has_lost_attempt
         return answer
 
     # ---------------------------------------------------------------- users

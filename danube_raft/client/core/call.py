@@ -329,8 +329,15 @@ class Call:
             self._rotate()
             self._again(now, self._backoff_ms * self._session.random.uniform(0.5, 1.0))
             self._backoff_ms = min(2 * self._backoff_ms, BACKOFF_MAX_MS)
+        elif self._op == "change_members" and self._unsettled:
+            raise unknown_outcome(error)
         else:
             raise error
+
+    @property
+    def has_lost_attempt(self) -> bool:
+        """Whether, besides the attempt that completed the call, another attempt may have taken effect."""
+        return len(self._unsettled) > 1
 
     def _may_differ(self, error: errors.DanubeRaftError) -> bool:
         """Whether another node may serve a request that this node rejected with `error`."""
@@ -372,6 +379,16 @@ class Call:
         if self._error is not None:
             return self._error
         return errors.Timeout(f"no response to {self._op} from {names} {waited}{hint}")
+
+
+def unknown_outcome(error: errors.DanubeRaftError) -> errors.DanubeRaftError:
+    """Return the error for a membership change that was rejected after an earlier request may have started it."""
+    if isinstance(error, errors.MemberNotFound):
+        # No request can change a member that does not exist.
+        return error
+    return errors.Uncertain(
+        f"the outcome of the membership change is unknown, because an earlier request may have started it: {error.message}"
+    )
 
 
 def error_of(reply: tuple[Any, ...]) -> errors.DanubeRaftError:

@@ -90,8 +90,8 @@ class MemberChanges:
         self._lookup = lookup
         self._send = send
         self._wall_clock_ms = wall_clock_ms
-        self.invited: set[int] = set()
-        """Nodes that an admin has added since this process started, by id."""
+        self.invited: dict[int, str] = {}
+        """The nodes that an admin has added since this process started: the Raft address by node ID."""
         self.joining: dict[int, JoiningNode] = {}
         self.feature_level = 1
         """The cluster's feature level."""

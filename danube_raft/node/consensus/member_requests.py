@@ -3,6 +3,8 @@
 Any node can list the members; only the leader changes them (`member_changes.py`). `members add` probes an address and
 invites the node there, which then joins like any other node. The operator's client repeats its request until the reply
 reports completion.
+
+A request that is rejected has had no effect. Neither has an `add` whose reply has no node ID.
 """
 
 from __future__ import annotations
@@ -21,7 +23,7 @@ from danube_raft.errors import (
     Rejected,
 )
 from danube_raft.node.boot import Identity
-from danube_raft.node.consensus.known_nodes import KnownNodes
+from danube_raft.node.consensus.known_nodes import KnownNodes, was_removed
 from danube_raft.node.consensus.lookup import RECENT_MS, Lookup, NodeAt
 from danube_raft.node.consensus.member_changes import MemberChanges
 from danube_raft.node.consensus.snapshot_coordinator import SnapshotCoordinator
@@ -33,6 +35,7 @@ from danube_raft.wire.operations import OPERATIONS
 from danube_raft.wire.status import MemberAnswer
 
 COMMITTING = "waiting for the change to be committed"
+JOINING = "waiting for it to join"
 NO_MEMBER = "{node} is not a member; `danube-raft members` lists the members"
 
 
@@ -147,19 +150,26 @@ class MemberRequests:
         replies = [(each, self._lookup.find(each, now)) for each in asked]
         recent = {each: found for each, found in replies if found and now - found.at <= RECENT_MS}
         if address not in recent:
-            return _state(
-                0,
-                address,
-                "waiting for it to respond; it must be running with this Raft address, and with this cluster's addresses as seed nodes",
-            )
+            return self._await_response(core, address)
         info = self._fit(address, recent.pop(address))
         self._check_seeds(info, recent)
-        self._changes.invited.add(info.node_id)
+        self._changes.invited[info.node_id] = address
         if info.cluster_id != self._me.cluster_id:
             configuration = pack_configuration(Configuration(core.configuration.members))
             invitation = peer.Invite(self._me.cluster_id, configuration, LEARNER if learner else VOTER)
             self._lookup.send(address, info.node_id, invitation)
-        return _state(info.node_id, address, "waiting for it to join")
+        return _state(info.node_id, address, JOINING)
+
+    def _await_response(self, core: Core, address: str) -> MemberAnswer:
+        """The reply for a silent address. An invited node is silent while it starts its processes, and then joins."""
+        for node_id, invited_at in reversed(self._changes.invited.items()):
+            if invited_at == address and not was_removed(node_id, core.configuration):
+                return _state(node_id, address, JOINING)
+        return _state(
+            0,
+            address,
+            "waiting for it to respond; it must be running with this Raft address, and with this cluster's addresses as seed nodes",
+        )
 
     def _added(
         self, core: Core, member: Member, address: str, replace: str, *, learner: bool, force: bool, now: int

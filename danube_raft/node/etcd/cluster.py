@@ -1,17 +1,22 @@
-"""The Cluster service. A member's ID is its node ID, and its name is its Raft address."""
+"""The Cluster service. A member's ID is its node ID, and its name is its Raft address.
+
+A membership change takes several requests to the leader, and continues without this call once it has started. From then
+on, every error says that the outcome is unknown. Any other error means that the call has changed nothing.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from functools import partial
 from time import monotonic
 from typing import Any
 from urllib.parse import urlsplit
 
-from danube_raft.errors import MemberExists, MemberNotFound, NoLeader
-from danube_raft.grpc.call import Status
+from danube_raft.errors import MemberExists, MemberNotFound, NoLeader, Uncertain
+from danube_raft.grpc.call import Rpc, Status
 from danube_raft.node.etcd import messages
 from danube_raft.node.etcd.records import EtcdError, answered, refused
-from danube_raft.node.etcd.service import Ask, Plan
+from danube_raft.node.etcd.service import TIMEOUT_MS, Ask, Client, Plan, serve_once
 from danube_raft.node.transport.node_link import Reply
 from danube_raft.wire.client import LINEARIZABLE, R_RESULT, READ_NOTHING
 from danube_raft.wire.status import MemberAnswer, MemberStatus
@@ -24,18 +29,25 @@ START_S = 2.0
 5 s timeout."""
 CHANGE_S = 60.0
 """How long one call waits for a change. The limit also stops calls whose clients have disconnected."""
+ANSWER_S = 0.5
+"""A change fails this long before the client's deadline, so that the client receives the reason."""
+
+
+def _pause() -> Plan:
+    """Wait for `PAUSE_MS`, or until the leader changes."""
+    leader, term, _role = (yield Ask("leadership_poll"))[R_RESULT:]
+    yield Ask("leadership_poll", (term, leader, PAUSE_MS))
 
 
 def _of_leader(ask: Ask) -> Plan:
-    """Send an idempotent request to the leader. Retry during an election, which removing the leader causes."""
+    """Send a query to the leader. Retry during an election, which removing the leader causes."""
     for _ in range(ATTEMPTS - 1):
         try:
             return (yield ask)
         except EtcdError as refusal:
             if refusal.code != NoLeader.code:
                 raise
-        leader, term, _role = (yield Ask("leadership_poll"))[R_RESULT:]
-        yield Ask("leadership_poll", (term, leader, PAUSE_MS))
+        yield from _pause()
     return (yield ask)
 
 
@@ -61,18 +73,99 @@ def members(request: Any) -> Plan:
     return _listed(messages.MemberListResponse(), (yield from _of_leader(Ask("members"))))
 
 
-def add(request: Any) -> Plan:
+class _Change:
+    """One call that changes the membership or the leader. `timeout_ms` is the client's timeout, or 0."""
+
+    def __init__(self, action: str, member: str, timeout_ms: int, learner: bool = False) -> None:
+        self._action, self._member, self._learner = action, member, learner
+        self._started_at = monotonic()
+        timeout_s = timeout_ms / 1_000
+        self._limit_s = min(CHANGE_S, max(timeout_s - ANSWER_S, timeout_s / 2)) if timeout_ms else CHANGE_S
+        self._may_have_started = False
+        """Whether a request of this call may have had an effect."""
+
+    def run(self, answer: Any = None) -> Plan:
+        """Complete the change. Returns `answer` with the members, or without `answer` the leader's last reply."""
+        try:
+            reply = yield from self._poll()
+            self._may_have_started = True
+            return reply if answer is None else _listed(answer, (yield from _of_leader(Ask("members"))))
+        except EtcdError as refusal:
+            # No request can change a member that does not exist.
+            if not self._may_have_started or refusal.code == MemberNotFound.code:
+                raise
+            # Go's client would silently retry after DEADLINE_EXCEEDED, and report the result of the retry instead.
+            raise refused(
+                Status.UNAVAILABLE,
+                f"the outcome of the change ({self._action} {self._member}) is unknown: "
+                f"{refusal.text.removeprefix('etcdserver: ')}. It may be complete or may still complete; list the "
+                "members, or repeat the request to keep waiting",
+            ) from None
+
+    @property
+    def _left_ms(self) -> int:
+        return round(1_000 * (self._started_at + self._limit_s - monotonic()))
+
+    @property
+    def _is_late(self) -> bool:
+        """Whether the time is too short for a pause and another request."""
+        return self._left_ms <= 2 * PAUSE_MS
+
+    def _poll(self) -> Plan:
+        """Repeat the request until the change is complete. Retry during an election, which removing the leader causes."""
+        arguments, failures = (self._action, self._member, self._learner), 0
+        while True:
+            try:
+                reply = yield Ask(
+                    "change_members", arguments, timeout_ms=min(max(1, self._left_ms), TIMEOUT_MS)
+                )
+            except EtcdError as refusal:
+                self._may_have_started |= refusal.code == Uncertain.code
+                failures += 1
+                is_transient = refusal.code in (NoLeader.code, Uncertain.code)
+                if not is_transient or failures == ATTEMPTS or self._is_late:
+                    raise
+            else:
+                if reply[R_RESULT]["done"]:
+                    return reply
+                failures = 0
+                self._check_progress(reply[R_RESULT])
+            yield from _pause()
+
+    def _check_progress(self, state: MemberAnswer) -> None:
+        """Raise EtcdError with the reason if an unfinished change has waited long enough."""
+        if self._action == "add" and not state["node_id"]:
+            obstacle = (
+                f"cannot add {self._member}: no node responds at this address; start the node first, with members "
+                "of this cluster as its seed_nodes, then add it"
+            )
+        elif self._action == "promote" and state["entries"]:
+            obstacle = "can only promote a learner member which is in sync with leader"
+        else:
+            obstacle, self._may_have_started = "", True
+        if self._may_have_started:
+            if self._is_late:
+                raise refused(Status.UNAVAILABLE, state["waiting"])
+        elif self._is_late or monotonic() - self._started_at >= START_S:
+            raise refused(Status.FAILED_PRECONDITION, obstacle)
+
+
+def serve_change(service: Callable[[int, Any], Plan], call: Rpc, client: Client) -> None:
+    """Serve a unary call whose service also takes the client's timeout."""
+    serve_once(partial(service, call.exchange.headers.timeout_ms or 0), call, client)
+
+
+def add(timeout_ms: int, request: Any) -> Plan:
     """Serve MemberAdd. The new node must already be running, and must not belong to a cluster."""
     address = _address(request.peerURLs)
     answer = messages.MemberAddResponse()
     try:
-        yield from _change("add", address, request.isLearner)
+        yield from _Change("add", address, timeout_ms, request.isLearner).run(answer)
     except EtcdError as refusal:
         if refusal.code != MemberExists.code:
             raise
         why = f"cannot add {address}: the node belongs to another cluster; restart it with an empty data directory"
         raise refused(Status.FAILED_PRECONDITION, why) from None
-    _listed(answer, (yield from _of_leader(Ask("members"))))
     for member in answer.members:
         if member.name == address:
             answer.member.CopyFrom(member)
@@ -91,55 +184,20 @@ def _address(urls: Sequence[str]) -> str:
         raise refused(Status.INVALID_ARGUMENT, "given member URLs are invalid") from None
 
 
-def remove(request: Any) -> Plan:
+def remove(timeout_ms: int, request: Any) -> Plan:
     """Serve MemberRemove."""
-    return (yield from _changed("remove", request.ID, messages.MemberRemoveResponse()))
+    return _Change("remove", str(request.ID), timeout_ms).run(messages.MemberRemoveResponse())
 
 
-def promote(request: Any) -> Plan:
+def promote(timeout_ms: int, request: Any) -> Plan:
     """Serve MemberPromote."""
-    return (yield from _changed("promote", request.ID, messages.MemberPromoteResponse()))
+    return _Change("promote", str(request.ID), timeout_ms).run(messages.MemberPromoteResponse())
 
 
-def _changed(action: str, member: int, answer: Any) -> Plan:
-    yield from _change(action, str(member), False)
-    return _listed(answer, (yield from _of_leader(Ask("members"))))
-
-
-def _change(action: str, member: str, learner: bool) -> Plan:
-    """Poll until the membership change is complete. The node replies whenever the change makes progress."""
-    started_at = monotonic()
-    while True:
-        reply = yield from _of_leader(Ask("change_members", (action, member, learner)))
-        state: MemberAnswer = reply[R_RESULT]
-        if state["done"]:
-            return reply
-        _check_progress(action, member, state, monotonic() - started_at)
-
-
-def _check_progress(action: str, member: str, state: MemberAnswer, waited_s: float) -> None:
-    """Raise EtcdError with the reason if an unfinished change has waited long enough."""
-    if waited_s >= START_S and action == "add" and not state["node_id"]:
-        raise refused(
-            Status.FAILED_PRECONDITION,
-            f"cannot add {member}: no node responds at this address; start the node first, with members of this cluster as its "
-            "seed_nodes, then add it",
-        )
-    if waited_s >= START_S and action == "promote" and state["entries"]:
-        raise refused(
-            Status.FAILED_PRECONDITION, "can only promote a learner member which is in sync with leader"
-        )
-    if waited_s >= CHANGE_S:
-        raise refused(
-            Status.DEADLINE_EXCEEDED,
-            f"the membership change ({action} {member}) is still in progress: {state['waiting']}; retry to keep waiting",
-        )
-
-
-def move_leader(request: Any) -> Plan:
+def move_leader(timeout_ms: int, request: Any) -> Plan:
     """Serve MoveLeader."""
     try:
-        reply = yield from _change("transfer", str(request.targetID), False)
+        reply = yield from _Change("transfer", str(request.targetID), timeout_ms).run()
     except EtcdError as refusal:
         if refusal.code != MemberNotFound.code:
             raise

@@ -1,4 +1,4 @@
-"""Routes each request on the etcd port to its handler. `ONCE` lists the unary methods, `STREAMS` the streaming methods.
+"""Routes each request on the etcd port to its handler. `ONCE` lists the plain unary methods, `STREAMS` the streaming methods.
 
 This module also tracks whether the node has a leader, and fails the calls that require a leader when it has none.
 """
@@ -57,16 +57,12 @@ ONCE: Final[Mapping[str, Service]] = {
     "/etcdserverpb.Lease/LeaseRevoke": lease.revoke,
     "/etcdserverpb.Lease/LeaseTimeToLive": lease.time_to_live,
     "/etcdserverpb.Lease/LeaseLeases": lease.leases,
-    "/etcdserverpb.Cluster/MemberAdd": cluster.add,
-    "/etcdserverpb.Cluster/MemberRemove": cluster.remove,
     "/etcdserverpb.Cluster/MemberList": cluster.members,
-    "/etcdserverpb.Cluster/MemberPromote": cluster.promote,
     "/etcdserverpb.Maintenance/Alarm": maintenance.alarm,
     "/etcdserverpb.Maintenance/Status": maintenance.status,
     "/etcdserverpb.Maintenance/Defragment": maintenance.defragment,
     "/etcdserverpb.Maintenance/Hash": maintenance.hash_all,
     "/etcdserverpb.Maintenance/HashKV": maintenance.hash_kv,
-    "/etcdserverpb.Maintenance/MoveLeader": cluster.move_leader,
     "/v3lockpb.Lock/Lock": locks.lock,
     "/v3lockpb.Lock/Unlock": locks.unlock,
     "/v3electionpb.Election/Campaign": election.campaign,
@@ -85,6 +81,10 @@ STREAMS: Final[Mapping[str, Callable[[Rpc, Client], None]]] = {
 
 SERVED: Final[Mapping[str, Callable[[Rpc, Client], None]]] = {
     **{path: partial(serve_once, service) for path, service in ONCE.items()},
+    "/etcdserverpb.Cluster/MemberAdd": partial(cluster.serve_change, cluster.add),
+    "/etcdserverpb.Cluster/MemberRemove": partial(cluster.serve_change, cluster.remove),
+    "/etcdserverpb.Cluster/MemberPromote": partial(cluster.serve_change, cluster.promote),
+    "/etcdserverpb.Maintenance/MoveLeader": partial(cluster.serve_change, cluster.move_leader),
     **STREAMS,
 }
 

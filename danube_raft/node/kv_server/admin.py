@@ -41,6 +41,8 @@ LOOKING_MS = 30_000
 USAGE_WORK = 5_000
 """Maximum cost of a `usage` response, excluding watches, in the unit of the read budget (keys visited)."""
 AGAIN_MS = 300
+CHANGE_MS = 1_000
+"""A membership change fails as Uncertain if the leader does not respond within this time."""
 ANNOUNCE_MS = 1_000
 """Interval between checks until the replicated state has this node's current address."""
 
@@ -186,8 +188,9 @@ class MemberService(Service):
     """Serves `members`, `member_history` and `change_members`.
 
     Only the leader tracks each member's progress and can change the membership, so consensus forwards a LeaderRequest
-    to it. Identical requests of the same event-loop iteration share a LeaderRequest. It is retried until the result
-    arrives, because it can be lost in a leader change. Retries are idempotent.
+    to it. Identical requests of the same event-loop iteration share a LeaderRequest. A query is retried until the
+    result arrives, because it can be lost in a leader change. A change is sent only once, and its client retries it:
+    otherwise the leader could reject one duplicate and apply another, and the client would see only the rejection.
     """
 
     def __init__(self, replica: Replica) -> None:
@@ -202,11 +205,14 @@ class MemberService(Service):
         """Requests that arrived in this iteration, by operation and arguments."""
         self._again_at = 0
 
-    def _ask(self, request: ClientRequest, now: int) -> None:  # noqa: ARG002
+    def _ask(self, request: ClientRequest, now: int) -> None:
         wanted = (request.fields[OP], *request.fields[ARGS:])
-        if wanted not in self._new:
-            self._new[wanted] = LeaderRequest(next(self._numbers), wanted)
-        self._waiting.add(self._new[wanted], request)
+        forwarded = self._new.get(wanted) or LeaderRequest(next(self._numbers), wanted)
+        if wanted[0] == "change_members":
+            request = request._replace(deadline=min(request.deadline, now + CHANGE_MS))
+        # A request that `add` rejects as Overloaded must not be sent.
+        self._waiting.add(forwarded, request)
+        self._new[wanted] = forwarded
         self.wake()
 
     def _answer(self, message: LeaderResult, now: int) -> None:  # noqa: ARG002
@@ -233,12 +239,14 @@ class MemberService(Service):
                 request, error("timed out waiting for the leader to respond; retry the request")
             )
         if not len(self._waiting):
+            self._new.clear()
             return
+        due = list(self._new.values())
         if now >= self._again_at:
-            self._replica.send(*self._waiting.keys())
+            pending = self._waiting.keys()
+            due += [each for each in pending if each.question[0] != "change_members" and each not in due]
             self._again_at = now + AGAIN_MS
-        else:
-            self._replica.send(*self._new.values())
+        self._replica.send(*due)
         self._new.clear()
         self.wake(min(self._again_at, self._waiting.deadline))
 

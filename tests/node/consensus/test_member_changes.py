@@ -8,6 +8,7 @@ from stepped_consensus import CLUSTER, FIRST, MEMBERS, SteppedConsensus
 from danube_raft.config import Config
 from danube_raft.errors import InvalidArgument, MemberNotFound
 from danube_raft.node.consensus.discovery import JOIN_MS
+from danube_raft.node.consensus.lookup import RECENT_MS
 from danube_raft.node.consensus.member_changes import CHECK_MS, JOINING_MAX
 from danube_raft.node.handler import KV, QUESTIONS, FromPeer, Peers
 from danube_raft.wire import local, peer
@@ -67,6 +68,25 @@ def test_a_removed_node_that_still_sends_join_does_not_return():
     node.turn()
     (links,) = node.take(Peers)
     assert dict(links.addresses).keys() == {1, 4}
+
+
+def test_invited_node_that_falls_silent_is_still_reported():
+    """A reply without a node ID tells the client that nothing has started."""
+    node, new = SteppedConsensus(config=replace(Config(), seed_nodes=("a:1",))), MEMBERS[3]
+    node.lead()
+
+    def add():
+        node.receive(KV, local.LeaderRequest(1, ("change_members", "add", new.raft_addr)))
+        code, answer = node.take(local.LeaderResult)[-1].answer
+        assert code == 0, answer
+        return answer["node_id"]
+
+    assert add() == 0
+    info = peer.NodeInfo(4, 0, new.raft_addr, new.client_addr, ("a:1",), False, 0, 1)
+    node.receive(QUESTIONS, FromPeer((new.raft_addr.encode(),), peer.Header(0, 4, 2, 0, 0), info))
+    assert add() == 4
+    node.wait(RECENT_MS + 1, match=2)
+    assert add() == 4
 
 
 def addresses(node):

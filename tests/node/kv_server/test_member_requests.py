@@ -1,0 +1,30 @@
+"""The leader receives each membership change at most once, so that a rejection describes the whole request."""
+
+from stepped_kv import SteppedKv
+
+from danube_raft.errors import Overloaded, Uncertain
+from danube_raft.node.kv_server.admin import AGAIN_MS, CHANGE_MS
+from danube_raft.wire.local import LeaderRequest
+
+
+def test_query_is_resent_but_change_is_not(tmp_path):
+    node = SteppedKv(tmp_path)
+    node.serve()
+    node.ask("members", 1)
+    node.ask("change_members", 2, "remove", "a:1")
+    for _ in range(1 + CHANGE_MS // AGAIN_MS):
+        node.advance(AGAIN_MS)
+    sent = [request.question[0] for request in node.take(LeaderRequest)]
+    assert (sent.count("change_members"), sent.count("members") > 1) == (1, True)
+    assert node.replies(2)[0][0] == Uncertain.code
+
+
+def test_change_rejected_as_overloaded_is_not_sent(tmp_path):
+    node = SteppedKv(tmp_path, waiting_max_commands=8)
+    node.serve()
+    for number in range(1, 12):
+        node.send("change_members", number, "remove", str(number))
+    node.turn()
+    rejected = {number for number in range(1, 12) if node.replies(number)}
+    assert {node.replies(number)[0][0] for number in rejected} == {Overloaded.code}
+    assert {int(request.question[2]) for request in node.take(LeaderRequest)} == set(range(1, 12)) - rejected
