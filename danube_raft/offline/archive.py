@@ -171,7 +171,7 @@ def _report_corruption(archive: str) -> Iterator[None]:
     except zipfile.BadZipFile as error:
         # The directory of a zip file is at its end, so truncation cannot be distinguished from corruption.
         raise Corrupt(f"{archive} is truncated or corrupt: {error}") from None
-    except (gzip.BadGzipFile, zlib.error, ValueError, NotImplementedError, OverflowError) as error:
+    except (gzip.BadGzipFile, zlib.error, ValueError, RuntimeError, OverflowError) as error:
         raise Corrupt(f"{archive} is corrupt: {error}") from None
     except OSError as error:
         if error.errno != errno.EINVAL:
