@@ -119,8 +119,7 @@ class _Reading:
         )
         floor = extra.compaction_revision if self._is_original else max(0, oldest - 1)
         machine.history = self._history(floor)
-        # The file that a node writes may end one revision later than its state: see `etcd_compaction_revision`.
-        machine.history.revision = extra.revision if self._is_original else max(machine.revision, oldest)
+        self._adjust_revisions(oldest)
         self._warn_about_large_values()
         accounts, leases = auth.read_accounts(file, self._unsupported), self._leases()
         self._warn_about_passwords(accounts)
@@ -185,6 +184,13 @@ class _Reading:
         if past := reader.skipped_versions - len(reader.unsupported):
             self._warnings.append(f"the history lacks {past} past versions of oversized or reserved keys")
         return history
+
+    def _adjust_revisions(self, oldest: int) -> None:
+        """Apply etcd's compaction revision `oldest`. For a node's file, this reverses `etcd_compaction_revision`."""
+        history = self._machine.history
+        history.revision = self._extra.revision if self._is_original else max(history.revision, oldest)
+        if self._is_original and oldest > history.events_after + 1:
+            history.gap_revision = max(history.gap_revision, min(oldest, history.revision))
 
     def _leases(self) -> dict[int, LeaseState]:
         details = {each.id: each for each in self._extra.leases}

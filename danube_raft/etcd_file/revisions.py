@@ -44,8 +44,9 @@ def etcd_compaction_revision(history: History) -> int:
 
     If the history is compacted up to its last revision, the result is the next revision, at which etcd then starts.
     etcd would otherwise accept a watch from the last revision, although the file lacks the deletes of that revision.
+    A gap in an imported history counts as compacted too.
     """
-    return history.compaction_revision and history.compaction_revision + 1
+    return max(history.events_after and history.events_after + 1, history.gap_revision)
 
 
 def write_revisions(history: History) -> Iterator[tuple[bytes, bytes]]:

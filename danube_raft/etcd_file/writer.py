@@ -60,8 +60,8 @@ def _leases(machine: Machine) -> Iterator[Item]:
 
 def _meta(machine: Machine) -> list[Item]:
     items = {buckets.INDEX: machine.applied_index.to_bytes(8), buckets.TERM: machine.applied_term.to_bytes(8)}
-    if machine.history.compaction_revision:
-        revision = buckets.pack_revision(etcd_compaction_revision(machine.history))
+    if oldest := etcd_compaction_revision(machine.history):
+        revision = buckets.pack_revision(oldest)
         items |= {buckets.FINISHED_COMPACTION: revision, buckets.SCHEDULED_COMPACTION: revision}
     return sorted(items.items())
 

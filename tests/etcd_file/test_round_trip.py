@@ -1,10 +1,10 @@
 """Random stores in etcd's format, compared with a model. `tests/etcd/test_migration.py` repeats this with a real etcd."""
 
 import pytest
-from etcd_files import Edited, written
+from etcd_files import Edited, real, written
 from random_stores import KEY_MARK, VALUE_MARK, RandomStore, as_model
 
-from danube_raft.etcd_file import buckets, supplement
+from danube_raft.etcd_file import buckets, revisions, supplement
 from danube_raft.offline.saved_snapshot import load_any
 
 SEEDS = range(40)
@@ -16,9 +16,9 @@ def test_file_has_every_event_that_etcd_lets_clients_watch(tmp_path, seed):
     file = Edited(written(tmp_path, store.driver.machine))
     oldest = int.from_bytes(file[buckets.META].get(buckets.FINISHED_COMPACTION, b"")[:8])
     assert oldest <= store.compacted + 1
-    revisions = [int.from_bytes(place[:8]) for place, data in file[buckets.KEYS].items() if data]
+    found = [int.from_bytes(place[:8]) for place, data in file[buckets.KEYS].items() if data]
     wanted = [event[3] for event in store.events_from(max(1, oldest))]
-    assert [each for each in revisions if each >= oldest] == wanted
+    assert [each for each in found if each >= oldest] == wanted
 
 
 @pytest.mark.parametrize("seed", SEEDS)
@@ -47,3 +47,20 @@ def test_round_trip_preserves_reads_events_and_leases(tmp_path, seed, through_et
         [(x.id, x.private, *x.keys) for x in each.leases.all()] for each in (machine, store.driver.machine)
     ]
     assert leases[0] == leases[1]
+
+
+def test_delete_that_old_etcd_dropped_counts_as_compacted(tmp_path):
+    """etcd 3.4.23 was compacted at the delete of revision 5, and did not keep it."""
+    file = written(tmp_path, load_any(real(tmp_path, "3.4.23.snapshot")).machine)
+    assert Edited(file)[buckets.META][buckets.FINISHED_COMPACTION] == buckets.pack_revision(6)
+    assert load_any(file).machine.history.oldest_revision == 5
+
+
+def test_gap_of_an_import_counts_as_compacted(tmp_path, monkeypatch):
+    monkeypatch.setattr(revisions, "MAX_VALUE_BYTES", 10_000)
+    imported = Edited(real(tmp_path))
+    for value in (bytes(10_001), b"small", b"last"):
+        imported.put(b"/a", value)
+    file = written(tmp_path, load_any(imported.save()).machine)
+    assert Edited(file)[buckets.META][buckets.FINISHED_COMPACTION] == buckets.pack_revision(13)
+    assert load_any(file).machine.history.oldest_revision == 13
