@@ -3,11 +3,15 @@
 import random
 
 import pytest
+from ports import free_ports
+from real_node import START_S, RealNode, until
 
 from danube_raft import errors
 from danube_raft.grpc.call import Status
 from danube_raft.node.etcd import cluster, messages
 from danube_raft.node.etcd.records import EtcdError, refusal_of
+from tests.etcd.calls import call
+from tests.etcd.gateway import leader_of
 from tests.etcd.test_guards import failure
 from tests.etcd.test_port import reply
 
@@ -97,3 +101,38 @@ def test_error_is_definite_only_if_no_request_had_an_effect(change, action):
             assert is_unknown(error) == any(each not in harmless for each in used), used
         outcomes.add(error and is_unknown(error))
     assert outcomes == {None, False, True}
+
+
+@pytest.mark.process
+def test_real_node_is_added_promoted_and_removed_as_leader(tmp_path):
+    address = f"127.0.0.1:{free_ports(1)[0]}"
+    first, new = RealNode(tmp_path / "first", etcd_listen=address), RealNode(tmp_path / "new")
+    first.environment["DANUBE_RAFT_SEED_NODES"] = first.raft_endpoint
+    with first:
+        first.stop()
+        for node in (first, new):
+            node.environment["DANUBE_RAFT_SEED_NODES"] = f"{first.raft_endpoint},{new.raft_endpoint}"
+        first.start()
+        until(lambda: leader_of(address), "the port", START_S)
+        try:
+            new.spawn()
+            until(lambda: new.logged("members add"), "the new node to find the cluster", START_S)
+            request = {"peerURLs": [f"http://{new.raft_endpoint}"], "isLearner": True}
+            member = int(until_known(address, "Cluster/MemberAdd", request)["member"]["ID"])
+            promoted = until_known(address, "Cluster/MemberPromote", {"ID": member})["members"]
+            assert [each.get("isLearner") for each in promoted] == [None, None]
+            until_known(address, "Maintenance/MoveLeader", {"targetID": member})
+            assert len(until_known(address, "Cluster/MemberRemove", {"ID": member})["members"]) == 1
+        finally:
+            new.__exit__(None, None, None)
+
+
+def until_known(address, method, request):
+    """Repeat a change while its outcome is unknown or a new leader is not ready. Any other error fails the test."""
+
+    def attempt():
+        response = call(address, method, request)
+        assert "code" not in response or response["code"] == Status.UNAVAILABLE, response
+        return "code" not in response and response
+
+    return until(attempt, method, START_S)
