@@ -334,6 +334,18 @@ def test_programs_of_today_work_with_a_node_of_the_release(old, tmp_path):
         assert f"keys: {keys}" in shell.run(
             "the snapshot", "danube-raft", "snapshot", "status", "backup.snap"
         )
+        check_restore_of_leased_key(shell, node)
+
+
+def check_restore_of_leased_key(shell, node):
+    """Earlier releases lack negative lease IDs, `keep_lease` or the limits of the history in their status."""
+    with node.store(key_file=shell.directory / "admin.key") as store:
+        lease = store.lease_grant(600_000)
+        revision = store.put("/leased", "good", lease=lease).revision
+        store.put("/leased", "bad", lease=lease)
+        shell.run("the restore", "danube-raft", "restore", "/leased", "--revision", str(revision), "--yes")
+        record = store.get("/leased", consistency="linearizable")
+    assert (record.value, record.lease) == ("good", lease)
 
 
 @pytest.mark.parametrize("data", ["new", "0.2.0"])
