@@ -12,7 +12,9 @@
     │   ├── StaleSerial     the session no longer has the result, so a retry cannot reveal it
     │   └── Incomplete      a bulk write stopped early; the error lists which items were applied
     └── Fatal               the node or its data is unusable
-        ├── Corrupt, StateLost, PromisesLost, RemovedFromCluster
+        ├── Corrupt
+        │   └── HistoryConflict
+        ├── StateLost, PromisesLost, RemovedFromCluster
         ├── DiskFailed
         │   └── DiskFull
         └── ConfigInvalid, PortInUse, DataDirInUse, NewerFormat, CrashLoop
@@ -210,6 +212,23 @@ class Corrupt(Fatal):
 
     code = 151
     exit_code = 11
+
+
+class HistoryConflict(Corrupt):
+    """The node's log belongs to another history than the leader's, because other nodes have lost data."""
+
+    code = 162
+
+    @classmethod
+    def at(cls, index: int, leader_id: int = 0) -> HistoryConflict:
+        """Create the error for a conflicting log entry. For internal use."""
+        leader = f"the leader (node {leader_id})" if leader_id else "the leader"
+        return cls(
+            f"log conflict: entry {index} of this node belongs to another history than the log of {leader}. A node "
+            "has lost data, for example because its VM or volume was reverted, and the cluster has continued without "
+            "it. This node may have the only copy of acknowledged writes, so it is exiting with its data unchanged. "
+            'Keep its data directory, and see "Conflicting histories" in docs/guides/recover.md'
+        )
 
 
 class DiskFailed(Fatal):

@@ -150,7 +150,14 @@ def read_data_dir(path: Path, node: SavedIdentity | None) -> Left:
     if not point.index:
         reasons = "; ".join(["", *left_out])
         raise Corrupt(f"{path} contains no recoverable state{reasons}. {_OTHER_WAYS}")
-    return Left(machine, point, time, tuple(left_out))
+    return Left(machine, point, time, tuple(left_out), _divergence_warnings(path, node.cluster_id))
+
+
+def _divergence_warnings(path: Path, cluster_id: int) -> tuple[str, ...]:
+    snapshots = SnapshotDir(path / SNAPSHOTS_DIR, cluster_id)
+    if not is_directory(snapshots.directory) or not (index := snapshots.diverged_index()):
+        return ()
+    return (f"the digest at entry {index} found that this state differs from the state of the other nodes",)
 
 
 def _newest_snapshot(directory: Path, cluster_id: int, left_out: list[str]) -> Left:

@@ -27,7 +27,7 @@ from danube_raft.storage.inspection import InspectedDir, InspectedLog
 from danube_raft.storage.mark_keeper import MISSING, UNREADABLE, judge
 from danube_raft.storage.recovery import Point, Recovery
 from danube_raft.storage.snapshot_file import NAME, UNFINISHED_SUFFIX, SnapshotMeta
-from danube_raft.storage.snapshot_store import NEWER_IS_LEFT, UNREADABLE_IS_LEFT
+from danube_raft.storage.snapshot_store import DIVERGED_NAME, NEWER_IS_LEFT, UNREADABLE_IS_LEFT
 
 _RENEWED = frozenset(("identity", "boot epoch", "founding", "log", "mark"))
 """If one of these parts is corrupt, the node gets a new ID at its next start."""
@@ -40,6 +40,11 @@ READ_BYTES = 1 << 20
 
 _DAMAGE = (Corrupt, DiskFailed, NewerFormat)
 """The errors that a part can have, most severe first."""
+
+_DIVERGED = (
+    "a digest found that the state of this node has diverged. Start the node: it ignores its snapshots and its log, and "
+    "loads the leader's snapshot"
+)
 
 
 class Finding(NamedTuple):
@@ -149,6 +154,8 @@ class _Check:
             part = f"{SNAPSHOTS_DIR}/{name}"
             if name.endswith(UNFINISHED_SUFFIX):
                 self._say(part, "incomplete; the node deletes it at its next start")
+            elif DIVERGED_NAME.fullmatch(name):
+                self._bad(part, Corrupt(_DIVERGED))
             elif not NAME.fullmatch(name):
                 self._say(part, "not a snapshot file name; the node ignores this file")
             else:

@@ -13,7 +13,7 @@ Each role's behavior is in its own module. The node's state is in state.py.
 from __future__ import annotations
 
 from danube_raft.config import Config
-from danube_raft.raft import candidate, change, leader, transfer
+from danube_raft.raft import candidate, change, follower, leader, transfer
 from danube_raft.raft.output import Output, RandomSource, ReadId, Refusal
 from danube_raft.raft.read_index import NOT_LEADER
 from danube_raft.raft.state import CANDIDATE, FOLLOWER, LEADER, Installing, RaftState
@@ -33,9 +33,10 @@ class Core:
         random: RandomSource,
         now: int,
         passive: bool = False,
+        boot_nonce: int = 0,
     ) -> None:
         assert node_id > 0
-        self._state = RaftState(node_id, config, recovered, random, now, passive)
+        self._state = RaftState(node_id, config, recovered, random, now, passive, boot_nonce)
         self._last_reported: tuple[str, int, int, bool] | None = None
         self._configuration: Configuration | None = None
         """The configuration in the last output."""
@@ -93,6 +94,17 @@ class Core:
             TABLE[state.role][kind](state, header, message)
         elif header.term < state.term:
             answer_older(state, header, message)
+
+    def follow_unverified(
+        self, header: peer.Header, message: peer.AppendEntries | peer.Heartbeat, now: int
+    ) -> None:
+        """Like `step`, for a leader whose log may belong to another history. Its term must not be older."""
+        state = self._state
+        state.enter(now)
+        assert header.term >= state.term
+        if header.term > state.term:
+            adopt_term(state, header, message)
+        follower.follow_unverified(state, header.sender, message)
 
     def propose(self, origin: tuple[int, int, int], payload: bytes, wall_ms: int, now: int) -> Refusal | None:
         """Append one batch of `origin`, stamped with cluster time. Returns None if it was appended."""
@@ -348,6 +360,16 @@ class Core:
         """How long the oldest write that is not durable yet has waited for the disk."""
         issued = self._state.writes.issued
         return now - issued[0].issued_at if issued else 0
+
+    def term_at(self, index: int) -> int | None:
+        """Return the term of the entry at `index`, or None if that lies before the purged index or after the log."""
+        log = self._state.log
+        return log.term(index) if log.purged_index <= index <= log.last_index else None
+
+    def last_at_most(self, index: int, term: int) -> int:
+        """Return the last index up to `index` whose term is at most `term`, or else the purged index."""
+        log = self._state.log
+        return log.last_at_most(max(index, log.purged_index), term)
 
     def has_member(self, node_id: int) -> bool:
         """Whether the active configuration has this node."""

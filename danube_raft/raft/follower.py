@@ -4,7 +4,8 @@
   Otherwise a delayed message could erase acknowledged entries.
 - Committed entries must match the leader's, so entries up to the commit index are compared and skipped, even if they
   are purged. A conflict means that other nodes have lost committed entries and continued without them. This node then
-  stops, because an ack must never cover two different histories.
+  stops, because an ack must never cover two different histories. Terms reveal only some conflicts, so the caller
+  first compares the logs (`log_comparison.py`). Until then the follower only keeps contact (`follow_unverified`).
 - An ack asserts that the entries are durable, so it is held until they are. A rejection asserts nothing about the disk
   and is sent immediately. Its `match_index` is the rejected index, which lets the leader detect a stale rejection, and
   its hint is the entry to probe next (see `Log.last_at_most`).
@@ -23,18 +24,10 @@
 from __future__ import annotations
 
 from danube_raft.config import NEVER
-from danube_raft.errors import Corrupt
+from danube_raft.errors import HistoryConflict
 from danube_raft.raft.state import RaftState
 from danube_raft.wire import peer
 from danube_raft.wire.entry import Entry
-
-TWO_HISTORIES = (
-    "log conflict: entry {index} is committed here in term {ours}, but the leader (node {leader}) has term "
-    "{theirs} at that index. Other nodes have lost committed entries and continued without them. This node "
-    "is stopping with its data unchanged. To make it follow the leader, back up its data directory, move "
-    "log/ and snapshots/ out of it and restart the node. To create a new cluster with the writes that only "
-    "this node has, stop the other nodes and run `danube-raft node recover` here"
-)
 
 # ---------------------------------------------------------------- the leader's messages
 
@@ -86,6 +79,16 @@ def on_heartbeat(state: RaftState, header: peer.Header, message: peer.Heartbeat)
     state.send(header.sender, reply)
 
 
+def follow_unverified(state: RaftState, leader_id: int, message: peer.AppendEntries | peer.Heartbeat) -> None:
+    """Follow a leader whose log is not compared with this log yet. Nothing is appended, committed or acknowledged."""
+    state.follow(state.term, leader_id)
+    state.verified_index = state.commit_index
+    state.leader_contact(leader_id, 0, message.time_ms)
+    if isinstance(message, peer.Heartbeat):
+        reply = peer.HeartbeatReply(message.round, 0, 0, not state.passive, state.low_space, message.time_ms)
+        state.send(leader_id, reply)
+
+
 def _take(state: RaftState, entries: tuple[Entry, ...]) -> None:
     log = state.log
     for place, entry in enumerate(entries):
@@ -117,14 +120,14 @@ def _refuse(state: RaftState, leader_id: int, message: peer.AppendEntries) -> No
 
 
 def _require_same(state: RaftState, leader: int, index: int, term: int) -> None:
-    """Raise Corrupt if the leader's term at a committed index differs from the local term.
+    """Raise HistoryConflict if the leader's term at a committed index differs from the local term.
 
     For purged entries, only the last term is known. It is an upper bound for the terms of the earlier entries.
     """
     purged = state.log.purged_index
     ours = state.log.term(max(index, purged))
     if term > ours or (term < ours and index >= purged):
-        raise Corrupt(TWO_HISTORIES.format(index=index, ours=ours, leader=leader, theirs=term))
+        raise HistoryConflict.at(index, leader)
 
 
 # ---------------------------------------------------------------- votes

@@ -53,7 +53,8 @@ def take_over(state: RaftState) -> None:
     heartbeat_at = state.now + state.config.heartbeat_ms
     state.lead = LeaderState(others, first, state.config.waiting_max_commands, state.now, heartbeat_at)
     state.clock.lead(state.term, state.last_stamp_ms, state.now)
-    state.append_own(KIND_NOOP, b"", 0)
+    # The nonce makes the entry unique, even if a reverted disk has caused a second election in this term.
+    state.append_own(KIND_NOOP, state.boot_nonce.to_bytes(8) if state.boot_nonce else b"", 0)
 
 
 # ---------------------------------------------------------------- inputs
@@ -371,7 +372,9 @@ def _send_entries(state: RaftState, to: int, progress: PeerProgress, entries: tu
         return
     prev_term = state.log.term(prev)
     time_ms = state.clock.time_ms
-    state.send(to, peer.AppendEntries(prev, prev_term, state.commit_index, time_ms, entries))
+    state.send(
+        to, peer.AppendEntries(prev, prev_term, state.commit_index, time_ms, entries, state.boot_nonce)
+    )
     progress.commit_sent = state.commit_index
     if progress.state == PROBE:
         progress.asked_at = state.now
@@ -385,9 +388,10 @@ def _heartbeat(state: RaftState, lead: LeaderState, receivers: Container[int]) -
     # Report low space only if no voter can take over. A voter that has not reported its disk space yet might, so wait
     # for its reply.
     low_space = state.low_space and not transfer.successor(state, unreported=True)
+    heartbeat = peer.Heartbeat(lead.reads.number, state.commit_index, time_ms, low_space, state.boot_nonce)
     for to, progress in lead.peers.items():
         if to in receivers:
-            state.send(to, peer.Heartbeat(lead.reads.number, state.commit_index, time_ms, low_space))
+            state.send(to, heartbeat)
             if progress.match_index >= state.commit_index:
                 progress.commit_sent = state.commit_index
 

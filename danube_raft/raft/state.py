@@ -113,8 +113,11 @@ class RaftState:
         random: RandomSource,
         now: int,
         passive: bool = False,
+        boot_nonce: int = 0,
     ) -> None:
         self.node_id = node_id
+        self.boot_nonce = boot_nonce
+        """A random number that distinguishes this boot from all others, even after the disk was reverted; 0: none."""
         self.passive = passive
         self.config = config
         self.random = random

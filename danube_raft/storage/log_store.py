@@ -9,6 +9,9 @@ least the last entry's term. `open` reads the whole log, checks these invariants
 rejects the log on any violation. `repair` keeps the prefix before the corruption, for a node that rejoins under a new
 ID.
 
+The term starts (`wire/term_starts.py`) of purged entries are stored with the purge point to which they belong. Releases
+up to 0.3.0 purge without updating them, so they are ignored if that index does not match.
+
 After any failure, the store rejects all operations until it is closed and reopened. Until then it is unknown what a
 failed write left on disk, and a retried fsync may succeed even though the kernel has dropped the data.
 
@@ -26,13 +29,14 @@ from zlib import crc32
 
 from rocksdict import WriteBatch
 
-from danube_raft.errors import Corrupt, Fatal
+from danube_raft.errors import Corrupt, Fatal, HistoryConflict
 from danube_raft.storage import chain_cache, entry_format
 from danube_raft.storage.entry_format import CHAIN_BYTES, newer_format
 from danube_raft.storage.recovery import Beginning, Point, Recovery, is_older, recover
 from danube_raft.storage.rocks_database import RocksDatabase
 from danube_raft.wire import local
 from danube_raft.wire.entry import Entry, HardState, entry_bytes
+from danube_raft.wire.term_starts import MAX_TERM_STARTS, TermStart, pack_term_starts, unpack_term_starts
 
 FORMAT = 2
 """Format version of the database as a whole. Each entry also has its own format byte.
@@ -44,15 +48,16 @@ BEYOND_ALL = b"\xff" * 9
 """Sorts after the key of every entry."""
 
 _FORMAT_KEY, _HARD_STATE_KEY, _PURGED_KEY, _SNAPSHOT_KEY = b"format", b"hard_state", b"purged", b"snapshot"
-_BEGINNING_KEY = b"beginning"
+_BEGINNING_KEY, _TERM_STARTS_KEY = b"beginning", b"term_starts"
 _POINT = struct.Struct(f">QQ{CHAIN_BYTES}s")
 _META = {
     _FORMAT_KEY: struct.Struct(">I"),
     _HARD_STATE_KEY: struct.Struct(">QQ"),
     _BEGINNING_KEY: struct.Struct(">Q"),
+    _TERM_STARTS_KEY: struct.Struct(">Q"),
 }
 _META |= {_PURGED_KEY: _POINT, _SNAPSHOT_KEY: _POINT}
-"""The fixed fields of each metadata value. In `beginning`, the configuration follows these fields."""
+"""The fixed fields of each metadata value. In `beginning` and `term_starts`, variable data follows them."""
 
 
 def _key(index: int) -> bytes:
@@ -71,6 +76,7 @@ class LogStore:
         """The first failure."""
         self._purged = self._last = Point()
         self._hard_state = HardState()
+        self._term_starts = [TermStart(0, 0)]
 
     def open(self) -> Recovery:
         """Open and check the whole log, and return a summary of it. Call this first, and again after `close`."""
@@ -152,6 +158,27 @@ class LogStore:
         with self._guarded("read the log"):
             return self._point(index)
 
+    def chain_at(self, index: int) -> bytes:
+        """Return the hash chain at `index`, or nothing if that lies before the purge point or after the last entry."""
+        return self.point(index).chain if self._purged.index <= index <= self._last.index else b""
+
+    @property
+    def term_starts(self) -> Sequence[TermStart]:
+        """The first entry of each recent term, including purged entries. There is at least one row."""
+        return self._term_starts
+
+    def check_snapshot(self, index: int, term: int, chain: bytes) -> bool:
+        """Whether the log has the last entry of the leader's snapshot.
+
+        Raises HistoryConflict if it has an entry with that index and term, but with a different chain.
+        """
+        if not self._purged.index <= index <= self._last.index:
+            return False
+        own = self.point(index)
+        if own.term == term and own.chain != chain:
+            raise HistoryConflict.at(index)
+        return own.term == term
+
     def read(self, first: int, last: int, max_bytes: int) -> tuple[Entry, ...]:
         """Read entries from `first` to at most `last`; at most `max_bytes`, but at least one entry.
 
@@ -183,31 +210,35 @@ class LogStore:
                 self._forget(batch, index)
                 self._put_meta(batch, _PURGED_KEY, point)
                 self._put_meta(batch, _BEGINNING_KEY, beginning[:1], beginning.configuration)
+                purged_starts = self._put_term_starts(batch, point, self._term_starts)
                 self.database.write(batch, synced=False)
+                self._term_starts = purged_starts + [
+                    start for start in self._term_starts if start.index > index
+                ]
                 self._purged = point
 
-    def install_point(self, index: int, term: int, chain: bytes, beginning: Beginning) -> None:
+    def install_point(
+        self, index: int, term: int, chain: bytes, beginning: Beginning, term_starts: Sequence[TermStart] = ()
+    ) -> None:
         """Make the log start after a snapshot, and save `beginning`. Durable on return.
 
         Entries after the snapshot are kept only if the log contains the snapshot's last entry with the same term.
-        Raises Corrupt if that entry has a different chain.
+        Otherwise the leader's `term_starts` replace those of this log. Raises the error of `check_snapshot`.
         """
         with self._guarded("install a snapshot into the log"):
             assert index >= self._purged.index
             assert len(chain) == CHAIN_BYTES
             point = Point(index, term, chain)
-            mine = self._point(index) if index <= self._last.index else None
-            keeps = mine is not None and mine.term == term
-            if keeps and mine != point:
-                raise Corrupt(
-                    f"log entry {index} has the same term as in the leader's snapshot, but a different hash chain"
-                )
+            keeps = self.check_snapshot(index, term, chain)
             batch = self.database.batch()
             self._forget(batch, index if keeps else self._last.index)
             for key in (_PURGED_KEY, _SNAPSHOT_KEY):
                 self._put_meta(batch, key, point)
             self._put_meta(batch, _BEGINNING_KEY, beginning[:1], beginning.configuration)
+            starts = self._term_starts if keeps else term_starts
+            purged_starts = self._put_term_starts(batch, point, starts)
             self.database.write(batch, synced=True)
+            self._term_starts = purged_starts + [start for start in starts if keeps and start.index > index]
             self._purged = point
             if not keeps:
                 self._last = point
@@ -247,6 +278,7 @@ class LogStore:
                 recovery, damage = recover(
                     hard_state, purged, snapshot, beginning, stored, self._cached_chain
                 )
+            self._term_starts = [*self._purged_term_starts(purged), *recovery.term_starts]
             if not version and (recovery.last.index or hard_state != HardState()):
                 raise Corrupt(
                     f"the log in {self.database.path} is corrupt: it has entries but no format number"
@@ -256,6 +288,22 @@ class LogStore:
                 self._put_meta(batch, _FORMAT_KEY, (FORMAT,))
                 self.database.write(batch, synced=True)
             return recovery, damage
+
+    def _purged_term_starts(self, purged: Point) -> list[TermStart]:
+        stored = self._meta(_TERM_STARTS_KEY)
+        if stored and stored[0] == purged.index:
+            return unpack_term_starts(stored[1])
+        return [TermStart(purged.index, purged.term)]
+
+    def _put_term_starts(
+        self, batch: WriteBatch, purged: Point, starts: Sequence[TermStart]
+    ) -> list[TermStart]:
+        """Store and return the rows of `starts` up to the new purge point."""
+        rows = [start for start in starts if start.index <= purged.index][-MAX_TERM_STARTS:]
+        if not rows or rows[-1].term != purged.term:
+            rows = [TermStart(purged.index, purged.term)]
+        self._put_meta(batch, _TERM_STARTS_KEY, (purged.index,), pack_term_starts(rows))
+        return rows
 
     def _cached_chain(self, index: int, data: bytes) -> bytes | None:
         if len(data) < chain_cache.MIN_ENTRY_BYTES:
@@ -271,6 +319,8 @@ class LogStore:
         assert self._purged.index < first <= last.index + 1
         for index in range(first, last.index + 1):
             batch.delete(_key(index), self.database.log_family)
+        while self._term_starts[-1].index >= first:
+            self._term_starts.pop()
         if first == last.index + 1:
             return last
         return staged.get(first - 1) or self._point(first - 1)
@@ -284,6 +334,8 @@ class LogStore:
             data = entry_format.encode(entry, last.chain)
             batch.put(_key(entry.index), data, self.database.log_family)
             last = staged[entry.index] = Point(entry.index, entry.term, entry_format.chain_of(data))
+            if entry.term != self._term_starts[-1].term:
+                self._term_starts.append(TermStart(*last))
             if len(data) >= chain_cache.MIN_ENTRY_BYTES:
                 cached = chain_cache.encode(data, last.chain)
                 batch.put(chain_cache.key(entry.index), cached, self.database.meta_family)

@@ -152,6 +152,15 @@ class MarkKeeper:
         if self._mark.point.index < index:
             self._save(self._mark._replace(point=self._store.last))
 
+    def before_snapshot(self, index: int) -> None:
+        """Durably record that the log is committed up to `index`, because a snapshot is about to end there.
+
+        Otherwise the node could restart with a snapshot of entries that a leader is allowed to replace.
+        """
+        if self._mark.commit_index < index:
+            commit_index = max(index, min(self._committed, self._store.last.index))
+            self._save(self._mark._replace(point=self._store.last, commit_index=commit_index))
+
     def before_install(self) -> None:
         """Reset the mark to index 0, because a snapshot is about to replace the log."""
         self._save(self._mark._replace(point=Point()))

@@ -13,6 +13,7 @@ from danube_raft.errors import Corrupt
 from danube_raft.storage import entry_format
 from danube_raft.storage.entry_format import ZERO_CHAIN
 from danube_raft.wire.entry import KIND_CONFIGURATION, HardState
+from danube_raft.wire.term_starts import TermStart
 
 
 class Point(NamedTuple):
@@ -38,7 +39,7 @@ class Recovery(NamedTuple):
     """Summary of a log at the time that it is opened.
 
     `runs` and `configurations` are as in `local.Recovered`. `snapshot` is the point of the last installed snapshot,
-    (0, 0) if there was none.
+    (0, 0) if there was none. `term_starts` has the terms that start after the purge point.
     """
 
     hard_state: HardState
@@ -48,6 +49,7 @@ class Recovery(NamedTuple):
     last_stamp_ms: int
     runs: tuple[tuple[int, int], ...]
     configurations: tuple[tuple[int, bytes], ...]
+    term_starts: tuple[TermStart, ...] = ()
 
 
 def is_older(log: HardState, mark: HardState) -> bool:
@@ -70,6 +72,7 @@ def recover(
     """
     last, last_stamp_ms = purged, beginning.stamp_ms
     runs: list[tuple[int, int]] = []
+    term_starts: list[TermStart] = []
     configurations: list[tuple[int, bytes]] = []
     if beginning.configuration:
         configurations.append((purged.index, beginning.configuration))
@@ -82,7 +85,10 @@ def recover(
                 runs.append((found, term))
             if kind == KIND_CONFIGURATION:
                 configurations.append((found, entry_format.payload_of(data)))
-            last = Point(found, term, cached_chain(found, data) or entry_format.chain_of(data))
+            chain = cached_chain(found, data) or entry_format.chain_of(data)
+            if term != last.term:
+                term_starts.append(TermStart(found, term, chain))
+            last = Point(found, term, chain)
         if runs and last.term > hard_state.term:
             damage = Corrupt(
                 f"log entry {last.index} has term {last.term}, but the stored term is only {hard_state.term}: the hard state "
@@ -90,7 +96,16 @@ def recover(
             )
     except Corrupt as error:
         damage = error
-    recovery = Recovery(hard_state, purged, snapshot, last, last_stamp_ms, tuple(runs), tuple(configurations))
+    recovery = Recovery(
+        hard_state,
+        purged,
+        snapshot,
+        last,
+        last_stamp_ms,
+        tuple(runs),
+        tuple(configurations),
+        tuple(term_starts),
+    )
     return recovery, damage
 
 

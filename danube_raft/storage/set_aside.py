@@ -12,7 +12,7 @@ import stat
 from collections.abc import Iterable
 from pathlib import Path
 
-from danube_raft.storage.files import file_type, guarded, sync_directory
+from danube_raft.storage.files import DISK, file_type, guarded, sync_directory
 
 NAME = "set-aside"
 UNFINISHED = "set-aside.tmp"
@@ -21,16 +21,18 @@ UNFINISHED = "set-aside.tmp"
 def set_aside(data_dir: Path, names: Iterable[str]) -> None:
     """Move the named files and directories of `data_dir`, in order, replacing whatever was set aside before.
 
-    Durable on return. Raises DiskFailed.
+    A name is a path relative to `data_dir`. Durable on return. Raises DiskFailed.
     """
     unfinished = data_dir / UNFINISHED
     with guarded(data_dir / NAME, "move unusable files to"):
         unfinished.mkdir(mode=0o700, exist_ok=True)
         for name in names:
-            _delete(unfinished / name)
-            (data_dir / name).rename(unfinished / name)
-            sync_directory(unfinished)
-            sync_directory(data_dir)
+            source, target = data_dir / name, unfinished / name
+            DISK.make_directory(target.parent)
+            _delete(target)
+            source.rename(target)
+            sync_directory(target.parent)
+            sync_directory(source.parent)
         _delete(data_dir / NAME)
         unfinished.rename(data_dir / NAME)
         sync_directory(data_dir)

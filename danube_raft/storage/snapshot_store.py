@@ -3,6 +3,7 @@
     <data_dir>/snapshots/<term>-<index>.snap                     finished
     <data_dir>/snapshots/<term>-<index>.snap.tmp                 being written by this node
     <data_dir>/snapshots/<term>-<index>.snap.<SHA-256>.tmp       being received from a peer
+    <data_dir>/snapshots/diverged-<index>                        empty; a digest at <index> found the state diverged
 
 - A file loses its `.tmp` suffix by a rename once it is complete and durable, so a corrupt `.snap` file was corrupted on
   disk afterwards. The node deletes all `.tmp` files at startup.
@@ -15,6 +16,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing
 from pathlib import Path
@@ -37,6 +39,8 @@ from danube_raft.storage.snapshot_file import (
     glance,
     verify,
 )
+
+DIVERGED_NAME = re.compile(r"diverged-([0-9]{1,18})")
 
 NONE_FITS = (
     "the log is purged up to entry {index}, and no remaining snapshot matches it. This node is the only "
@@ -108,7 +112,7 @@ class SnapshotDir:
         with guarded(self.directory, "read"):
             names = sorted(self._names(), reverse=True)
         for name in names:
-            if name.endswith(UNFINISHED_SUFFIX):
+            if name.endswith(UNFINISHED_SUFFIX) or DIVERGED_NAME.fullmatch(name):
                 continue
             if not NAME.fullmatch(name):
                 skipped.append((name, Corrupt("not a valid snapshot file name")))
@@ -151,9 +155,28 @@ class SnapshotDir:
         with guarded(self.directory, "delete a corrupt snapshot in"):
             self._delete([name for name in self._names() if name == meta.name])
 
-    def set_aside(self) -> None:
-        """Durably set all snapshots aside, so that the next start finds none. Raises DiskFailed."""
-        set_aside(self.directory.parent, [self.directory.name])
+    def mark_diverged(self, index: int) -> None:
+        """Durably record that the digest at `index` found the state diverged. Raises DiskFailed."""
+        with guarded(self.directory, "record a diverged state in"):
+            self._files.write_whole(self.directory / f"diverged-{index}")
+
+    def diverged_index(self) -> int:
+        """Return the index that `mark_diverged` has recorded, or 0. Raises DiskFailed."""
+        with guarded(self.directory, "read"):
+            return max(
+                (int(found[1]) for found in map(DIVERGED_NAME.fullmatch, self._names()) if found), default=0
+            )
+
+    def replace_diverged(self, correct: SnapshotMeta) -> None:
+        """Set all snapshots except `correct` aside, then undo `mark_diverged`. Durable on return. Raises DiskFailed."""
+        with guarded(self.directory, "replace the diverged snapshots in"):
+            names = sorted(self._names())
+            if diverged := [name for name in names if NAME.fullmatch(name) and name != correct.name]:
+                self._set_aside(diverged)
+            self._delete([name for name in names if DIVERGED_NAME.fullmatch(name)])
+
+    def _set_aside(self, names: Iterable[str]) -> None:
+        set_aside(self.directory.parent, [f"{self.directory.name}/{name}" for name in names])
 
     def delete_before(self, oldest: SnapshotMeta) -> None:
         """Delete all snapshots that are older than `oldest`, whether or not they are intact. Raises DiskFailed."""

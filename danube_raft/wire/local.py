@@ -81,11 +81,15 @@ class SnapshotsFound(NamedTuple):
     If the chosen snapshot turns out to be corrupt, the kv-server sends this again with the remaining snapshots. `newer`
     names the newest snapshot that only a newer version can read, and `unreadable` the newest snapshot that failed with
     a disk error. Each is empty if there is no such snapshot.
+
+    `diverged_index` is the index of a digest that found this node's state diverged, or 0. The node must then load a
+    snapshot from the leader that reaches this index, and `points` is empty.
     """
 
     points: tuple[tuple[int, int], ...]
     newer: str = ""
     unreadable: str = ""
+    diverged_index: int = 0
 
 
 class GetChain(NamedTuple):
@@ -280,6 +284,7 @@ class InstallPoint(NamedTuple):
     """Make the log start after the installed snapshot at (index, term, chain), in one fsynced write.
 
     `stamp_ms` and `configuration` are cluster time and configuration payload at the end of the snapshot.
+    `term_starts` are the leader's (packed), or empty if it has sent none.
     """
 
     seq: int
@@ -288,6 +293,25 @@ class InstallPoint(NamedTuple):
     chain: bytes
     stamp_ms: int
     configuration: bytes
+    term_starts: bytes = b""
+
+
+class SummarizeLog(NamedTuple):
+    """Request the outline of the log, with its hash chain at `index`. The reply is LogSummary.
+
+    `follower_id` is the follower that is waiting for the outline, or 0 for this node's own history check.
+    """
+
+    follower_id: int
+    id: int
+    index: int  # type: ignore[assignment]  # a field, not tuple.index
+
+
+class CompareEntry(NamedTuple):
+    """Compare the leader's entry with the stored entry at the same index. The reply is EntryCompared."""
+
+    id: int
+    entry: Entry
 
 
 class ReadChunk(NamedTuple):
@@ -366,6 +390,24 @@ class Chain(NamedTuple):
     index: int  # type: ignore[assignment]  # a field, not tuple.index
     term: int
     chain: bytes
+
+
+class LogSummary(NamedTuple):
+    """Reply to SummarizeLog. `term_starts` is packed. `chain` is empty if the log does not contain `index`."""
+
+    follower_id: int
+    id: int
+    index: int  # type: ignore[assignment]  # a field, not tuple.index
+    term_starts: bytes
+    last_index: int
+    chain: bytes
+
+
+class EntryCompared(NamedTuple):
+    """Reply to CompareEntry. `differs` is false if the entries are equal, or if the stored entry has been purged."""
+
+    id: int
+    differs: bool
 
 
 class Chunk(NamedTuple):
@@ -449,6 +491,7 @@ Message = (
     | InstallPoint | Recovered | Durable | LogChunk | Ready | ProgressReport | StatusReport | FailureReport | Stop
     | CheckSnapshot | SnapshotUnusable | SnapshotsFound | GetChain | LoadSnapshot | ReadChunk | StageChunk | Chain | Chunk | Staged | Space | FreeSpace
     | LeaderRequest | LeaderResult | HandOver | HandingOver | CommitIndex | SupervisorReport | MetricsRequest | MetricsReply
+    | SummarizeLog | LogSummary | CompareEntry | EntryCompared
 )  # fmt: skip
 """All messages. The position of a class is its kind on the wire."""
 
@@ -467,6 +510,7 @@ def _entries(raw: tuple[Any, ...]) -> tuple[Entry, ...]:
 
 _REBUILD: dict[type, Callable[..., Message]] = {
     Committed: lambda entries, *rest: Committed(_entries(entries), *rest),
+    CompareEntry: lambda request_id, entry: CompareEntry(request_id, _entry(entry)),
     LogChunk: lambda first, entries: LogChunk(first, _entries(entries)),
     Write: lambda seq, truncate_from, entries, hard_state: Write(
         seq, truncate_from, _entries(entries), None if hard_state is None else HardState(*hard_state)

@@ -23,6 +23,7 @@ from typing import Any, NamedTuple, get_args, get_origin, get_type_hints
 from danube_raft.wire import codec
 from danube_raft.wire.codec import Malformed, expect
 from danube_raft.wire.entry import KIND_CONFIGURATION, Entry, unpack_configuration
+from danube_raft.wire.term_starts import unpack_term_starts
 
 VERSION = 1
 
@@ -79,13 +80,17 @@ class VoteReply(NamedTuple):
 
 
 class AppendEntries(NamedTuple):
-    """Entries that follow (prev_index, prev_term), with the leader's commit index and cluster time."""
+    """Entries that follow (prev_index, prev_term), with the leader's commit index and cluster time.
+
+    `boot_nonce` is a random number that identifies the leader's boot. It is 0 if the leader does not support CompareLog.
+    """
 
     prev_index: int
     prev_term: int
     commit_index: int
     time_ms: int
     entries: tuple[Entry, ...]
+    boot_nonce: int = 0
 
 
 class AppendReply(NamedTuple):
@@ -107,13 +112,14 @@ class Heartbeat(NamedTuple):
     """The leader's periodic heartbeat. Replies to `round` confirm its leadership for ReadIndex.
 
     `commit_index` is the leader's commit index, which may be beyond the end of the receiver's log. `low_space` means
-    that the leader's disk is nearly full and it cannot transfer leadership.
+    that the leader's disk is nearly full and it cannot transfer leadership. `boot_nonce` is as in AppendEntries.
     """
 
     round: int
     commit_index: int
     time_ms: int
     low_space: bool = False
+    boot_nonce: int = 0
 
 
 class HeartbeatReply(NamedTuple):
@@ -130,6 +136,29 @@ class HeartbeatReply(NamedTuple):
     counted: bool
     low_space: bool = False
     time_ms: int = 0
+
+
+class CompareLog(NamedTuple):
+    """A follower's outline of its log, with which it requests the leader's outline. It retries with the same `id`.
+
+    `term_starts` is packed (`term_starts.py`). `chain` is the hash chain at `index`, or empty if that entry is purged.
+    """
+
+    id: int
+    commit_index: int
+    term_starts: bytes
+    last_index: int
+    index: int  # type: ignore[assignment]  # a field, not tuple.index
+    chain: bytes
+
+
+class CompareLogReply(NamedTuple):
+    """The leader's outline of its log. `chain` is its hash chain at the requested index, or empty if it has none."""
+
+    id: int
+    term_starts: bytes
+    last_index: int
+    chain: bytes
 
 
 class SnapshotChunk(NamedTuple):
@@ -311,7 +340,7 @@ Message = (
     RequestPreVote | PreVoteReply | RequestVote | VoteReply | AppendEntries | AppendReply | Heartbeat | HeartbeatReply
     | SnapshotChunk | SnapshotChunkReply | TimeoutNow | ForwardBatch | ForwardRejected | ForwardReadIndex
     | ForwardReadReply | GetNodeInfo | NodeInfo | PrepareInit | PrepareInitReply | AskSnapshot
-    | Invite | Join | LaterBoot | AskLeader | LeaderReply
+    | Invite | Join | LaterBoot | AskLeader | LeaderReply | CompareLog | CompareLogReply
 )  # fmt: skip
 """All messages. The position of a class is its kind on the wire, so add new classes only at the end."""
 
@@ -402,10 +431,16 @@ def unpack(frame: bytes) -> tuple[Header, Message]:
         raise Malformed("a number in the header is out of range")
     body = fields[_HEADER_FIELDS:]
     if message is AppendEntries:
-        body = (*body[:4], _entries(body, header.term))
+        body = (*body[:4], _entries(body, header.term), *body[5:])
     made = message._make(body)
     if isinstance(made, NodeInfo | Invite) and made.configuration:
         unpack_configuration(made.configuration)
+    elif isinstance(made, CompareLog | CompareLogReply):
+        expect(
+            unpack_term_starts(made.term_starts)[-1].index <= made.last_index,
+            "a term must not start after the end of the log",
+        )
+        expect(min(integers(fields)) >= 0, f"a number in {message.__name__} is negative")
     elif isinstance(made, AskLeader):
         question = codec.unpack(made.question)
         expect(

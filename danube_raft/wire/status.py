@@ -224,6 +224,10 @@ class ConsensusDiagnostics(TypedDict, total=False):
     """Rows of age in ms, and the count, sum and maximum in ms of the fsync durations."""
     sync_waits_ms: int
     """How long the pending fsync has taken so far."""
+    lost_acks: Sequence[tuple[int, int, int]]
+    """Rows of age in ms, node ID and entry index, for members that lost entries which they had acknowledged."""
+    history_conflicts: Sequence[tuple[int, int, int]]
+    """Rows of age in ms, node ID and entry index, for members whose log belongs to another history."""
 
 
 class BackupStatus(TypedDict, total=False):

@@ -23,7 +23,7 @@ SETTINGS = {
 }
 
 
-WITHOUT_STATE = "no local snapshot matches it: this node serves no clients until"
+WAITS_FOR_LEADER = "diverged at or before entry .*: this node serves no clients until"
 
 
 def write(cluster, count):
@@ -104,13 +104,13 @@ def test_a_node_with_a_wrong_state_is_named_and_loads_the_leaders(cluster):
     diverged = [line for line in found.stdout.splitlines() if "DIFFERS" in line]
     assert len(diverged) == 1
     assert diverged[0].startswith(f"{victim.node_id} "), found
-    cluster.until(lambda: victim.logged(WITHOUT_STATE), "a start without the wrong state")
+    cluster.until(lambda: victim.logged(WAITS_FOR_LEADER), "a start without the wrong state")
     assert (
         victim.logged(
             "the state of this node has diverged: its digest at index .*; restarting the core processes in 0 ms"
         )
         == 1
     )
-    assert list((victim.data_dir / "set-aside" / "snapshots").glob("*.snap"))
     check_not_wrong(victim)
     check_right(cluster, victim)
+    assert list((victim.data_dir / "set-aside" / "snapshots").glob("*.snap"))

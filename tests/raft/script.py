@@ -323,6 +323,7 @@ class Script:
         name = type(message).__name__
         fields = message._asdict()
         entries = fields.pop("entries", None)
+        fields.pop("boot_nonce", None)
         # Unusual values are printed only when they occur.
         if not fields.get("low_space"):
             fields.pop("low_space", None)

@@ -2,7 +2,7 @@
 
 import pytest
 
-from danube_raft.errors import Corrupt
+from danube_raft.errors import HistoryConflict
 from danube_raft.wire import peer
 from danube_raft.wire.entry import HardState
 
@@ -39,7 +39,7 @@ def test_a_node_whose_committed_entries_the_leader_lacks_stops(written):
     cluster = went_on_without(written)
     assert cluster[1].commit_index == KEPT
     with pytest.raises(
-        Corrupt, match=r"is committed here in term 2, but the leader \(node 2\) has term 4 at that index"
+        HistoryConflict, match=r"belongs to another history than the log of the leader \(node 2\)"
     ):
         cluster.run(3_000)
     cluster.down.add(1)
@@ -80,12 +80,12 @@ def test_nothing_is_wrong_with_entries_before_what_is_purged_whose_terms_are_no_
     cluster = went_on_without(0)
     answers = cluster.hear(1, 3, 9, peer.AppendEntries(2, 1, 2, 0, ()))
     assert answers == []
-    with pytest.raises(Corrupt, match="entry 4"):
+    with pytest.raises(HistoryConflict, match="entry 4"):
         cluster.hear(1, 3, 9, peer.AppendEntries(4, 3, 4, 0, ()))
 
 
 @pytest.mark.parametrize("index", [KEPT - 1, KEPT])
 def test_the_entry_that_an_append_follows_on_must_be_the_committed_one(index):
     cluster = went_on_without(0)
-    with pytest.raises(Corrupt, match=f"entry {index} is committed here in term 2"):
+    with pytest.raises(HistoryConflict, match=f"entry {index} of this node belongs to another history"):
         cluster.hear(1, 3, 9, peer.AppendEntries(index, 9, index, 0, ()))

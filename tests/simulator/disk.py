@@ -19,6 +19,7 @@ snapshot may be corrupted while the node is down, provided that an intact snapsh
 
 from collections import Counter
 from contextlib import contextmanager
+from copy import deepcopy
 from typing import NamedTuple
 
 from danube_raft.errors import DiskFailed, DiskFull
@@ -302,6 +303,20 @@ class Disk(MemoryLog):
                 return found
         return None
 
+    def copy(self):
+        """Return a copy of the whole disk of a stopped node, for `revert`."""
+        return (
+            self.database.older(self.database.age),
+            deepcopy(self.mark.folder.files),
+            deepcopy(self.folder.files),
+        )
+
+    def revert(self, copy):
+        """Replace the whole disk of a stopped node with a copy. Nothing on the disk reveals that."""
+        self.database, self.mark.folder.files, self.folder.files = copy
+        self.database.syncs_take_time = True
+        self._look()
+
     def renew(self, old, cluster_id):
         """While the node is down: as `DataDir.renew`, make sure that the mark names the old node. Returns what the log is
         purged up to, and the terms of its entries."""
@@ -419,10 +434,10 @@ class Disk(MemoryLog):
         with self._changing(Begun(index, 0, installed=False)):
             super().purge(index, beginning)
 
-    def install_point(self, index, term, chain, beginning):
+    def install_point(self, index, term, chain, beginning, term_starts=()):
         """See LogStore; safe only after `finish`."""
         with self._changing(Begun(index, term, installed=True)):
-            super().install_point(index, term, chain, beginning)
+            super().install_point(index, term, chain, beginning, term_starts)
 
 
 def _point(name):

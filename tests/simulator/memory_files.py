@@ -267,9 +267,8 @@ class MemorySnapshots(SnapshotDir):
         super().__init__(Path("memory"), cluster_id, folder)
         self._folder = folder
 
-    def set_aside(self):
-        """See Snapshots. Nobody looks at them any more."""
-        for name in self._folder.whole:
+    def _set_aside(self, names):
+        for name in names:
             del self._folder.files[name]
 
 

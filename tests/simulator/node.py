@@ -83,6 +83,8 @@ class Node:
         """Why it never starts again; empty: it does."""
         self.may_be_lost = False
         """Whether its disk has lost promises, or another node has taken its place: it must not go on."""
+        self.on_history_conflict = None
+        """Receives this node when it exits with HistoryConflict. None: that is a failure of the run."""
         self.replaces = () if before is None else (before.node_id, *before.replaces)
         """Earlier ids of its data directory."""
         self.disk = Disk(source, self._safe) if before is None else before.disk
@@ -118,6 +120,10 @@ class Node:
     @property
     def machine(self):
         return self._kv.machine
+
+    @property
+    def is_ready(self):
+        return self.up and self._kv.ready
 
     @property
     def watches(self):
@@ -173,6 +179,8 @@ class Node:
         }
         for name, process in self._processes.items():
             process.held_back = partial(self._count, f"held {name}")
+            if self.on_history_conflict is not None:
+                process.on_history_conflict = partial(self.on_history_conflict, self)
         writer = self._processes[LOG]
         writer.lasts_us, writer.finish, writer.is_busy = disk.sync_us, disk.finish, lambda: disk.is_busy
         for process in (writer, self._processes[KV]):

@@ -16,7 +16,7 @@ The node routes the messages.
 from collections import deque
 
 from danube_raft.config import NEVER
-from danube_raft.errors import DiskFailed, PromisesLost, RemovedFromCluster, StateLost
+from danube_raft.errors import DiskFailed, HistoryConflict, PromisesLost, RemovedFromCluster, StateLost
 from tests.simulator.schedule import MS, SECOND
 
 DRAIN_MESSAGES = 1_000
@@ -82,6 +82,8 @@ class Process:
         """Called before that if only the state is lost."""
         self.left = None
         """The node must not go on under its id. None: in this world that cannot be."""
+        self.on_history_conflict = None
+        """Called when the process exits with HistoryConflict. None: this world has only one history."""
         self.may_fail = lambda: False
         """Whether the disk was made to fail. Any other error of a handler is one of the product, and ends the run."""
         self.takes = None
@@ -163,6 +165,11 @@ class Process:
             if self.left is None:
                 raise
             self.left(error)
+            return False
+        except HistoryConflict:
+            if self.on_history_conflict is None:
+                raise
+            self.on_history_conflict()
             return False
         except DiskFailed:
             if not self.may_fail():

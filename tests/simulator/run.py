@@ -16,12 +16,16 @@ from tests.simulator.faults import FAIL_READ, Told, kinds_for
 from tests.simulator.history import OK, REJECTED, UNCERTAIN
 from tests.simulator.member_changes import KINDS, PREFIX
 from tests.simulator.memory_files import COMMIT, READ, WRITE
+from tests.simulator.reverted_disk import EFFECTS as REVERT_EFFECTS
+from tests.simulator.reverted_disk import RevertedDiskWorld
 from tests.simulator.settings import NODES_MAX, Options
 from tests.simulator.snapshot_faults import RECEIVING
 from tests.simulator.snapshot_steps import STEPS
 from tests.simulator.world import World
 
 SIGNATURE_CHARS = 80
+REVERT_PERIOD = 3
+"""Every third seed also simulates a reverted disk. The number is odd, so that the workers share those seeds."""
 WORLD_S = 60.0
 """CPU time after which a simulation is considered hung. Each virtual second adds one second."""
 
@@ -68,16 +72,26 @@ def command(options):
 
 def attempt(options, echo=None):
     world = World(options, echo)
+    faults = world.nemesis.told
     try:
         with at_most(WORLD_S + options.seconds):
             world.run()
             report = _report(world)
             _check_activity(report, world)
+            if _has_reverted_disk(options):
+                world, faults = RevertedDiskWorld(options.seed, echo), ()
+                world.run()
+                report.effects.update(world.effects)
     except Exception as error:  # noqa: BLE001 -- whatever the product raises is a finding
         signature = _signature(error)
         story = f"{world.trace.last()}\n{world.schedule.now / 1e6:12.6f} {type(error).__name__}: {error}"
-        return Failure(options, error, signature, tuple(world.nemesis.told), story)
+        return Failure(options, error, signature, tuple(faults), story)
     return report
+
+
+def _has_reverted_disk(options):
+    """Whether the seed also runs `reverted_disk.py`, which chooses its own cluster size, duration and faults."""
+    return options == Options(options.seed) and options.seed % REVERT_PERIOD == 0
 
 
 def _signature(error):
@@ -210,6 +224,8 @@ NEEDED = (
 )  # fmt: skip
 """What must have happened in some of many worlds."""
 RARE = (*(f"stopped at {step}" for step in STEPS), "installs_interrupted", "transfers_resumed")
+REVERTS_MIN = 100
+"""From this many reverted disks on, all of their effects must have occurred."""
 RARE_WORLDS = 2_000
 """From so many worlds on, these must have happened too."""
 
@@ -250,6 +266,8 @@ def check_coverage(reports):
         largest = max(largest, report.nodes)
     needed = NEEDED + (RARE if len(reports) >= RARE_WORLDS else ())
     missing = [name for name in needed if not found[name] and largest >= needed_from(name)]
+    if found["disks_reverted"] >= REVERTS_MIN:
+        missing += [name for name in REVERT_EFFECTS if not found[name]]
     if missing:
         raise Idle(f"not covered by any seed: {', '.join(missing)}")
     if not changes:

@@ -17,7 +17,15 @@ import rocksdict
 from payloads import chain_after
 from real_node import until
 
-from danube_raft.errors import Corrupt, DataDirInUse, DiskFailed, DiskFull, Fatal, NewerFormat
+from danube_raft.errors import (
+    Corrupt,
+    DataDirInUse,
+    DiskFailed,
+    DiskFull,
+    Fatal,
+    HistoryConflict,
+    NewerFormat,
+)
 from danube_raft.storage import log_options, rocks_database
 from danube_raft.storage.entry_format import ZERO_CHAIN, encode
 from danube_raft.storage.files import guarded
@@ -251,9 +259,9 @@ def test_nothing_of_a_conflicting_log_is_left_behind_an_install(store, path):
     assert (found.last, read) == (Point(3, 2, bytes(range(16))), ())
 
 
-def test_an_install_with_another_chain_for_the_same_entry_is_corruption(store):
+def test_install_with_different_chain_raises_history_conflict(store):
     store.write([Write(1, 0, entries(1, 5), TERM)])
-    with pytest.raises(Corrupt, match=r"log entry 3 has the same term .* but a different hash chain"):
+    with pytest.raises(HistoryConflict, match="entry 3 of this node belongs to another history"):
         store.install_point(3, 1, bytes(range(16)), BEGINNING)
 
 

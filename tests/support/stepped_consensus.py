@@ -23,6 +23,7 @@ from danube_raft.wire.entry import (
     Member,
     pack_configuration,
 )
+from danube_raft.wire.term_starts import TermStart, pack_term_starts
 
 CLUSTER = 7
 MEMBERS = tuple(Member(node, VOTER, f"127.0.0.1:{node}", f"127.0.0.1:{node + 10}") for node in (1, 2, 3, 4))
@@ -31,6 +32,7 @@ OTHERS = pack_configuration(Configuration(MEMBERS))
 """A later configuration, with one more member."""
 CHAIN = bytes(range(16))
 SHA = bytes(32)
+NO_TERM_STARTS = pack_term_starts([TermStart(0, 0)])
 TINY = replace(Config(), snapshot_tail_entries=2, snapshot_chunk_bytes=100)
 SILENCE_MS = RESEND_HEARTBEATS * TINY.heartbeat_ms
 
@@ -49,6 +51,10 @@ FIRST = recovered(last=1)
 """The first configuration and nothing else."""
 
 
+def _is_heartbeat_reply(item):
+    return isinstance(item, ToPeer) and isinstance(item.message, peer.HeartbeatReply)
+
+
 class SteppedConsensus(SteppedHandler):
     """Node 2 of three. Its disk confirms each write at once, unless it `hangs`."""
 
@@ -59,6 +65,7 @@ class SteppedConsensus(SteppedHandler):
         config=None,
         recovered=FIRST,
         points=(),
+        found=None,
         load=True,
         read_only=False,
         keys=None,
@@ -77,7 +84,7 @@ class SteppedConsensus(SteppedHandler):
         boot = Boot(config, identity, founding, 2, read_only, keys=keys)
         super().__init__(Consensus(boot, random.Random(1), lambda: 5, Counter()), 10_000)
         self.receive(LOG, recovered)
-        self.receive(KV, local.SnapshotsFound(points))
+        self.receive(KV, found or local.SnapshotsFound(points))
         if load:
             (chosen,) = self.take(local.LoadSnapshot)
             self.receive(KV, local.Applied(chosen.index))
@@ -90,6 +97,24 @@ class SteppedConsensus(SteppedHandler):
             self.receive(LOG, local.Durable(writes[-1]))
 
     def hear(self, from_node, message, **header):
+        """Receive a peer's message. If it starts a history check, the check passes at once and leaves no trace."""
+        if not isinstance(message, peer.AppendEntries | peer.Heartbeat):
+            self.hear_exactly(from_node, message, **header)
+            return
+        message = message._replace(boot_nonce=from_node)
+        before = len(self.sent)
+        self.hear_exactly(from_node, message, **header)
+        for request in self.take(local.SummarizeLog):
+            self.sent[before:] = [item for item in self.sent[before:] if not _is_heartbeat_reply(item[1])]
+            self.receive(LOG, local.LogSummary(*request, NO_TERM_STARTS, 0, b""))
+            self.to_peers(peer.CompareLog)
+            self.hear_exactly(
+                from_node, peer.CompareLogReply(request.id, NO_TERM_STARTS, 1 << 40, b""), **header
+            )
+            if isinstance(message, peer.Heartbeat):
+                self.hear_exactly(from_node, message, **header)
+
+    def hear_exactly(self, from_node, message, **header):
         fields = {
             "cluster_id": CLUSTER,
             "sender": from_node,

@@ -6,8 +6,10 @@ from typing import Any
 
 from danube_raft.wire import peer
 from danube_raft.wire.entry import KIND_BATCH, Entry
+from danube_raft.wire.term_starts import TermStart, pack_term_starts
 
 ENTRY = Entry(9, 3, KIND_BATCH, 1_000, 1_700_000_000_000, (7, 2, 5), b"abc")
+TERM_STARTS = pack_term_starts([TermStart(4, 2), TermStart(8, 3, b"c" * 16)])
 HEADER = peer.Header(77, 1, 2, 3, 4)
 
 PEER: list[peer.Message] = [
@@ -15,9 +17,9 @@ PEER: list[peer.Message] = [
     peer.PreVoteReply(4, True),
     peer.RequestVote(9, 3, False),
     peer.VoteReply(True),
-    peer.AppendEntries(8, 3, 7, 1_000, (ENTRY,)),
+    peer.AppendEntries(8, 3, 7, 1_000, (ENTRY,), 99),
     peer.AppendReply(True, 9, 0, 0, True),
-    peer.Heartbeat(5, 7, 1_000, True),
+    peer.Heartbeat(5, 7, 1_000, True, 99),
     peer.HeartbeatReply(5, 9, 4, True, True, 1_000),
     peer.SnapshotChunk(9, 3, b"c", 4, b"s", 70, b"k", 0, b"data"),
     peer.SnapshotChunkReply(9, 3, 4, True),
@@ -36,6 +38,8 @@ PEER: list[peer.Message] = [
     peer.LaterBoot(5),
     peer.AskLeader((7, 2, 5), b"\x91\xa7members"),
     peer.LeaderReply((7, 2, 5), b"\x92\x00\xc0"),
+    peer.CompareLog(6, 7, TERM_STARTS, 9, 9, b"c"),
+    peer.CompareLogReply(6, TERM_STARTS, 10, b"c"),
 ]
 
 LEASE = 3

@@ -9,6 +9,7 @@ committed entries go back to the kv-server. Payloads are opaque to consensus.
   respond to clients.
 - `snapshot_coordinator.py` handles snapshots. The kv-server is notified of an installed snapshot after all entries
   that were committed before it, and before all later entries.
+- A follower accepts nothing from a leader until it has compared their logs (`history_check.py`).
 - Apart from discovery and join requests, a peer message is rejected and counted unless it is addressed to this node
   and cluster and comes from a known node (`known_nodes.py`). With a cluster key, the connection must also be
   authenticated with the sender's node key.
@@ -24,10 +25,12 @@ from typing import Any
 from danube_raft.config import NEVER
 from danube_raft.errors import PromisesLost
 from danube_raft.node.boot import Boot
+from danube_raft.node.consensus.data_losses import DataLosses
 from danube_raft.node.consensus.discovery import Discovery
 from danube_raft.node.consensus.disk_space import DiskSpace
 from danube_raft.node.consensus.elections import Elections, RoundTrips
 from danube_raft.node.consensus.forwarding import Forwarding
+from danube_raft.node.consensus.history_check import HistoryCheck, HistoryResponder
 from danube_raft.node.consensus.known_nodes import KnownNodes, Leaderless
 from danube_raft.node.consensus.lookup import Lookup
 from danube_raft.node.consensus.member_changes import MemberChanges
@@ -52,6 +55,7 @@ from danube_raft.node.handler import (
 from danube_raft.node.histogram import Samples
 from danube_raft.raft.core import Core
 from danube_raft.raft.output import Output, RandomSource
+from danube_raft.raft.read_index import NOT_LEADER
 from danube_raft.raft.table import RAFT_MESSAGES
 from danube_raft.wire import local, peer
 from danube_raft.wire.entry import VOTER, Configuration, Entry, Member, unpack_configuration
@@ -111,12 +115,38 @@ class Consensus(Handler):
         self._space = DiskSpace(config, self._elections.handing_over)
         self._round_trips = RoundTrips()
         self._syncs = Samples()
-        self._actions: dict[type, Callable[[Any, int], None]] = {
+        self._boot_nonce = random.randrange(1, 1 << 63)
+        self._losses = DataLosses(nodes)
+        self._history = HistoryCheck(
+            config,
+            self._boot_nonce,
+            self.outbox,
+            self._send,
+            self._from_member,
+            self._snapshots.leader_changed,
+        )
+        self._history_responder = HistoryResponder(self.outbox, self._send, self._losses)
+        self._actions = self._local_actions()
+        self._may_wait = 0
+        """Number of messages in `_for_kv` that may wait until `_apply_at`."""
+        self._apply_at = NEVER
+        self._marked_index = 0
+        """The last commit index that the log-writer has received."""
+        self._housekeeping_at = 0
+        """When housekeeping is next due: the work that ordinary writes and reads do not trigger."""
+        self._timer_at = NEVER
+        """When housekeeping must run even if no message arrives."""
+        self._committed_entries = 0
+
+    def _local_actions(self) -> dict[type, Callable[[Any, int], None]]:
+        return {
             # From the log-writer.
             local.Recovered: self._recover,
             local.Durable: self._durable,
             local.LogChunk: self._log_read,
             local.FreeSpace: self._measured,
+            local.LogSummary: self._log_summarized,
+            local.EntryCompared: self._entry_compared,
             **dict.fromkeys((local.Chain, local.Chunk, local.Staged), self._of_a_snapshot),
             # From the kv-server.
             local.Applied: self._applied,
@@ -128,16 +158,6 @@ class Consensus(Handler):
                 (local.SnapshotsFound, local.SnapshotUnusable, local.GetChain), self._about_snapshots
             ),
         }
-        self._may_wait = 0
-        """Number of messages in `_for_kv` that may wait until `_apply_at`."""
-        self._apply_at = NEVER
-        self._marked_index = 0
-        """The last commit index that the log-writer has received."""
-        self._housekeeping_at = 0
-        """When housekeeping is next due: the work that ordinary writes and reads do not trigger."""
-        self._timer_at = NEVER
-        """When housekeeping must run even if no message arrives."""
-        self._committed_entries = 0
 
     @property
     def ready(self) -> bool:
@@ -179,6 +199,8 @@ class Consensus(Handler):
             self._for_kv += self._space.turn(core, now)
         output = core.take_output()
         self._pass_on(output, now)
+        if self._history.is_due:
+            self._history.turn(core, now)
         if due or output.role is not None or core.needs_snapshot:
             self._housekeeping(core, now)
         # Send to the kv-server before the peers, because clients are waiting for its responses.
@@ -197,7 +219,7 @@ class Consensus(Handler):
         This runs when a timer is due, after any message that does not concern writes or reads, and with the first
         message after a heartbeat interval has passed.
         """
-        self._snapshots.turn(core, self._kv_loaded, now)
+        self._snapshots.turn(core, self._kv_loaded, self._history.leader_term_starts, now)
         self._leaderless.turn(core, now)
         if core.commit_index > self._marked_index and not core.passive:
             self._marked_index = core.commit_index
@@ -240,6 +262,13 @@ class Consensus(Handler):
         self._space.measured(message.free_bytes)
         self._syncs.add(now, *message.syncs)
 
+    def _log_summarized(self, message: local.LogSummary, now: int) -> None:
+        side = self._history_responder if message.follower_id else self._history
+        side.summarized(self._known_core(), message, now)
+
+    def _entry_compared(self, message: local.EntryCompared, now: int) -> None:
+        self._history.entry_compared(self._known_core(), message, now)
+
     def _of_a_snapshot(self, message: local.Message, now: int) -> None:
         self._snapshots.from_log(self._known_core(), message, now)
 
@@ -251,7 +280,13 @@ class Consensus(Handler):
         assert self._core is None, "a log is recovered once per boot"
         self._pids[LOG] = recovered.pid
         self._core = Core(
-            self._identity.node_id, self._config, recovered, self._random, now, self._boot.read_only
+            self._identity.node_id,
+            self._config,
+            recovered,
+            self._random,
+            now,
+            self._boot.read_only,
+            self._boot_nonce,
         )
         if recovered.last_index == 0 and not self._boot.read_only:
             self._bootstrap(self._core, now)
@@ -336,14 +371,7 @@ class Consensus(Handler):
         for read, index in output.read_answers:
             self._forwarding.read_confirmed(read, index)
         for node_id, index in output.lost_acks:
-            log.error(
-                "%s lost log entries that it had acknowledged (up to index %d). Resending them. %s.",
-                self._nodes.name(node_id),
-                index,
-                self._nodes.copies(node_id)
-                or "Check its disk, and that no other node runs on a copy of its data",
-                extra={"fields": {"peer": node_id, "match_index": index}},
-            )
+            self._losses.ack_lost(node_id, index, now)
 
     def _deliver(self, entries: tuple[Entry, ...], now: int) -> None:
         """Queue committed entries for the kv-server, without delay if a client or read on this node awaits one."""
@@ -377,6 +405,7 @@ class Consensus(Handler):
             "round_trips": self._round_trips.report(),
             "syncs": self._syncs.report(now),
             "sync_waits_ms": 0 if self._core is None else self._core.sync_waits_ms(now),
+            **self._losses.report(now),
         }
 
     def report(self, now: int) -> ConsensusStatus:
@@ -422,20 +451,39 @@ class Consensus(Handler):
             self._from_non_member(item, now)
         elif self._core is None or not self._nodes.accepts(self._core, item, now):
             self._refused(header)
-        elif type(message) in RAFT_MESSAGES:
+        elif self._passes_history_check(self._core, header, message, now):
+            self._from_member(self._core, header, message, now)
+
+    def _passes_history_check(self, core: Core, header: peer.Header, message: peer.Message, now: int) -> bool:
+        """Whether a message may be processed now. Only a leader's messages can make this node adopt its history."""
+        if type(message) is peer.AppendEntries or type(message) is peer.Heartbeat:
+            return self._history.admits(core, header, message, now)
+        if type(message) is peer.ForwardReadReply and message.index != NOT_LEADER:
+            return self._history.admits_read_index(header, message, now)
+        if type(message) is peer.SnapshotChunk and not self._history.admits_snapshot(header, now):
+            self._counters["peer_messages_refused"] += 1
+            return False
+        return True
+
+    def _from_member(self, core: Core, header: peer.Header, message: peer.Message, now: int) -> None:
+        if type(message) in RAFT_MESSAGES:
             if type(message) in _TELLING:
-                self._look_on(self._core, header, message, now)
-            self._core.step(header, message, now)
+                self._look_on(core, header, message, now)
+            core.step(header, message, now)
         elif isinstance(message, peer.SnapshotChunk | peer.SnapshotChunkReply | peer.AskSnapshot):
             self._housekeeping_at = now
-            if not self._snapshots.from_peer(self._core, header, message, now):
+            if not self._snapshots.from_peer(core, header, message, now):
                 self._counters["peer_messages_refused"] += 1
+        elif isinstance(message, peer.CompareLog):
+            self._history_responder.requested(core, header, message)
+        elif isinstance(message, peer.CompareLogReply):
+            self._history.replied(core, header, message, now)
         elif isinstance(message, peer.LaterBoot) and message.boot_epoch > self._identity.boot_epoch:
             raise PromisesLost(
                 f"this data directory is an old copy, or another node runs on a copy of it: {self._nodes.name(header.sender)} "
                 f"rejected its boot epoch {self._identity.boot_epoch}"
             )
-        elif not self._forwarding.from_peer(self._core, header, message, now):
+        elif not self._forwarding.from_peer(core, header, message, now):
             self._counters["peer_messages_refused"] += 1
 
     def _look_on(self, core: Core, header: peer.Header, message: peer.Message, now: int) -> None:

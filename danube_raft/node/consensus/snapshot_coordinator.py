@@ -4,6 +4,8 @@
 - If there is none and the log has been purged, the node is *without a state*. It votes and acknowledges entries,
   because its log is intact, but does not campaign or serve clients. It repeatedly requests a snapshot from the leader
   that reaches its purged index. A sole voter has no leader to request one from, and exits.
+- A node whose state has diverged is also without a state, even if it has the whole log, because that log may be the
+  cause. It requests a snapshot that reaches the index of the digest that found the divergence.
 - Chunks are rejected until the kv-server has reported, because it first deletes the last boot's unfinished files.
 - The log is purged only as far as `Retention` allows, and never beyond the applied index. A node whose disk was full
   at startup neither purges nor accepts snapshots.
@@ -32,6 +34,10 @@ from danube_raft.wire.entry import Entry, entry_bytes, pack_configuration
 from danube_raft.wire.local import SnapshotDone
 
 ASK_MS = 1_000
+DIVERGED_ALONE = (
+    "the state of this node diverged at or before entry {index}. This node is the only voter, so no other node has "
+    "the correct state: restore a backup into a new cluster (`danube-raft node recover`)"
+)
 
 log = logging.getLogger("danube_raft.snapshots")
 
@@ -58,8 +64,10 @@ class SnapshotCoordinator:
         self.bytes_left = self._sender.bytes_left
         self.unsent = self._sender.unsent
         self._receiver = SnapshotReceiver(name)
+        self.leader_changed = self._receiver.abandon
         self._has_state = True
         """Whether the kv-server has a state, or a snapshot to load."""
+        self._diverged_index = 0
         self._ask_at = 0
         self._kv_reported = False
         self._found: local.SnapshotsFound | None = None
@@ -78,14 +86,14 @@ class SnapshotCoordinator:
         """Last index of the snapshot that this node is receiving; 0: none."""
         return self._receiver.arriving_index
 
-    def turn(self, core: Core, kv_loaded: bool, now: int) -> None:
+    def turn(self, core: Core, kv_loaded: bool, leader_term_starts: bytes, now: int) -> None:
         """Act on the messages received. The caller must already have taken and dispatched the core's output."""
         self._choose(core)
         if not self._has_state:
             self._request_state(core, now)
         point = self._receiver.install(core, now) if kv_loaded or not self._has_state else None
         if point is not None:
-            self._outbox.append((LOG, point))
+            self._outbox.append((LOG, point._replace(term_starts=leader_term_starts)))
         self._sender.turn(core.progress, core.followers, self._retention.newest, core.purged_index, now)
         pinned = self._sender.pinned(now)
         if self._may_purge or pinned != self._pinned:
@@ -135,6 +143,16 @@ class SnapshotCoordinator:
         found, self._found = self._found, None
         if found is None:
             return
+        if found.diverged_index:
+            if core.is_alone:
+                raise Corrupt(DIVERGED_ALONE.format(index=found.diverged_index))
+            log.warning(
+                "the state of this node diverged at or before entry %d: this node serves no clients until it has "
+                "loaded a snapshot from the leader",
+                found.diverged_index,
+            )
+            self._has_state, self._diverged_index = False, found.diverged_index
+            return
         fit = next((point for point in found.points if core.has(*point)), None)
         if fit is None and core.purged_index:
             if found.unreadable:
@@ -163,7 +181,11 @@ class SnapshotCoordinator:
             self._begin_with(local.SnapshotInstalled(whole.index, whole.term))
         elif _can_ask(core) and now >= self._ask_at:
             self._ask_at = now + ASK_MS
-            self._send(core.leader_id, peer.AskSnapshot(core.purged_index))
+            self._send(core.leader_id, peer.AskSnapshot(self._wanted_index(core)))
+
+    def _wanted_index(self, core: Core) -> int:
+        """The index that the leader's snapshot must reach, for a node without a state."""
+        return max(core.purged_index, self._diverged_index)
 
     def _begin_with(self, snapshot: local.SnapshotInstalled) -> None:
         self._has_state = True
@@ -230,7 +252,7 @@ class SnapshotCoordinator:
                     self._outbox.append((KV, local.WantSnapshot(message.index)))
             return True
         assert isinstance(message, peer.SnapshotChunk)
-        wanted = None if self._has_state else core.purged_index
+        wanted = None if self._has_state else self._wanted_index(core)
         todo = self._receiver.chunk(core, header.sender, message, now, wanted)
         if isinstance(todo, local.StageChunk):
             self._outbox.append((LOG, todo))

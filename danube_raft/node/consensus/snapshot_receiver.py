@@ -76,6 +76,10 @@ class SnapshotReceiver:
             )
         return local.StageChunk(*chunk[:5], chunk.offset, chunk.data)
 
+    def abandon(self) -> None:
+        """Stop receiving, because the next leader may have another history. The staged file stays available to it."""
+        self._arriving, self.is_whole = None, False
+
     def staged(self, staged: local.Staged) -> peer.SnapshotChunkReply | None:
         """Process the log-writer's report of how much has arrived. Returns the reply to the leader."""
         arriving = self._arriving

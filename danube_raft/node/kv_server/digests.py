@@ -13,9 +13,9 @@
   the same digest, the leader raises the cluster's level. This leaves a few minutes to roll back after an upgrade. A
   new cluster has nothing to roll back to, so its first digests are requested early.
 
-`kv/digests.py` decides which replicas have diverged. If this node is one of them, it moves its snapshots aside and
-exits immediately, so that it serves nothing more from the diverged state. It then restarts with an empty state
-(`consensus/snapshot_coordinator.py`).
+`kv/digests.py` decides which replicas have diverged. If this node is one of them, it records that on disk and
+exits immediately, so that it serves nothing more from the diverged state. It then restarts without a state, and waits
+for the leader's snapshot (`consensus/snapshot_coordinator.py`).
 """
 
 from __future__ import annotations
@@ -178,7 +178,9 @@ class DigestService(Service):
         )
         if node_id in verdict.diverged:
             # This applies even if the other nodes have completed a later digest, which this node may have skipped.
-            self._give_up_state(f"its digest at index {index} differs from the majority of voters ({hashes})")
+            self._give_up_state(
+                index, f"its digest at index {index} differs from the majority of voters ({hashes})"
+            )
         before = self._judged
         if index < before[0]:
             return
@@ -190,19 +192,19 @@ class DigestService(Service):
         elif verdict.settled:
             self._difference = ""
 
-    def _give_up_state(self, why: str) -> NoReturn:
-        """Move the snapshots aside and raise StateLost.
+    def _give_up_state(self, index: int, why: str) -> NoReturn:
+        """Record the divergence on disk and raise StateLost.
 
-        Raises Corrupt if they cannot be moved, because a restart would load the diverged state again.
+        Raises Corrupt if it cannot be recorded, because a restart would serve the diverged state again.
         """
         try:
-            self._snapshots.set_aside()
+            self._snapshots.mark_diverged(index)
         except DiskFailed as error:
             raise Corrupt(
-                f"the state of this node has diverged: {why}; its snapshots could not be moved aside: {error.message}. Move "
-                f"{self._snapshots.directory} away, then restart the node"
+                f"the state of this node has diverged: {why}; {error.message}. Move the data directory away, then "
+                "restart the node"
             ) from None
-        raise StateLost(f"the state of this node has diverged: {why}; restarting without its snapshots")
+        raise StateLost(f"the state of this node has diverged: {why}; restarting to load the leader's state")
 
     def _name(self, node_id: int) -> str:
         """Return a member's display name, with its address first."""

@@ -10,6 +10,8 @@
   only files that are older than both, because a newer file may be a snapshot from the leader that is being installed.
 - After a snapshot is installed, the log starts at that snapshot, so the node retains no other.
 - A snapshot that is found to be corrupt at run time is deleted. Only one is then retained until the next is taken.
+- After a digest has found the state diverged, no local snapshot is offered. They stay in place until the leader's
+  snapshot is loaded, because they are needed to recover this node's history if that differs from the leader's.
 - A snapshot in the format of a later release is skipped, and does not count as corrupt.
 
 `snapshot_scheduler.py` decides when to take a snapshot. The file format belongs in `storage/`.
@@ -62,6 +64,7 @@ class SnapshotFiles:
         """Name of the newest snapshot that only a later release can read."""
         self._unreadable = ""
         """Name of the newest snapshot that could not be read because of an I/O error."""
+        self._diverged_index = 0
 
     @property
     def newest(self) -> SnapshotMeta | None:
@@ -77,6 +80,9 @@ class SnapshotFiles:
         """Find the snapshots in the directory. Raises DiskFailed."""
         for name in self.store.open():
             log.info("removed incomplete snapshot %s", name)
+        self._diverged_index = self.store.diverged_index()
+        if self._diverged_index:
+            return
         found = self.store.newest()
         for name, error in found.skipped:
             self._passed_over(name, error)
@@ -85,7 +91,7 @@ class SnapshotFiles:
     def found(self) -> SnapshotsFound:
         """The snapshots from which consensus may choose."""
         points = tuple((meta.index, meta.term) for meta in self._candidates)
-        return SnapshotsFound(points, self._newer, self._unreadable)
+        return SnapshotsFound(points, self._newer, self._unreadable, self._diverged_index)
 
     def load(self, index: int, term: int) -> Machine | None:
         """Load the snapshot that consensus has chosen. Index 0 returns an empty state.
@@ -120,6 +126,9 @@ class SnapshotFiles:
             raise StateLost(
                 f"the snapshot from the leader is corrupt; restarting to request another: {error.message}"
             ) from None
+        if self._diverged_index:
+            self.store.replace_diverged(meta)
+            self._diverged_index = 0
         self._keep((meta,))
         return machine
 

@@ -10,6 +10,7 @@
 - A failed write is never acknowledged and never retried. The error propagates from `turn` and terminates the process.
 - If the log is corrupt, or has lost a vote or an acknowledged entry, the process exits with PromisesLost. At startup
   this happens before it sends anything. The supervisor then assigns the node a new ID.
+- If the leader's snapshot contradicts the hash chain of this log, the process exits with HistoryConflict.
 - The durable mark is advanced over new entries at the start of a later iteration, so no put waits for a second fsync.
 - Snapshot chunks pass through this process because it is allowed to block on the disk (`snapshot_io.py`).
 
@@ -23,7 +24,7 @@ from collections.abc import Callable
 from typing import Any
 
 from danube_raft.config import NEVER
-from danube_raft.errors import Corrupt, PromisesLost
+from danube_raft.errors import Corrupt, HistoryConflict, PromisesLost
 from danube_raft.node.boot import Boot
 from danube_raft.node.handler import CONSENSUS, LOG, Handler
 from danube_raft.node.histogram import Histogram, Stopwatch, stopped
@@ -35,12 +36,13 @@ from danube_raft.storage.recovery import Beginning
 from danube_raft.wire import local
 from danube_raft.wire.entry import entry_bytes
 from danube_raft.wire.status import LogStatus
+from danube_raft.wire.term_starts import pack_term_starts, unpack_term_starts
 
 GROUP_SHARE = 4
 """A group of writes is closed at this fraction (1/n) of `unacked_write_max_bytes`."""
 
 _CHANGES = local.Write | local.InstallPoint | local.Purge | local.StageChunk | local.CommitIndex
-_Job = _CHANGES | local.ReadLog | local.GetChain | local.ReadChunk
+_Job = _CHANGES | local.ReadLog | local.GetChain | local.ReadChunk | local.SummarizeLog | local.CompareEntry
 
 
 class LogWriter(Handler):
@@ -126,6 +128,8 @@ class LogWriter(Handler):
         while self._waiting and done_bytes < self._group_max_bytes:
             try:
                 done_bytes += self._do_next(self._group_max_bytes - done_bytes)
+            except HistoryConflict:
+                raise  # this log is intact
             except Corrupt as error:
                 raise PromisesLost(error.message) from None
         if self._free_bytes is not None and now >= self._look_at:
@@ -180,7 +184,8 @@ class LogWriter(Handler):
             self._count(job.seq)
             self._mark.before_install()
             beginning = Beginning(job.stamp_ms, job.configuration)
-            self._store.install_point(job.index, job.term, job.chain, beginning)
+            term_starts = unpack_term_starts(job.term_starts) if job.term_starts else ()
+            self._store.install_point(job.index, job.term, job.chain, beginning, term_starts)
             self._mark.installed()
             self._send(local.Durable(job.seq))
         elif isinstance(job, local.Purge):
@@ -189,12 +194,18 @@ class LogWriter(Handler):
         elif isinstance(job, local.CommitIndex):
             self._mark.committed(job.index)
         elif isinstance(job, local.GetChain):
+            if not self._read_only:
+                self._mark.before_snapshot(job.index)
             self._send(local.Chain(*self._store.point(job.index)))
+        elif isinstance(job, local.SummarizeLog | local.CompareEntry):
+            self._send(self._inspect(job))
         elif isinstance(job, local.ReadChunk):
             chunk = self._stage.read(job, self._now)
             self._send(chunk)
             return len(chunk.data)
         elif isinstance(job, local.StageChunk):
+            if job.offset == 0:
+                self._store.check_snapshot(job.index, job.term, job.chain)
             self._send(self._stage.take(job))
             return len(job.data)
         elif isinstance(job, local.ReadLog):
@@ -202,6 +213,15 @@ class LogWriter(Handler):
             self._send(local.LogChunk(job.first, entries))
             return sum(map(entry_bytes, entries))
         return 0
+
+    def _inspect(self, job: local.SummarizeLog | local.CompareEntry) -> local.Message:
+        """Return what a history check needs from the log."""
+        store = self._store
+        if isinstance(job, local.CompareEntry):
+            stored = store.read(job.entry.index, job.entry.index, 0)
+            return local.EntryCompared(job.id, stored not in ((), (job.entry,)))
+        term_starts, chain = pack_term_starts(store.term_starts), store.chain_at(job.index)
+        return local.LogSummary(job.follower_id, job.id, job.index, term_starts, store.last.index, chain)
 
     def _count(self, seq: int) -> None:
         assert seq == self._seq + 1, f"write {seq} came after write {self._seq}"

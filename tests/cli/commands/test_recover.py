@@ -316,3 +316,11 @@ def identity_of_a_start(path):
 def test_files_that_remain_owned_by_root_are_reported(run, backup, tmp_path):
     done = run("node", "recover", "--from", str(backup), "--data-dir", str(tmp_path / "data"))
     assert (f"`chown -R USER {tmp_path / 'data'}`" in done.out) == (os.geteuid() == 0)
+
+
+def test_recover_warns_of_a_diverged_state_and_drops_its_marker(run, tmp_path):
+    path = made(tmp_path / "data")
+    SnapshotDir(path / "snapshots", CLUSTER).mark_diverged(35)
+    out, _ = recovered(run, path)
+    assert "warning: the digest at entry 35 found that this state differs" in out
+    assert SnapshotDir(path / "snapshots", CLUSTER).diverged_index() == 0

@@ -297,3 +297,8 @@ def test_a_newer_format_is_not_called_damage(run, data):
     changed[8] = 9
     path.write_bytes(changed)
     assert shown(run, data, 14)[f"snapshots/{path.name}"][0] == "NewerFormat"
+
+
+def test_verify_reports_a_diverged_state(run, data):
+    (data / "snapshots" / "diverged-35").touch()
+    assert "has diverged" in shown(run, data, 11)["snapshots/diverged-35"][1]

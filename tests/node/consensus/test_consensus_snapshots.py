@@ -423,7 +423,7 @@ def test_a_whole_snapshot_is_installed_between_what_came_before_and_what_comes_a
     node.hear(1, peer.AppendEntries(20, 2, 22, 0, entries(21, 22)))
     node.advance(APPLY_MS)
     point = whole(node)
-    assert point[1:] == (30, 2, CHAIN, 300, OTHERS)
+    assert point[1:6] == (30, 2, CHAIN, 300, OTHERS)
     assert (node.take(local.SnapshotInstalled), replies(node)) == (
         [],
         [(1, peer.SnapshotChunkReply(30, 2, 100, False))],

@@ -198,3 +198,29 @@ def test_a_follower_is_not_asked():
     node = led()
     node.hear(3, peer.AskSnapshot(12))
     assert node.take(local.WantSnapshot) == []
+
+
+def diverged_node(**options):
+    """A node with its whole log, whose state a digest at index 18 has found diverged."""
+    found = local.SnapshotsFound((), diverged_index=18)
+    return SteppedConsensus(config=TINY, load=False, found=found, **options)
+
+
+def test_diverged_node_requests_a_snapshot_instead_of_replaying_its_log():
+    node = diverged_node(recovered=recovered(last=20, term=2))
+    node.term = 2
+    node.hear(1, peer.AppendEntries(20, 2, 20, 0, ()))
+    assert asked(node) == [(1, 18)]
+    node.hear(1, chunk(17))
+    assert node.take(local.StageChunk) == [], "the log after an older snapshot may contain the cause"
+    node.hear(1, chunk(18))
+    stage(node, 100, complete=True, index=18)
+    assert node.peek(local.LoadSnapshot | local.SnapshotInstalled) == [local.SnapshotInstalled(18, 2)]
+
+
+def test_diverged_sole_voter_exits():
+    alone = recovered(last=20, term=2)._replace(
+        configurations=((1, pack_configuration(Configuration(MEMBERS[1:2]))),)
+    )
+    with pytest.raises(Corrupt, match=r"diverged at or before entry 18.*only voter"):
+        diverged_node(recovered=alone)

@@ -389,25 +389,44 @@ def test_a_diverged_node_ends_before_anything_more_leaves_it(tmp_path):
     assert node.sent == []
 
 
-def test_the_next_start_finds_no_snapshot(tmp_path):
+def restart_after_divergence(tmp_path):
     node, last = shown(tmp_path)
     assert node.held() == [(11, 1)]
     with pytest.raises(StateLost):
         node.commit(last)
-    again = SteppedKv(tmp_path / "snapshots", CONFIG, boot_epoch=2)
-    assert again.take(local.SnapshotsFound) == [local.SnapshotsFound(())]
-    assert [path.name for path in (tmp_path / "set-aside" / "snapshots").iterdir()] == [node_name(11)]
+    return SteppedKv(tmp_path / "snapshots", CONFIG, boot_epoch=2)
+
+
+def file_names(directory):
+    return sorted(path.name for path in directory.iterdir())
 
 
 def node_name(index):
     return SnapshotMeta(index, 1, 0).name
 
 
-def test_a_disk_that_keeps_the_snapshots_in_place_keeps_the_node_down(tmp_path):
+def test_diverged_node_offers_no_snapshot_after_restart(tmp_path):
+    """The files stay in place, because they are needed if the node turns out to have another history."""
+    (found,) = restart_after_divergence(tmp_path).take(local.SnapshotsFound)
+    assert found.points == ()
+    assert found.diverged_index > 11
+    assert file_names(tmp_path / "snapshots") == [node_name(11), f"diverged-{found.diverged_index}"]
+
+
+def test_leader_snapshot_replaces_diverged_snapshots(tmp_path):
+    node = restart_after_divergence(tmp_path)
+    planted(tmp_path / "snapshots", state(members(1, 1, 2, 3), *puts(2, 20)))
+    node.hear(local.SnapshotInstalled(20, 1))
+    assert file_names(tmp_path / "set-aside" / "snapshots") == [node_name(11)]
+    again = SteppedKv(tmp_path / "snapshots", CONFIG, boot_epoch=3)
+    assert again.take(local.SnapshotsFound) == [local.SnapshotsFound(((20, 1),))]
+
+
+def test_node_stays_down_if_divergence_cannot_be_recorded(tmp_path):
     """A restart would serve the diverged state again."""
     node, last = shown(tmp_path)
-    (tmp_path / "set-aside.tmp").write_bytes(b"in the way")
-    with pytest.raises(Corrupt, match=r"its snapshots could not be moved aside: .*Move .*/snapshots away"):
+    (tmp_path / "snapshots").rename(tmp_path / "unmounted")
+    with pytest.raises(Corrupt, match=r"cannot record a diverged state in .*Move the data directory away"):
         node.commit(last)
 
 

@@ -7,7 +7,7 @@ import pytest
 from snapshot_store import CHAIN, CLUSTER, add, names, opened, spoil
 
 from danube_raft.config import NEVER, Config
-from danube_raft.errors import DiskFailed, PromisesLost
+from danube_raft.errors import DiskFailed, HistoryConflict, PromisesLost
 from danube_raft.node.boot import Boot, Identity
 from danube_raft.node.handler import CONSENSUS, KV
 from danube_raft.node.log_writer.handler import GROUP_SHARE, LogWriter
@@ -20,7 +20,9 @@ from danube_raft.wire.local import (
     Chain,
     Chunk,
     CommitIndex,
+    CompareEntry,
     Durable,
+    EntryCompared,
     GetChain,
     InstallPoint,
     LogChunk,
@@ -405,6 +407,30 @@ def test_a_point_is_the_chain_that_the_next_entry_continues(log):
     assert turn(writer, GetChain(2)) == [Chain(*log.point(2))]
     turn(writer, Purge(2, 0, b""))
     assert turn(writer, GetChain(2)) == [Chain(*log.point(2))], "also where the log begins"
+
+
+def test_commit_index_is_durable_before_a_snapshot_is_taken(log):
+    writer = started(log)
+    turn(writer, write(1, entry(1), entry(2), entry(3), hard_state=HardState(1, 5)))
+    turn(writer, GetChain(2))
+    assert log.mark.known().commit_index == 2
+
+
+def test_snapshot_of_another_history_raises_history_conflict(log):
+    """PromisesLost would make the node take a new ID, and then follow that leader."""
+    writer = started(log)
+    turn(writer, write(1, entry(1), entry(2), hard_state=HardState(1, 5)))
+    with pytest.raises(HistoryConflict, match="entry 2 "):
+        turn(writer, StageChunk(2, 1, CHAIN, 1_000, bytes(32), 0, b"data"))
+
+
+def test_compare_entry_reports_only_a_stored_entry_that_differs(log):
+    writer = started(log)
+    turn(writer, write(1, entry(1), entry(2), hard_state=HardState(1, 5)), Purge(1, 0, b""))
+    jobs = [
+        CompareEntry(7, each) for each in (entry(2), entry(2, payload=b"other"), entry(1, payload=b"other"))
+    ]
+    assert turn(writer, *jobs) == [EntryCompared(7, differs) for differs in (False, True, False)]
 
 
 def chunk_of(meta, whole, first, last):

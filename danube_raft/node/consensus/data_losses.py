@@ -1,0 +1,70 @@
+"""Logs and retains the evidence of lost data that this node has seen as a leader, for `danube-raft doctor`.
+
+- A member that rejects an entry which it had acknowledged has lost that entry. The leader resends it.
+- A member whose log belongs to another history exits (`history_check.py`), so only the leader can report the conflict.
+  The report ends when that member passes the check or is replaced.
+
+The evidence is kept in memory, so a restart of this node discards it.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import deque
+
+from danube_raft.node.consensus.known_nodes import KnownNodes
+from danube_raft.wire.status import ConsensusDiagnostics
+
+MAX_LOST_ACKS = 16
+
+log = logging.getLogger("danube_raft.consensus")
+
+
+class DataLosses:
+    """The members that have lost acknowledged entries, and the members that have another history."""
+
+    def __init__(self, nodes: KnownNodes) -> None:
+        self._nodes = nodes
+        self._lost_acks: deque[tuple[int, int, int]] = deque(maxlen=MAX_LOST_ACKS)
+        """Rows of time, node ID and entry index."""
+        self._conflicts: dict[int, tuple[int, int]] = {}
+        """By node ID: the time and the entry index of the conflict."""
+
+    def ack_lost(self, node_id: int, index: int, now: int) -> None:
+        """Record that a member has lost the entries that it had acknowledged up to `index`."""
+        self._lost_acks.append((now, node_id, index))
+        log.error(
+            "%s lost log entries that it had acknowledged (up to index %d). Resending them. %s.",
+            self._nodes.name(node_id),
+            index,
+            self._nodes.copies(node_id)
+            or "Check its disk, and that no other node runs on a copy of its data",
+            extra={"fields": {"peer": node_id, "match_index": index}},
+        )
+
+    def history_compared(self, node_id: int, conflict_index: int, now: int) -> None:
+        """Record the result of a member's history check. `conflict_index` is 0 if there is no conflict."""
+        known = self._conflicts.pop(node_id, None)
+        if not conflict_index:
+            return
+        self._conflicts[node_id] = (now, conflict_index)
+        if known is None:
+            log.error(
+                "log conflict: entry %d of %s belongs to another history, so acknowledged writes may be missing "
+                "here. Keep that node's data directory, and run `danube-raft doctor`",
+                conflict_index,
+                self._nodes.name(node_id),
+                extra={"fields": {"peer": node_id, "conflict_index": conflict_index}},
+            )
+
+    def report(self, now: int) -> ConsensusDiagnostics:
+        """Return the evidence for `diagnostics`."""
+        is_member = self._nodes.configuration.member
+        return {
+            "lost_acks": [(now - at, node_id, index) for at, node_id, index in self._lost_acks],
+            "history_conflicts": [
+                (now - at, node_id, index)
+                for node_id, (at, index) in self._conflicts.items()
+                if is_member(node_id)
+            ],
+        }

@@ -1,0 +1,279 @@
+"""Compares a follower's log with its leader's at first contact, before the follower accepts anything from that leader.
+
+Invariant: a follower appends, commits, acknowledges, installs or reads nothing on behalf of a leader until the check
+has passed for that leader. If the check fails, the follower exits with its data unchanged. `raft/log_comparison.py` has
+the conditions.
+
+- A check is valid for one term and one boot of the leader. A reverted node repeats its terms and its boot epochs, so
+  the boot is identified by a random nonce. The check is also repeated after the leader was silent for an election
+  timeout, because a VM that is reverted together with its memory keeps its nonce.
+- The follower sends the outline of its log, and the leader replies with its own. Both evaluate them, so the leader can
+  report the conflict after the follower has exited. Each outline comes from the log-writer, which has the hash chain.
+- In the meantime the follower replies to heartbeats without acknowledging entries, and defers the other messages.
+- A leader of release 0.3.0 or older sends no nonce and no outline. The follower then rejects an AppendEntries, so that
+  the leader resends an entry that both logs should share, and compares that entry with its own.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from typing import Any
+
+from danube_raft.config import Config
+from danube_raft.errors import HistoryConflict
+from danube_raft.node.consensus.data_losses import DataLosses
+from danube_raft.node.handler import LOG
+from danube_raft.raft.core import Core
+from danube_raft.raft.log_comparison import LogOutline, find_conflict, last_shared_index
+from danube_raft.wire import local, peer
+from danube_raft.wire.term_starts import unpack_term_starts
+
+MAX_DEFERRED_MESSAGES = 64
+"""Older deferred messages are dropped. Their senders retry them."""
+
+Received = tuple[peer.Header, peer.Message]
+
+
+def _outline(message: local.LogSummary | peer.CompareLog | peer.CompareLogReply) -> LogOutline:
+    return LogOutline(unpack_term_starts(message.term_starts), message.last_index, message.chain)
+
+
+class HistoryCheck:
+    """The follower's side. `outbox` is the consensus outbox, and `send` sends a message to a peer.
+
+    `resume` processes a deferred message. `restarted` is called when the check starts over for a new leader.
+    """
+
+    def __init__(
+        self,
+        config: Config,
+        boot_nonce: int,
+        outbox: list[tuple[str, Any]],
+        send: Callable[[int, peer.Message], None],
+        resume: Callable[[Core, peer.Header, peer.Message, int], None],
+        restarted: Callable[[], None],
+    ) -> None:
+        self._config = config
+        self._outbox = outbox
+        self._send = send
+        self._resume = resume
+        self._restarted = restarted
+        self._term = self._leader_id = self._leader_nonce = 0
+        self._contact_at = 0
+        self._has_passed = False
+        self._deferred: deque[Received] = deque(maxlen=MAX_DEFERRED_MESSAGES)
+        self._request_id = boot_nonce // 2
+        """Identifies the current request. It starts at a random value, so a reply to an earlier boot never matches."""
+        self._request: peer.CompareLog | None = None
+        self._retry_at = 0
+        self._is_reading = False
+        """Whether the log-writer has yet to respond to the current request."""
+        self._compared_index = 0
+        self.is_due = False
+        """Whether `turn` has work to do."""
+        self.leader_term_starts = b""
+        """The packed term starts of the leader; empty if it has sent none."""
+
+    def admits(
+        self, core: Core, header: peer.Header, message: peer.AppendEntries | peer.Heartbeat, now: int
+    ) -> bool:
+        """Whether the core may process this message. If not, the check takes care of it."""
+        if header.term < core.term:
+            return True  # the core only replies with the newer term
+        if message.boot_nonce != self._leader_nonce or not self._is_current(header, now):
+            self._restart(header, message.boot_nonce)
+        self._contact_at = now
+        if self._has_passed or self._passes_trivially(core, message):
+            return True
+        core.follow_unverified(header, message, now)
+        if isinstance(message, peer.AppendEntries):
+            self._deferred.append((header, message))
+        self.is_due = True
+        return False
+
+    def admits_snapshot(self, header: peer.Header, now: int) -> bool:
+        """Whether a snapshot chunk with this header may be processed."""
+        if not self._is_current(header, now):
+            return False
+        # An old leader sends a snapshot if it has purged the entries to compare. The log-writer compares its chain.
+        self._has_passed = self._has_passed or not self._leader_nonce
+        return self._has_passed
+
+    def admits_read_index(self, header: peer.Header, message: peer.ForwardReadReply, now: int) -> bool:
+        """Whether this read index may be used. If not, it is deferred or dropped."""
+        if not self._is_current(header, now):
+            return False
+        if not self._has_passed:
+            self._deferred.append((header, message))
+        return self._has_passed
+
+    def _is_current(self, header: peer.Header, now: int) -> bool:
+        return (
+            header.term == self._term
+            and header.sender == self._leader_id
+            and now - self._contact_at <= self._config.election_min_ms
+        )
+
+    def _restart(self, header: peer.Header, leader_nonce: int) -> None:
+        self._term, self._leader_id, self._leader_nonce = header.term, header.sender, leader_nonce
+        self._has_passed = self._is_reading = False
+        self._deferred.clear()
+        self._request, self._retry_at = None, 0
+        self._request_id += 1
+        self.leader_term_starts = b""
+        self._restarted()
+
+    def _passes_trivially(self, core: Core, message: peer.AppendEntries | peer.Heartbeat) -> bool:
+        """Whether an old leader has nothing to compare with, because this log has no entries."""
+        self._has_passed = not message.boot_nonce and core.last_index == core.purged_index
+        return self._has_passed
+
+    def _is_pending(self, core: Core) -> bool:
+        return not self._has_passed and (core.term, core.leader_id) == (self._term, self._leader_id)
+
+    def turn(self, core: Core, now: int) -> None:
+        """Start the check, or retry its request. The caller has passed all pending writes to the log-writer."""
+        self.is_due = False
+        if not self._is_pending(core) or self._is_reading or core.installing:
+            return
+        if not self._leader_nonce:
+            self._compare_with_old_leader(core, now)
+        elif self._request is None:
+            self._summarize(core.last_index)
+        elif now >= self._retry_at:
+            self._send_request(self._request, now)
+
+    def _pass(self, core: Core, now: int) -> None:
+        self._has_passed = True
+        while self._deferred:
+            self._resume(core, *self._deferred.popleft(), now)
+
+    # ---------------------------------------------------------------- comparing outlines
+
+    def _summarize(self, index: int) -> None:
+        self._request, self._is_reading = None, True
+        self._request_id += 1
+        self._outbox.append((LOG, local.SummarizeLog(0, self._request_id, index)))
+
+    def summarized(self, core: Core, summary: local.LogSummary, now: int) -> None:
+        """Send the outline of this node's log to the leader."""
+        if summary.id == self._request_id:
+            self._is_reading = False
+            self._request = peer.CompareLog(
+                summary.id,
+                core.commit_index,
+                summary.term_starts,
+                summary.last_index,
+                summary.index,
+                summary.chain,
+            )
+            if self._is_pending(core):
+                self._send_request(self._request, now)
+
+    def _send_request(self, request: peer.CompareLog, now: int) -> None:
+        self._retry_at = now + self._config.heartbeat_ms
+        self._send(self._leader_id, request)
+
+    def replied(self, core: Core, header: peer.Header, reply: peer.CompareLogReply, now: int) -> None:
+        """Evaluate the leader's outline. Raises HistoryConflict."""
+        request = self._request
+        if (
+            request is None
+            or reply.id != request.id
+            or not (self._is_current(header, now) and self._is_pending(core))
+        ):
+            return
+        own, leader = _outline(request), _outline(reply)
+        if conflict_index := find_conflict(own, leader, core.commit_index, request.index):
+            raise HistoryConflict.at(conflict_index, self._leader_id)
+        shared_index = last_shared_index(own, leader)
+        if 0 < shared_index < request.index:
+            self._summarize(shared_index)
+        else:
+            self.leader_term_starts = reply.term_starts
+            self._pass(core, now)
+
+    # ---------------------------------------------------------------- comparing an entry with an old leader
+
+    def _compare_with_old_leader(self, core: Core, now: int) -> None:
+        appends = [message for _, message in self._deferred if isinstance(message, peer.AppendEntries)]
+        if not appends:
+            return
+        append = appends[-1]
+        # The leader must have every entry of its own term, so the last of those is the one to compare.
+        has_current_term = core.term_at(core.last_index) == core.term
+        shared = [
+            entry
+            for entry in append.entries
+            if entry.index > core.purged_index and core.term_at(entry.index) == entry.term
+        ]
+        wanted_index = (
+            core.last_index if has_current_term else core.last_at_most(append.prev_index, append.prev_term)
+        )
+        if shared and (shared[-1].index >= wanted_index or not has_current_term):
+            self._is_reading, self._compared_index = True, shared[-1].index
+            self._outbox.append((LOG, local.CompareEntry(self._request_id, shared[-1])))
+        elif wanted_index <= core.purged_index:
+            self._pass(core, now)
+        elif now >= self._retry_at:
+            self._retry_at = now + self._config.heartbeat_ms
+            self._deferred = deque(
+                (each for each in self._deferred if not isinstance(each[1], peer.AppendEntries)),
+                MAX_DEFERRED_MESSAGES,
+            )
+            # The reply is not counted, so the leader does not conclude that this node has lost entries.
+            hint_term = core.term_at(wanted_index - 1) or 0
+            self._send(
+                self._leader_id,
+                peer.AppendReply(False, append.prev_index, wanted_index - 1, hint_term, False),
+            )
+
+    def entry_compared(self, core: Core, result: local.EntryCompared, now: int) -> None:
+        """Evaluate the comparison of an old leader's entry with the local entry. Raises HistoryConflict."""
+        if result.id != self._request_id:
+            return
+        self._is_reading = False
+        if result.differs:
+            raise HistoryConflict.at(self._compared_index, self._leader_id)
+        if self._is_pending(core):
+            self._pass(core, now)
+
+
+class HistoryResponder:
+    """The leader's side: responds to each CompareLog with the outline of its log, and records conflicts in `losses`."""
+
+    def __init__(
+        self, outbox: list[tuple[str, Any]], send: Callable[[int, peer.Message], None], losses: DataLosses
+    ) -> None:
+        self._outbox = outbox
+        self._send = send
+        self._losses = losses
+        self._requests: dict[int, tuple[int, peer.CompareLog]] = {}
+        """By follower: the term and the request that is waiting for the log-writer."""
+
+    def requested(self, core: Core, header: peer.Header, request: peer.CompareLog) -> None:
+        """Request the outline from the log-writer, which has received the no-op before any follower could."""
+        pending = (core.term, request)
+        if (
+            core.role == "leader"
+            and header.term == core.term
+            and self._requests.get(header.sender) != pending
+        ):
+            self._requests[header.sender] = pending
+            self._outbox.append((LOG, local.SummarizeLog(header.sender, request.id, request.index)))
+
+    def summarized(self, core: Core, summary: local.LogSummary, now: int) -> None:
+        """Send the outline to the follower that requested it."""
+        term, request = self._requests.get(summary.follower_id, (0, None))
+        if request is None or request.id != summary.id:
+            return
+        del self._requests[summary.follower_id]
+        if core.role != "leader" or term != core.term:
+            return
+        conflict_index = find_conflict(
+            _outline(request), _outline(summary), request.commit_index, request.index
+        )
+        self._losses.history_compared(summary.follower_id, conflict_index, now)
+        reply = peer.CompareLogReply(summary.id, summary.term_starts, summary.last_index, summary.chain)
+        self._send(summary.follower_id, reply)

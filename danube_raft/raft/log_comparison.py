@@ -1,0 +1,90 @@
+"""Determines whether a follower's log and the leader's log belong to the same history.
+
+Raft identifies an entry by its index and term. That fails after a disk was reverted to an older copy, because the node
+then votes a second time in a term, and a second leader of that term writes different entries:
+
+    index       4  5  6  7
+    node 1      1  2  2         terms; entry 6 is `put /a v1`, acknowledged by nodes 1 and 3
+    node 2      1  2  2  2      terms; entry 6 is `put /a v2`, acknowledged by node 2 and the reverted node 3
+
+Without such a loss, all of these conditions hold. A violation therefore proves that there are two histories:
+
+1. A term that occurs in both logs starts with the same entry in both.
+2. The leader has every entry that the follower has committed, and every entry of the leader's own term.
+3. The last entry with the same index and term in both logs has the same hash chain.
+
+The leader's no-op contains a random number, so condition 1 fails even if the second leader wrote nothing else.
+Condition 3 detects a leader that was reverted together with its memory, and terms whose leader ran 0.3.0 or older.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from danube_raft.wire.term_starts import UNKNOWN_CHAIN, TermStart
+
+
+class LogOutline(NamedTuple):
+    """The term starts and the last index of one log, and its hash chain at the index that is being compared."""
+
+    term_starts: Sequence[TermStart]
+    last_index: int
+    chain: bytes
+    """Empty if the log does not contain that index."""
+
+    def term_at(self, index: int) -> int | None:
+        """Return the term of the entry at `index`, or None if the outline does not cover that index."""
+        if index > self.last_index:
+            return None
+        return next((start.term for start in reversed(self.term_starts) if start.index <= index), None)
+
+    def term_ranges(self) -> dict[int, range]:
+        """Return the indexes of the entries of each term."""
+        ends = [start.index for start in self.term_starts[1:]] + [self.last_index + 1]
+        return {
+            start.term: range(start.index, end) for start, end in zip(self.term_starts, ends, strict=True)
+        }
+
+
+def last_shared_index(follower: LogOutline, leader: LogOutline) -> int:
+    """Return the last index at which both logs are known to have the same term, or 0."""
+    leader_ranges = leader.term_ranges()
+    for term, own in reversed(follower.term_ranges().items()):
+        other = leader_ranges.get(term)
+        if other is not None and max(own.start, other.start) < min(own.stop, other.stop):
+            return min(own.stop, other.stop) - 1
+    return 0
+
+
+def find_conflict(follower: LogOutline, leader: LogOutline, commit_index: int, compared_index: int) -> int:
+    """Return the index of a follower's entry that belongs to another history than the leader's, or 0 if there is none.
+
+    `commit_index` is the follower's. The chains of both outlines are those at `compared_index`. The result 0 is final
+    only if that index is `last_shared_index`.
+    """
+    leader_starts = {start.term: start for start in leader.term_starts}
+    for own in follower.term_starts:
+        other = leader_starts.get(own.term, own)
+        if own != other and UNKNOWN_CHAIN not in (own.chain, other.chain):
+            return own.index
+    if _lacks_entry(leader, commit_index, follower.term_at(commit_index)):
+        return commit_index
+    last_term = follower.term_starts[-1].term
+    if last_term == leader.term_starts[-1].term and _lacks_entry(leader, follower.last_index, last_term):
+        return follower.last_index
+    has_same_term = follower.term_at(compared_index) == leader.term_at(compared_index)
+    if has_same_term and follower.chain and leader.chain and follower.chain != leader.chain:
+        return compared_index
+    return 0
+
+
+def _lacks_entry(log: LogOutline, index: int, term: int | None) -> bool:
+    """Whether `log` certainly does not contain the entry at `index` with this term."""
+    if index > log.last_index:
+        return True
+    if term is None:
+        return False
+    known_term = log.term_at(index)
+    # Before the first row, only an upper bound is known, because terms never decrease along a log.
+    return term > log.term_starts[0].term if known_term is None else term != known_term

@@ -1,0 +1,51 @@
+"""The *term starts* of a log: the index, term and hash chain of the first entry of each term, and their encoding.
+
+    index 8 | term 8 | chain 16        one row per term, oldest first, big-endian
+
+The rows have no gaps, so they give the term of every entry from the first row to the end of the log. They outlive the
+purge of their entries, like the timeline history of PostgreSQL. Two nodes can therefore compare their histories even if
+their logs no longer overlap (`raft/log_comparison.py`).
+
+The first row has `UNKNOWN_CHAIN` if the start of its term is not known. That term then starts at or before the row's
+index.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Sequence
+from itertools import pairwise
+from typing import NamedTuple
+
+from danube_raft.wire.codec import expect
+
+MAX_TERM_STARTS = 1_024
+"""Number of recent terms that a node retains and sends."""
+UNKNOWN_CHAIN = bytes(16)
+
+_ROW = struct.Struct(">QQ16s")
+
+
+class TermStart(NamedTuple):
+    """The first entry of a term, and the hash chain up to and including that entry."""
+
+    index: int  # type: ignore[assignment]  # a field, not tuple.index
+    term: int
+    chain: bytes = UNKNOWN_CHAIN
+
+
+def pack_term_starts(starts: Sequence[TermStart]) -> bytes:
+    """Pack the newest `MAX_TERM_STARTS` rows."""
+    return b"".join([_ROW.pack(*start) for start in starts[-MAX_TERM_STARTS:]])
+
+
+def unpack_term_starts(packed: bytes) -> list[TermStart]:
+    """Unpack at least one row. Raises `codec.Malformed`."""
+    count, rest = divmod(len(packed), _ROW.size)
+    expect(0 < count <= MAX_TERM_STARTS and not rest, "the term starts have an invalid size")
+    starts = [TermStart(*row) for row in _ROW.iter_unpack(packed)]
+    expect(
+        all(older.index < newer.index and older.term < newer.term for older, newer in pairwise(starts)),
+        "the indexes and terms of the term starts must increase",
+    )
+    return starts

@@ -1,0 +1,193 @@
+"""The history check in the consensus process. The test acts as the log-writer and the peers."""
+
+import pytest
+from stepped_consensus import SteppedConsensus, chunk, entries, recovered
+
+from danube_raft.config import Config
+from danube_raft.errors import HistoryConflict
+from danube_raft.node.handler import KV, LOG
+from danube_raft.wire import local, peer
+from danube_raft.wire.term_starts import TermStart, pack_term_starts
+
+NONCE = 99
+CHAIN, OTHER_CHAIN = b"a" * 16, b"b" * 16
+TERM_STARTS = pack_term_starts([TermStart(1, 2, CHAIN)])
+OTHER_TERM_STARTS = pack_term_starts([TermStart(1, 2, OTHER_CHAIN)])
+HEARTBEAT = peer.Heartbeat(1, 9, 0, False, NONCE)
+APPEND = peer.AppendEntries(9, 2, 10, 0, entries(10, 10), NONCE)
+
+
+def follower():
+    """A node in term 2 with nine entries of that term, none of which it has recorded as committed."""
+    node = SteppedConsensus(recovered=recovered(last=9, term=2))
+    node.term = 2
+    return node
+
+
+def summarize(node, chain=CHAIN):
+    """Respond as the log-writer, and return the request that the node sends to the leader."""
+    (job,) = node.take(local.SummarizeLog)
+    node.receive(LOG, local.LogSummary(*job, TERM_STARTS, 9, chain))
+    ((_, request),) = node.to_peers(peer.CompareLog)
+    return request
+
+
+def reply(node, request, term_starts=TERM_STARTS, chain=CHAIN):
+    node.hear_exactly(1, peer.CompareLogReply(request.id, term_starts, 10, chain))
+
+
+def verified_follower():
+    node = follower()
+    node.hear_exactly(1, HEARTBEAT)
+    reply(node, summarize(node))
+    node.sent.clear()
+    return node
+
+
+def diagnostics(node):
+    node.receive(KV, local.StatusRequest(1, diagnostics=True))
+    return node.take(local.StatusReply)[0].status
+
+
+def test_follower_accepts_nothing_until_the_check_passes():
+    node = follower()
+    for message in (HEARTBEAT, APPEND, peer.ForwardReadReply((2, 4, 8), 5), chunk()):
+        node.hear_exactly(1, message)
+    request = summarize(node)
+    assert node.to_peers(peer.HeartbeatReply) == [(1, peer.HeartbeatReply(1, 0, 0, True))]
+    assert node.peek(local.Write | local.ReadReady | local.StageChunk) == []
+    assert node.handler.report(node.now)["commit_index"] == 0
+    reply(node, request)
+    assert node.to_peers(peer.AppendReply) == [(1, peer.AppendReply(True, 10, 0, 0, True))]
+    assert node.take(local.ReadReady) == [local.ReadReady(8, 5)]
+
+
+@pytest.mark.parametrize("outline", [{"term_starts": OTHER_TERM_STARTS}, {"chain": OTHER_CHAIN}])
+def test_follower_exits_if_the_leader_has_another_history(outline):
+    node = follower()
+    node.hear_exactly(1, APPEND)
+    with pytest.raises(HistoryConflict, match=r"another history than the log of the leader \(node 1\)"):
+        reply(node, summarize(node), **outline)
+    assert node.peek(local.Write) == []
+
+
+def test_follower_compares_the_last_shared_entry_in_a_second_round():
+    node = follower()
+    node.term = 3
+    node.hear_exactly(1, HEARTBEAT)
+    leader_starts = pack_term_starts([TermStart(1, 2, CHAIN), TermStart(7, 3, CHAIN)])
+    reply(node, summarize(node), leader_starts, OTHER_CHAIN)
+    second = summarize(node)
+    assert second.index == 6
+    with pytest.raises(HistoryConflict, match="entry 6 "):
+        reply(node, second, leader_starts, OTHER_CHAIN)
+
+
+def test_follower_retries_the_request_and_ignores_other_replies():
+    node = follower()
+    node.hear_exactly(1, APPEND)
+    request = summarize(node)
+    reply(node, request._replace(id=request.id - 1))
+    node.advance(Config().heartbeat_ms)
+    node.hear_exactly(1, HEARTBEAT)
+    assert node.to_peers(peer.CompareLog) == [(1, request)]
+    assert node.peek(local.Write) == []
+
+
+@pytest.mark.parametrize(
+    ("sender", "nonce", "silence_ms", "is_repeated"),
+    [
+        (1, NONCE, 0, False),
+        (3, NONCE, 0, True),
+        (1, NONCE + 1, 0, True),
+        (1, NONCE, Config().election_min_ms + 1, True),
+    ],
+    ids=["same leader", "second leader of the term", "reverted disk", "reverted memory"],
+)
+def test_check_is_repeated_if_the_leader_may_have_changed(sender, nonce, silence_ms, is_repeated):
+    node = verified_follower()
+    node.now += silence_ms
+    node.hear_exactly(sender, APPEND._replace(boot_nonce=nonce))
+    assert bool(node.peek(local.SummarizeLog)) == is_repeated
+    assert bool(node.peek(local.Write)) != is_repeated
+
+
+def test_installed_snapshot_inherits_the_term_starts_of_the_leader():
+    node = verified_follower()
+    node.hear_exactly(1, chunk())
+    node.receive(LOG, local.Staged(30, 2, 100, True))
+    assert [point.term_starts for point in node.take(local.InstallPoint)] == [TERM_STARTS]
+
+
+def test_snapshot_of_the_previous_leader_is_not_installed():
+    node = verified_follower()
+    node.hear_exactly(1, chunk())
+    node.hear_exactly(3, HEARTBEAT)
+    node.receive(LOG, local.Staged(30, 2, 100, True))
+    assert node.take(local.InstallPoint) == []
+
+
+# ---------------------------------------------------------------- a leader of release 0.3.0
+
+
+def resend_last_entry(node):
+    """An old leader probes, is rejected, and resends entry 9. Returns the job for the log-writer."""
+    node.hear_exactly(1, APPEND._replace(boot_nonce=0))
+    assert node.to_peers(peer.AppendReply) == [(1, peer.AppendReply(False, 9, 8, 2, False))]
+    node.hear_exactly(1, peer.AppendEntries(8, 2, 10, 0, entries(9, 10)))
+    (job,) = node.take(local.CompareEntry)
+    assert job.entry == entries(9, 9)[0]
+    assert node.peek(local.Write) == node.to_peers(peer.CompareLog) == []
+    return job
+
+
+def test_follower_accepts_old_leader_whose_resent_entry_matches():
+    node = follower()
+    node.receive(LOG, local.EntryCompared(resend_last_entry(node).id, differs=False))
+    assert node.to_peers(peer.AppendReply) == [(1, peer.AppendReply(True, 10, 0, 0, True))]
+
+
+def test_follower_exits_if_the_resent_entry_of_an_old_leader_differs():
+    node = follower()
+    with pytest.raises(HistoryConflict, match="entry 9 "):
+        node.receive(LOG, local.EntryCompared(resend_last_entry(node).id, differs=True))
+
+
+def test_follower_waits_while_old_leader_lacks_entries_of_its_own_term():
+    node = follower()
+    node.hear_exactly(1, peer.AppendEntries(4, 2, 5, 0, entries(5, 5)))
+    assert node.peek(local.CompareEntry) == []
+    assert node.handler.report(node.now)["commit_index"] == 0
+
+
+# ---------------------------------------------------------------- the leader
+
+
+def request_outline(leader, follower_chain):
+    """Node 3 compares its log of one entry with the leader's. Returns the leader's reply."""
+    follower_starts, own_starts = (
+        pack_term_starts([TermStart(1, 1, chain)]) for chain in (follower_chain, CHAIN)
+    )
+    for _ in range(2):
+        leader.hear(3, peer.CompareLog(7, 1, follower_starts, 1, 1, follower_chain))
+    (job,) = leader.take(local.SummarizeLog)
+    leader.receive(LOG, local.LogSummary(*job, own_starts, 2, CHAIN))
+    assert leader.to_peers(peer.CompareLogReply) == [(3, peer.CompareLogReply(7, own_starts, 2, CHAIN))]
+
+
+def test_leader_reports_a_conflict_until_the_member_passes_the_check(caplog):
+    leader = SteppedConsensus()
+    leader.lead()
+    request_outline(leader, OTHER_CHAIN)
+    assert diagnostics(leader)["history_conflicts"] == [(0, 3, 1)]
+    assert "entry 1 of 127.0.0.1:3 (node 3) belongs to another history" in caplog.text
+    request_outline(leader, CHAIN)
+    assert diagnostics(leader)["history_conflicts"] == []
+
+
+def test_leader_reports_a_member_that_lost_acknowledged_entries():
+    leader = SteppedConsensus()
+    leader.lead()
+    leader.hear(3, peer.AppendReply(True, 2, 0, 0, True))
+    leader.hear(3, peer.AppendReply(False, 2, 1, 1, True))
+    assert diagnostics(leader)["lost_acks"] == [(0, 3, 2)]

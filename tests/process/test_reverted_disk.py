@@ -1,0 +1,81 @@
+"""A real cluster in which one data directory is reverted to a copy, and the steps of "Conflicting histories"."""
+
+import shutil
+
+import pytest
+from real_cluster import RealCluster
+from real_node import START_S, RealNode, until
+from release import NoRelease, take_out
+
+from danube_raft.storage.durable_mark import NAME, MarkFile
+
+pytestmark = pytest.mark.process
+
+
+def put_and_record_commit(node, value):
+    with node.store(timeout_ms=20_000) as store:
+        store.put("/a", value)
+        index = store.status()["applied_index"]
+    mark = MarkFile(node.data_dir / NAME)
+    until(lambda: (known := mark.known()) and known.commit_index >= index, "the mark to record the commit")
+
+
+def split_history(cluster, tmp_path):
+    """The first node has `v1` and is stopped. The other two are running, and have `v2` instead."""
+    first, second, reverted = cluster.nodes
+    cluster.kill_everything()
+    copy = shutil.copytree(
+        reverted.data_dir, tmp_path / "copy", ignore=shutil.ignore_patterns("run", "ballast")
+    )
+    cluster.restart(first, reverted)
+    put_and_record_commit(first, "v1")
+    cluster.kill_everything()
+    shutil.rmtree(reverted.data_dir)
+    copy.rename(reverted.data_dir)
+    cluster.restart(second, reverted)
+    put_and_record_commit(second, "v2")
+
+
+def expect_conflict(node):
+    assert node.spawn().wait(START_S) == 11
+    assert node.logged("error: log conflict: entry .* belongs to another history")
+
+
+def test_node_with_another_history_exits_and_its_writes_can_be_restored(tmp_path):
+    with RealCluster(tmp_path) as cluster:
+        first, second, _ = cluster.nodes
+        endpoints = ("--endpoints", second.endpoint)
+        split_history(cluster, tmp_path)
+        expect_conflict(first)
+        doctor = second.run("doctor", *endpoints)
+        assert doctor.returncode == 1
+        assert f"{first.endpoint} has exited because its log conflicts" in doctor.stdout
+
+        trial, snapshot = RealNode(tmp_path / "trial"), str(tmp_path / "other.snap")
+        first.data_dir.rename(trial.data_dir)
+        trial.run(
+            "node", "recover", "--data-dir", str(trial.data_dir), "--yes", str(first.node_id), check=True
+        )
+        with trial:
+            trial.run("snapshot", "save", snapshot, "--endpoints", trial.endpoint, check=True)
+        cluster.restart(first)
+        cluster.await_voters(cluster.nodes)
+        assert "log conflicts" not in second.run("doctor", *endpoints).stdout
+        with first.store() as store:
+            assert store.get("/a", consistency="linearizable").value == "v2"
+            second.run("restore", "/a", "--from", snapshot, "--yes", *endpoints, check=True)
+            assert store.get("/a", consistency="linearizable").value == "v1"
+
+
+def test_upgraded_node_detects_another_history_on_a_leader_of_0_3_0(tmp_path):
+    try:
+        old = take_out("0.3.0", tmp_path / "release")
+    except NoRelease as why:
+        pytest.skip(str(why))
+    cluster = RealCluster(tmp_path)
+    for node in cluster.nodes:
+        node.release = old.variables
+    with cluster:
+        split_history(cluster, tmp_path)
+        cluster.nodes[0].release = {}
+        expect_conflict(cluster.nodes[0])

@@ -1,0 +1,95 @@
+"""`find_conflict` against a model in which each entry is a (term, author) pair and the chain is the whole prefix."""
+
+import random
+from hashlib import blake2b
+
+import pytest
+
+from danube_raft.raft.log_comparison import LogOutline, find_conflict, last_shared_index
+from danube_raft.wire.term_starts import TermStart
+
+
+def chain(log, index):
+    return blake2b(repr(log[:index]).encode(), digest_size=16).digest()
+
+
+def outline(log, index, purged_index=0, known_from=0):
+    """`known_from`: the term starts up to this index were purged by a release that did not store them."""
+    starts = [TermStart(known_from, log[known_from - 1][0] if known_from else 0)]
+    for number, (term, _) in enumerate(log, 1):
+        if number > known_from and term != starts[-1].term:
+            starts.append(TermStart(number, term, chain(log, number)))
+    return LogOutline(starts, len(log), chain(log, index) if purged_index <= index <= len(log) else b"")
+
+
+def compare(follower, leader, commit_index, follower_purge=(), leader_purge=()):
+    """Both rounds of the history check."""
+    index = len(follower)
+    for _ in range(2):
+        outlines = outline(follower, index, *follower_purge), outline(leader, index, *leader_purge)
+        if conflict_index := find_conflict(*outlines, commit_index, index):
+            return conflict_index
+        index = last_shared_index(*outlines) or index
+    return 0
+
+
+def log_of(text):
+    """`1a 2a 2b` is three entries: term 1 by author a, then term 2 by authors a and b."""
+    return [(int(word[:-1]), word[-1]) for word in text.split()]
+
+
+@pytest.mark.parametrize(
+    ("follower", "leader", "commit_index", "expected"),
+    [
+        pytest.param("1a 2a 2a", "1a 2b 2b", 1, 2, id="second leader, same length"),
+        pytest.param("1a 2a 2a 2a", "1a 2b", 1, 2, id="second leader, longer follower"),
+        pytest.param("1a 2a", "1a 2b 2b 3b", 1, 2, id="second leader, shorter follower"),
+        pytest.param("1a 1a 2a", "1a 2b 3b", 1, 3, id="term starts at another index"),
+        pytest.param("1a 2a 2a", "1a 3b 3b 3b", 3, 3, id="committed entry of another term"),
+        pytest.param("1a 2a 2a 2a", "1a 2a 3b", 4, 4, id="committed entry beyond the leader's log"),
+        pytest.param("1a 2a 2a 2a", "1a 2a", 2, 4, id="leader lacks an entry of its own term"),
+        pytest.param("1a 2a 2a 2a", "1a 2a 2b 2b 2b", 2, 4, id="leader reverted with its memory"),
+        pytest.param("1a 2a 2a 3a 3a", "1a 2a 2b 4b 4b", 2, 3, id="conflict below an uncommitted term"),
+        pytest.param("1a 2a 2a 3a", "1a 2a 4b 4b 4b", 2, 0, id="uncommitted tail"),
+        pytest.param("", "1a 2b", 0, 0, id="empty follower"),
+    ],
+)
+def test_comparison_returns_the_conflicting_index(follower, leader, commit_index, expected):
+    assert compare(log_of(follower), log_of(leader), commit_index) == expected
+
+
+def extend(log, terms, author, source):
+    return log + [(term, author) for term in terms for _ in range(source.randint(1, 4))]
+
+
+def random_purge(source, up_to, *, keeps_term_starts):
+    purged_index = source.randint(0, up_to)
+    return purged_index, 0 if keeps_term_starts else source.randint(0, purged_index)
+
+
+def test_logs_of_one_history_never_conflict():
+    for seed in range(2_000):
+        source = random.Random(seed)
+        terms = source.sample(range(1, 12), 8)
+        follower_terms = set(terms[: source.randint(0, 3)])
+        leader = extend([], [*sorted(set(terms) - follower_terms), 12], "a", source)
+        shared = leader[: source.randint(0, len(leader))]
+        later_terms = sorted(term for term in follower_terms if term > max(shared, default=(0,))[0])
+        # The follower may have more entries of the last shared term, unless the leader has too or still leads it.
+        is_term_end = shared and len(shared) < len(leader) and leader[len(shared)] != shared[-1]
+        same_term = [shared[-1][0]] if is_term_end and source.random() < 0.5 else []
+        follower = extend(shared, same_term + later_terms, "a", source)
+        commit_index = source.randint(0, len(shared))
+        purges = [random_purge(source, end, keeps_term_starts=False) for end in (commit_index, len(leader))]
+        assert compare(follower, leader, commit_index, *purges) == 0, seed
+
+
+def test_committed_entry_of_another_history_conflicts_despite_purges():
+    for seed in range(2_000):
+        source = random.Random(seed)
+        shared = extend([], [1, 2], "a", source)
+        follower = extend(shared, sorted(source.sample(range(3, 7), source.randint(1, 3))), "a", source)
+        leader = extend(shared, sorted(source.sample(range(3, 8), source.randint(1, 3))), "b", source)
+        commit_index = source.randint(len(shared) + 1, len(follower))
+        purges = [random_purge(source, end, keeps_term_starts=True) for end in (commit_index, len(leader))]
+        assert compare(follower, leader, commit_index, *purges) > len(shared), seed

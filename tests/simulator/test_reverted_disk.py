@@ -1,0 +1,30 @@
+"""A few simulations with a reverted disk, and a check that they detect a missing history check."""
+
+from collections import Counter
+
+import pytest
+
+from tests.simulator.checks.facts import Violation
+from tests.simulator.reverted_disk import EFFECTS, RevertedDiskWorld
+
+SEEDS = range(10)
+
+
+def simulate_all():
+    effects = Counter()
+    for seed in SEEDS:
+        world = RevertedDiskWorld(seed)
+        world.run()
+        effects += world.effects
+    return effects
+
+
+def test_reverted_disk_never_mixes_two_histories():
+    effects = simulate_all()
+    assert [name for name in EFFECTS if not effects[name]] == []
+
+
+def test_simulation_fails_if_logs_are_compared_by_terms_only(monkeypatch):
+    monkeypatch.setattr("danube_raft.node.consensus.history_check.find_conflict", lambda *_: 0)
+    with pytest.raises(Violation, match=r"two serving nodes differ|has discarded committed writes"):
+        simulate_all()
