@@ -3,7 +3,8 @@
 - Only the leader observes the Raft links. Its report outweighs a failed connection from this host, which shows only that the
   advertised client address does not work from here.
 - A node opens its client port after it has joined a cluster. A refused connection therefore does not show that the node is stopped.
-- No survey can show that a node is lost permanently, so no check advises `node recover` or the removal of a member.
+- No survey can show that a node is lost permanently, so none of these checks advises `node recover` or the
+  removal of a member.
 """
 
 from __future__ import annotations

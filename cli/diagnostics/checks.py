@@ -17,6 +17,7 @@ from danube_raft.kv.limits import FEATURE_LEVEL, MAX_STATE_BYTES
 
 from ..output import shown_bytes, shown_time
 from .availability import majority, nodes
+from .data_loss import data_loss
 from .election_log import election_lines
 from .remark import LEVELS, NOTE, OK, PROBLEM, WARNING, Remark, or_else
 from .survey import SeenNode, Survey
@@ -458,7 +459,7 @@ def rights(survey: Survey) -> list[Remark]:
 
 
 CHECKS: tuple[Callable[[Survey], list[Remark]], ...] = (
-    majority, nodes, elections, restarts, jobs, lag, disk, round_trips, writes, space, memory, descriptors, clocks, versions, learners, digests, backups,
+    majority, data_loss, nodes, elections, restarts, jobs, lag, disk, round_trips, writes, space, memory, descriptors, clocks, versions, learners, digests, backups,
     alarms, certificates, rights,
 )  # fmt: skip
 

@@ -312,3 +312,19 @@ def test_a_member_that_has_just_exited_is_not_blamed_on_client_advertise(three):
     store = SimpleNamespace(status=status, diagnostics=lambda _: leader.diagnostics)
     (found,) = availability.nodes(Surveyor(store, leader.endpoint).take())
     assert found.text.endswith("its client port and its Raft port refuse connections")
+
+
+def test_doctor_warns_of_lost_acknowledged_entries_for_a_day(three):
+    three.nodes[0].diagnostics["lost_acks"] = [(90_000_000, 2, 5), (9_000, 3, 7), (2_000, 3, 9)]
+    (found,) = troubles(three)
+    assert (found.check, found.level) == ("data loss", "warning")
+    assert found.text.startswith("host3:7750 lost log entries that it had acknowledged (up to index 9)")
+
+
+def test_doctor_reports_a_conflict_until_the_member_serves_again(three):
+    three.nodes[1].diagnostics["history_conflicts"] = [(1_000, 3, 7)]
+    assert not troubles(three)
+    three.nodes[2].status, three.nodes[2].diagnostics = {}, {}
+    (found,) = [each for each in troubles(three) if each.check == "data loss"]
+    assert found.level == "problem"
+    assert "host3:7750 has exited because its log conflicts with that of host2:7750 at entry 7" in found.text

@@ -1,0 +1,54 @@
+"""The `doctor` check for members that have lost acknowledged entries, and for members with another history.
+
+Only a leader sees either, and it keeps the evidence after it has stepped down. All nodes are therefore consulted.
+"""
+
+from __future__ import annotations
+
+from ..output import shown_time
+from .remark import PROBLEM, WARNING, Remark, or_else
+from .survey import Survey
+
+LOST_ACK_REPORT_MS = 24 * 3_600_000
+"""How long a loss of acknowledged entries is reported."""
+
+_CHOOSE_HISTORY = (
+    "keep its data directory. To export its keys, run `danube-raft node recover` on a copy of that directory and start "
+    "the copy. To keep the leader's history, then start the node with an empty directory; to keep the node's history, "
+    'stop all nodes and run `danube-raft node recover` on it. See "Conflicting histories" in docs/guides/recover.md'
+)
+_FIND_CAUSE = (
+    "the leader has resent them. Check its disk, and that its VM or volume was not reverted or cloned, because that "
+    "can lose acknowledged writes"
+)
+
+
+def data_loss(survey: Survey) -> list[Remark]:
+    """Report the newest evidence of each kind for each member."""
+    reporting = [node for node in survey.answering if "lost_acks" in node.diagnostics]
+    # A member that serves clients again has passed the history check of a later leader.
+    serving = {node.status["node_id"] for node in survey.answering if node.status.get("serves")}
+    conflicts = {
+        node_id: Remark(
+            PROBLEM,
+            f"{survey.name_of(node_id)} has exited because its log conflicts with that of {node.name} at entry "
+            f"{index}: it may have the only copy of acknowledged writes",
+            _CHOOSE_HISTORY,
+        )
+        for node in reporting
+        for _, node_id, index in node.diagnostics["history_conflicts"]
+        if node_id not in serving
+    }
+    oldest_first = sorted((row for node in reporting for row in node.diagnostics["lost_acks"]), reverse=True)
+    losses = {
+        node_id: Remark(
+            WARNING,
+            f"{survey.name_of(node_id)} lost log entries that it had acknowledged (up to index {index}), "
+            f"{shown_time(age_ms)} ago",
+            _FIND_CAUSE,
+        )
+        for age_ms, node_id, index in oldest_first
+        if age_ms < LOST_ACK_REPORT_MS
+    }
+    found = [*conflicts.values(), *losses.values()]
+    return or_else(found, "no running node has seen a member lose acknowledged entries") if reporting else []
