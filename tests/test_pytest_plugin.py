@@ -25,6 +25,10 @@ def test_one(danube_store):
 def test_another_has_nothing_in_it(danube_store):
     assert danube_store.revision() == 1
 
+def test_first_request_may_need_the_newest_level(danube_store):
+    danube_store.create_user("app")
+    assert danube_store.disable_user_copies() == 0
+
 def test_it_is_quick():
     took = []
     for _ in range(5):
@@ -62,7 +66,7 @@ def test_each_test_has_a_store_of_its_own(tmp_path):
         timeout=60,
         check=False,
     )
-    assert "3 passed" in done.stdout, done.stdout + done.stderr
+    assert "4 passed" in done.stdout, done.stdout + done.stderr
 
 
 def test_no_two_tests_get_the_same_ports_even_if_they_seed_random_in_the_same_way():

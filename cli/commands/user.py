@@ -33,6 +33,8 @@ keys = command_group("key", "Add and remove the access keys of a user.")
 app.add_typer(keys)
 passwords = command_group("password", "Set and remove passwords for the etcd port.")
 app.add_typer(passwords)
+copies = command_group("copies", "Turn the copies of user records under /users/ off or on.")
+app.add_typer(copies)
 
 Name = Annotated[str, typer.Argument(metavar="USER", help="Name of the user.", parser=unicode_of)]
 Holder = Annotated[
@@ -278,6 +280,30 @@ def remove_key(settings: Settings, name: Name, holder: Holder) -> None:
         if not store.remove_user_key(name, holder):
             fail(f"user {name} has no access key for {holder}", NOT_FOUND)
     line(f"revoked the access key of user {name} for {holder}")
+
+
+@copies.command("disable")
+@with_settings()
+def disable_copies(settings: Settings) -> None:
+    """Delete the copies, and write no new ones.
+
+    Other keys under /users/ are not changed. Only clients of release 0.1.0 read the copies, to list the users.
+    """
+    with settings.store() as store:
+        count = store.disable_user_copies()
+    line(f"user copies are disabled; copies deleted: {count}")
+
+
+@copies.command("enable")
+@with_settings()
+def enable_copies(settings: Settings) -> None:
+    """Write the copies again.
+
+    A key that already exists under /users/ is not changed.
+    """
+    with settings.store() as store:
+        count = store.enable_user_copies()
+    line(f"user copies are enabled; copies created: {count}")
 
 
 def _add_key(

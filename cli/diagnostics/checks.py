@@ -21,6 +21,7 @@ from .data_loss import data_loss
 from .election_log import election_lines
 from .remark import LEVELS, NOTE, OK, PROBLEM, WARNING, Remark, or_else
 from .survey import SeenNode, Survey
+from .users_prefix import users_prefix
 
 __all__ = ["HANGS_MS", "LEVELS", "NOTE", "OK", "PROBLEM", "WARNING", "Result", "run_all"]
 
@@ -460,7 +461,7 @@ def rights(survey: Survey) -> list[Remark]:
 
 CHECKS: tuple[Callable[[Survey], list[Remark]], ...] = (
     majority, data_loss, nodes, elections, restarts, jobs, lag, disk, round_trips, writes, space, memory, descriptors, clocks, versions, learners, digests, backups,
-    alarms, certificates, rights,
+    alarms, certificates, users_prefix, rights,
 )  # fmt: skip
 
 

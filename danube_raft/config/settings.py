@@ -151,7 +151,8 @@ class Config:
             "size of the last snapshot if that is larger.")
     digest_ms: int = setting(MONITORING, 600_000, low=0, high=1 << 40,
         doc="Interval between digests, which compare the state of all nodes to detect divergence. A digest also "
-            "raises the feature level once all members support a higher level. With 0, digests run only on request.")
+            "raises the feature level once all members support a higher level. With 0, digests run only on request "
+            "and while a new cluster determines its level.")
     backup_dir: str = setting(BACKUPS, "",
         doc="Directory to which the node writes scheduled backups. It must be outside `data_dir`. If empty, scheduled "
             "backups are disabled.")

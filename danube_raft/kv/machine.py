@@ -21,6 +21,7 @@ recorded, as in `created_at_ms`, and never affects a decision.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import lru_cache
 from itertools import accumulate
 from typing import Any, ClassVar
 
@@ -57,6 +58,7 @@ from danube_raft.kv.reserved import reserved_at
 from danube_raft.kv.results import ALARM, RESERVED_KEY, Result, records_in, refusal, without_records
 from danube_raft.kv.sessions import Sessions
 from danube_raft.kv.transaction import Draft, next_block, read_limits
+from danube_raft.kv.user_copies import create_copies, find_copies, keys_to_write
 from danube_raft.kv.users import User, Users
 from danube_raft.wire import arguments
 from danube_raft.wire.byte_key import AnyKey, below, bytes_of, key_of, size_of
@@ -73,6 +75,15 @@ from danube_raft.wire.entry import KIND_BATCH, KIND_CONFIGURATION, NO_ORIGIN, En
 from danube_raft.wire.limits import MAX_KEY_BYTES
 from danube_raft.wire.permissions import READ
 from danube_raft.wire.transactions import Step
+
+
+@lru_cache(maxsize=1)
+def _member_ids(packed: bytes) -> frozenset[int]:
+    return (
+        frozenset(member.node_id for member in unpack_configuration(packed).members)
+        if packed
+        else frozenset()
+    )
 
 
 class Machine:
@@ -97,6 +108,10 @@ class Machine:
         """Payload of the last configuration entry."""
         self.feature_level = 1
         """The level that all members can apply (see `limits.FEATURE_LEVEL`). It never decreases."""
+        self.unconfirmed: set[int] = set()
+        """From level 4 on, the members that have yet to confirm that they have left the levels below 3."""
+        self.copies_users = True
+        """Whether user records are copied to /users/ (`user_copies.py`)."""
         self.digests = Digests()
         """Not part of the state: the digests and reports that were applied since this state was loaded."""
         self.wall_ms = 0
@@ -109,6 +124,11 @@ class Machine:
     def revision(self) -> int:
         """The store revision."""
         return self.history.revision
+
+    @property
+    def member_ids(self) -> frozenset[int]:
+        """The node IDs in the last applied configuration."""
+        return _member_ids(self.configuration)
 
     @property
     def state_bytes(self) -> int:
@@ -140,10 +160,11 @@ class Machine:
         if entry.kind == KIND_CONFIGURATION:
             self.configuration = entry.payload
             # The leader rejects batches from non-members, so no batch from a removed node can follow.
-            members = {member.node_id for member in unpack_configuration(entry.payload).members}
+            members = self.member_ids
             self.origins = {node: last for node, last in self.origins.items() if node in members}
             self.etcd_urls = {node: url for node, url in self.etcd_urls.items() if node in members}
             self.users.accounts.exposed &= members
+            self.unconfirmed &= members
         return []
 
     def _command(self, command: Command | None) -> Result:
@@ -332,7 +353,7 @@ class Machine:
         name = command[ARGUMENTS]
         had_account = self.users.accounts.remove(name)
         if name in self.users.by_name:
-            self._remove(self.reserved.keys_of_user(self.history, name), self.history.revision + 1)
+            self._remove(self._keys_of_user(name), self.history.revision + 1)
         elif not had_account:
             return (0,)
         self.users.replace(name, None)
@@ -354,6 +375,16 @@ class Machine:
             return (0,)
         self._write_user(name, user)
         return (1,)
+
+    def _user_copies(self, command: Command) -> tuple[Any, ...]:
+        history, names = self.history, self.users.by_name
+        if command[ARGUMENTS]:
+            self._check_space()
+            self.copies_users = True
+            return (create_copies(history, names, self.wall_ms),)
+        copies = find_copies(history, names) if self.copies_users else []
+        self.copies_users = False
+        return (len(self._remove(copies, history.revision + 1)),)
 
     def _expire(self, command: Command) -> tuple[Any, ...]:
         expired = 0
@@ -409,7 +440,9 @@ class Machine:
         return lease.ttl_ms, max(0, lease.deadline_ms - self.cluster_ms), len(lease.keys)
 
     def _leases_of(self, command: Command) -> LeaseAccess:
-        return LeaseAccess(self.leases, self.users, command[SESSION], self.history.progress)
+        return LeaseAccess(
+            self.leases, self.users, command[SESSION], self.feature_level, self.history.progress
+        )
 
     def _end_lease(self, lease: LeaseState) -> None:
         """Delete a lease, and all of its keys in one revision."""
@@ -444,13 +477,22 @@ class Machine:
 
         Later entries may use features of the new level, so a node whose release does not support it stops here.
         """
-        level = command[ARGUMENTS]
+        self.raise_level(command[ARGUMENTS])
+        return ()
+
+    def raise_level(self, level: int) -> None:
+        """Create the records of a higher feature level, and switch to it. Raises NewerFormat or InvalidArgument."""
         limits.check_feature_level(level)
         if level > self.feature_level:
             reserved_at(level).take_over(
                 self.history, self.reserved, sorted(self.users.by_name), self.wall_ms
             )
+            if self.feature_level < 3 < level:
+                self.unconfirmed = set(self.member_ids)
             self.use_level(level)
+
+    def _confirm_feature_level(self, _command: Command) -> tuple[Any, ...]:
+        self.unconfirmed.discard(self._origin_node)
         return ()
 
     def use_level(self, level: int) -> None:
@@ -478,10 +520,15 @@ class Machine:
         history.put(old, record)
         return record[MOD_REVISION], record[VERSION]
 
+    def _keys_of_user(self, name: str) -> list[AnyKey]:
+        if self.feature_level < 4:
+            return self.reserved.keys_of_user(self.history, name)
+        return keys_to_write(self.history, name) if self.copies_users else [arguments.USERS + name]
+
     def _write_user(self, name: str, user: User) -> int:
         """Write a user's record and return the revision. A full store allows this, so permissions can be revoked."""
         history, revision = self.history, self.history.revision + 1
-        for key in self.reserved.keys_of_user(self.history, name):
+        for key in self._keys_of_user(name):
             old = history.records.get(key)
             history.put(old, successor(old, key, user.to_json(), revision, 0, self.wall_ms))
         self.users.replace(name, user)
@@ -514,12 +561,14 @@ class Machine:
         "user_remove": _user_remove,
         "user_key_add": _user_key_add,
         "user_key_remove": _user_key_remove,
+        "user_copies": _user_copies,
         **dict.fromkeys(Accounts.COMMANDS, _change_accounts),
         "expire": _expire,
         "digest": _digest,
         "digest_report": _digest_report,
         "announce": _announce,
         "raise_feature_level": _raise_feature_level,
+        "confirm_feature_level": _confirm_feature_level,
     }
     """The handler of each command. Bound methods would put every state in a reference cycle, which only a garbage
     collection over all records could free."""

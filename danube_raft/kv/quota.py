@@ -31,6 +31,8 @@ def grows(history: History, leases: Leases, command: Command) -> bool:
         return renewed_by(history, leases, key, value) is None
     if op == "txn":
         return steps_grow(command[ARGUMENTS + 1] + command[ARGUMENTS + 2])
+    if op == "user_copies":
+        return bool(command[ARGUMENTS])
     if op == "lock":
         return place_of(*command[ARGUMENTS : ARGUMENTS + 2]) not in history.records
     return op not in _SMALL

@@ -13,6 +13,7 @@ revision or ID of the old cluster for one of the new cluster:
   write that came after this state is applied by the new cluster as a new write.
 - Per-node state, such as batch origins and alarms, is dropped, because proposals of the old nodes can never reach the
   new cluster. The caller provides the new configuration.
+- The feature level rises to this release's, because the new cluster has no other member, unless the level is held.
 
 The index and term are preserved, so the new cluster's log continues after the last applied entry.
 """
@@ -22,10 +23,12 @@ from __future__ import annotations
 from typing import Final
 
 from danube_raft.errors import InvalidArgument
+from danube_raft.kv import limits
 from danube_raft.kv.alarms import Alarms
 from danube_raft.kv.history import History
 from danube_raft.kv.machine import Machine
 from danube_raft.kv.record import Record
+from danube_raft.kv.reserved import is_level_held
 from danube_raft.wire.arguments import COUNTERS
 from danube_raft.wire.byte_key import below
 from danube_raft.wire.limits import MAX_INTEGER
@@ -52,11 +55,14 @@ def relocate(machine: Machine, configuration: bytes) -> None:
             records[key] = _moved(records[key], revision)
     machine.history = History.restore(revision, revision, records, {}, [])
     machine.leases.next_id = next_lease_id
+    if not is_level_held(machine.history, machine.feature_level):
+        machine.raise_level(limits.FEATURE_LEVEL)
     machine.configuration = configuration
     machine.origins = {}
     machine.alarms = Alarms()
     machine.users.accounts.exposed = set()
     machine.etcd_urls = {}
+    machine.unconfirmed = set()
 
 
 def _moved(counter: Record, revision: int) -> Record:

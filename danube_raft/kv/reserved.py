@@ -8,7 +8,7 @@ From feature level 2 on:
 
 At feature level 1, everything under /counters/ and /users/ is reserved, and users are stored under /users/. Raising the
 level creates new user records. The records under /users/ remain as copies, because clients of release 0.1.0 read them
-there. Permissions never depend on a copy.
+there. Permissions never depend on a copy, and an operator can turn the copies off (`user_copies.py`).
 
 A mark is stored with an empty value. Clients see it as `{}` (`readable`), because they decode every value as JSON by
 default.
@@ -22,7 +22,7 @@ from danube_raft.errors import InvalidArgument
 from danube_raft.kv.history import History
 from danube_raft.kv.record import KEY, LEASE, VALUE, Record, successor
 from danube_raft.kv.results import RESERVED_KEY
-from danube_raft.wire.arguments import COUNTERS, MARKS, OWN, USER_COPIES, USERS
+from danube_raft.wire.arguments import COUNTERS, HOLD_FEATURE_LEVEL, MARKS, OWN, USER_COPIES, USERS
 from danube_raft.wire.byte_key import AnyKey, begins, below, bytes_of, key_of, prefix_end
 
 _MAY_BE: Final = (*OWN, COUNTERS, USER_COPIES)
@@ -124,6 +124,11 @@ def readable(history: History, record: Record) -> Record:
 def own_count(history: History) -> int:
     """Count the keys under the prefixes that feature level 2 reserves. At level 1, any such key blocks the upgrade."""
     return sum([history.count(*below(root)) for root in OWN])
+
+
+def is_level_held(history: History, level: int) -> bool:
+    """Whether keys keep the cluster at its feature level `level`."""
+    return HOLD_FEATURE_LEVEL in history.records or (level == 1 and own_count(history) > 0)
 
 
 def _within(root: str, start: AnyKey, end: AnyKey | None) -> tuple[AnyKey, AnyKey]:

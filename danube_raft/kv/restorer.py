@@ -120,9 +120,7 @@ def _machine(objects: list[Any], report: Callable[[int], None]) -> Machine:
     machine.reserved = reserved_at(header.feature_level)
     machine.users = Users.of(machine.history, machine.reserved.users)
     if header.feature_level >= 3:
-        *auth, etcd_urls, machine.wall_ms = cluster_fields
-        machine.etcd_urls = dict(etcd_urls)
-        machine.users.use_accounts(_accounts(accounts, roles, auth))
+        _restore_cluster(machine, accounts, roles, cluster_fields)
     machine.leases = _leases(header.next_lease_id, leases, lease_keys, records)
     machine.sessions = _sessions(sessions, results)
     machine.alarms = Alarms(alarms)
@@ -131,6 +129,18 @@ def _machine(objects: list[Any], report: Callable[[int], None]) -> Machine:
     expected = (header.state_bytes, header.event_bytes, header.kept_bytes)
     expect(sizes == expected, f"the sizes of the state are {sizes}, not {expected}")
     return machine
+
+
+def _restore_cluster(
+    machine: Machine, accounts: Iterable[Any], roles: Iterable[Any], items: list[Any]
+) -> None:
+    """Restore the accounts, the roles and the items of the section CLUSTER."""
+    if machine.feature_level >= 4:
+        *items, unconfirmed, machine.copies_users = items
+        machine.unconfirmed = set(unconfirmed)
+    *auth, etcd_urls, machine.wall_ms = items
+    machine.etcd_urls = dict(etcd_urls)
+    machine.users.use_accounts(_accounts(accounts, roles, auth))
 
 
 def _record(fields: Any) -> Record:

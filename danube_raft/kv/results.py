@@ -35,11 +35,16 @@ NO_COUNTER = "no counter"
 RESERVED_KEY = "reserved key"
 ALARM = "alarm"
 TOO_MANY_ALARMS = "too many alarms"
+LEASE_KEYS = "lease keys"
 """Rejection details. They are part of the replicated state and must never change."""
 
 TOO_MUCH_READ = (
     f"a transaction may visit at most {MAX_READ_RECORDS} records and return at most {MAX_READ_BYTES} bytes ({level_2.MAX_READ_RECORDS} and "
     f"{level_2.MAX_READ_BYTES} below feature level 3): read less, or read outside the transaction"
+)
+LEASE_DENIED = (
+    "the lease has a key that the user may not access: renewing a lease, revoking it and attaching a key need write "
+    "permission on all of its keys, and listing its keys needs read permission"
 )
 EXPOSED_NODE = (
     "authentication cannot be enabled because other hosts can reach the client port or the Raft port of a node without a credential. "
@@ -141,6 +146,8 @@ def explain(code: int, details: Any) -> str:
             return (
                 "the write was rejected because the alarm CORRUPT is active; `etcdctl alarm disarm` clears it"
             )
+        case errors.PermissionDenied.code, "lease keys":
+            return LEASE_DENIED
         case errors.LeaseExists.code, lease:
             return f"lease {lease} already exists"
         case errors.LeaseNotFound.code, lease:

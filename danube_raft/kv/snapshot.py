@@ -22,8 +22,8 @@ From feature level 3 on, these follow:
     ACCOUNTS     [user, password hash or nil, secret, roles], by user
     ROLES        [role, [key, range end, access] of each permission], by role
     CLUSTER      five items: whether authentication is enabled, its revision, the sorted ids of the exposed members, the members'
-                 [node id, etcd URL] by id, and the wall clock of the last entry. Feature level 4 adds the oldest
-                 readable revision
+                 [node id, etcd URL] by id, and the wall clock of the last entry. Feature level 4 adds the sorted ids of the
+                 unconfirmed members, whether user records are copied, and the oldest readable revision
 
 No fields may be added to the header, because an older release must be able to read the feature level from it and reject
 the snapshot for that reason.
@@ -142,6 +142,7 @@ def _sections(machine: Machine) -> list[list[Any]]:
     records, compaction_revision = history.records, history.compaction_revision
     accounts = machine.users.accounts
     oldest = [(key, chain[0]) for key, chain in history.chains.items()]
+    level_4_items = sorted(machine.unconfirmed), machine.copies_users, history.oldest_revision
     sections: list[list[Any]] = [
         [records[key] for key in history.keys("", None)],
         [first for _, first in sorted(oldest) if first[MOD_REVISION] <= compaction_revision],
@@ -160,7 +161,7 @@ def _sections(machine: Machine) -> list[list[Any]]:
             sorted(accounts.exposed),
             sorted(machine.etcd_urls.items()),
             machine.wall_ms,
-            *([history.oldest_revision] if machine.feature_level >= 4 else []),
+            *(level_4_items if machine.feature_level >= 4 else ()),
         ],
     ]
     return sections[: section_count(machine.feature_level)]

@@ -37,6 +37,8 @@ OWN = (USERS, MARKS)
 """Prefixes reserved for the store's own records. The rest of /danube-raft/ is available to clients;
 Danube's brokers use it for leader election.
 """
+HOLD_FEATURE_LEVEL = "/danube-raft/hold-feature-level"
+"""While this key exists, the feature level does not rise, so an operator can still roll back."""
 USER_COPIES = "/users/"
 """Holds the user records at feature level 1, and copies of them at higher levels (see `kv/reserved.py`)."""
 MAX_TEXT = 300

@@ -43,6 +43,8 @@ R_REQUEST_ID, R_STATUS, R_CLUSTER_ID, R_NODE_ID, R_TERM, R_REVISION, R_RESULT = 
 _REPLY_TYPES = (int,) * R_RESULT
 
 STATUS_OK = 0
+UNCONFIRMED_LEVEL = "unconfirmed level"
+"""The details of the `Timeout` with which a node rejects `auth_enable` until all members have confirmed the level."""
 
 SESSION = "session"
 LINEARIZABLE = "linearizable"

@@ -189,6 +189,12 @@ OPERATIONS: dict[str, Operation] = {
         permissions.admin,
     ),
     "user_key_remove": Operation(WRITE, (_USER, _HOLDER), "number removed", permissions.admin),
+    "user_copies": Operation(
+        WRITE,
+        (Argument("enabled", arguments.flag),),
+        "number of copies of user records that were created or deleted under `/users/`",
+        permissions.admin,
+    ),
     "user_create": Operation(
         WRITE, (_NAME, *_PASSWORD), "nothing. Fails if the user exists", permissions.admin
     ),
@@ -237,6 +243,9 @@ OPERATIONS: dict[str, Operation] = {
     ),
     "raise_feature_level": Operation(
         INTERNAL, (Argument("level", arguments.positive),), "nothing", permissions.node
+    ),
+    "confirm_feature_level": Operation(
+        INTERNAL, (), "nothing. The sending node has applied the rise of the level", permissions.node
     ),
     "get": Operation(
         READ, (Argument("key", arguments.key), _REVISION, WATCHABLE), "record or nil", permissions.read_key

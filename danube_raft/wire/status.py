@@ -131,6 +131,8 @@ class KvStatus(_SharedStatus, total=False):
     compaction_revision: int
     state_bytes: int
     feature_level: int
+    level_awaits: str
+    """In a new cluster, the members that have yet to report their feature level; empty otherwise."""
     full: bool
     """Whether the store has reached its quota."""
     alarms: Sequence[tuple[int, str]]
@@ -273,6 +275,10 @@ class NodeDiagnostics(ConsensusDiagnostics, SupervisorDiagnostics, HostFacts, to
 
     requests: Sequence[Sequence[float]]
     """Rows of age in ms, requests, errors, and the count, sum and maximum in ms of the write latencies."""
+    user_copies: int
+    """Number of keys under `/users/` that are copies of user records."""
+    other_users_keys: int
+    """Number of other keys under `/users/`."""
 
 
 # ---------------------------------------------------------------- usage

@@ -11,10 +11,9 @@ from typing import NamedTuple
 
 import pytest
 from fake_node import FakeNode
-from real_node import at_newest_level, own_node
+from real_node import own_node
 from typer.main import get_command
 
-from danube_raft import MetadataStore
 from danube_raft_cli.main import main
 
 
@@ -50,8 +49,6 @@ def node():
 def live(tmp_path_factory):
     """A real node, which all tests share: each has keys of its own."""
     with own_node(tmp_path_factory.mktemp("live") / "data") as node:
-        with MetadataStore(node.endpoint) as store:
-            at_newest_level(store)
         yield node
 
 
@@ -59,8 +56,6 @@ def live(tmp_path_factory):
 def undisturbed(tmp_path_factory):
     """A real node for one module whose tests count revisions. On the shared node, the leases of other tests expire at any time."""
     with own_node(tmp_path_factory.mktemp("undisturbed") / "data") as node:
-        with MetadataStore(node.endpoint) as store:
-            at_newest_level(store)
         yield node
 
 

@@ -6,7 +6,6 @@ import subprocess
 import sys
 
 import pytest
-from real_node import at_newest_level
 
 from danube_raft import MetadataStore
 from danube_raft_cli.options import unicode_of, variable_of
@@ -74,7 +73,6 @@ def test_other_programs_get_keys_in_utf_8():
 
 def test_ls_takes_a_path_that_is_no_text(tell, live):
     with MetadataStore(live.endpoint) as store:
-        at_newest_level(store)
         store.put(b"/listed\xff/a", 1)
         assert len(tell("ls", os.fsdecode(b"/listed\xff")).out.splitlines()) == 1
         store.delete(b"/listed\xff/a")

@@ -13,7 +13,7 @@ import time
 from types import SimpleNamespace
 
 import pytest
-from real_node import RealNode, at_newest_level, ran, until
+from real_node import RealNode, ran, until
 
 from danube_raft import AsyncMetadataStore, Key, MetadataStore, State, errors, when
 from danube_raft.client.aio import channel as async_channel
@@ -475,7 +475,6 @@ async def test_what_is_closed_while_it_opens_stays_closed(danube_node):
 
 @pytest.mark.parametrize("highest", [2**63 - 1, 2**63, 2**64 - 1])
 def test_the_list_of_leases_ends_at_the_highest_id(danube_node, danube_store, highest):
-    at_newest_level(danube_store)
     danube_store.lease_grant(60_000, lease=highest)
 
     async def listed():

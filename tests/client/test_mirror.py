@@ -9,7 +9,7 @@ from contextlib import suppress
 import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
-from real_node import at_newest_level, until
+from real_node import until
 
 from danube_raft import (
     AsyncMetadataStore,
@@ -311,7 +311,6 @@ async def test_a_mirror_whose_task_is_cancelled_with_its_store_names_the_store(d
 
 
 def test_a_mirror_takes_bytes_as_a_prefix_and_as_a_key(danube_store):
-    at_newest_level(danube_store)
     for key in ("/t/a", b"/t/\xff"):
         danube_store.put(key, 1)
     with danube_store.mirror(b"/t/") as mirror:

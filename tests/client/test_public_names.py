@@ -19,7 +19,8 @@ NAMES = [
 METHODS = [
     "add_member", "add_role", "add_user_key", "allocate_monotonic_id", "auth_status", "close", "compact",
     "compare_and_swap", "connection", "count", "create_user", "delete", "delete_prefix", "demote_member", "diagnostics",
-    "digest", "digest_reports", "disable_auth", "election", "enable_auth", "get", "get_bulk", "get_children",
+    "digest", "digest_reports", "disable_auth", "disable_user_copies", "election", "enable_auth",
+    "enable_user_copies", "get", "get_bulk", "get_children",
     "get_childrens", "get_many", "get_prefix", "grant_permission", "grant_role", "keys", "leadership", "lease", "lease_grant",
     "lease_keep_alive", "lease_keys", "lease_list", "lease_revoke", "lease_time_to_live", "list_and_watch", "lock",
     "lock_list", "member_history", "members", "mirror", "pages", "promote_member", "put", "put_many",

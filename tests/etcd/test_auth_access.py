@@ -11,8 +11,11 @@ from ports import free_ports
 from real_node import RealNode, until
 
 from danube_raft.config import load
-from danube_raft.errors import ConfigInvalid, NoLeader, PermissionDenied, Unauthenticated, Uncertain
+from danube_raft.errors import ConfigInvalid, NoLeader, PermissionDenied, Timeout, Unauthenticated, Uncertain
+from danube_raft.grpc.call import Status
 from danube_raft.kv.users import INVALID_TOKEN
+from danube_raft.node.etcd.records import refusal_of
+from danube_raft.wire.client import UNCONFIRMED_LEVEL
 from tests.etcd.test_auth import FAILED, NO_USER
 from tests.etcd.test_guards import failure, play
 from tests.etcd.test_port import Call, reply
@@ -53,6 +56,11 @@ def with_cluster_key(directory, **more):
     assert port.node.run("key", "new", cwd=directory).returncode == 0
     with port.node:
         yield port
+
+
+def test_auth_enable_error_names_the_unconfirmed_member():
+    refusal = refusal_of((1, 1, Timeout.code, 0, 0, 0, 0, "waiting for h3:1", UNCONFIRMED_LEVEL))
+    assert (refusal.status, refusal.text) == (Status.FAILED_PRECONDITION, "etcdserver: waiting for h3:1")
 
 
 @pytest.fixture
@@ -96,7 +104,6 @@ def test_a_remote_port_of_a_cluster_with_a_key_needs_a_password_even_while_authe
             assert port.ask(path, **fields)["message"] == NO_USER
         assert port.ask("auth/authenticate", **ROOT)["message"] == FAILED
         with port.node.store(key_file=tmp_path / "admin.key") as store:
-            until(lambda: store.status()["feature_level"] >= 3, "feature level 3")
             store.create_user(**ROOT)
             store.grant_role("root", "root")
         assert "header" in port.ask("kv/put", port.ask("auth/authenticate", **ROOT)["token"], **KEY)

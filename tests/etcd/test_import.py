@@ -14,7 +14,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 import pytest
 from ports import free_ports
 from real_cluster import Guard
-from real_node import START_S, at_newest_level, own_node, until
+from real_node import START_S, own_node, until
 
 import danube_raft_cli.migrate
 from danube_raft import MetadataStore
@@ -124,7 +124,6 @@ def node(tmp_path_factory):
 def here(node):
     """An empty store."""
     with MetadataStore(node.endpoint, raw=True) as store:
-        at_newest_level(store)
         for lease in store.lease_list():
             with suppress(LeaseNotFound):
                 store.lease_revoke(lease.lease)

@@ -214,7 +214,8 @@ def test_filling_a_lease_checks_each_key_once(store, monkeypatch):
     assert len(checked) == 2 * 100, "once on each replica"
 
 
-def test_a_user_of_an_earlier_release_keeps_its_own_leases(store):
+def test_user_with_write_paths_keeps_own_leases_at_level_3():
+    store = Driver(level=3)
     store.do("user_set", "app", (), ("/a",))
     (lease,) = store.result_for(APP, "lease_grant", 10_000)[2]
     store.do("put", "/other", b"", False, lease)

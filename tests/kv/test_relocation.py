@@ -41,6 +41,7 @@ def moved(driver):
 def test_any_state_moves_and_is_a_state_again(seed, count):
     """The reader of snapshots checks the state. Only the history and the nodes are dropped."""
     machine = Machine()
+    machine.use_level(2)
     for entry in entries(seed, count):
         machine.apply(entry)
     before = copied(machine)

@@ -11,7 +11,7 @@ from cluster_keys import ClusterKeys
 from ports import free_ports
 from prometheus_client.parser import text_string_to_metric_families
 from real_cluster import RealCluster
-from real_node import WAIT_S, RealNode, at_newest_level, until
+from real_node import WAIT_S, RealNode, until
 
 from danube_raft.node.supervisor.backups import backups_in, name_of
 
@@ -32,7 +32,6 @@ def test_nodes_share_a_directory_and_a_backup_begins_a_new_cluster(tmp_path):
     shared.mkdir()
     with RealCluster(tmp_path, backup_dir=shared, backup_ms=1_000, backup_keep=2) as cluster:
         with cluster.store() as store:
-            at_newest_level(store)
             cluster_id = store.status()["cluster_id"]
             shared.mkdir(exist_ok=True)
             foreign = {"notes.txt", name_of(cluster_id + 1, 0), name_of(cluster_id, 0) + ".kept", "other.tmp"}

@@ -28,7 +28,6 @@ from history import UNCERTAIN, History
 from history_checks import Fault, check_history
 from lasting_cases import LASTING_CASES
 from real_cluster import RealCluster, waited
-from real_node import at_newest_level
 
 pytestmark = [pytest.mark.process]
 
@@ -76,8 +75,6 @@ class Clusters:
             directory.mkdir()
             cluster = RealCluster(directory, proxied=case.proxied, **dict(case.settings)).__enter__()
             self._running[wanted] = cluster
-            with cluster.store() as store:
-                at_newest_level(store)
         return self._running[wanted]
 
     def discard(self, case):

@@ -97,8 +97,8 @@ def test_crash_loops_of_the_etcd_process_are_reported_with_their_cause(tmp_path)
 
 def test_a_restarted_etcd_process_does_not_block_an_upgrade_at_feature_level_1(tmp_path):
     health, etcd = (f"127.0.0.1:{port}" for port in free_ports(2))
-    node = RealNode(tmp_path / "data", progress_ms=100, digest_ms=0, health_listen=health, etcd_listen=etcd)
-    with node:
+    node = RealNode(tmp_path / "data", progress_ms=100, health_listen=health, etcd_listen=etcd)
+    with node.hold_level_1():
         node.kill_child("etcd")
         until(lambda: samples(node)["restarts_total",] == 1, "the restart")
         until(lambda: not unready(node), "a ready node")

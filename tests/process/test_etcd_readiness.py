@@ -6,7 +6,7 @@ from contextlib import suppress
 import pytest
 from ports import free_ports
 from real_cluster import RealCluster
-from real_node import WAIT_S, at_newest_level, until
+from real_node import WAIT_S, until
 
 pytestmark = pytest.mark.process
 
@@ -23,7 +23,6 @@ def test_the_port_listens_after_a_restart_without_a_quorum(tmp_path):
     node.environment["DANUBE_RAFT_ETCD_LISTEN"] = f"127.0.0.1:{port}"
     with cluster:
         with node.store() as store:
-            at_newest_level(store)
             store.put("/a", 1)
         other.stop()
         node.stop()

@@ -6,7 +6,7 @@ Nodes in threads only pretend to be exposed, so that all ports stay on loopback.
 import socket
 
 import pytest
-from real_node import RealNode, at_newest_level, own_node
+from real_node import RealNode, own_node
 
 from danube_raft import MetadataStore
 from danube_raft.config import Config
@@ -25,7 +25,6 @@ def expose(monkeypatch):
 
 
 def add_root(store):
-    at_newest_level(store)
     store.create_user("root")
     store.grant_role("root", "root")
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 from playwright.sync_api import expect, sync_playwright
-from real_node import at_newest_level, own_node
+from real_node import own_node
 
 from danube_raft import MetadataStore
 from danube_raft_cli.ui import search
@@ -38,7 +38,6 @@ def served(tmp_path_factory):
         MetadataStore(node.endpoint, raw=True) as store,
         PageServer(0, Answers(store, node.endpoint)) as server,
     ):
-        at_newest_level(store)
         threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
         yield store, server.address
         server.shutdown()

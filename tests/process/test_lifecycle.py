@@ -9,7 +9,7 @@ import time
 
 import pytest
 from data_dirs import made
-from real_node import PROCESSES, WAIT_S, RealNode, at_newest_level, own_node, until
+from real_node import PROCESSES, WAIT_S, RealNode, own_node, until
 
 from danube_raft import MetadataStore
 from danube_raft.errors import NewerFormat
@@ -95,8 +95,6 @@ def test_a_stop_of_the_whole_group_at_once_is_as_orderly_as_any(tmp_path):
 
 def test_the_processes_are_told_apart_by_name_and_get_a_core_as_quickly_as_any_program(running):
     """Under another scheduling policy, a put beside a busy program took twice as long."""
-    with running.store() as store:
-        at_newest_level(store)
     family = [running.process, *map(running.child, PROCESSES)]
     assert {process.name() for process in family[1:]} == {f"dr-{name}" for name in PROCESSES}
     assert {os.sched_getscheduler(process.pid) for process in family} == {os.sched_getscheduler(0)}
@@ -152,8 +150,7 @@ def test_an_older_version_stops_where_the_feature_level_was_raised(tmp_path, mon
     monkeypatch.setattr(limits, "FEATURE_LEVEL", level)
     later = own_node(tmp_path / "data")
     with later, MetadataStore(later.endpoint) as store:
-        store.digest()
-        until(lambda: store.status()["feature_level"] == level, "the leader to raise the feature level")
+        assert store.status()["feature_level"] == level
         store.put("/a", 1)
     code, text = refused(RealNode(tmp_path / "data"))
     assert code == NewerFormat.exit_code

@@ -10,7 +10,7 @@ import pytest
 from cluster_keys import ClusterKeys
 from playwright.sync_api import expect, sync_playwright
 from real_cluster import RealCluster
-from real_node import WAIT_S, at_newest_level, until
+from real_node import WAIT_S, until
 
 CHROMIUM = shutil.which("chromium") or shutil.which("chromium-browser") or shutil.which("google-chrome")
 MARKUP = "<img src=x onerror=document.write(1)><script>alert(1)<script>"
@@ -152,7 +152,6 @@ def test_a_viewer_on_a_telephone_and_an_admin_at_a_keyboard(tmp_path, monkeypatc
         sync_playwright() as playwright,
         playwright.chromium.launch(executable_path=CHROMIUM) as browser,
     ):
-        at_newest_level(store)
         for key, value in (
             (f"/topics/{MARKUP}", MARKUP),
             ("/topics/orders", MARKUP),

@@ -8,7 +8,7 @@ from pathlib import Path
 import msgpack
 import pytest
 import zmq
-from real_node import RealNode, at_newest_level
+from real_node import RealNode
 from recording import packed
 from wire_samples import LEASE, REQUEST_ID
 
@@ -99,8 +99,6 @@ def test_a_new_node_gives_the_answers_on_the_page(node):
 
 
 def test_every_operation_that_has_one_answer_works_with_a_req_socket(node):
-    with node.store() as store:
-        at_newest_level(store)
     with req(node) as ask, req(node, relaxed=True) as ask_relaxed:
         grant = client.pack_request("lease_grant", REQUEST_ID, 60_000)
         while msgpack.unpackb(ask(grant))[client.R_RESULT] < LEASE:

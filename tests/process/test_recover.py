@@ -6,7 +6,7 @@ from contextlib import closing
 import pytest
 from ports import free_ports
 from real_cluster import RealCluster
-from real_node import RealNode, at_newest_level
+from real_node import RealNode
 
 from danube_raft.errors import Compacted
 from danube_raft.kv.relocation import STEP
@@ -30,7 +30,6 @@ def addresses(node):
 def fill(node):
     """Write something of everything; the records, a revision, and the last id of a counter."""
     with node.store() as store:
-        at_newest_level(store)
         for number in range(200):
             store.put(f"/k/{number % 20}", number)
         store.put_with_ttl("/session", 1, 600_000)

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 from other_user import USER, needs_root, public_directory
-from real_node import RealNode, at_newest_level
+from real_node import RealNode
 from skip_policy import PRIVATE_CHECKOUT
 
 PAGE = Path(__file__).parents[2] / "docs" / "guides" / "recover.md"
@@ -84,7 +84,6 @@ def test_the_documented_restore_works_for_the_user_of_the_node(place):
     os.chown(node.data_dir, USER.pw_uid, USER.pw_gid)
     usual = {"cwd": home, "env": node.environment, "capture_output": True, "text": True, "timeout": 60}
     with node, node.store() as store:
-        at_newest_level(store)
         store.put("/k", "saved")
         save = ("snapshot", "save", "backup.snap", "--endpoints", node.endpoint)
         subprocess.run([sys.executable, "-m", "danube_raft_cli", *save], check=True, **usual)

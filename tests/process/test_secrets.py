@@ -9,7 +9,7 @@ from itertools import islice
 
 import pytest
 from ports import free_ports
-from real_node import RealNode, at_newest_level, until
+from real_node import RealNode, until
 
 from danube_raft import Prefix, when
 from danube_raft.client.core.operation import Request
@@ -113,7 +113,6 @@ def test_no_output_contains_a_secret(tmp_path):
     )
     client = {"env": os.environ | {"DANUBE_RAFT_ENDPOINTS": node.endpoint}, "text": False}
     with node, node.store(raw=True) as store:
-        at_newest_level(store)
         until(lambda: leader_of(etcd), "the etcd port")
         # The node records requests for `top` from this call on.
         store.usage()

@@ -19,7 +19,7 @@ import pytest
 from cluster_keys import ClusterKeys
 from ports import free_ports
 from real_cluster import RealCluster
-from real_node import PROCESSES, START_S, RealNode, at_newest_level, until
+from real_node import PROCESSES, START_S, RealNode, until
 from recording import RECORDINGS
 from release import RELEASES, TODAY, NoRelease, take_out
 
@@ -358,7 +358,8 @@ def test_released_clients_read_watch_and_mirror_everything(data, released, tmp_p
         shutil.copytree(RECORDINGS / data / "node", node.data_dir)
     client = {"DANUBE_RAFT_ENDPOINTS": node.endpoint, "DANUBE_RAFT_KEY_FILE": admin}
     with node, node.store(key_file=admin, raw=True) as store:
-        at_newest_level(store)
+        store.digest()
+        until(lambda: store.status()["feature_level"] == TODAY.feature_level, "the feature level")
         if data == "new":
             store.allocate_monotonic_id("recorded")
         else:
@@ -541,7 +542,7 @@ def test_a_cluster_with_users_is_updated(old, tmp_path, monkeypatch, threads):
     late.arguments = first.arguments
     monkeypatch.setenv("DANUBE_RAFT_ENDPOINTS", ",".join(cluster.endpoints))
 
-    # Below level 2 no etcd port opens, and each node that has one waits five seconds for it.
+    # Below level 2 no etcd port opens.
     has_etcd_ports = old.feature_level > 1
     matrix = permission_matrix.Matrix(tmp_path, cluster.nodes if has_etcd_ports else others[-1:])
 

@@ -58,6 +58,8 @@ def dump(machine):
         "accounts": [getattr(machine.users.accounts, name) for name in ACCOUNTS],
         "next_lease": leases.next_id,
         "feature_level": machine.feature_level,
+        "unconfirmed": sorted(machine.unconfirmed),
+        "copies_users": machine.copies_users,
         "sessions": [
             (client_id, used_ms, floor, sorted(results.items()))
             for client_id, used_ms, floor, results in sessions.each()

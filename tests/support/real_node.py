@@ -13,9 +13,11 @@ import time
 
 import psutil
 from ports import free_ports
+from stepped_kv import members, planted, put, state
 
 from danube_raft import MetadataStore, Node
 from danube_raft.kv.limits import FEATURE_LEVEL
+from danube_raft.wire.arguments import HOLD_FEATURE_LEVEL
 
 WAIT_S = 20.0
 START_S = 30.0
@@ -100,6 +102,18 @@ class RealNode:
                 env={**self.environment, **self.release},
             )
         return self.process
+
+    def hold_level_1(self):
+        """Create the data directory of a cluster that is held at feature level 1. Returns the node."""
+        machine = state(members(1, 1), put(2, HOLD_FEATURE_LEVEL, b"true"))
+        directory = self.data_dir.with_suffix(".saved")
+        planted(directory, machine)
+        (file,) = directory.glob("*.snap")
+        addresses = "--raft-listen", self.raft_endpoint, "--client-listen", self.endpoint
+        self.run(
+            "node", "recover", "--data-dir", str(self.data_dir), *addresses, "--from", str(file), check=True
+        )
+        return self
 
     def start(self):
         self.spawn()

@@ -109,7 +109,7 @@ class SteppedKv(SteppedHandler):
         """Load the snapshot that consensus chooses, then report a leader that has committed no further."""
         self.hear(local.LoadSnapshot(index, term), FOLLOWER)
         self.hear(local.ReadReady(FIRST_ROUND, index))
-        assert self.kv.ready
+        assert self.kv.admission.caught_up
         self.take(local.ReadIndex)
 
     def snapshot(self, term=1):

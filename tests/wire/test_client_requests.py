@@ -147,7 +147,7 @@ def test_an_answer_to_a_broken_request_still_finds_its_id():
 def test_kinds_say_which_way_a_request_goes():
     kinds = {op: client.kind_of(op) for op in OPERATIONS}
     assert [op for op, kind in kinds.items() if kind == INTERNAL] == [
-        "expire", "digest_report", "announce", "raise_feature_level",
+        "expire", "digest_report", "announce", "raise_feature_level", "confirm_feature_level",
     ]  # fmt: skip
     assert {op for op, kind in kinds.items() if kind == READ} == {
         "get",

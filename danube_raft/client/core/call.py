@@ -56,6 +56,9 @@ OF_ONE_NODE = (
 # Rejections that may be specific to one node, because they depend on its disk, data or version, or on a new permission
 # that it has not applied yet. The request tries every endpoint once, and fails only if all of them reject it.
 
+_LAGGING = (errors.ProtocolVersion, errors.NoLeader)
+"""Rejections from a node that has missed a rise of the feature level."""
+
 _SETTLES_ALL = (
     errors.InvalidArgument, errors.KeyEmpty, errors.RequestTooLarge, errors.TooManyOperations,
     errors.DuplicateKey, errors.Compacted, errors.FutureRevision, errors.LeaseNotFound, errors.LeaseExists,
@@ -309,6 +312,9 @@ class Call:
             self._unsettled = ()
         if request_id != self._current:
             return
+        if self._error is not None and self._awaits_members() and isinstance(error, _LAGGING):
+            # This node is probably an awaited member, and its error would hide the cause.
+            error = self._error
         self._error = error
         if isinstance(error, errors.StaleSerial):
             # All attempts have the same serial, and the nodes have forgotten its result.
@@ -338,6 +344,10 @@ class Call:
     def has_lost_attempt(self) -> bool:
         """Whether, besides the attempt that completed the call, another attempt may have taken effect."""
         return len(self._unsettled) > 1
+
+    def _awaits_members(self) -> bool:
+        """Whether the last error says that `auth_enable` waits for members to confirm the feature level."""
+        return self._error is not None and self._error.details == wire.UNCONFIRMED_LEVEL
 
     def _may_differ(self, error: errors.DanubeRaftError) -> bool:
         """Whether another node may serve a request that this node rejected with `error`."""
@@ -373,6 +383,8 @@ class Call:
                 {"client_id": self._session.client_id, "serial": self._serial} if self.is_write else None
             )
             hint = hint and "; check that the cluster has a leader and that the endpoints are client ports"
+            if self._awaits_members():
+                hint = f". The last response was: {self._error}"
             return errors.Uncertain(
                 f"no response to {self._op} from {names} {waited}; it may have been applied{hint}", details
             )

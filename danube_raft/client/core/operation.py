@@ -343,6 +343,11 @@ def user_set(name: str, read: Paths, write: Paths, admin: bool) -> Request[int]:
     return Request("user_set", (name, read, write, admin), number)
 
 
+def user_copies(enabled: bool) -> Request[int]:
+    """Turn the copies of user records on or off."""
+    return Request("user_copies", (enabled,), number)
+
+
 def plain(op: str, *args: Any) -> Request[None]:
     """A write without a result."""
     return Request(op, args, lambda _: None)

@@ -412,14 +412,37 @@ class Administration(Requests):
         """
         self._send(operation.plain("role_revoke", role, *operation.bounds(key, end, prefix)))
 
+    # ---------------------------------------------------------------- copies of user records
+
+    def disable_user_copies(self) -> int:
+        """Stop copying user records to `/users/`, and delete the existing copies. Needs feature level 4.
+
+        Other keys under `/users/` are not changed. Only clients of release 0.1.0 read the copies, to list the users.
+
+        Returns:
+            The number of deleted copies.
+        """
+        return self._send(operation.user_copies(enabled=False))
+
+    def enable_user_copies(self) -> int:
+        """Copy user records to `/users/` again, except where such a key already exists. Needs feature level 4.
+
+        Returns:
+            The number of created copies.
+        """
+        return self._send(operation.user_copies(enabled=True))
+
     # ---------------------------------------------------------------- authentication
 
     def enable_auth(self) -> None:
         """Enable authentication on the etcd port, which then requires a password or a client certificate.
 
+        Waits until every member has confirmed a feature level that supports authentication.
+
         Raises:
             InvalidArgument: The user `root` does not have the role `root`, or a node without a cluster key is reachable
                 from other hosts.
+            Timeout: A member has not confirmed the level. The message names the member.
         """
         self._send(operation.plain("auth_enable"))
 

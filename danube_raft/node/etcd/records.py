@@ -16,7 +16,15 @@ from danube_raft.kv.results import ALARM, NO_SUCH_KEY, RESERVED_KEY
 from danube_raft.kv.users import INVALID_TOKEN, NO_CREDENTIALS
 from danube_raft.node.etcd import messages
 from danube_raft.node.transport.node_link import Reply
-from danube_raft.wire.client import R_CLUSTER_ID, R_NODE_ID, R_RESULT, R_REVISION, R_STATUS, R_TERM
+from danube_raft.wire.client import (
+    R_CLUSTER_ID,
+    R_NODE_ID,
+    R_RESULT,
+    R_REVISION,
+    R_STATUS,
+    R_TERM,
+    UNCONFIRMED_LEVEL,
+)
 from danube_raft.wire.limits import MAX_INTEGER, MAX_KEY_BYTES, MAX_LEASE, NEGATIVE_LEASES
 
 M = TypeVar("M")
@@ -120,6 +128,8 @@ def refusal_of(reply: Reply) -> EtcdError:
         )
     elif code == errors.Unauthenticated.code and isinstance(details, str):
         known = LOGIN_NEEDED.get(details, known)
+    elif code == errors.Timeout.code and details == UNCONFIRMED_LEVEL:
+        known = Status.FAILED_PRECONDITION, message
     elif code == errors.Rejected.code and details == ALARM:
         known = Status.DATA_LOSS, "corrupt cluster"
     status, text = known or (Status.INVALID_ARGUMENT, str(message))

@@ -23,6 +23,7 @@ import logging
 from collections.abc import Callable
 
 from danube_raft.errors import DanubeRaftError, NoLeader, PermissionDenied, Unauthenticated
+from danube_raft.kv.lease_access import KEYS_LEVEL, LeaseAccess
 from danube_raft.kv.permissions import Rights
 from danube_raft.kv.users import INVALID_TOKEN, NO_CREDENTIALS, Holder, User, key_of_user, why_unknown
 from danube_raft.node.handler import EVERYBODY, Credentials, Envelope, behalf_of
@@ -48,6 +49,7 @@ NOTHING = User()
 MEMBER = Holder("", "", Rights())
 NO_SENDER = "~none"
 """Placeholder key for an etcd client that must present credentials but has not. It belongs to no user."""
+_LEASE_OPERATIONS = frozenset(("lease_keep_alive", "lease_revoke", "lease_time_to_live"))
 _UNKNOWN = {
     None: "unknown access key: it was removed or belongs to another cluster, or the name in the certificate matches no user",
     NO_CREDENTIALS: "the client presented neither a token nor a certificate",
@@ -178,6 +180,8 @@ class Access(Service):
         op = fields[OP]
         lacking = holder.lacks(op, fields[ARGS:])
         if lacking is None:
+            if op in _LEASE_OPERATIONS and self._replica.machine.feature_level < KEYS_LEVEL:
+                self._check_lease_keys(request, holder)
             return
         # The retry of a write that was applied before the permissions changed gets its cached result from the state
         # machine. Only deduplicated writes qualify: any other request can carry a serial too, and would be served.
@@ -191,6 +195,19 @@ class Access(Service):
         raise self._refused(
             "permission_denied", PermissionDenied(_denial(holder, self._user(holder), op, lacking)), holder
         )
+
+    def _check_lease_keys(self, request: ClientRequest, holder: Holder) -> None:
+        """Enforce on arrival the rule for the keys of a lease, which the state machine applies only from `KEYS_LEVEL` on."""
+        if holder.rights.admin:
+            return
+        machine, fields = self._replica.machine, request.fields
+        leases = LeaseAccess(
+            machine.leases, machine.users, (request.key, 0), KEYS_LEVEL, machine.history.progress
+        )
+        try:
+            leases.check_request(fields[OP], fields[ARGS:])
+        except PermissionDenied as error:
+            raise self._refused("permission_denied", error, holder) from None
 
     def command(self, request: ClientRequest) -> Command:
         """Build the command for a write. It omits the access key for the cluster's admin and, below feature level 3, for anonymous clients."""

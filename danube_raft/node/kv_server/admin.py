@@ -12,6 +12,7 @@ from typing import Any, Final, cast
 
 from danube_raft.config import NEVER
 from danube_raft.errors import Timeout, Uncertain, from_wire
+from danube_raft.kv.user_copies import find_copies
 from danube_raft.node.handler import KV
 from danube_raft.node.histogram import Histogram, Samples
 from danube_raft.node.kv_server.access import Access
@@ -23,6 +24,8 @@ from danube_raft.node.kv_server.watches import WatchService
 from danube_raft.node.kv_server.writes import WriteService
 from danube_raft.node.system.host import Host
 from danube_raft.version import __version__, interpreter
+from danube_raft.wire.arguments import USER_COPIES
+from danube_raft.wire.byte_key import below
 from danube_raft.wire.client import ARGS, OP
 from danube_raft.wire.limits import REQUEST_MS
 from danube_raft.wire.local import LeaderRequest, LeaderResult, StatusReply, StatusRequest
@@ -128,12 +131,24 @@ class StatusService(Service):
                 **cast("ConsensusDiagnostics", message.status),
                 **self.of_supervisor,
                 **self._host.facts(),
+                **self._count_users_keys(),
                 "requests": self._samples.report(now),
             }
             for request in requests:
                 self._replica.answer(request, (found,))
         else:
             self._answer_status(requests, cast("ConsensusStatus", message.status), now)
+
+    def _count_users_keys(self) -> NodeDiagnostics:
+        """Count the keys under /users/. At feature level 1, the prefix holds the records themselves."""
+        machine = self._replica.machine
+        if machine.feature_level == 1:
+            return {}
+        copies = len(find_copies(machine.history, machine.users.by_name)) if machine.copies_users else 0
+        return {
+            "user_copies": copies,
+            "other_users_keys": machine.history.count(*below(USER_COPIES)) - copies,
+        }
 
     def _answer_status(self, requests: list[ClientRequest], theirs: ConsensusStatus, now: int) -> None:
         own, me = self._own_report(now), self._replica.identity

@@ -39,9 +39,9 @@ from danube_raft.node.kv_server.requests import ClientRequest
 from danube_raft.node.kv_server.service import Replica, Service
 from danube_raft.node.readiness import NOT_CAUGHT_UP
 from danube_raft.storage.auth_marker import AuthMarker
-from danube_raft.wire import level_1, level_2
+from danube_raft.wire import level_1, level_2, level_3
 from danube_raft.wire.client import CONSISTENCY, MIN_REVISION, OP, STALE
-from danube_raft.wire.commands import command_of
+from danube_raft.wire.commands import ANONYMOUS, command_of
 from danube_raft.wire.declarations import READ, WATCH, WRITE
 from danube_raft.wire.limits import REQUEST_BYTES
 from danube_raft.wire.local import HandingOver, HandOver, ReadIndex, ReadReady, Space
@@ -104,11 +104,8 @@ class Admission(Service):
                 raise RequestTooLarge(
                     f"the request has {request.size} bytes, over the limit of {REQUEST_BYTES}"
                 )
-            level = self._replica.machine.feature_level
-            if level < 3:
-                if level == 1:
-                    level_1.check(request.fields)
-                level_2.check(request.fields)
+            if self._replica.machine.feature_level < 4:
+                self._check_level(request)
             # The state machine rejects it too, but only after this node has announced that it is exposed.
             if request.fields[OP] == "auth_enable" and self._replica.config.is_exposed:
                 raise InvalidArgument(EXPOSED_NODE, EXPOSED)
@@ -117,6 +114,18 @@ class Admission(Service):
         knows = UNKNOWN < self._committed <= self._replica.machine.applied_index
         if not (knows and kind == READ and request.fields[CONSISTENCY] == STALE):
             raise NoLeader(NOT_CAUGHT_UP)
+
+    def _check_level(self, request: ClientRequest) -> None:
+        """Raise an error if the cluster's feature level does not allow this write yet."""
+        machine = self._replica.machine
+        if machine.feature_level == 1:
+            level_1.check(request.fields)
+        if machine.feature_level < 3:
+            level_2.check(request.fields)
+            # The cluster may have enabled authentication before it added this node (`level_confirmation.py`).
+            if request.key == ANONYMOUS and self._replica.identity.node_id not in machine.member_ids:
+                raise NoLeader(NOT_CAUGHT_UP)
+        level_3.check(request.fields)
 
     def check_space(self, request: ClientRequest) -> None:
         """Raise NoSpace if there is not enough disk space for this write.

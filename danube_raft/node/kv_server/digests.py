@@ -9,9 +9,7 @@
   a restart may describe a state that has since been replaced.
 - A mismatch is logged once a majority agrees, or can no longer agree. If reports are missing, it is logged at the next
   digest, because a node that is down may stay down for a long time.
-- Each report includes the feature level that the node's release supports. When all members report a higher level for
-  the same digest, the leader raises the cluster's level. This leaves a few minutes to roll back after an upgrade. A
-  new cluster has nothing to roll back to, so its first digests are requested early.
+- Each report includes the feature level that the node's release supports (`level_raiser.py`).
 
 `kv/digests.py` decides which replicas have diverged. If this node is one of them, it records that on disk and
 exits immediately, so that it serves nothing more from the diverged state. It then restarts without a state, and waits
@@ -31,15 +29,15 @@ from danube_raft.errors import Corrupt, DiskFailed, Overloaded, StateLost
 from danube_raft.kv import limits
 from danube_raft.kv.digests import KEPT, Verdict, judge
 from danube_raft.kv.machine import Machine
-from danube_raft.kv.reserved import own_count
 from danube_raft.kv.snapshot import FORMAT
 from danube_raft.node.kv_server.admission import Admission
+from danube_raft.node.kv_server.level_confirmation import LevelConfirmation
+from danube_raft.node.kv_server.level_raiser import LevelRaiser
 from danube_raft.node.kv_server.requests import ClientRequest
 from danube_raft.node.kv_server.service import Replica, Service
 from danube_raft.node.kv_server.writes import WriteService
 from danube_raft.node.system.forked_job import ABANDONED, Begin, Encode, Failed, Outcome, Work, Worker
 from danube_raft.storage.snapshot_store import SnapshotDir
-from danube_raft.wire.arguments import OWN
 from danube_raft.wire.client import ARGS
 from danube_raft.wire.entry import Entry, unpack_configuration
 from danube_raft.wire.status import KvStatus
@@ -47,13 +45,6 @@ from danube_raft.wire.status import KvStatus
 DIGEST = "digest"
 REPORT = "digest_report"
 DIGEST_CHILD = b"dr-digest"
-
-HOLD = "/danube-raft/hold-feature-level"
-"""While this key exists, the leader does not raise the feature level, so an operator can still roll back."""
-
-NEW_MS = 60_000
-"""A cluster younger than this requests a digest every `RAISE_MS` until it reaches this release's feature level."""
-RAISE_MS = 200
 
 NOTHING = Verdict(settled=False, hopeful=True, differ=False, diverged=())
 
@@ -80,11 +71,15 @@ class DigestService(Service):
         writes: WriteService,
         snapshots: SnapshotDir,
         begin: Begin,
+        raiser: LevelRaiser,
+        confirmation: LevelConfirmation,
     ) -> None:
         self.operations = {DIGEST: self._ask, "digest_reports": self._answer_reports}
         self._replica = replica
         self._admission = admission
         self._writes = writes
+        self._raiser = raiser
+        self._confirmation = confirmation
         self._snapshots = snapshots
         self._worker = Worker(begin, replica.config.snapshot_max_ms)
         self._hashed_index = 0
@@ -97,11 +92,10 @@ class DigestService(Service):
         self._difference = ""
         self._made = self._failed = 0
         self._has_asked = False
-        self._in_the_way = 0
-        """Number of keys that last prevented raising the feature level."""
 
     def start(self, now: int) -> None:
-        """Start the digest interval."""
+        """Start the digest interval, and reschedule after the first entry, which lists the members of a new cluster."""
+        self.listen()
         self._last_at = now
         self._replica.machine.digests.changed = self.listen
 
@@ -113,7 +107,7 @@ class DigestService(Service):
         self.wake()
 
     def role_changed(self, now: int) -> None:  # noqa: ARG002
-        """Reschedule, because only the leader requests digests."""
+        """Reschedule, because the role determines whether this node requests digests."""
         self.wake()
 
     def applied(self, entry: Entry, now: int) -> None:
@@ -144,7 +138,8 @@ class DigestService(Service):
         self._worker.turn(now)
         for index in self._replica.machine.digests.take_news():
             self._judge(index)
-            self._raise_feature_level(index)
+            self._raiser.record_reports(index)
+            self._confirmation.record_reports(index)
         if now >= self._ask_at:
             self._last_at, self._has_asked = now, True
             self._writes.propose(DIGEST)
@@ -165,7 +160,8 @@ class DigestService(Service):
                 KEPT - 1,
             )
             return
-        self._writes.propose(REPORT, index, FORMAT, outcome, limits.FEATURE_LEVEL)
+        if self._confirmation.can_report_digest():
+            self._writes.propose(REPORT, index, FORMAT, outcome, limits.FEATURE_LEVEL)
 
     def _judge(self, index: int, *, waits: bool = True) -> None:
         machine, node_id = self._replica.machine, self._replica.identity.node_id
@@ -221,45 +217,15 @@ class DigestService(Service):
         self._difference = f"replica states differ at index {index}: {what} ({hashes})"
         log.warning("%s", self._difference, extra={"fields": {"digest_index": index}})
 
-    def _raise_feature_level(self, index: int) -> None:
-        """Propose a higher feature level if all members support it. The next digest retries a lost proposal."""
-        machine = self._replica.machine
-        if self._replica.role.role != "leader" or not machine.configuration:
-            return
-        configuration = unpack_configuration(machine.configuration)
-        members = {member.node_id for member in configuration.members}.union(configuration.outgoing)
-        level = machine.digests.supported_level(index, members)
-        if level <= machine.feature_level:
-            return
-        if HOLD in machine.history.records:
-            log.debug("the feature level stays at %d because the key %s exists", machine.feature_level, HOLD)
-            return
-        others = own_count(machine.history)
-        if machine.feature_level == 1 and others:
-            if others != self._in_the_way:
-                log.warning(
-                    "the feature level stays at %d: level %d reserves %s for internal records, but %d user keys exist there; move them",
-                    machine.feature_level, level, " and ".join(OWN), others,
-                )  # fmt: skip
-            self._in_the_way = others
-            return
-        log.info("all members support feature level %d: raising it from %d", level, machine.feature_level)
-        self._writes.propose("raise_feature_level", level)
-
     @property
     def _ask_at(self) -> int:
         """Time at which this node requests the next digest.
 
-        Only the leader requests digests, and never while it is hashing. With a large state, requests would otherwise
-        arrive faster than any node can report.
+        A node requests none while it is hashing. With a large state, requests would otherwise arrive faster than any node
+        can report.
         """
-        machine, pause = self._replica.machine, self._replica.config.digest_ms
-        if self._replica.role.role != "leader" or not pause or self._worker.busy:
-            return NEVER
-        is_new = machine.feature_level < limits.FEATURE_LEVEL and machine.cluster_ms < NEW_MS
-        if is_new:
-            pause = min(pause, RAISE_MS) if self._has_asked else 0
-        return self._last_at + pause
+        interval_ms = self._raiser.digest_interval_ms(is_first=not self._has_asked)
+        return NEVER if interval_ms is None or self._worker.busy else self._last_at + interval_ms
 
     # ---------------------------------------------------------------- clients
 

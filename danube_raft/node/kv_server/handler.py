@@ -47,6 +47,8 @@ from danube_raft.node.kv_server.admission import Admission, AuthGuard
 from danube_raft.node.kv_server.deletes import DeleteService
 from danube_raft.node.kv_server.digests import DigestService
 from danube_raft.node.kv_server.housekeeping import Housekeeping
+from danube_raft.node.kv_server.level_confirmation import LevelConfirmation
+from danube_raft.node.kv_server.level_raiser import LevelRaiser
 from danube_raft.node.kv_server.locks import LockService
 from danube_raft.node.kv_server.reads import ReadQueue, ReadService
 from danube_raft.node.kv_server.requests import Bodies, ClientRequest
@@ -130,9 +132,15 @@ class KvServer(Handler):
         self.reads = ReadService(replica, queue, UserQueries(replica, self.access).answers)
         self._status = StatusService(replica, boot.pid, self.report, self.access, host)
         self._usage = UsageService(replica, queue, self.access, self.watches, host)
+        self._raiser = LevelRaiser(replica, self.writes)
+        confirmation = LevelConfirmation(replica, self.admission, self.writes)
         self._services: tuple[Service, ...] = (
             self.admission,
-            DigestService(replica, self.admission, self.writes, files.store, begin),
+            DigestService(
+                replica, self.admission, self.writes, files.store, begin, self._raiser, confirmation
+            ),
+            self._raiser,
+            confirmation,
             Housekeeping(replica, self.writes),
             self.deletes,
             # Must follow the services that propose commands in their `turn`.
@@ -168,8 +176,8 @@ class KvServer(Handler):
 
     @property
     def ready(self) -> bool:
-        """Whether the node has caught up and serves clients."""
-        return self.admission.caught_up
+        """Whether the node has caught up and, in a new cluster, has reached the members' feature level."""
+        return self.admission.caught_up and not self._raiser.is_waiting
 
     def start(self, now: int) -> None:
         """Find the snapshots and start all services. Raises DiskFailed."""
@@ -228,7 +236,7 @@ class KvServer(Handler):
     def leave(self, now: int) -> bool:
         """See Handler. A node that does not serve yet has no clients to wait for."""
         self.deletes.leave()
-        return not self.ready or self.admission.leave(self.writes.batches.waiting_commands, now)
+        return not self.admission.caught_up or self.admission.leave(self.writes.batches.waiting_commands, now)
 
     def close(self) -> None:
         """Stop all background jobs."""
@@ -390,7 +398,7 @@ class KvServer(Handler):
             "proposals_applied": self._applied_entries,
             "apply_seconds": self._applying.report(),
             "slow_requests": replica.slow.total,
-            "serves": self.ready,
+            "serves": self.admission.caught_up,
             "requests": replica.requests,
             "answers": max(
                 0, replica.replies.count - replica.replies.frames - replica.replies.errors.total()

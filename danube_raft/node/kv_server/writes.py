@@ -132,9 +132,13 @@ class BatchQueue:
             self._durations.observe(took_ms * 1_000_000, count)
         return self._durations
 
+    def unapplied(self) -> list[Batch]:
+        """Return all batches with pending commands, including the open batch."""
+        return [batch for batch in (*self.pending.values(), *self._closed, self._open) if batch.commands]
+
     def waiters(self) -> Iterator[ClientRequest]:
         """Yield the client requests of all pending commands."""
-        for batch in (*self.pending.values(), *self._closed, self._open):
+        for batch in self.unapplied():
             yield from (waiter for waiter in batch.waiters if isinstance(waiter, ClientRequest))
 
     def add(self, command: Command, size: int, waiter: ClientRequest | Done) -> None:

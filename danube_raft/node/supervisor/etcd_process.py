@@ -4,8 +4,8 @@ The process is monitored like the three core processes, but if it fails, it is r
 restart of the core processes, because some etcd clients never reopen a closed watch.
 
 The node is ready only when the etcd port is listening. The exception is a cluster below ETCD_LEVEL, because a rolling
-upgrade waits for each node to be ready and the level rises only after the last node. A new cluster raises its level
-immediately, so the node first waits up to LEVEL_WAIT_MS for that.
+upgrade waits for each node to be ready and the level rises only after the last node. A new cluster has raised its
+level before the kv-server is ready (`kv_server/level_raiser.py`).
 """
 
 from __future__ import annotations
@@ -37,7 +37,6 @@ PAUSE_MIN_MS = 200
 PAUSE_MAX_MS = 10_000
 """The maximum restart delay. The delay doubles after each failure, and resets once the process was ready this long."""
 STUCK_MS = 10_000
-LEVEL_WAIT_MS = 5_000
 
 log = logging.getLogger("danube_raft.supervisor")
 
@@ -67,19 +66,15 @@ class EtcdProcess:
         """The edges that `watch` reads."""
         return () if self._child is None else (self._child.edge,)
 
-    def unready(self, feature_level: int, serving_ms: int) -> str:
-        """Why the port keeps the node from being ready; empty if it does not. `serving_ms`: time since the node first served."""
+    def unready(self, feature_level: int) -> str:
+        """Why the port keeps the node from being ready; empty if it does not."""
         if not self._url or self._ready_at:
             return ""
         # Below ETCD_LEVEL the port does not listen anyway, so a process that runs again has recovered.
         has_recovered = feature_level < ETCD_LEVEL and any(view.report for view in self.view)
         if self.failure and not has_recovered:
             return f"the etcd port is not listening: {self.failure}"
-        if feature_level >= ETCD_LEVEL:
-            return "the etcd port is not listening yet"
-        return (
-            f"the etcd port is waiting for feature level {ETCD_LEVEL}" if serving_ms < LEVEL_WAIT_MS else ""
-        )
+        return "the etcd port is not listening yet" if feature_level >= ETCD_LEVEL else ""
 
     def watch(self, now: int, start: Callable[[str, Boot, int], Child]) -> Restart | None:
         """Start the process if it is not running, and check it for failure. Called about once a second.

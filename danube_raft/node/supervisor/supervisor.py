@@ -227,7 +227,7 @@ class Supervisor:
             if restart := self._etcd.watch(now, self._start_child):
                 self._view.count_restart(restart._replace(wall_ms=_wall_ms()))
             self._view.etcd = self._etcd.view
-            self._announce(now)
+            self._announce()
             dead = next((child for child in self._children if child.ended()), None)
             if dead is not None:
                 return self._why_ended(dead)
@@ -332,10 +332,10 @@ class Supervisor:
         text = " ".join(f"{name}={pid}" for name, pid in pids.items())
         log.info("ready %s", text, extra={"fields": {"pids": pids}})
 
-    def _announce(self, now: int) -> None:
+    def _announce(self) -> None:
         """Announce readiness once, when the core processes are serving and the etcd port is listening."""
         level = self._view.report(KV).get("feature_level", 1)
-        waits = self._view.etcd_unready = self._etcd.unready(level, now - (self._first_ready_at or now))
+        waits = self._view.etcd_unready = self._etcd.unready(level)
         if not self._ready_at:
             return
         if not waits and not self._notified_ready:

@@ -132,12 +132,14 @@ class NodeView:
         return {name: doing for name, doing in found.items() if doing}
 
     def _replay(self, process: ProcessView) -> str:
-        """Describe the log replay progress of a starting kv-server."""
+        """Describe the log replay progress of a starting kv-server, or its wait for the feature level."""
         applied = self.report(KV).get("applied_index", 0)
         committed = self.report(CONSENSUS).get("commit_index", 0)
-        if process.name != KV or process.ready or applied >= committed:
+        if process.name != KV or process.ready:
             return ""
-        return f"applying the log: entry {applied} of {committed}"
+        if awaited := self.report(KV).get("level_awaits"):
+            return f"waiting for the feature level of {awaited}"
+        return f"applying the log: entry {applied} of {committed}" if applied < committed else ""
 
     def diagnostics(self) -> SupervisorDiagnostics:
         """The supervisor's part of the `diagnostics` response."""

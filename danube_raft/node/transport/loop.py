@@ -251,6 +251,8 @@ class Loop:
         if self._ready is not None and self._handler.ready:
             self._handler.outbox.append((SUPERVISOR, self._ready))
             self._ready = None
+            # The supervisor needs the current feature level to decide whether the etcd port must listen too.
+            self._progress_at = now
         if now >= self._progress_at:
             self._progress_at = now + self._progress_ms
             self._handler.outbox.append((SUPERVISOR, ProgressReport(self.turns)))

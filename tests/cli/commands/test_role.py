@@ -6,7 +6,7 @@ import sys
 
 import pytest
 from cluster_keys import ClusterKeys
-from real_node import at_newest_level, own_node
+from real_node import own_node
 
 from danube_raft import AsyncMetadataStore, MetadataStore
 from danube_raft_cli.commands import user
@@ -19,8 +19,7 @@ NAME = "app ü@example"
 def endpoint(tmp_path, monkeypatch):
     """A node without a cluster key."""
     monkeypatch.chdir(tmp_path)
-    with own_node(tmp_path / "data") as node, MetadataStore(node.endpoint) as store:
-        at_newest_level(store)
+    with own_node(tmp_path / "data") as node:
         yield node.endpoint
 
 
@@ -122,7 +121,6 @@ def test_an_access_key_has_the_roles_of_its_user(run, tmp_path, monkeypatch):
         MetadataStore(node.endpoint) as admin,
     ):
         monkeypatch.setenv("DANUBE_RAFT_ENDPOINTS", node.endpoint)
-        at_newest_level(admin)
         admin.put("/a/1", 1)
         admin.add_role("viewer")
         admin.grant_permission("viewer", "read", "/a/", prefix=True)

@@ -5,7 +5,6 @@ import json
 import sys
 
 import pytest
-from real_node import at_newest_level
 
 from danube_raft import MetadataStore
 
@@ -13,8 +12,6 @@ from danube_raft import MetadataStore
 @pytest.fixture
 def txn(tell, live, monkeypatch):
     """Runs a transaction."""
-    with MetadataStore(live.endpoint) as store:
-        at_newest_level(store)
 
     def call(what, *options):
         text = what if isinstance(what, str) else json.dumps(what)

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 from ports import free_ports
-from real_node import at_newest_level, own_node, until
+from real_node import own_node, until
 
 from danube_raft import MetadataStore
 from danube_raft.errors import NoConnection
@@ -20,7 +20,6 @@ from danube_raft_cli.diagnostics.survey import HANGS, REFUSES, UNREACHABLE, UNRE
 def seen(live):
     """The survey result of a real node."""
     with MetadataStore(live.endpoint) as store:
-        at_newest_level(store)
         return Surveyor(store, live.endpoint).take().nodes[0]
 
 

@@ -11,7 +11,7 @@ from itertools import count, islice
 
 import etcd_files
 import pytest
-from real_node import at_newest_level, own_node
+from real_node import own_node
 
 from danube_raft import Key, MetadataStore, when
 from danube_raft.errors import NoLeader
@@ -46,7 +46,6 @@ def other(tmp_path):
         own_node(tmp_path / "other", history_max_events=1_000) as node,
         MetadataStore(node.endpoint, raw=True) as store,
     ):
-        at_newest_level(store)
         yield node.endpoint, store
 
 
@@ -199,7 +198,6 @@ def test_rejected_key_is_named_and_the_others_are_restored(tell, store, p, monke
 
 def test_preview_warns_if_the_values_exceed_the_history(run, tmp_path):
     with own_node(tmp_path / "data", history_max_bytes=4_096) as node, MetadataStore(node.endpoint) as store:
-        at_newest_level(store)
         store.put("/a", "x" * 5_000)
         backup = str(tmp_path / "backup.snap")
         run("snapshot", "save", backup, "--endpoints", node.endpoint)

@@ -9,7 +9,6 @@ from pathlib import Path
 from urllib.parse import urlsplit
 
 import pytest
-from real_node import at_newest_level
 
 from danube_raft import MetadataStore
 from danube_raft.errors import DanubeRaftError
@@ -28,7 +27,6 @@ JSON = {"Content-Type": "application/json"}
 @pytest.fixture
 def store(live):
     with MetadataStore(live.endpoint, raw=True) as store:
-        at_newest_level(store)
         yield store
         store.delete_prefix("/ui")
 

@@ -258,6 +258,22 @@ def test_a_refusal_that_may_hold_for_one_node_only_is_final_when_every_node_refu
     assert {request[wire.SERIAL] for _, request in talk.sends} == {1}
 
 
+@pytest.mark.parametrize("lagging", [errors.ProtocolVersion(), errors.NoLeader(), None])
+def test_auth_enable_reports_the_awaited_member_at_the_deadline(lagging):
+    """The awaited member is one of the endpoints. It rejects the request for its own reason, or does not respond."""
+    talk = Dialogue("user_remove", "any write", names="a:1,b:2")
+    while talk.now < TIMEOUT_MS:
+        request = talk.send()
+        if talk.sends[-1][0] == "a:1":
+            talk.refuse(request, errors.Timeout("waiting for b:2", wire.UNCONFIRMED_LEVEL))
+        elif lagging:
+            talk.refuse(request, lagging)
+        talk.wait()
+    error = talk.outcome()
+    assert type(error) is (errors.Timeout if lagging else errors.Uncertain)
+    assert "waiting for b:2" in error.message
+
+
 def test_a_revision_that_one_node_does_not_have_yet_is_read_at_the_next():
     talk = Dialogue("get", "/k", 12)
     talk.refuse(talk.send(), errors.FutureRevision("the store is at revision 9", 9))

@@ -15,7 +15,8 @@ from danube_raft.kv import limits
 from danube_raft.kv.digests import KEPT
 from danube_raft.kv.snapshot import FORMAT
 from danube_raft.node.kv_server.admission import FIRST_ROUND
-from danube_raft.node.kv_server.digests import DIGEST_CHILD, NEW_MS, DigestService, hash_state
+from danube_raft.node.kv_server.digests import DIGEST_CHILD, DigestService, hash_state
+from danube_raft.node.kv_server.level_raiser import NEW_MS
 from danube_raft.node.system.forked_job import Failed, Sliced
 from danube_raft.storage.snapshot_file import SnapshotMeta
 from danube_raft.wire import local
@@ -253,6 +254,7 @@ def test_one_that_an_operator_asked_for_counts(tmp_path):
 
 def test_never_is_a_time_too(tmp_path):
     node = serving(tmp_path)
+    node.commit(batch(2, b"")._replace(stamp_ms=NEW_MS))
     node.hear(LEADER)
     node.advance(10_000_000)
     assert proposed(node) == []
@@ -285,6 +287,7 @@ def test_the_leader_raises_the_feature_level_once_all_members_support_it(tmp_pat
 
     monkeypatch.setattr(limits, "FEATURE_LEVEL", 2)
     node = serving(tmp_path)
+    node.machine.cluster_ms = NEW_MS
     for index, role, level_of_node_3 in ((2, FOLLOWER, 2), (6, LEADER, 1), (10, LEADER, 2)):
         node.hear(role)
         node.commit(digest(index))

@@ -61,7 +61,7 @@ def test_ready_waits_for_the_etcd_port(tmp_path, systemd):
 def test_a_cluster_at_feature_level_1_is_ready_without_the_etcd_port(tmp_path, systemd):
     """A rolling upgrade would otherwise stop at its first node."""
     (port,) = free_ports(1)
-    with RealNode(tmp_path / "data", progress_ms=100, digest_ms=0, etcd_listen=f"127.0.0.1:{port}") as node:
+    with RealNode(tmp_path / "data", progress_ms=100, etcd_listen=f"127.0.0.1:{port}").hold_level_1() as node:
         told(systemd, "READY=1")
         with node.store() as store:
             assert store.status()["feature_level"] == 1

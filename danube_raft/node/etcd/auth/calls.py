@@ -34,14 +34,14 @@ from danube_raft.node.etcd.service import (
 )
 from danube_raft.node.transport.node_link import Reply
 from danube_raft.wire.arguments import ACCESSES, FULL_ACCESS, MAX_NAME_BYTES, SECRET_BYTES
-from danube_raft.wire.client import LINEARIZABLE, R_RESULT
+from danube_raft.wire.client import LINEARIZABLE, R_RESULT, UNCONFIRMED_LEVEL
 from danube_raft.wire.passwords import PASSWORD_BYTES
 
 Call: TypeAlias = Callable[[Any, Client], Awaitable[Any]]
 
 LEVEL_S: Final = 4.0
-"""How long a change waits for feature level 3, which a new cluster reaches shortly after it starts. etcdctl times out
-after 5 s."""
+"""How long a change waits for feature level 3, and AuthEnable for the members to confirm it. etcdctl times out after
+5 s."""
 AGAIN_S: Final = 0.1
 LOGIN_BYTES: Final = 16 << 10
 """A larger Authenticate request fails at once, because it would occupy memory while it waits."""
@@ -66,7 +66,8 @@ async def _change(client: Client, op: str, *arguments: Any) -> Reply:
         try:
             return await _ask(client, Ask(op, arguments))
         except EtcdError as refusal:
-            if refusal.code != ProtocolVersion.code or monotonic() >= until:
+            awaits_level = refusal.code == ProtocolVersion.code or refusal.details == UNCONFIRMED_LEVEL
+            if not awaits_level or monotonic() >= until:
                 raise
         await asyncio.sleep(AGAIN_S)
 

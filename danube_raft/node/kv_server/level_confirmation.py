@@ -1,0 +1,112 @@
+"""Holds back `auth_enable` until every member has confirmed that it has reached feature level 3 or higher.
+
+Below level 3, a node proposes the write of an anonymous etcd client without a credential, as if an admin had sent it. A
+member that missed the rise of the level would keep doing so, and the other replicas would apply those transactions
+although authentication is enabled.
+
+    a member confirms  ⇒  it has applied the rise, and no batch that it created before can be applied any more
+
+- From level 4 on, the state lists the members that have yet to confirm (`Machine.unconfirmed`). Each confirms once, with
+  a command, so a member that fails later does not block `auth_enable`.
+- Level 3 has no such command. A report for a digest that follows the rise counts as confirmation.
+- A node that joins later, including the replacement of a member, needs no confirmation. It accepts no anonymous write
+  before it has applied the entry that adds it (`admission.py`), and that entry follows the rise.
+
+The rejection is `Timeout`, which clients retry until their deadline.
+"""
+
+from __future__ import annotations
+
+from danube_raft.errors import Timeout
+from danube_raft.node.kv_server.admission import Admission
+from danube_raft.node.kv_server.level_raiser import describe_members
+from danube_raft.node.kv_server.requests import ClientRequest
+from danube_raft.node.kv_server.service import Replica, Service
+from danube_raft.node.kv_server.writes import Batch, WriteService
+from danube_raft.wire.client import UNCONFIRMED_LEVEL
+from danube_raft.wire.entry import Entry
+from danube_raft.wire.limits import REQUEST_MS
+
+AUTH_LEVEL = 3
+CHECK_MS = 100
+"""Interval between checks while this node has yet to confirm."""
+DIGEST_MS = 1_000
+"""Minimum interval between the digests that `auth_enable` requests at level 3."""
+
+
+class LevelConfirmation(Service):
+    """Confirms the feature level for this node, and serves `auth_enable`."""
+
+    def __init__(self, replica: Replica, admission: Admission, writes: WriteService) -> None:
+        self.operations = {"auth_enable": self._enable_auth}
+        self._replica = replica
+        self._admission = admission
+        self._writes = writes
+        self._reached_index: int | None = None
+        """The applied index at which this process first had a state at `AUTH_LEVEL` or higher."""
+        self._earlier_batches: list[Batch] = []
+        """The batches that were not applied at that time."""
+        self._reporters: set[int] = set()
+        """The nodes that have reported a digest after that index."""
+        self._confirm_at = self._digest_at = 0
+
+    def start(self, now: int) -> None:  # noqa: ARG002
+        self.listen()
+
+    def applied(self, entry: Entry, now: int) -> None:  # noqa: ARG002
+        self._check_level()
+
+    def state_replaced(self, now: int) -> None:  # noqa: ARG002
+        self._check_level()
+
+    def _check_level(self) -> None:
+        machine = self._replica.machine
+        if machine.feature_level >= AUTH_LEVEL:
+            if self._reached_index is None:
+                self._reached_index = machine.applied_index
+                self._earlier_batches = self._writes.batches.unapplied()
+            self.wake()
+
+    def _has_earlier_batches(self) -> bool:
+        """Whether a batch from before the rise is pending. A later batch does not cancel it, but renumbers it."""
+        if self._earlier_batches:
+            unapplied = set(self._writes.batches.unapplied())
+            self._earlier_batches = [batch for batch in self._earlier_batches if batch in unapplied]
+        return bool(self._earlier_batches)
+
+    def turn(self, now: int) -> None:
+        """Propose this node's confirmation if the state lacks it."""
+        is_unconfirmed = self._replica.identity.node_id in self._replica.machine.unconfirmed
+        self.listen(is_unconfirmed)
+        if not is_unconfirmed:
+            return
+        if now >= self._confirm_at and self._admission.caught_up and not self._has_earlier_batches():
+            self._confirm_at = now + REQUEST_MS
+            self._writes.propose("confirm_feature_level")
+        self.wake(now + CHECK_MS)
+
+    def can_report_digest(self) -> bool:
+        """Whether this node may report a digest, which counts as its confirmation at level 3."""
+        return self._replica.machine.feature_level != AUTH_LEVEL or not self._has_earlier_batches()
+
+    def record_reports(self, index: int) -> None:
+        """Process new reports for the digest at `index`."""
+        if self._reached_index is not None and index > self._reached_index:
+            self._reporters.update(self._replica.machine.digests.of(index))
+
+    def _enable_auth(self, request: ClientRequest, now: int) -> None:
+        machine = self._replica.machine
+        needs_digest = machine.feature_level == AUTH_LEVEL
+        awaited = machine.member_ids - self._reporters if needs_digest else machine.unconfirmed
+        if not awaited or machine.users.accounts.is_enabled:
+            self._writes.write(request, now)
+            return
+        if needs_digest and now >= self._digest_at:
+            self._digest_at = now + DIGEST_MS
+            self._writes.propose("digest")
+        raise Timeout(
+            f"authentication was not enabled: still waiting for {describe_members(machine, awaited)} to confirm "
+            f"feature level {machine.feature_level}, because a member below level {AUTH_LEVEL} would keep serving "
+            "anonymous clients. Start or reconnect each such member, or remove it, and try again",
+            UNCONFIRMED_LEVEL,
+        )

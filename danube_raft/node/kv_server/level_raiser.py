@@ -1,0 +1,138 @@
+"""Raises the cluster's feature level, and keeps a node of a new cluster from reporting ready until then.
+
+- Each digest report includes the feature level that the node's release supports. When all members report a higher level
+  for the same digest, the leader raises the cluster's level. This leaves a few minutes to roll back after an upgrade.
+- Every cluster bootstraps at level 1. It has nothing to roll back to, so it requests digests immediately, whatever
+  `digest_ms` is. A follower requests them too, if the leader runs a release that does not.
+- The first raise goes directly to the highest common level. A node therefore waits only at level 1, and a rolling upgrade
+  from a higher level never waits.
+- The wait ends early if the level cannot rise, and after `READY_WAIT_MS` if a member does not report, because the other
+  members can serve clients without it.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterable
+
+from danube_raft.config import NEVER
+from danube_raft.kv import limits
+from danube_raft.kv.machine import Machine
+from danube_raft.kv.reserved import is_level_held, own_count
+from danube_raft.node.kv_server.service import Replica, Service
+from danube_raft.node.kv_server.writes import WriteService
+from danube_raft.wire.arguments import HOLD_FEATURE_LEVEL, OWN
+from danube_raft.wire.entry import unpack_configuration
+from danube_raft.wire.status import KvStatus
+
+NEW_MS = 60_000
+"""A cluster younger than this requests a digest every `RAISE_MS` until it reaches this release's feature level."""
+RAISE_MS = 200
+FOLLOWER_RAISE_MS = 1_000
+"""A follower in a new cluster requests a digest if the leader has requested none for this long."""
+READY_WAIT_MS = 30_000
+"""How long a node of a new cluster waits for the level, counted from its first contact with a leader."""
+
+log = logging.getLogger("danube_raft.kv_server")
+
+
+def describe_members(machine: Machine, node_ids: Iterable[int]) -> str:
+    """Return the Raft addresses and IDs of these members, for a message."""
+    members = map(unpack_configuration(machine.configuration).member, sorted(node_ids))
+    return ", ".join(f"{member.raft_addr} (node {member.node_id})" for member in members if member)
+
+
+class LevelRaiser(Service):
+    """Decides when digests are requested, and proposes the higher level that their reports allow."""
+
+    def __init__(self, replica: Replica, writes: WriteService) -> None:
+        self._replica = replica
+        self._writes = writes
+        self._supported_levels: dict[int, int] = {}
+        """The level in each node's last report."""
+        self._wait_until = NEVER
+        self._has_stopped_waiting = False
+        self._blocking_keys = 0
+        """Number of keys that last prevented raising the feature level."""
+
+    @property
+    def is_waiting(self) -> bool:
+        """Whether this node must not report ready yet, because the level is about to rise or it has to confirm the level."""
+        if self._has_stopped_waiting:
+            return False
+        return self._is_bootstrapping() or self._replica.identity.node_id in self._replica.machine.unconfirmed
+
+    def _is_bootstrapping(self) -> bool:
+        """Whether the cluster is new, is still at level 1, and nothing is known to keep it there."""
+        machine = self._replica.machine
+        if machine.feature_level > 1 or machine.cluster_ms >= NEW_MS or not machine.configuration:
+            return False
+        has_oldest_release = 1 in map(self._supported_levels.get, machine.member_ids)
+        return not has_oldest_release and not is_level_held(machine.history, 1)
+
+    def role_changed(self, now: int) -> None:
+        """Start the wait when a leader is first known."""
+        if self._wait_until == NEVER and self._replica.role.leader_id:
+            self._wait_until = now + READY_WAIT_MS
+            self.wake(self._wait_until)
+
+    def turn(self, now: int) -> None:  # noqa: ARG002
+        """End the wait."""
+        if awaited := self._describe_awaited():
+            log.warning(
+                "the feature level stays at 1 until every member reports its version: no report from %s",
+                awaited,
+            )
+        self._has_stopped_waiting = True
+
+    def _describe_awaited(self) -> str:
+        machine = self._replica.machine
+        if self._has_stopped_waiting or not self._is_bootstrapping():
+            return ""
+        return describe_members(machine, machine.member_ids - self._supported_levels.keys())
+
+    def digest_interval_ms(self, is_first: bool) -> int | None:
+        """Return the time between the last digest and this node's next request, or None if it requests none."""
+        machine, role, interval_ms = self._replica.machine, self._replica.role, self._replica.config.digest_ms
+        if role.role != "leader":
+            return (
+                FOLLOWER_RAISE_MS if role.leader_id and role.is_member and self._is_bootstrapping() else None
+            )
+        is_new = machine.feature_level < limits.FEATURE_LEVEL and machine.cluster_ms < NEW_MS
+        if is_new and (interval_ms or self._is_bootstrapping()):
+            return 0 if is_first else min(interval_ms or RAISE_MS, RAISE_MS)
+        return interval_ms or None
+
+    def record_reports(self, index: int) -> None:
+        """Process new reports for the digest at `index`. The next digest retries a lost proposal."""
+        machine = self._replica.machine
+        for node_id in machine.digests.of(index):
+            self._supported_levels[node_id] = machine.digests.supported_level(index, (node_id,))
+        if self._replica.role.role != "leader" or not machine.configuration:
+            return
+        level = machine.digests.supported_level(index, machine.member_ids)
+        if level > machine.feature_level and self._can_raise(level):
+            log.info("all members support feature level %d: raising it from %d", level, machine.feature_level)
+            self._writes.propose("raise_feature_level", level)
+
+    def _can_raise(self, level: int) -> bool:
+        machine = self._replica.machine
+        if HOLD_FEATURE_LEVEL in machine.history.records:
+            log.debug(
+                "the feature level stays at %d because the key %s exists",
+                machine.feature_level,
+                HOLD_FEATURE_LEVEL,
+            )
+            return False
+        blocking_keys = own_count(machine.history) if machine.feature_level == 1 else 0
+        if blocking_keys and blocking_keys != self._blocking_keys:
+            log.warning(
+                "the feature level stays at %d: level %d reserves %s for internal records, but %d user keys exist "
+                "there; move them",
+                machine.feature_level, level, " and ".join(OWN), blocking_keys,
+            )  # fmt: skip
+        self._blocking_keys = blocking_keys
+        return not blocking_keys
+
+    def report(self) -> KvStatus:
+        return {"level_awaits": self._describe_awaited()}

@@ -1,0 +1,30 @@
+"""`doctor` suggests turning off the copies of user records when an application shares /users/, and the command does it."""
+
+from real_node import own_node
+
+from danube_raft import MetadataStore
+from danube_raft_cli.diagnostics.checks import run_all
+from danube_raft_cli.diagnostics.survey import Surveyor
+
+
+def test_advice_appears_while_the_prefix_is_shared(tmp_path, run):
+    with own_node(tmp_path / "data") as node, MetadataStore(node.endpoint) as store:
+
+        def advice():
+            results = run_all(Surveyor(store, node.endpoint).take())
+            return [result.step for result in results if result.check == "users prefix"]
+
+        store.set_user("broker", write="/topics")
+        assert not advice()
+        store.put("/users/42", {"name": "a customer"})
+        (step,) = advice()
+        assert step.endswith("`danube-raft user copies disable`")
+        assert run("user", "copies", "disable", "--endpoints", node.endpoint).out.endswith("deleted: 1\n")
+        store.set_user("viewer", read="/topics")
+        assert (store.keys("/users/"), list(store.users()), advice()) == (
+            ["/users/42"],
+            ["broker", "viewer"],
+            [],
+        )
+        assert run("user", "copies", "enable", "--endpoints", node.endpoint).out.endswith("created: 2\n")
+        assert advice()
