@@ -2,8 +2,11 @@
 
 They send the same envelopes with credentials that the etcd port sends to its own node's kv-server, so partitions do not
 affect them. Each request is sent once, to a random node. A client keeps using an invalid token for a while. The
-operator also requests strict compactions, and briefly activates the `nospace` alarm. `checks/logins.py` checks the
-responses.
+operator also requests strict compactions, and briefly activates the `nospace` alarm, and turns the copies of user records off
+and on. `checks/logins.py` checks the responses.
+
+The clients attach keys to leases, and keep using those leases after their permissions have changed. The anonymous client
+also writes through nodes that are still at feature level 2.
 """
 
 from collections import Counter, deque
@@ -46,6 +49,9 @@ WATCH_US = 1_500 * MS
 PAUSE_US = 60 * MS
 CHANGE_US = 120 * MS
 LATENCY_US = 100
+LEASE_MS = 3_000
+OWN_PATH = "/unused/"
+"""The write path of the first user. Below feature level 4, such a user's own leases are exempt from the check of their keys."""
 ALARM = (1, "nospace")
 LATE_US = 3_000 * MS
 """After the faults, an activation of the alarm that is still in flight takes less time to be committed."""
@@ -101,11 +107,14 @@ class Logins:
         self._watching = {}
         """By envelope: the node that may still have this watch."""
         self._logins = {}
+        self._leases = {}
+        """By user: its last lease."""
         self._running = True
         self._setup = deque(
             [
                 *(("user_create", user, *self._password()) for user in ("root", *USERS)),
                 ("user_grant_role", "root", "root"),
+                ("user_set", USERS[0], (), (OWN_PATH,)),
                 *(("role_add", role) for role in ROLES),
                 *(("role_grant", role, *RANGES[place], "readwrite") for place, role in enumerate(ROLES)),
                 *(("user_grant_role", user, role) for user in USERS for role in ROLES),
@@ -147,9 +156,9 @@ class Logins:
         if self._running:
             self._schedule.after(1 + round(self._random.expovariate(1 / mean_us)), step, *arguments)
 
-    def _node(self):
-        """A running node at feature level 3, or None. Below that level, a node proposes an anonymous write as an admin's."""
-        ready = [node for node in self._fleet.running if node.open and node.machine.feature_level >= 3]
+    def _node(self, level=3):
+        """A running node at this feature level or higher, or None. Passwords need level 3, and the etcd port level 2."""
+        ready = [node for node in self._fleet.running if node.open and node.machine.feature_level >= level]
         return self._random.choice(ready) if ready and self._running else None
 
     # ---------------------------------------------------------------- the operator
@@ -190,7 +199,9 @@ class Logins:
             ("user_remove", user): 0.5,
             ("auth_enable",): 4,
             ("auth_disable",): 1,
+            ("user_set", USERS[0], (), (OWN_PATH,)): 1,
             ("user_list",): 1,
+            ("user_copies", choice((False, True))): 1,
             ("compact", max(2, node.machine.revision // 50 * 50 - 50), True): 2,
             ("alarm", *ALARM, True): 0 if self._is_healed else 0.5,
         }
@@ -199,7 +210,7 @@ class Logins:
     # ---------------------------------------------------------------- the clients
 
     def _work(self, user):
-        node = self._node()
+        node = self._node(3 if user else 2)
         if node is None:
             self._later(PAUSE_US, self._work, user)
         elif self._random.random() < 0.3:
@@ -228,8 +239,24 @@ class Logins:
             ("user_list", user): 0.5,
             ("user_login", user): 0.5,
         }
+        if lease := self._leases.get(user):
+            weights |= {
+                ("put", key, b"%d" % len(self.exchanges), False, lease): 3,
+                ("lease_keep_alive", (lease,)): 3,
+                ("lease_time_to_live", lease, True): 2,
+                ("lease_revoke", lease): 0.5,
+            }
+        elif user:
+            weights["lease_grant", LEASE_MS] = 5
         op, *args = self._random.choices(list(weights), list(weights.values()))[0]
-        self._send(node, op, args, login, lambda *_: self._later(PAUSE_US, self._work, user), barrier)
+        self._send(node, op, args, login, partial(self._worked, user, op), barrier)
+
+    def _worked(self, user, op, status, result):
+        if status == STATUS_OK and op == "lease_grant":
+            self._leases[user] = result[0]
+        elif status == errors.LeaseNotFound.code:
+            self._leases.pop(user, None)
+        self._later(PAUSE_US, self._work, user)
 
     # ---------------------------------------------------------------- messages
 

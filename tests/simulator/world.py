@@ -49,7 +49,7 @@ from tests.simulator.checks.expiries import check_expiries
 from tests.simulator.checks.facts import Ended, Violation
 from tests.simulator.checks.leadership_ends import Timings
 from tests.simulator.checks.leases import check_leases
-from tests.simulator.checks.levels import check_level_2, check_levels
+from tests.simulator.checks.levels import check_level_2, check_level_3, check_levels
 from tests.simulator.checks.locks import check_locks
 from tests.simulator.checks.logins import check_logins
 from tests.simulator.checks.mirrors import check_mirrors
@@ -472,6 +472,7 @@ class World:
         self.logins.counts += check_logins(self.logins.exchanges, committed, archive)
         check_levels(committed)
         check_level_2(committed)
+        check_level_3(committed)
         check_lives(archive.events)
         check_revisions(archive, check_transactions(operations, archive))
         check_locks(operations, archive)

@@ -1,7 +1,8 @@
 """The log contains only commands that every member can apply.
 
 Until the feature level rises, the log contains nothing that release 0.1.0 does not support. Such a node would treat the
-command as invalid, and its state would diverge. The same holds for release 0.2.0 until level 3.
+command as invalid, and its state would diverge. The same holds for release 0.2.0 until level 3, and for release
+0.3.0 until level 4.
 
 The supported commands come from each release's compatibility fixture. The check does not use `wire/level_1.py`, which
 enforces this rule in the product.
@@ -46,6 +47,18 @@ def check_level_2(committed):
             if len(arguments) > commands.get(name, -1) or has_large_lease:
                 raise Violation(f"a node of 0.2.0 cannot apply entry {entry.index}: {command}")
             if name == RISE and arguments[0] >= 3:
+                return
+
+
+def check_level_3(committed):
+    """Below level 4, the log has only operations and arguments that release 0.3.0 accepts."""
+    commands = _counts("request", "0.3.0")
+    for entry in committed:
+        for command in unpack_batch(entry.payload) if entry.kind == KIND_BATCH else ():
+            name, arguments = command[NAME], command[ARGUMENTS:]
+            if len(arguments) > commands.get(name, -1):
+                raise Violation(f"a node of 0.3.0 cannot apply entry {entry.index}: {command}")
+            if name == RISE and arguments[0] >= 4:
                 return
 
 

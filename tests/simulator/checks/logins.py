@@ -2,7 +2,10 @@
 
 - A write is applied if and only if its sender has the permission at the write's position in the log. Each change by the
   operator succeeds if and only if it succeeds in the model.
-- No such write is applied during an alarm. A strict compaction succeeds if and only if it advances the compaction
+- From feature level 4 on, a user renews or revokes a lease, attaches a key to it or lists its keys if and only if it
+  has the permission on all of those keys.
+- A write that a node below level 3 proposes without a credential is never applied while authentication is enabled.
+- No client write is applied during an alarm. A strict compaction succeeds if and only if it advances the compaction
   revision.
 - A linearizable read succeeds only if the token and the permission were valid at some time during the request.
 - After a linearizable barrier, a node rejects no token that is valid and has the permission.
@@ -11,7 +14,9 @@
 
 from collections import Counter
 from copy import deepcopy
+from typing import NamedTuple
 
+from danube_raft import errors
 from danube_raft.kv.machine import Machine
 from danube_raft.kv.record import MOD_REVISION
 from danube_raft.wire.client import STATUS_OK
@@ -22,6 +27,40 @@ from tests.simulator.logins import DENIED, KEYS
 
 PROBES = tuple(key + tail for key in KEYS for tail in ("", "\0"))
 """One key from each interval between the bounds of permissions and watches."""
+
+
+class LeaseUse(NamedTuple):
+    """A command of a logged-in user that refers to a lease, and the state just before it."""
+
+    op: str
+    user: str
+    level: int
+    keys: tuple | None
+    """None if the lease does not exist."""
+
+
+class LeaseObserver(Machine):
+    """A replica that records a `LeaseUse` or None before each command."""
+
+    def __init__(self):
+        super().__init__()
+        self.observed = []
+
+    def _command(self, command):
+        self.observed.append(self._lease_use(command))
+        return super()._command(command)
+
+    def _lease_use(self, command):
+        op, session, arguments = command[NAME], command[SESSION], command[ARGUMENTS:]
+        holder = self.users.by_key.get(session[0]) if type(session) is tuple else None
+        if holder is None or op not in ("put", "lease_keep_alive", "lease_revoke", "lease_time_to_live"):
+            return None
+        lease_id = (
+            arguments[3] if op == "put" else arguments[0][0] if op == "lease_keep_alive" else arguments[0]
+        )
+        lease = self.leases.get(lease_id)
+        keys = None if lease is None else tuple(lease.keys)
+        return LeaseUse(op, holder.user, self.feature_level, keys) if lease_id else None
 
 
 class Model:
@@ -45,6 +84,10 @@ class Model:
         if user in self.passwords:
             self.passwords[user] = password_hash
         return user in self.passwords
+
+    def user_set(self, user, *_paths):
+        self.passwords.setdefault(user, None)
+        return True
 
     def user_remove(self, user):
         self.passwords.pop(user, None)
@@ -95,10 +138,13 @@ class Model:
         """Whether the token of this login is valid, and has `access` to all keys."""
         if not login.token or self.passwords.get(login.user) != login.password_hash:
             return False
+        return self.has_access(login.user, access, keys)
+
+    def has_access(self, name, access, keys):
         ranges = [
             bounds
             for user, role in self.grants
-            if user == login.user
+            if user == name
             for bounds, granted in self.roles[role].items()
             if access in granted
         ]
@@ -139,15 +185,18 @@ def check_logins(exchanges, committed, archive):
 
 def _check_writes(exchanges, committed, counts):
     """Returns the model at each index, and the index of each revision. The replay supplies only each command's outcome."""
-    puts = {exchange.args: exchange for exchange in exchanges if exchange.op == "put"}
-    machine, model = Machine(), Model()
+    puts = {exchange.args[:2]: exchange for exchange in exchanges if exchange.op == "put"}
+    machine, model = LeaseObserver(), Model()
     models, indexes, compacted = [model], {}, 0
     for entry in committed:
         results = machine.apply(entry)
+        observed = machine.observed.copy()
+        machine.observed.clear()
         commands = unpack_batch(entry.payload) if results and entry.kind == KIND_BATCH else ()
-        for command, (status, revision, _) in zip(commands, results or (), strict=True):
+        for command, (status, revision, _), use in zip(commands, results or (), observed, strict=True):
             name, arguments = command[NAME], command[ARGUMENTS:]
             indexes.setdefault(revision, entry.index)
+            may_use_lease = use is None or _may_use_lease(model, use, status, counts)
             if hasattr(Model, name):
                 model = deepcopy(model)
                 expected = getattr(model, name)(*arguments)
@@ -155,7 +204,7 @@ def _check_writes(exchanges, committed, counts):
                 expected = _may_write(model, puts[arguments[:2]], command[SESSION])
                 counts["guarded_writes" if expected else "writes_denied_in_the_log"] += 1
                 counts["writes_during_alarms"] += expected and model.alarmed
-                expected = expected and not model.alarmed
+                expected = expected and not model.alarmed and may_use_lease
             elif name == "compact":
                 is_strict = any(arguments[1:])
                 counts["strict_compactions"] += is_strict
@@ -171,10 +220,26 @@ def _check_writes(exchanges, committed, counts):
     return models, indexes
 
 
+def _may_use_lease(model, use, status, counts):
+    """Return whether the lease exists and its keys permit the command. Raises Violation if the status disagrees."""
+    if use.keys is None:
+        return False
+    if use.user not in model.passwords or not use.keys:
+        return True
+    is_permitted = model.has_access(use.user, "read" if use.op == "lease_time_to_live" else "write", use.keys)
+    if use.level < 4:
+        # The older rule exempts some users, and `tests/kv/test_level_4.py` compares it with release 0.3.0.
+        return is_permitted or status != errors.PermissionDenied.code
+    counts["leases_permitted" if is_permitted else "leases_denied"] += 1
+    if status == (errors.PermissionDenied.code if is_permitted else STATUS_OK) and (
+        use.op != "put" or not is_permitted
+    ):
+        raise Violation(f"lease permissions differ from the model: status {status} for {use}")
+    return is_permitted
+
+
 def _may_write(model, exchange, session):
-    if type(session) is not tuple:
-        raise Violation(f"a client's write is in the log as an admin's: {exchange}")
-    if session[0] == ANONYMOUS:
+    if type(session) is not tuple or session[0] == ANONYMOUS:
         return model.is_open_to(exchange)
     return model.permits(exchange.login, "write", exchange.args[:1])
 

@@ -23,10 +23,10 @@ from tests.simulator.checks.facts import Violation
 from tests.simulator.history import OK, REJECTED
 from tests.simulator.holders import USER
 from tests.simulator.keepers import KEPT
-from tests.simulator.logins import GUARDED
+from tests.simulator.logins import GUARDED, USERS
 from tests.simulator.pioneers import INNER
 
-NOT_WRITTEN = (*OWN, COUNTERS, USER_COPIES + USER, KEPT, INNER, GUARDED)
+NOT_WRITTEN = (*OWN, COUNTERS, *(USER_COPIES + name for name in (USER, *USERS)), KEPT, INNER, GUARDED)
 """Keys that the store or the keepers write, and keys that only transactions.py or logins.py checks."""
 _VALUE_AT = {"put": 1, "put_with_ttl": 1, "compare_and_swap": 2}
 

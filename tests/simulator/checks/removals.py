@@ -10,10 +10,16 @@
 """
 
 from danube_raft.kv.record import KEY, LEASE, MOD_REVISION, VALUE
+from danube_raft.wire.arguments import USER_COPIES, USERS
 from danube_raft.wire.byte_key import begins, bytes_of
 from tests.simulator.checks.facts import Violation
 from tests.simulator.history import OK, REJECTED
+from tests.simulator.holders import USER
 from tests.simulator.keepers import KEPT
+from tests.simulator.logins import USERS as LOGIN_USERS
+
+USER_KEYS = {prefix + name for prefix in (USERS, USER_COPIES) for name in (USER, *LOGIN_USERS)}
+"""The records and copies that the operator of logins.py deletes."""
 
 
 def check_removals(operations, archive):
@@ -75,7 +81,7 @@ def _covers(key, name, first, *rest):
 def _check_cause(event, unknown, archive, unexplained):
     """Events arrive in revision order. `unexplained` counts the earlier unexplained removals of each key."""
     before = archive.previous(event)
-    if before is None or before[LEASE] or begins(event[KEY], KEPT):
+    if before is None or before[LEASE] or begins(event[KEY], KEPT) or event[KEY] in USER_KEYS:
         return
     key, revision = event[KEY], event[MOD_REVISION]
     times = unexplained[key] = unexplained.get(key, 0) + 1

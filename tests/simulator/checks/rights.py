@@ -27,7 +27,9 @@ def check_rights(committed, events):
     for event in events:
         name, value = event[KEY], event[VALUE]
         if name in RECORDS:
-            assert value is not None, "the user stays"
+            if value is None:
+                assert name.startswith(USER_COPIES), "the user stays"
+                continue
             user = json.loads(value)
             keys = user["keys"] if user["write"] else {}
         elif begins(name, HELD):
