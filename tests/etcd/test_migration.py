@@ -6,7 +6,7 @@ from base64 import b64decode
 import pytest
 from etcd_files import written
 from random_stores import KEY_MARK, VALUE_MARK, RandomStore
-from real_node import RealNode, at_newest_level
+from real_node import RealNode
 
 from danube_raft.client.value import RAW
 from danube_raft.errors import RequestTooLarge
@@ -98,7 +98,6 @@ def test_oversized_value_behaves_as_the_warning_says(program, tmp_path):
     (warning,) = load_any(tmp_path / "db").warnings
     assert "'/large' has 1900000 bytes" in warning
     with node_at(tmp_path, tmp_path / "db") as (node, address), node.store(codec=RAW) as store:
-        at_newest_level(store)
         succeed(address, "KV/Put", {"key": b"/fits", "value": values["/fits"]})
         store.put("/fits", values["/fits"])
         (found,) = succeed(address, "KV/Range", {"key": b"/large"})["kvs"]

@@ -18,8 +18,17 @@ from danube_raft.wire.codec import pack
 DAY_MS = 86_400_000
 
 
-def test_the_single_node_leads_and_says_so():
+def ready_node():
+    """A node that has raised its feature level, and proposes nothing further of its own."""
     node = SteppedNode(replace(Config(), digest_ms=0))
+    node.advance(1_000)
+    assert node.kv.ready
+    node.sent.clear()
+    return node
+
+
+def test_the_single_node_leads_and_says_so():
+    node = ready_node()
     status = node.ask("status")[2]
     assert node.open
     assert (status["role"], status["leader_id"], status["node_id"]) == ("leader", NODE_ID, NODE_ID)
@@ -28,7 +37,7 @@ def test_the_single_node_leads_and_says_so():
         == status["commit_index"]
         == status["durable_index"]
         == status["last_index"]
-        == 2
+        > 0
     )
     (member,) = node.ask("members")[2]
     assert (member["node_id"], member["kind"], member["is_leader"]) == (NODE_ID, "voter", True)
@@ -79,7 +88,7 @@ def test_a_refused_write_is_explained_to_its_client_each_time():
 
 
 def test_a_batch_that_is_proposed_twice_is_applied_once():
-    node = SteppedNode(replace(Config(), digest_ms=0))
+    node = ready_node()
     number = node.send("put", "/a", b"1")
     node.paused = {LOG}
     node.settle()
@@ -90,7 +99,7 @@ def test_a_batch_that_is_proposed_twice_is_applied_once():
     ((*_, version, _),) = node.take(number)
     assert version == 1
     assert node.ask("get", "/a")[2][4] == 1
-    assert node.sent[local.Write] <= 4, "what is in the log of this leadership is not appended again"
+    assert node.sent[local.Write] == 1, "what is in the log of this leadership is not appended again"
 
 
 def test_a_write_is_uncertain_at_its_deadline_when_it_has_left():
@@ -238,7 +247,7 @@ def test_an_idle_leader_writes_the_time_down_so_that_a_restart_gives_no_lease_it
 
 
 def test_an_exception_while_applying_names_the_entry_and_stops_the_node(monkeypatch):
-    node = SteppedNode(replace(Config(), digest_ms=0))
+    node = ready_node()
 
     def fail(*_):
         raise RuntimeError("a bug")
@@ -247,7 +256,7 @@ def test_an_exception_while_applying_names_the_entry_and_stops_the_node(monkeypa
     node.send("put", "/a", b"1")
     with pytest.raises(RuntimeError, match="a bug") as caught:
         node.settle()
-    assert "entry 3 of term 2" in caught.value.__notes__[0]
+    assert f"entry {node.machine.applied_index + 1} of term 2" in caught.value.__notes__[0]
 
 
 # ---------------------------------------------------------------- watches

@@ -16,7 +16,6 @@ from ports import free_ports
 from stepped_kv import members, planted, put, state
 
 from danube_raft import MetadataStore, Node
-from danube_raft.kv.limits import FEATURE_LEVEL
 from danube_raft.wire.arguments import HOLD_FEATURE_LEVEL
 
 WAIT_S = 20.0
@@ -37,11 +36,6 @@ def until(condition, what, wait_s=WAIT_S):
         assert time.monotonic() < deadline, f"waited {wait_s} s for: {what}"
         select.select([], [], [], 0.01)
     return value
-
-
-def at_newest_level(store):
-    """Wait until a new cluster has reached its feature level, which takes a digest and a revision."""
-    until(lambda: store.status()["feature_level"] == FEATURE_LEVEL, "the newest feature level")
 
 
 def ran(*command):
