@@ -62,9 +62,14 @@ class Content(NamedTuple):
     """The command that loads such a file."""
 
 
+def _is_snapshot(head: bytes) -> bool:
+    """In a tar file, the first page of an etcd snapshot can lie where bbolt has its second meta page."""
+    return head.startswith(MAGIC) or (is_bolt_file(head) and not _detect_format(head))
+
+
 SNAPSHOT: Final = Content(
     "a snapshot",
-    lambda head: head.startswith(MAGIC) or is_bolt_file(head),
+    _is_snapshot,
     16 << 30,
     "`danube-raft restore --from` or `danube-raft node recover --from`",
 )

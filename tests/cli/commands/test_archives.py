@@ -30,10 +30,13 @@ def zipped(*contents, method=zipfile.ZIP_DEFLATED, others=()):
     return buffer.getvalue()
 
 
-def tarred(content):
+def tarred(content, directories=()):
     buffer, entry = io.BytesIO(), tarfile.TarInfo("backup")
     entry.size = len(content)
     with tarfile.open(fileobj=buffer, mode="w") as file:
+        for directory in map(tarfile.TarInfo, directories):
+            directory.type = tarfile.DIRTYPE
+            file.addfile(directory)
         file.addfile(entry, io.BytesIO(content))
     return buffer.getvalue()
 
@@ -119,6 +122,12 @@ def test_unsupported_format_is_named_and_not_called_corrupt(run, store_file, tmp
     done = run("node", "recover", "--data-dir", str(tmp_path / "data"), "--from", file)
     assert (done.code, text in done.err, file in done.err) == (2, True, True)
     assert not (tmp_path / "data").exists()
+
+
+@pytest.mark.parametrize("pack", [bytes, gzip.compress])
+def test_tar_with_etcd_snapshot_at_a_page_boundary_is_named(run, store_file, tmp_path, pack):
+    done = run("snapshot", "status", store_file(pack(tarred(real(tmp_path).read_bytes(), ["backups"]))))
+    assert (done.code, " tar" in done.err) == (2, True), done.err
 
 
 def test_import_of_a_snapshot_names_the_right_command(run, plain, store_file):
