@@ -104,6 +104,14 @@ class SavedIdentity(NamedTuple):
     """The public key of the node."""
 
 
+def _is_etcd_dir(path: Path) -> bool:
+    """Whether `path` is a data directory of etcd. An unreadable directory counts if it has a default name of etcd."""
+    try:
+        return exists(path / "member" / ETCD_DATABASE)
+    except OSError as error:
+        return isinstance(error, PermissionError) and (path.name == "default" or path.suffix == ".etcd")
+
+
 class DataDir(HeldDir):
     """A data directory. Only its paths, `expect_data`, `etcd_member_dir` and `is_new` may be used before `acquire`."""
 
@@ -132,16 +140,20 @@ class DataDir(HeldDir):
             return exists(self.log_path) or self.last_identity() is not None
 
     def etcd_member_dir(self) -> Path | None:
-        """Return etcd's directory `member` if the data directory contains it or is it. Needs no lock."""
+        """Return etcd's directory `member` if it is the data directory, or at most two levels below. Needs no lock."""
         with self._disk("open it"):
             if exists(self.path / ETCD_DATABASE):
                 return self.path
             member = self.path / "member"
             try:
-                return member if exists(member / "snap") or exists(member / "wal") else None
+                if exists(member / "snap") or exists(member / "wal"):
+                    return member
             except PermissionError:
                 # etcd makes the directory private, and often runs as another user.
                 return member
+        with suppress(OSError):
+            return next((each / "member" for each in sorted(self.path.iterdir()) if _is_etcd_dir(each)), None)
+        return None
 
     def etcd_data_error(self, member: Path) -> ConfigInvalid:
         """The error for an attempt to create a store beside etcd's directory `member`."""

@@ -100,6 +100,39 @@ def test_new_store_in_etcd_directory_is_rejected(tmp_path, file, data_dir, flags
     assert sorted(tmp_path.rglob("*")) == before
 
 
+@pytest.mark.parametrize("name", ["default", "default.etcd", "data"])
+def test_new_store_above_etcd_directory_is_rejected(tmp_path, name):
+    create(tmp_path, f"{name}/member/snap/db", "another/file")
+    before = sorted(tmp_path.rglob("*"))
+    with (
+        pytest.raises(ConfigInvalid, match=f"--from {tmp_path}/{name}/member/snap/db "),
+        held_data_dir(load(flags={"data_dir": tmp_path}), inheritable=False),
+    ):
+        pass
+    assert sorted(tmp_path.rglob("*")) == before
+
+
+@pytest.mark.parametrize(
+    ("name", "error", "is_etcd"),
+    [
+        ("default", PermissionError, True),
+        ("infra1.etcd", PermissionError, True),
+        ("lost+found", PermissionError, False),
+        ("default", OSError, False),
+    ],
+)
+def test_unreadable_subdirectory_counts_only_with_etcd_name(tmp_path, monkeypatch, name, error, is_etcd):
+    def exists(path):
+        if tmp_path / name in path.parents:
+            raise error
+        return path.exists()
+
+    (tmp_path / name).mkdir()
+    monkeypatch.setattr(data_dir_module, "exists", exists)
+    expected = tmp_path / name / "member" if is_etcd else None
+    assert data_dir_module.DataDir(tmp_path).etcd_member_dir() == expected
+
+
 def test_unreadable_member_directory_counts_as_etcd_data(tmp_path, monkeypatch):
     def exists(path):
         if path.parent.name == "member":
@@ -121,7 +154,16 @@ def test_node_without_cluster_creates_no_store_beside_etcd(tmp_path):
         pass
 
 
-@pytest.mark.parametrize(("file", "warnings"), [("member/snap/db", 1), ("member/notes", 0), ("member", 0)])
+@pytest.mark.parametrize(
+    ("file", "warnings"),
+    [
+        ("member/snap/db", 1),
+        ("default.etcd/member/snap/db", 1),
+        ("member/notes", 0),
+        ("member", 0),
+        ("a/b/member/snap/db", 0),
+    ],
+)
 def test_existing_store_beside_etcd_opens_with_warning(tmp_path, monkeypatch, caplog, file, warnings):
     log = logging.getLogger("danube_raft.bootstrap")
     monkeypatch.setattr(log, "handlers", [caplog.handler])
