@@ -1,10 +1,12 @@
 """A local copy of the revision that is being restored, so that an interrupted restore can be run again.
 
 The writes of a restore push old revisions out of the history, possibly including the revision that it restores. The keys
-are therefore saved before the first write, and the file is deleted when the restore is complete. The keys of a given cluster,
-prefix and revision never change, so a checkpoint cannot be stale.
+are therefore saved before the first write, and the file is deleted when the restore is complete. The file is read only if the
+revision is compacted.
 
-Format: a MessagePack stream of `Version` tuples, then the SHA-256 of that stream. Only the owner can read the file.
+Format: a MessagePack stream of `Version` tuples, then the SHA-256 of `_COMPLETE` and that stream. Only the owner can read
+the file. A legacy checkpoint, which release 0.3.0 wrote, has the SHA-256 of the stream alone. Its values are correct, but it
+may lack keys, because that release read revisions in the gap of an imported history.
 """
 
 from __future__ import annotations
@@ -22,6 +24,7 @@ from .plan import Version
 
 _FORMAT = 1
 _CHECKSUM_BYTES = 32
+_COMPLETE = b"complete"
 
 
 class Checkpoint:
@@ -32,23 +35,25 @@ class Checkpoint:
         name = sha256(msgpack.packb((_FORMAT, cluster_id, prefix, exact))).hexdigest()[:16]
         self.path = Path(state, "danube-raft", f"restore-{name}-{revision}")
 
-    def load(self) -> list[Version] | None:
-        """The saved keys; None if there is no intact checkpoint."""
+    def load(self) -> tuple[list[Version], bool] | None:
+        """Return the saved keys and whether the checkpoint is a legacy checkpoint, or None if it is missing or corrupt."""
         try:
             data = self.path.read_bytes()
         except OSError:
             return None
-        content = memoryview(data)[:-_CHECKSUM_BYTES]
-        if sha256(content).digest() != data[-_CHECKSUM_BYTES:]:
+        content, checksum = memoryview(data)[:-_CHECKSUM_BYTES], sha256(_COMPLETE)
+        checksum.update(content)
+        is_legacy = checksum.digest() != data[-_CHECKSUM_BYTES:]
+        if is_legacy and sha256(content).digest() != data[-_CHECKSUM_BYTES:]:
             warn(f"ignoring the checkpoint {self.path}: checksum mismatch")
             return None
         unpacker = msgpack.Unpacker(max_buffer_size=len(data))
         unpacker.feed(content)
-        return [Version(*fields) for fields in unpacker]
+        return [Version(*fields) for fields in unpacker], is_legacy
 
     def save(self, versions: list[Version]) -> None:
         """Write the checkpoint. A failure is only a warning, because the restore works without it."""
-        pack, checksum = msgpack.Packer().pack, sha256()
+        pack, checksum = msgpack.Packer().pack, sha256(_COMPLETE)
         try:
             self.path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
             with NamedTemporaryFile(dir=self.path.parent, prefix=".restore-") as file:

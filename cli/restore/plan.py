@@ -55,6 +55,7 @@ class Skip(StrEnum):
     LOCK = "a restore never changes locks and elections"
     USER = "a restore never changes users; use `danube-raft user`"
     TOO_LARGE = "the key or its value exceeds the size limit"
+    LEGACY_CHECKPOINT = "the checkpoint is from release 0.3.0 and may lack keys, so no key is deleted"
 
 
 class KeyRestore(NamedTuple):
@@ -99,6 +100,13 @@ class Plan:
     def skip(self, reason: Skip, key: bytes) -> None:
         """Record that `key` is left as it is."""
         self.skipped.setdefault(reason, []).append(key)
+
+    def skip_deletes(self, reason: Skip) -> None:
+        """Leave every key that the plan would delete as it is."""
+        for change in self.changes:
+            if change.action is Action.DELETE:
+                self.skip(reason, change.key)
+        self.changes = [change for change in self.changes if change.action is not Action.DELETE]
 
 
 class LeaseRule(NamedTuple):

@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 import typer
 
-from danube_raft.errors import DanubeRaftError
+from danube_raft.errors import Compacted, DanubeRaftError
 from danube_raft.kv.gc_tuning import collector_paused
 from danube_raft.wire.byte_key import bytes_of
 
@@ -23,7 +23,7 @@ from . import preview
 from .checkpoint import Checkpoint
 from .cluster import Scope, Tally, version_of, write
 from .past_state import Backup, explained_revision
-from .plan import LeaseRule, Plan, Version, compare
+from .plan import LeaseRule, Plan, Skip, Version, compare
 from .undo import undo_limits
 
 
@@ -47,6 +47,7 @@ class RestoreSource(NamedTuple):
     is_same_cluster: bool = True
     checkpoint: Checkpoint | None = None
     unreadable: Container[bytes] = ()
+    is_legacy_checkpoint: bool = False
 
 
 def run(settings: Settings, options: RestoreOptions) -> None:
@@ -99,12 +100,15 @@ def _read_source(scope: Scope, options: RestoreOptions) -> RestoreSource:
         )
     assert options.revision is not None
     checkpoint = Checkpoint(cluster_id, bytes_of(scope.prefix), scope.exact, options.revision)
-    versions = checkpoint.load()
-    if versions is None:
-        progress = ProgressBar(f"reading revision {options.revision}", unit="keys")
-        with explained_revision(options.revision), progress:
-            versions = list(_counted(scope.at(options.revision), progress))
-    return RestoreSource(versions, checkpoint=checkpoint)
+    with explained_revision(options.revision):
+        try:
+            with ProgressBar(f"reading revision {options.revision}", unit="keys") as progress:
+                versions, is_legacy = list(_counted(scope.at(options.revision), progress)), False
+        except Compacted:
+            if (saved := checkpoint.load()) is None:
+                raise
+            versions, is_legacy = saved
+    return RestoreSource(versions, checkpoint=checkpoint, is_legacy_checkpoint=is_legacy)
 
 
 def _backup_versions(backup: Backup, scope: Scope) -> Iterator[Version]:
@@ -122,9 +126,12 @@ def _plan(scope: Scope, source: RestoreSource, options: RestoreOptions) -> Plan:
     leases = LeaseRule(alive, source.is_same_cluster, options.include_leased)
     with ProgressBar("comparing with the current keys", unit="keys") as progress:
         current = _counted(scope.current(), progress)
-        return compare(
+        plan = compare(
             source.versions, current, leases, only_missing=options.only_missing, unreadable=source.unreadable
         )
+    if source.is_legacy_checkpoint:
+        plan.skip_deletes(Skip.LEGACY_CHECKPOINT)
+    return plan
 
 
 def _counted(versions: Iterable[Version], progress: ProgressBar) -> Iterator[Version]:
@@ -144,7 +151,7 @@ def _confirm() -> None:
 
 
 def _write(settings: Settings, scope: Scope, source: RestoreSource, plan: Plan, result: Tally) -> None:
-    if source.checkpoint is not None and len(plan.changes) > 1:
+    if source.checkpoint is not None and not source.is_legacy_checkpoint and len(plan.changes) > 1:
         source.checkpoint.save(source.versions)
     before = scope.store.revision(consistency="linearizable")
     print(f"the revision before this run is {before}", file=sys.stderr)

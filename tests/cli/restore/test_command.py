@@ -1,6 +1,7 @@
 """`restore`, `history` and `export` of the past, against real nodes."""
 
 import base64
+import hashlib
 import io
 import json
 import random
@@ -10,6 +11,7 @@ import sys
 from itertools import count, islice
 
 import etcd_files
+import msgpack
 import pytest
 from real_node import own_node
 
@@ -18,6 +20,7 @@ from danube_raft.errors import NoLeader
 from danube_raft.offline.saved_snapshot import load_any
 from danube_raft.wire.byte_key import bytes_of
 from danube_raft_cli.restore import procedure
+from danube_raft_cli.restore.checkpoint import Checkpoint
 
 PREFIXES = count()
 
@@ -273,6 +276,45 @@ def test_an_interrupted_restore_continues_after_its_revision_is_compacted(
     checkpoint.write_bytes(intact)
     assert "372 created" in run(*command).out
     assert (state(store, "/k/"), checkpoint.exists()) == (before, False)
+
+
+def write_legacy_checkpoint(store, prefix, revision, names):
+    """Write the file as release 0.3.0 did, with these keys of the revision."""
+    records = [store.get(prefix + name, revision=revision) for name in names]
+    content = b"".join(
+        msgpack.packb((bytes_of(each.key), each.raw, 0, each.mod_revision, False)) for each in records
+    )
+    path = Checkpoint(store.status()["cluster_id"], prefix.encode(), False, revision).path
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_bytes(content + hashlib.sha256(content).digest())
+
+
+def test_readable_revision_takes_precedence_over_checkpoint(tell, store, p, checkpoints):
+    revision, before = damage(store, p)
+    write_legacy_checkpoint(store, p, int(revision), ["gone"])
+    assert (tell("restore", p, "--revision", revision, "-y").code, state(store, p)) == (0, before)
+    assert not list(checkpoints.iterdir())
+
+
+def test_legacy_checkpoint_restores_values_but_deletes_nothing(run, other, monkeypatch):
+    endpoint, store = other
+    for name in ("a", "b", "missing"):
+        revision = store.put("/k/" + name, b"good").revision
+    before = state(store, "/k/")
+    write_legacy_checkpoint(store, "/k/", revision, ["a", "b"])
+    store.delete("/k/a")
+    store.compact(store.put("/k/b", b"bad").revision)
+    command = ("restore", "/k/", "--revision", str(revision), "-y", "--endpoints", endpoint, "-o", "json")
+
+    def fail(*_):
+        raise NoLeader("no leader")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(procedure, "write", fail)
+        assert run(*command).code == 4
+    done = run(*command)
+    assert (done.code, state(store, "/k/")) == (0, before)
+    assert done.json["skipped"] == {"legacy_checkpoint": ["/k/missing"]}
 
 
 def test_a_restore_works_without_a_writable_state_directory(tell, store, p, checkpoints):
