@@ -215,7 +215,7 @@ class Corrupt(Fatal):
 
 
 class HistoryConflict(Corrupt):
-    """The node's log belongs to another history than the leader's, because other nodes have lost data."""
+    """The node's log belongs to a different history from the leader's, because other nodes have lost data."""
 
     code = 162
 
@@ -224,7 +224,7 @@ class HistoryConflict(Corrupt):
         """Create the error for a conflicting log entry. For internal use."""
         leader = f"the leader (node {leader_id})" if leader_id else "the leader"
         return cls(
-            f"log conflict: entry {index} of this node belongs to another history than the log of {leader}. A node "
+            f"log conflict: entry {index} of this node belongs to another history, and conflicts with the log of {leader}. A node "
             "has lost data, for example because its VM or volume was reverted, and the cluster has continued without "
             "it. This node may have the only copy of acknowledged writes, so it is exiting with its data unchanged. "
             'Keep its data directory, and see "Conflicting histories" in docs/guides/recover.md'

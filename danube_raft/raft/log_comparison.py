@@ -58,7 +58,7 @@ def last_shared_index(follower: LogOutline, leader: LogOutline) -> int:
 
 
 def find_conflict(follower: LogOutline, leader: LogOutline, commit_index: int, compared_index: int) -> int:
-    """Return the index of a follower's entry that belongs to another history than the leader's, or 0 if there is none.
+    """Return the index of a follower's entry that conflicts with the leader's history, or 0 if there is none.
 
     `commit_index` is the follower's. The chains of both outlines are those at `compared_index`. The result 0 is final
     only if that index is `last_shared_index`.

@@ -296,8 +296,8 @@ class InstallPoint(NamedTuple):
     term_starts: bytes = b""
 
 
-class SummarizeLog(NamedTuple):
-    """Request the outline of the log, with its hash chain at `index`. The reply is LogSummary.
+class GetOutline(NamedTuple):
+    """Request the outline of the log, with its hash chain at `index`. The reply is Outline.
 
     `follower_id` is the follower that is waiting for the outline, or 0 for this node's own history check.
     """
@@ -392,8 +392,8 @@ class Chain(NamedTuple):
     chain: bytes
 
 
-class LogSummary(NamedTuple):
-    """Reply to SummarizeLog. `term_starts` is packed. `chain` is empty if the log does not contain `index`."""
+class Outline(NamedTuple):
+    """Reply to GetOutline. `term_starts` is packed. `chain` is empty if the log does not contain `index`."""
 
     follower_id: int
     id: int
@@ -491,7 +491,7 @@ Message = (
     | InstallPoint | Recovered | Durable | LogChunk | Ready | ProgressReport | StatusReport | FailureReport | Stop
     | CheckSnapshot | SnapshotUnusable | SnapshotsFound | GetChain | LoadSnapshot | ReadChunk | StageChunk | Chain | Chunk | Staged | Space | FreeSpace
     | LeaderRequest | LeaderResult | HandOver | HandingOver | CommitIndex | SupervisorReport | MetricsRequest | MetricsReply
-    | SummarizeLog | LogSummary | CompareEntry | EntryCompared
+    | GetOutline | Outline | CompareEntry | EntryCompared
 )  # fmt: skip
 """All messages. The position of a class is its kind on the wire."""
 

@@ -39,7 +39,8 @@ def test_a_node_whose_committed_entries_the_leader_lacks_stops(written):
     cluster = went_on_without(written)
     assert cluster[1].commit_index == KEPT
     with pytest.raises(
-        HistoryConflict, match=r"belongs to another history than the log of the leader \(node 2\)"
+        HistoryConflict,
+        match=r"belongs to another history, and conflicts with the log of the leader \(node 2\)",
     ):
         cluster.run(3_000)
     cluster.down.add(1)

@@ -168,6 +168,9 @@ class Node:
         self._kv.loaded = self._loaded
         stage = SnapshotStage(self._snapshots(), identity.cluster_id)
         self._consensus = SeenConsensus(start, self._random, self.wall_clock.read, Counter())
+        if self.old_level:
+            # Like releases up to 0.3.0, so that its followers use the history check for an old leader.
+            self._consensus._boot_nonce = 0
         disk = self.disk
         log_writer = LogWriter(start, disk, disk.mark, stage, stopped, self._free_bytes)
         handlers = {LOG: log_writer, CONSENSUS: self._consensus, KV: self._kv}

@@ -104,9 +104,9 @@ class SteppedConsensus(SteppedHandler):
         message = message._replace(boot_nonce=from_node)
         before = len(self.sent)
         self.hear_exactly(from_node, message, **header)
-        for request in self.take(local.SummarizeLog):
+        for request in self.take(local.GetOutline):
             self.sent[before:] = [item for item in self.sent[before:] if not _is_heartbeat_reply(item[1])]
-            self.receive(LOG, local.LogSummary(*request, NO_TERM_STARTS, 0, b""))
+            self.receive(LOG, local.Outline(*request, NO_TERM_STARTS, 0, b""))
             self.to_peers(peer.CompareLog)
             self.hear_exactly(
                 from_node, peer.CompareLogReply(request.id, NO_TERM_STARTS, 1 << 40, b""), **header

@@ -73,8 +73,8 @@ LOCAL = [
     local.SupervisorReport({"restarts": 1}),
     local.MetricsRequest(),
     local.MetricsReply(b"up 1"),
-    local.SummarizeLog(2, 6, 9),
-    local.LogSummary(2, 6, 9, b"t", 10, b"c"),
+    local.GetOutline(2, 6, 9),
+    local.Outline(2, 6, 9, b"t", 10, b"c"),
     local.CompareEntry(6, ENTRY),
     local.EntryCompared(6, True),
 ]  # fmt: skip

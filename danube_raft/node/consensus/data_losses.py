@@ -30,7 +30,7 @@ class DataLosses:
         self._conflicts: dict[int, tuple[int, int]] = {}
         """By node ID: the time and the entry index of the conflict."""
 
-    def ack_lost(self, node_id: int, index: int, now: int) -> None:
+    def record_lost_ack(self, node_id: int, index: int, now: int) -> None:
         """Record that a member has lost the entries that it had acknowledged up to `index`."""
         self._lost_acks.append((now, node_id, index))
         log.error(
@@ -42,7 +42,7 @@ class DataLosses:
             extra={"fields": {"peer": node_id, "match_index": index}},
         )
 
-    def history_compared(self, node_id: int, conflict_index: int, now: int) -> None:
+    def record_check_result(self, node_id: int, conflict_index: int, now: int) -> None:
         """Record the result of a member's history check. `conflict_index` is 0 if there is no conflict."""
         known = self._conflicts.pop(node_id, None)
         if not conflict_index:

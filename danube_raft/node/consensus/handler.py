@@ -145,8 +145,8 @@ class Consensus(Handler):
             local.Durable: self._durable,
             local.LogChunk: self._log_read,
             local.FreeSpace: self._measured,
-            local.LogSummary: self._log_summarized,
-            local.EntryCompared: self._entry_compared,
+            local.Outline: self._on_outline,
+            local.EntryCompared: self._on_entry_compared,
             **dict.fromkeys((local.Chain, local.Chunk, local.Staged), self._of_a_snapshot),
             # From the kv-server.
             local.Applied: self._applied,
@@ -211,7 +211,7 @@ class Consensus(Handler):
         for to, term, message in output.messages:
             self._send_in_term(to, term, message)
         # The leader's disk usually beats the followers' acks. Not waking for it saves one iteration per write.
-        self.patient = LOG if core.waits_for_peers else ""
+        self.patient = LOG if core.waits_for_peers and not self._history_responder.is_waiting else ""
 
     def _housekeeping(self, core: Core, now: int) -> None:
         """Do the work that ordinary writes and reads do not trigger: snapshots, membership and logging.
@@ -262,12 +262,12 @@ class Consensus(Handler):
         self._space.measured(message.free_bytes)
         self._syncs.add(now, *message.syncs)
 
-    def _log_summarized(self, message: local.LogSummary, now: int) -> None:
+    def _on_outline(self, message: local.Outline, now: int) -> None:
         side = self._history_responder if message.follower_id else self._history
-        side.summarized(self._known_core(), message, now)
+        side.on_outline(self._known_core(), message, now)
 
-    def _entry_compared(self, message: local.EntryCompared, now: int) -> None:
-        self._history.entry_compared(self._known_core(), message, now)
+    def _on_entry_compared(self, message: local.EntryCompared, now: int) -> None:
+        self._history.on_entry_compared(self._known_core(), message, now)
 
     def _of_a_snapshot(self, message: local.Message, now: int) -> None:
         self._snapshots.from_log(self._known_core(), message, now)
@@ -371,7 +371,7 @@ class Consensus(Handler):
         for read, index in output.read_answers:
             self._forwarding.read_confirmed(read, index)
         for node_id, index in output.lost_acks:
-            self._losses.ack_lost(node_id, index, now)
+            self._losses.record_lost_ack(node_id, index, now)
 
     def _deliver(self, entries: tuple[Entry, ...], now: int) -> None:
         """Queue committed entries for the kv-server, without delay if a client or read on this node awaits one."""
@@ -451,16 +451,16 @@ class Consensus(Handler):
             self._from_non_member(item, now)
         elif self._core is None or not self._nodes.accepts(self._core, item, now):
             self._refused(header)
-        elif self._passes_history_check(self._core, header, message, now):
+        elif self._admit_by_history(self._core, header, message, now):
             self._from_member(self._core, header, message, now)
 
-    def _passes_history_check(self, core: Core, header: peer.Header, message: peer.Message, now: int) -> bool:
-        """Whether a message may be processed now. Only a leader's messages can make this node adopt its history."""
+    def _admit_by_history(self, core: Core, header: peer.Header, message: peer.Message, now: int) -> bool:
+        """Return True if the history check allows this message to be processed now."""
         if type(message) is peer.AppendEntries or type(message) is peer.Heartbeat:
-            return self._history.admits(core, header, message, now)
+            return self._history.admit_message(core, header, message, now)
         if type(message) is peer.ForwardReadReply and message.index != NOT_LEADER:
-            return self._history.admits_read_index(header, message, now)
-        if type(message) is peer.SnapshotChunk and not self._history.admits_snapshot(header, now):
+            return self._history.admit_read_index(header, message, now)
+        if type(message) is peer.SnapshotChunk and not self._history.admit_snapshot(header, now):
             self._counters["peer_messages_refused"] += 1
             return False
         return True
@@ -475,9 +475,9 @@ class Consensus(Handler):
             if not self._snapshots.from_peer(core, header, message, now):
                 self._counters["peer_messages_refused"] += 1
         elif isinstance(message, peer.CompareLog):
-            self._history_responder.requested(core, header, message)
+            self._history_responder.on_request(core, header, message)
         elif isinstance(message, peer.CompareLogReply):
-            self._history.replied(core, header, message, now)
+            self._history.on_reply(core, header, message, now)
         elif isinstance(message, peer.LaterBoot) and message.boot_epoch > self._identity.boot_epoch:
             raise PromisesLost(
                 f"this data directory is an old copy, or another node runs on a copy of it: {self._nodes.name(header.sender)} "

@@ -16,6 +16,7 @@ the conditions.
 
 from __future__ import annotations
 
+import logging
 from collections import deque
 from collections.abc import Callable
 from typing import Any
@@ -32,17 +33,17 @@ from danube_raft.wire.term_starts import unpack_term_starts
 MAX_DEFERRED_MESSAGES = 64
 """Older deferred messages are dropped. Their senders retry them."""
 
-Received = tuple[peer.Header, peer.Message]
+log = logging.getLogger("danube_raft.consensus")
 
 
-def _outline(message: local.LogSummary | peer.CompareLog | peer.CompareLogReply) -> LogOutline:
+def _outline(message: local.Outline | peer.CompareLog | peer.CompareLogReply) -> LogOutline:
     return LogOutline(unpack_term_starts(message.term_starts), message.last_index, message.chain)
 
 
 class HistoryCheck:
     """The follower's side. `outbox` is the consensus outbox, and `send` sends a message to a peer.
 
-    `resume` processes a deferred message. `restarted` is called when the check starts over for a new leader.
+    `resume` processes a deferred message. `on_restart` is called when the check starts over for a new leader.
     """
 
     def __init__(
@@ -52,56 +53,67 @@ class HistoryCheck:
         outbox: list[tuple[str, Any]],
         send: Callable[[int, peer.Message], None],
         resume: Callable[[Core, peer.Header, peer.Message, int], None],
-        restarted: Callable[[], None],
+        on_restart: Callable[[], None],
     ) -> None:
         self._config = config
         self._outbox = outbox
         self._send = send
         self._resume = resume
-        self._restarted = restarted
+        self._on_restart = on_restart
         self._term = self._leader_id = self._leader_nonce = 0
         self._contact_at = 0
         self._has_passed = False
-        self._deferred: deque[Received] = deque(maxlen=MAX_DEFERRED_MESSAGES)
+        self._deferred: deque[tuple[peer.Header, peer.Message]] = deque(maxlen=MAX_DEFERRED_MESSAGES)
         self._request_id = boot_nonce // 2
         """Identifies the current request. It starts at a random value, so a reply to an earlier boot never matches."""
         self._request: peer.CompareLog | None = None
         self._retry_at = 0
         self._is_reading = False
         """Whether the log-writer has yet to respond to the current request."""
+        self._last_append: peer.AppendEntries | None = None
+        """The newest deferred AppendEntries, unless this node has rejected it."""
         self._compared_index = 0
         self.is_due = False
         """Whether `turn` has work to do."""
         self.leader_term_starts = b""
         """The packed term starts of the leader; empty if it has sent none."""
 
-    def admits(
+    def admit_message(
         self, core: Core, header: peer.Header, message: peer.AppendEntries | peer.Heartbeat, now: int
     ) -> bool:
-        """Whether the core may process this message. If not, the check takes care of it."""
+        """Return True if the core may process this message. Otherwise keep contact, and defer the message."""
         if header.term < core.term:
             return True  # the core only replies with the newer term
         if message.boot_nonce != self._leader_nonce or not self._is_current(header, now):
             self._restart(header, message.boot_nonce)
         self._contact_at = now
-        if self._has_passed or self._passes_trivially(core, message):
+        # With an old leader, a log without entries has nothing to compare.
+        if self._has_passed or (not message.boot_nonce and core.last_index == core.purged_index):
+            self._has_passed = True
             return True
+        if core.role == "leader" and header.term == core.term:
+            log.error(
+                "node %d is also the leader of term %d, so a voter has lost its data",
+                header.sender,
+                core.term,
+            )
         core.follow_unverified(header, message, now)
         if isinstance(message, peer.AppendEntries):
+            self._last_append = message
             self._deferred.append((header, message))
         self.is_due = True
         return False
 
-    def admits_snapshot(self, header: peer.Header, now: int) -> bool:
-        """Whether a snapshot chunk with this header may be processed."""
+    def admit_snapshot(self, header: peer.Header, now: int) -> bool:
+        """Return True if a snapshot chunk with this header may be processed."""
         if not self._is_current(header, now):
             return False
         # An old leader sends a snapshot if it has purged the entries to compare. The log-writer compares its chain.
         self._has_passed = self._has_passed or not self._leader_nonce
         return self._has_passed
 
-    def admits_read_index(self, header: peer.Header, message: peer.ForwardReadReply, now: int) -> bool:
-        """Whether this read index may be used. If not, it is deferred or dropped."""
+    def admit_read_index(self, header: peer.Header, message: peer.ForwardReadReply, now: int) -> bool:
+        """Return True if this read index may be used. Otherwise defer or drop it."""
         if not self._is_current(header, now):
             return False
         if not self._has_passed:
@@ -119,15 +131,10 @@ class HistoryCheck:
         self._term, self._leader_id, self._leader_nonce = header.term, header.sender, leader_nonce
         self._has_passed = self._is_reading = False
         self._deferred.clear()
-        self._request, self._retry_at = None, 0
+        self._request, self._last_append, self._retry_at = None, None, 0
         self._request_id += 1
         self.leader_term_starts = b""
-        self._restarted()
-
-    def _passes_trivially(self, core: Core, message: peer.AppendEntries | peer.Heartbeat) -> bool:
-        """Whether an old leader has nothing to compare with, because this log has no entries."""
-        self._has_passed = not message.boot_nonce and core.last_index == core.purged_index
-        return self._has_passed
+        self._on_restart()
 
     def _is_pending(self, core: Core) -> bool:
         return not self._has_passed and (core.term, core.leader_id) == (self._term, self._leader_id)
@@ -140,33 +147,33 @@ class HistoryCheck:
         if not self._leader_nonce:
             self._compare_with_old_leader(core, now)
         elif self._request is None:
-            self._summarize(core.last_index)
+            self._read_outline(core.last_index)
         elif now >= self._retry_at:
             self._send_request(self._request, now)
 
     def _pass(self, core: Core, now: int) -> None:
-        self._has_passed = True
+        self._has_passed, self._last_append = True, None
         while self._deferred:
             self._resume(core, *self._deferred.popleft(), now)
 
     # ---------------------------------------------------------------- comparing outlines
 
-    def _summarize(self, index: int) -> None:
+    def _read_outline(self, index: int) -> None:
         self._request, self._is_reading = None, True
         self._request_id += 1
-        self._outbox.append((LOG, local.SummarizeLog(0, self._request_id, index)))
+        self._outbox.append((LOG, local.GetOutline(0, self._request_id, index)))
 
-    def summarized(self, core: Core, summary: local.LogSummary, now: int) -> None:
+    def on_outline(self, core: Core, outline: local.Outline, now: int) -> None:
         """Send the outline of this node's log to the leader."""
-        if summary.id == self._request_id:
+        if outline.id == self._request_id:
             self._is_reading = False
             self._request = peer.CompareLog(
-                summary.id,
+                outline.id,
                 core.commit_index,
-                summary.term_starts,
-                summary.last_index,
-                summary.index,
-                summary.chain,
+                outline.term_starts,
+                outline.last_index,
+                outline.index,
+                outline.chain,
             )
             if self._is_pending(core):
                 self._send_request(self._request, now)
@@ -175,7 +182,7 @@ class HistoryCheck:
         self._retry_at = now + self._config.heartbeat_ms
         self._send(self._leader_id, request)
 
-    def replied(self, core: Core, header: peer.Header, reply: peer.CompareLogReply, now: int) -> None:
+    def on_reply(self, core: Core, header: peer.Header, reply: peer.CompareLogReply, now: int) -> None:
         """Evaluate the leader's outline. Raises HistoryConflict."""
         request = self._request
         if (
@@ -189,7 +196,7 @@ class HistoryCheck:
             raise HistoryConflict.at(conflict_index, self._leader_id)
         shared_index = last_shared_index(own, leader)
         if 0 < shared_index < request.index:
-            self._summarize(shared_index)
+            self._read_outline(shared_index)
         else:
             self.leader_term_starts = reply.term_starts
             self._pass(core, now)
@@ -197,39 +204,24 @@ class HistoryCheck:
     # ---------------------------------------------------------------- comparing an entry with an old leader
 
     def _compare_with_old_leader(self, core: Core, now: int) -> None:
-        appends = [message for _, message in self._deferred if isinstance(message, peer.AppendEntries)]
-        if not appends:
+        append = self._last_append
+        if append is None:
             return
-        append = appends[-1]
-        # The leader must have every entry of its own term, so the last of those is the one to compare.
-        has_current_term = core.term_at(core.last_index) == core.term
         shared = [
             entry
             for entry in append.entries
             if entry.index > core.purged_index and core.term_at(entry.index) == entry.term
         ]
-        wanted_index = (
-            core.last_index if has_current_term else core.last_at_most(append.prev_index, append.prev_term)
-        )
-        if shared and (shared[-1].index >= wanted_index or not has_current_term):
+        index = core.last_at_most(append.prev_index, append.prev_term)
+        if shared:
             self._is_reading, self._compared_index = True, shared[-1].index
             self._outbox.append((LOG, local.CompareEntry(self._request_id, shared[-1])))
-        elif wanted_index <= core.purged_index:
-            self._pass(core, now)
-        elif now >= self._retry_at:
-            self._retry_at = now + self._config.heartbeat_ms
-            self._deferred = deque(
-                (each for each in self._deferred if not isinstance(each[1], peer.AppendEntries)),
-                MAX_DEFERRED_MESSAGES,
-            )
-            # The reply is not counted, so the leader does not conclude that this node has lost entries.
-            hint_term = core.term_at(wanted_index - 1) or 0
-            self._send(
-                self._leader_id,
-                peer.AppendReply(False, append.prev_index, wanted_index - 1, hint_term, False),
-            )
+        elif index > core.purged_index:
+            self._request_resend(core, index, now)
+        else:
+            self._pass_if_complete(core, core.purged_index, now)
 
-    def entry_compared(self, core: Core, result: local.EntryCompared, now: int) -> None:
+    def on_entry_compared(self, core: Core, result: local.EntryCompared, now: int) -> None:
         """Evaluate the comparison of an old leader's entry with the local entry. Raises HistoryConflict."""
         if result.id != self._request_id:
             return
@@ -237,7 +229,22 @@ class HistoryCheck:
         if result.differs:
             raise HistoryConflict.at(self._compared_index, self._leader_id)
         if self._is_pending(core):
+            self._pass_if_complete(core, self._compared_index, now)
+
+    def _pass_if_complete(self, core: Core, matching_index: int, now: int) -> None:
+        """Pass the check, unless later entries have the leader's own term. The leader must have all of those."""
+        if matching_index < core.last_index and core.term_at(core.last_index) == core.term:
+            self._request_resend(core, core.last_index, now)
+        else:
             self._pass(core, now)
+
+    def _request_resend(self, core: Core, index: int, now: int) -> None:
+        """Reject the last AppendEntries, so that the leader resends its entries from `index` on."""
+        if self._last_append is not None and now >= self._retry_at:
+            # The reply is not counted, so the leader does not conclude that this node has lost entries.
+            hint = (index - 1, core.term_at(index - 1) or 0)
+            self._send(self._leader_id, peer.AppendReply(False, self._last_append.prev_index, *hint, False))
+            self._last_append, self._retry_at = None, now + self._config.heartbeat_ms
 
 
 class HistoryResponder:
@@ -252,7 +259,12 @@ class HistoryResponder:
         self._requests: dict[int, tuple[int, peer.CompareLog]] = {}
         """By follower: the term and the request that is waiting for the log-writer."""
 
-    def requested(self, core: Core, header: peer.Header, request: peer.CompareLog) -> None:
+    @property
+    def is_waiting(self) -> bool:
+        """Whether a follower is waiting for the log-writer of this node."""
+        return bool(self._requests)
+
+    def on_request(self, core: Core, header: peer.Header, request: peer.CompareLog) -> None:
         """Request the outline from the log-writer, which has received the no-op before any follower could."""
         pending = (core.term, request)
         if (
@@ -261,19 +273,19 @@ class HistoryResponder:
             and self._requests.get(header.sender) != pending
         ):
             self._requests[header.sender] = pending
-            self._outbox.append((LOG, local.SummarizeLog(header.sender, request.id, request.index)))
+            self._outbox.append((LOG, local.GetOutline(header.sender, request.id, request.index)))
 
-    def summarized(self, core: Core, summary: local.LogSummary, now: int) -> None:
+    def on_outline(self, core: Core, outline: local.Outline, now: int) -> None:
         """Send the outline to the follower that requested it."""
-        term, request = self._requests.get(summary.follower_id, (0, None))
-        if request is None or request.id != summary.id:
+        term, request = self._requests.get(outline.follower_id, (0, None))
+        if request is None or request.id != outline.id:
             return
-        del self._requests[summary.follower_id]
+        del self._requests[outline.follower_id]
         if core.role != "leader" or term != core.term:
             return
         conflict_index = find_conflict(
-            _outline(request), _outline(summary), request.commit_index, request.index
+            _outline(request), _outline(outline), request.commit_index, request.index
         )
-        self._losses.history_compared(summary.follower_id, conflict_index, now)
-        reply = peer.CompareLogReply(summary.id, summary.term_starts, summary.last_index, summary.chain)
-        self._send(summary.follower_id, reply)
+        self._losses.record_check_result(outline.follower_id, conflict_index, now)
+        reply = peer.CompareLogReply(outline.id, outline.term_starts, outline.last_index, outline.chain)
+        self._send(outline.follower_id, reply)

@@ -42,7 +42,7 @@ GROUP_SHARE = 4
 """A group of writes is closed at this fraction (1/n) of `unacked_write_max_bytes`."""
 
 _CHANGES = local.Write | local.InstallPoint | local.Purge | local.StageChunk | local.CommitIndex
-_Job = _CHANGES | local.ReadLog | local.GetChain | local.ReadChunk | local.SummarizeLog | local.CompareEntry
+_Job = _CHANGES | local.ReadLog | local.GetChain | local.ReadChunk | local.GetOutline | local.CompareEntry
 
 
 class LogWriter(Handler):
@@ -197,7 +197,7 @@ class LogWriter(Handler):
             if not self._read_only:
                 self._mark.before_snapshot(job.index)
             self._send(local.Chain(*self._store.point(job.index)))
-        elif isinstance(job, local.SummarizeLog | local.CompareEntry):
+        elif isinstance(job, local.GetOutline | local.CompareEntry):
             self._send(self._inspect(job))
         elif isinstance(job, local.ReadChunk):
             chunk = self._stage.read(job, self._now)
@@ -214,14 +214,14 @@ class LogWriter(Handler):
             return sum(map(entry_bytes, entries))
         return 0
 
-    def _inspect(self, job: local.SummarizeLog | local.CompareEntry) -> local.Message:
+    def _inspect(self, job: local.GetOutline | local.CompareEntry) -> local.Message:
         """Return what a history check needs from the log."""
         store = self._store
         if isinstance(job, local.CompareEntry):
             stored = store.read(job.entry.index, job.entry.index, 0)
             return local.EntryCompared(job.id, stored not in ((), (job.entry,)))
         term_starts, chain = pack_term_starts(store.term_starts), store.chain_at(job.index)
-        return local.LogSummary(job.follower_id, job.id, job.index, term_starts, store.last.index, chain)
+        return local.Outline(job.follower_id, job.id, job.index, term_starts, store.last.index, chain)
 
     def _count(self, seq: int) -> None:
         assert seq == self._seq + 1, f"write {seq} came after write {self._seq}"

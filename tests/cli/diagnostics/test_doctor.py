@@ -326,4 +326,16 @@ def test_doctor_reports_a_conflict_until_the_member_serves_again(three):
     three.nodes[2].status, three.nodes[2].diagnostics = {}, {}
     (found,) = [each for each in troubles(three) if each.check == "data loss"]
     assert found.level == "problem"
-    assert "host3:7750 has exited because its log conflicts with that of host2:7750 at entry 7" in found.text
+    assert (
+        "host3:7750 has exited because its log conflicts with the log of host2:7750 at entry 7" in found.text
+    )
+    assert "start the node with an empty directory" in found.step
+
+
+def test_doctor_advises_no_empty_directory_if_a_majority_has_a_conflict(three):
+    three.nodes[0].diagnostics["history_conflicts"] = [(1_000, 2, 7), (1_000, 3, 7)]
+    for node in three.nodes[1:]:
+        node.status, node.diagnostics = {}, {}
+    steps = [each.step for each in troubles(three) if each.check == "data loss"]
+    assert len(steps) == 2
+    assert all("start the exited nodes" in step and "empty directory" not in step for step in steps)

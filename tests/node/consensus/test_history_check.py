@@ -1,5 +1,7 @@
 """The history check in the consensus process. The test acts as the log-writer and the peers."""
 
+from contextlib import nullcontext
+
 import pytest
 from stepped_consensus import SteppedConsensus, chunk, entries, recovered
 
@@ -24,10 +26,10 @@ def follower():
     return node
 
 
-def summarize(node, chain=CHAIN):
+def read_outline(node, chain=CHAIN):
     """Respond as the log-writer, and return the request that the node sends to the leader."""
-    (job,) = node.take(local.SummarizeLog)
-    node.receive(LOG, local.LogSummary(*job, TERM_STARTS, 9, chain))
+    (job,) = node.take(local.GetOutline)
+    node.receive(LOG, local.Outline(*job, TERM_STARTS, 9, chain))
     ((_, request),) = node.to_peers(peer.CompareLog)
     return request
 
@@ -39,7 +41,7 @@ def reply(node, request, term_starts=TERM_STARTS, chain=CHAIN):
 def verified_follower():
     node = follower()
     node.hear_exactly(1, HEARTBEAT)
-    reply(node, summarize(node))
+    reply(node, read_outline(node))
     node.sent.clear()
     return node
 
@@ -53,7 +55,7 @@ def test_follower_accepts_nothing_until_the_check_passes():
     node = follower()
     for message in (HEARTBEAT, APPEND, peer.ForwardReadReply((2, 4, 8), 5), chunk()):
         node.hear_exactly(1, message)
-    request = summarize(node)
+    request = read_outline(node)
     assert node.to_peers(peer.HeartbeatReply) == [(1, peer.HeartbeatReply(1, 0, 0, True))]
     assert node.peek(local.Write | local.ReadReady | local.StageChunk) == []
     assert node.handler.report(node.now)["commit_index"] == 0
@@ -66,8 +68,10 @@ def test_follower_accepts_nothing_until_the_check_passes():
 def test_follower_exits_if_the_leader_has_another_history(outline):
     node = follower()
     node.hear_exactly(1, APPEND)
-    with pytest.raises(HistoryConflict, match=r"another history than the log of the leader \(node 1\)"):
-        reply(node, summarize(node), **outline)
+    with pytest.raises(
+        HistoryConflict, match=r"another history, and conflicts with the log of the leader \(node 1\)"
+    ):
+        reply(node, read_outline(node), **outline)
     assert node.peek(local.Write) == []
 
 
@@ -76,8 +80,8 @@ def test_follower_compares_the_last_shared_entry_in_a_second_round():
     node.term = 3
     node.hear_exactly(1, HEARTBEAT)
     leader_starts = pack_term_starts([TermStart(1, 2, CHAIN), TermStart(7, 3, CHAIN)])
-    reply(node, summarize(node), leader_starts, OTHER_CHAIN)
-    second = summarize(node)
+    reply(node, read_outline(node), leader_starts, OTHER_CHAIN)
+    second = read_outline(node)
     assert second.index == 6
     with pytest.raises(HistoryConflict, match="entry 6 "):
         reply(node, second, leader_starts, OTHER_CHAIN)
@@ -86,7 +90,7 @@ def test_follower_compares_the_last_shared_entry_in_a_second_round():
 def test_follower_retries_the_request_and_ignores_other_replies():
     node = follower()
     node.hear_exactly(1, APPEND)
-    request = summarize(node)
+    request = read_outline(node)
     reply(node, request._replace(id=request.id - 1))
     node.advance(Config().heartbeat_ms)
     node.hear_exactly(1, HEARTBEAT)
@@ -108,7 +112,7 @@ def test_check_is_repeated_if_the_leader_may_have_changed(sender, nonce, silence
     node = verified_follower()
     node.now += silence_ms
     node.hear_exactly(sender, APPEND._replace(boot_nonce=nonce))
-    assert bool(node.peek(local.SummarizeLog)) == is_repeated
+    assert bool(node.peek(local.GetOutline)) == is_repeated
     assert bool(node.peek(local.Write)) != is_repeated
 
 
@@ -153,10 +157,18 @@ def test_follower_exits_if_the_resent_entry_of_an_old_leader_differs():
         node.receive(LOG, local.EntryCompared(resend_last_entry(node).id, differs=True))
 
 
-def test_follower_waits_while_old_leader_lacks_entries_of_its_own_term():
+@pytest.mark.parametrize("differs", [True, False])
+def test_follower_never_accepts_old_leader_with_a_shorter_log_in_its_term(differs):
+    """If only a no-op can be compared, the follower waits for the leader's next entry."""
     node = follower()
+    node.hear_exactly(1, peer.AppendEntries(5, 2, 5, 0, ()))
+    assert node.to_peers(peer.AppendReply) == [(1, peer.AppendReply(False, 5, 4, 2, False))]
+    node.advance(Config().heartbeat_ms)
     node.hear_exactly(1, peer.AppendEntries(4, 2, 5, 0, entries(5, 5)))
-    assert node.peek(local.CompareEntry) == []
+    (job,) = node.take(local.CompareEntry)
+    with pytest.raises(HistoryConflict, match="entry 5 ") if differs else nullcontext():
+        node.receive(LOG, local.EntryCompared(job.id, differs))
+        assert node.to_peers(peer.AppendReply) == [(1, peer.AppendReply(False, 4, 8, 2, False))]
     assert node.handler.report(node.now)["commit_index"] == 0
 
 
@@ -170,8 +182,8 @@ def request_outline(leader, follower_chain):
     )
     for _ in range(2):
         leader.hear(3, peer.CompareLog(7, 1, follower_starts, 1, 1, follower_chain))
-    (job,) = leader.take(local.SummarizeLog)
-    leader.receive(LOG, local.LogSummary(*job, own_starts, 2, CHAIN))
+    (job,) = leader.take(local.GetOutline)
+    leader.receive(LOG, local.Outline(*job, own_starts, 2, CHAIN))
     assert leader.to_peers(peer.CompareLogReply) == [(3, peer.CompareLogReply(7, own_starts, 2, CHAIN))]
 
 
@@ -183,6 +195,26 @@ def test_leader_reports_a_conflict_until_the_member_passes_the_check(caplog):
     assert "entry 1 of 127.0.0.1:3 (node 3) belongs to another history" in caplog.text
     request_outline(leader, CHAIN)
     assert diagnostics(leader)["history_conflicts"] == []
+
+
+def test_leader_wakes_for_the_outline_while_its_write_is_pending():
+    """The leader normally ignores its disk until a follower acknowledges, but here the follower is waiting for it."""
+    leader = SteppedConsensus()
+    leader.lead()
+    leader.hangs = True
+    leader.receive(KV, local.Propose(1, b"batch"))
+    assert leader.handler.patient == LOG
+    leader.hear(3, peer.CompareLog(7, 1, TERM_STARTS, 1, 1, CHAIN))
+    assert leader.handler.patient == ""
+
+
+def test_leader_steps_down_for_a_second_leader_of_its_term(caplog):
+    leader = SteppedConsensus()
+    leader.lead()
+    leader.hear_exactly(1, HEARTBEAT)
+    assert "node 1 is also the leader of term 2" in caplog.text
+    assert leader.handler.report(leader.now)["role"] == "follower"
+    assert len(leader.peek(local.GetOutline)) == 1
 
 
 def test_leader_reports_a_member_that_lost_acknowledged_entries():
