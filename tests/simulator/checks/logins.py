@@ -195,7 +195,8 @@ def _check_writes(exchanges, committed, counts):
         commands = unpack_batch(entry.payload) if results and entry.kind == KIND_BATCH else ()
         for command, (status, revision, _), use in zip(commands, results or (), observed, strict=True):
             name, arguments = command[NAME], command[ARGUMENTS:]
-            indexes.setdefault(revision, entry.index)
+            # One `expire` command takes a revision for each lease.
+            indexes |= dict.fromkeys(range(len(indexes) + 1, revision + 1), entry.index)
             may_use_lease = use is None or _may_use_lease(model, use, status, counts)
             if hasattr(Model, name):
                 model = deepcopy(model)
