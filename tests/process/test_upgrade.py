@@ -309,7 +309,8 @@ def test_programs_of_the_release_work_with_a_node_of_today(old, tmp_path):
         modules = "import danube_raft, danube_raft_cli; print(danube_raft.__path__, danube_raft_cli.__path__)"
         assert shell.run("Python", "python", "-c", modules).count(old.variables["PYTHONPATH"]) == 2
         assert sources(node) == {str(ROOT)}
-        check_programs(shell, Path(old.variables["PYTHONPATH"]) / "docs/python.md")
+        docs = Path(old.variables["PYTHONPATH"]) / "docs"
+        check_programs(shell, docs / ("python.md" if old.feature_level < 3 else "guides/python.md"))
         # The file of a later version is the only thing that they cannot use.
         read = 'danube_raft_cli.main.main(["snapshot", "status", "backup.snap"])'
         told = shell.run(
