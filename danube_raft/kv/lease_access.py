@@ -7,7 +7,7 @@ A user who authenticates with an access key may in addition use only the leases 
 to exist.
 
 Below feature level 4, the keys of a user's own lease are not checked if the user has an access key or write paths,
-because replicas of older releases apply that rule. The node that receives a request checks them instead (`check_request`).
+because replicas of older releases apply that rule. The receiving node checks them instead (`check_request`).
 """
 
 from __future__ import annotations
@@ -51,8 +51,8 @@ class LeaseAccess:
     def find(self, lease_id: int, right: str | None = WRITE) -> LeaseState | None:
         """Return the lease if it is visible to the sender.
 
-        Raises PermissionDenied unless the sender has the permission `right` on all of the lease's keys. A `right` of None
-        skips that check.
+        Raises PermissionDenied unless the sender has the permission `right` on all of the lease's keys. A `right` of
+        None skips that check.
         """
         lease, holder = self._leases.get(lease_id), self._holder
         if lease is None or holder is None:
@@ -83,7 +83,7 @@ class LeaseAccess:
             lease.writable_with = None
 
     def check_request(self, op: str, arguments: tuple[Any, ...]) -> None:
-        """Raise PermissionDenied if the request renews or revokes a lease, or lists its keys, without the permission."""
+        """Raise PermissionDenied if the keys of a lease forbid renewing it, revoking it or listing them."""
         if op == "lease_keep_alive":
             for lease_id in arguments[0]:
                 self.find(lease_id)

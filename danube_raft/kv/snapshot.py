@@ -22,8 +22,8 @@ From feature level 3 on, these follow:
     ACCOUNTS     [user, password hash or nil, secret, roles], by user
     ROLES        [role, [key, range end, access] of each permission], by role
     CLUSTER      five items: whether authentication is enabled, its revision, the sorted ids of the exposed members, the members'
-                 [node id, etcd URL] by id, and the wall clock of the last entry. Feature level 4 adds the sorted ids of the
-                 unconfirmed members, whether user records are copied, and the oldest readable revision
+                 [node id, etcd URL] by id, and the wall clock of the last entry. Feature level 4 adds the sorted ids
+                 of the unconfirmed members, whether user records are copied, and the oldest readable revision
 
 No fields may be added to the header, because an older release must be able to read the feature level from it and reject
 the snapshot for that reason.

@@ -1,4 +1,4 @@
-"""What feature level 4 adds to the state machine, and that a cluster below that level applies entries as release 0.3.0 does."""
+"""What feature level 4 adds to the state machine, and that lower levels apply entries as release 0.3.0 does."""
 
 import os
 import random

@@ -2,11 +2,11 @@
 
 They send the same envelopes with credentials that the etcd port sends to its own node's kv-server, so partitions do not
 affect them. Each request is sent once, to a random node. A client keeps using an invalid token for a while. The
-operator also requests strict compactions, and briefly activates the `nospace` alarm, and turns the copies of user records off
-and on. `checks/logins.py` checks the responses.
+operator also requests strict compactions, briefly activates the `nospace` alarm, and turns the copies of user records
+off and on. `checks/logins.py` checks the responses.
 
-The clients attach keys to leases, and keep using those leases after their permissions have changed. The anonymous client
-also writes through nodes that are still at feature level 2.
+The clients attach keys to leases, and keep using those leases after their permissions have changed. The anonymous
+client also writes through nodes that are still at feature level 2.
 """
 
 from collections import Counter, deque
@@ -51,7 +51,7 @@ CHANGE_US = 120 * MS
 LATENCY_US = 100
 LEASE_MS = 3_000
 OWN_PATH = "/unused/"
-"""The write path of the first user. Below feature level 4, such a user's own leases are exempt from the check of their keys."""
+"""The write path of the first user. Below feature level 4, the keys of such a user's own leases are not checked."""
 ALARM = (1, "nospace")
 LATE_US = 3_000 * MS
 """After the faults, an activation of the alarm that is still in flight takes less time to be committed."""
@@ -157,7 +157,7 @@ class Logins:
             self._schedule.after(1 + round(self._random.expovariate(1 / mean_us)), step, *arguments)
 
     def _node(self, level=3):
-        """A running node at this feature level or higher, or None. Passwords need level 3, and the etcd port level 2."""
+        """A running node at this feature level or higher, or None. Passwords need 3, and the etcd port 2."""
         ready = [node for node in self._fleet.running if node.open and node.machine.feature_level >= level]
         return self._random.choice(ready) if ready and self._running else None
 

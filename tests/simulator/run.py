@@ -218,7 +218,8 @@ NEEDED = (
     "revoke", "update", "updated", "new_requests", "refused_for_level", "holders_wrote", "digests_reported", "digests_compared", "recalled", "reads_compacted",
     "transactions_held", "transactions_refused", "fenced_writes", "fenced_off", "locks_held", "queued_for_locks", "locks_given_up",
     "granted_leases_expired",
-    "logins", "guarded_writes", "leases_denied", "guarded_reads", "guarded_events", "watches_denied", "strict_compactions",
+    "logins", "guarded_writes", "leases_denied", "guarded_reads", "guarded_events",
+    "watches_denied", "strict_compactions",
     "mirrors_suspended", "mirrors_complete", "mirror_waits", "kept_locks", "kept_locks_lost", "kept_fenced_off", "keepers_stopped", "large_deletes",
     "change_members", *(PREFIX + kind for kind in sorted({*KINDS, "remove done", "promote done", "demote done", "transfer done"})),
 )  # fmt: skip

@@ -1,4 +1,4 @@
-"""Applies a seeded log at a feature level, and prints a hash of all results and states. Runs with every release from 0.3.0.
+"""Applies a seeded log at a feature level, and prints a hash of all results and states. Runs with 0.3.0 too.
 
     python seeded_log.py LEVEL...
 

@@ -197,7 +197,7 @@ class Access(Service):
         )
 
     def _check_lease_keys(self, request: ClientRequest, holder: Holder) -> None:
-        """Enforce on arrival the rule for the keys of a lease, which the state machine applies only from `KEYS_LEVEL` on."""
+        """Check the keys of a lease on arrival, because the state machine does so only from `KEYS_LEVEL` on."""
         if holder.rights.admin:
             return
         machine, fields = self._replica.machine, request.fields

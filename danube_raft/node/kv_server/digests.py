@@ -221,8 +221,8 @@ class DigestService(Service):
     def _ask_at(self) -> int:
         """Time at which this node requests the next digest.
 
-        A node requests none while it is hashing. With a large state, requests would otherwise arrive faster than any node
-        can report.
+        A node requests none while it is hashing. With a large state, requests would otherwise arrive faster than any
+        node can report.
         """
         interval_ms = self._raiser.digest_interval_ms(is_first=not self._has_asked)
         return NEVER if interval_ms is None or self._worker.busy else self._last_at + interval_ms

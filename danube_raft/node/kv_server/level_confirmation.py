@@ -6,8 +6,8 @@ although authentication is enabled.
 
     a member confirms  ⇒  it has applied the rise, and no batch that it created before can be applied any more
 
-- From level 4 on, the state lists the members that have yet to confirm (`Machine.unconfirmed`). Each confirms once, with
-  a command, so a member that fails later does not block `auth_enable`.
+- From level 4 on, the state lists the members that have yet to confirm (`Machine.unconfirmed`). Each confirms once,
+  with a command, so a member that fails later does not block `auth_enable`.
 - Level 3 has no such command. A report for a digest that follows the rise counts as confirmation.
 - A node that joins later, including the replacement of a member, needs no confirmation. It accepts no anonymous write
   before it has applied the entry that adds it (`admission.py`), and that entry follows the rise.

@@ -4,8 +4,8 @@
   for the same digest, the leader raises the cluster's level. This leaves a few minutes to roll back after an upgrade.
 - Every cluster bootstraps at level 1. It has nothing to roll back to, so it requests digests immediately, whatever
   `digest_ms` is. A follower requests them too, if the leader runs a release that does not.
-- The first raise goes directly to the highest common level. A node therefore waits only at level 1, and a rolling upgrade
-  from a higher level never waits.
+- The first raise goes directly to the highest common level. A node therefore waits only at level 1, and a rolling
+  upgrade from a higher level never waits.
 - The wait ends early if the level cannot rise, and after `READY_WAIT_MS` if a member does not report, because the other
   members can serve clients without it.
 """
@@ -57,7 +57,7 @@ class LevelRaiser(Service):
 
     @property
     def is_waiting(self) -> bool:
-        """Whether this node must not report ready yet, because the level is about to rise or it has to confirm the level."""
+        """Whether readiness must wait, because the level is about to rise or this node has yet to confirm it."""
         if self._has_stopped_waiting:
             return False
         return self._is_bootstrapping() or self._replica.identity.node_id in self._replica.machine.unconfirmed

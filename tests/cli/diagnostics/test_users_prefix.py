@@ -1,4 +1,4 @@
-"""`doctor` suggests turning off the copies of user records when an application shares /users/, and the command does it."""
+"""`doctor` suggests turning off the copies of user records when an application shares /users/."""
 
 from real_node import own_node
 

@@ -1,4 +1,4 @@
-"""A new cluster reaches its feature level before it is ready, and `auth_enable` waits until all members confirm the level."""
+"""A new cluster reaches its feature level before it is ready, and `auth_enable` waits for all members to confirm it."""
 
 from dataclasses import replace
 
