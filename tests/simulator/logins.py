@@ -241,13 +241,14 @@ class Logins:
         }
         if lease := self._leases.get(user):
             weights |= {
-                ("put", key, b"%d" % len(self.exchanges), False, lease): 3,
-                ("lease_keep_alive", (lease,)): 3,
+                ("put", key, b"%d" % len(self.exchanges), False, lease): 6,
+                ("lease_keep_alive", (lease,)): 6,
                 ("lease_time_to_live", lease, True): 2,
                 ("lease_revoke", lease): 0.5,
             }
-        elif user:
-            weights["lease_grant", LEASE_MS] = 5
+        elif user and node.machine.users.accounts.is_enabled:
+            # A lease that is granted anonymously has no owner.
+            weights["lease_grant", LEASE_MS] = 20
         op, *args = self._random.choices(list(weights), list(weights.values()))[0]
         self._send(node, op, args, login, partial(self._worked, user, op), barrier)
 
