@@ -13,6 +13,7 @@ from collections.abc import Iterator
 
 from danube_raft.node.readiness import NOT_CAUGHT_UP, missing, unsound
 
+from .data_loss import find_conflicts
 from .remark import NOTE, OK, PROBLEM, WARNING, Remark, or_else
 from .survey import HANGS, REFUSES, UNREACHABLE, UNRESOLVED, SeenNode, Survey
 
@@ -46,7 +47,11 @@ def _is_down(node: SeenNode) -> bool:
     return node.silence == node.raft_port == REFUSES
 
 
-def _silent(node: SeenNode) -> Remark:
+def _silent(node: SeenNode, survey: Survey) -> Remark:
+    if node.member.get("node_id") in find_conflicts(survey):
+        return Remark(
+            PROBLEM, f"{node.name} is not responding", "leave it stopped until you have chosen a history"
+        )
     is_in_contact = node.member.get("reachable")
     if not node.silence:
         return Remark(
@@ -126,7 +131,9 @@ def _unready(node: SeenNode, survey: Survey) -> Iterator[Remark]:
 def nodes(survey: Survey) -> list[Remark]:
     """Check that all nodes respond and are ready. The findings use the same wording as /ready."""
     found = [
-        each for node in survey.nodes for each in (_unready(node, survey) if node.status else [_silent(node)])
+        each
+        for node in survey.nodes
+        for each in (_unready(node, survey) if node.status else [_silent(node, survey)])
     ]
     count, leader = len(survey.nodes), survey.leader
     led = "" if leader is None else f"; {leader.name} is the leader in term {leader.status['term']}"

@@ -7,14 +7,14 @@ from __future__ import annotations
 
 from ..output import shown_time
 from .remark import PROBLEM, WARNING, Remark, or_else
-from .survey import SeenNode, Survey
+from .survey import Survey
 
 LOST_ACK_REPORT_MS = 24 * 3_600_000
 """How long a loss of acknowledged entries is reported."""
 
 _EXPORT = (
-    "keep its data directory. To export its keys, run `danube-raft node recover` on a copy of that directory and start "
-    "the copy. "
+    "keep its data directory. To export its keys, run `danube-raft node recover` on a copy of that directory, with "
+    "other ports and no seed_nodes, and start the copy. "
 )
 _CHOOSE_WITH_QUORUM = (
     "To keep the running cluster's history, then start the node with an empty directory. To keep the node's history, "
@@ -31,15 +31,20 @@ _FIND_CAUSE = (
 )
 
 
-def _conflicts(survey: Survey, reporting: list[SeenNode]) -> list[Remark]:
+def find_conflicts(survey: Survey) -> dict[int, tuple[str, int]]:
+    """Return, by the ID of each member that has another history, the reporting node's name and the entry index."""
     # A member that serves clients again has passed the history check of a later leader.
     serving = {node.status["node_id"] for node in survey.answering if node.status.get("serves")}
-    conflicts = {
+    return {
         node_id: (node.name, index)
-        for node in reporting
-        for _, node_id, index in node.diagnostics["history_conflicts"]
+        for node in survey.answering
+        for _, node_id, index in node.diagnostics.get("history_conflicts", ())
         if node_id not in serving
     }
+
+
+def _conflict_remarks(survey: Survey) -> list[Remark]:
+    conflicts = find_conflicts(survey)
     voters = {node.member["node_id"] for node in survey.nodes if node.member.get("kind") == "voter"}
     choice = (
         _CHOOSE_WITH_QUORUM if len(voters - conflicts.keys()) > len(voters) // 2 else _CHOOSE_WITHOUT_QUORUM
@@ -69,5 +74,5 @@ def data_loss(survey: Survey) -> list[Remark]:
         for age_ms, node_id, index in oldest_first
         if age_ms < LOST_ACK_REPORT_MS
     }
-    found = [*_conflicts(survey, reporting), *losses.values()]
+    found = [*_conflict_remarks(survey), *losses.values()]
     return or_else(found, "no running node has seen a member lose acknowledged entries") if reporting else []

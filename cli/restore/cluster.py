@@ -50,6 +50,8 @@ class Tally:
     """The error message for each key whose write the cluster rejected."""
     unconfirmed: deque[KeyRestore] = field(default_factory=deque)
     """The changes that have no result yet, in the order of writing."""
+    start_revision: int | None = None
+    """The revision before the first write, which an undo restores; None if there was nothing to write."""
 
     @property
     def failures(self) -> int:

@@ -48,7 +48,10 @@ class Action(StrEnum):
 class Skip(StrEnum):
     """Why a key that differs from the source is left as it is."""
 
-    EXPIRED_LEASE = "the lease has expired, belongs to another cluster, or belongs to another user (which an admin can restore)"
+    EXPIRED_LEASE = (
+        "the lease has expired, the TTL ended when the key was deleted or overwritten, or the lease belongs to "
+        "another cluster or another user (which an admin can restore)"
+    )
     OTHER_LEASE = "another live lease or TTL holds the key now (--include-leased overrides this)"
     COUNTER = "a counter never moves back"
     COUNTER_CONFLICT = "the counter's name is taken by an ordinary key, or its value is too high to reach"

@@ -76,7 +76,8 @@ def result_fields(plan: Plan, result: Tally) -> dict[str, Any]:
     counts = {f"{action}d": count for action, count in result.done.items()}
     conflicts = list(map(_plain, result.conflicts))
     rejected = [{"key": _plain(key), "reason": message} for key, message in result.rejected.items()]
-    return counts | {"conflicts": conflicts, "rejected": rejected} | _common_fields(plan)
+    outcome = {"conflicts": conflicts, "rejected": rejected, "start_revision": result.start_revision}
+    return counts | outcome | _common_fields(plan)
 
 
 def _common_fields(plan: Plan) -> dict[str, Any]:

@@ -153,8 +153,8 @@ def _confirm() -> None:
 def _write(settings: Settings, scope: Scope, source: RestoreSource, plan: Plan, result: Tally) -> None:
     if source.checkpoint is not None and not source.is_legacy_checkpoint and len(plan.changes) > 1:
         source.checkpoint.save(source.versions)
-    before = scope.store.revision(consistency="linearizable")
-    print(f"the revision before this run is {before}", file=sys.stderr)
+    result.start_revision = scope.store.revision(consistency="linearizable")
+    print(f"the revision before this run is {result.start_revision}", file=sys.stderr)
     with resumable("restore"):
         try:
             with ProgressBar("restoring", len(plan.changes), "keys") as progress:

@@ -76,6 +76,17 @@ def test_if_no_node_renews_a_lease_the_error_tells_why(danube_node):
     assert isinstance(caught.value.__cause__, errors.DanubeRaftError)
 
 
+def test_lost_lease_names_a_denied_renewal(danube_store, monkeypatch):
+    async def deny(_lease):
+        raise errors.PermissionDenied("no write permission on the keys of the lease")
+
+    lease = danube_store.lease(ttl_ms=TTL_MS).open()
+    monkeypatch.setattr("danube_raft.client.aio.lease.AsyncLease._renew", deny)
+    until(lambda: lease.state is State.LOST, "the loss")
+    with pytest.raises(errors.LeaseNotFound, match="rejected the renewal: no write permission"):
+        lease.check()
+
+
 def test_short_callbacks_are_not_blamed():
     callbacks = Callbacks()
     callbacks.run(list, ())

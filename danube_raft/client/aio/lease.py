@@ -32,7 +32,15 @@ from danube_raft.client.core.link import BEFORE_A_FORK, now_ms
 from danube_raft.client.core.operation import Request, lease_keep_alive, lock, number
 from danube_raft.client.state import State, reports_loss
 from danube_raft.client.transaction import Condition, Key
-from danube_raft.errors import DanubeRaftError, InvalidArgument, LeaseNotFound, Rejected, Timeout
+from danube_raft.errors import (
+    DanubeRaftError,
+    InvalidArgument,
+    LeaseNotFound,
+    PermissionDenied,
+    Rejected,
+    Timeout,
+    Unauthenticated,
+)
 
 T = TypeVar("T")
 
@@ -301,6 +309,8 @@ class AsyncLease(AsyncKept):
         if self._forked:
             return BEFORE_A_FORK
         text = f"it was not renewed for {LOST_SHARE * self._ttl_ms / 1_000:.3g} s"
+        if isinstance(self._cause, PermissionDenied | Unauthenticated):
+            return f"{text}, because the cluster rejected the renewal: {self._cause.message}"
         callback, ran_ms = callbacks(self._loop).slowest(self._renewed)
         if ran_ms >= self._ttl_ms / RENEWALS:
             return f"{text}, because {callback} ran for {ran_ms / 1_000:.3g} s: listeners and on_change block lease renewals"

@@ -330,6 +330,9 @@ def test_doctor_reports_a_conflict_until_the_member_serves_again(three):
         "host3:7750 has exited because its log conflicts with the log of host2:7750 at entry 7" in found.text
     )
     assert "start the node with an empty directory" in found.step
+    assert [each.step for each in troubles(three) if each.check == "nodes"] == [
+        "leave it stopped until you have chosen a history"
+    ]
 
 
 def test_doctor_advises_no_empty_directory_if_a_majority_has_a_conflict(three):

@@ -141,6 +141,7 @@ def test_a_key_that_changed_after_the_preview_is_kept(tell, store, p, monkeypatc
     monkeypatch.setattr(procedure, "_confirm", lambda: [store.put(key, b"newer") for key in newer])
     done = tell("restore", p, "--revision", revision, "-o", "json")
     assert (done.code, done.json["conflicts"], done.json["created"]) == (1, newer, 1)
+    assert f"the revision before this run is {done.json['start_revision']}\n" in done.err
     assert state(store, p) == before | dict.fromkeys(newer, (b"newer", 0))
 
 
