@@ -109,7 +109,7 @@ class Machine:
         self.feature_level = 1
         """The level that all members can apply (see `limits.FEATURE_LEVEL`). It never decreases."""
         self.unconfirmed: set[int] = set()
-        """From level 4 on, the members that have yet to confirm that they have left the levels below 3."""
+        """From level 4 on, the members that have yet to confirm that they have applied the rise to that level."""
         self.copies_users = True
         """Whether user records are copied to /users/ (`user_copies.py`)."""
         self.digests = Digests()
@@ -487,7 +487,7 @@ class Machine:
             reserved_at(level).take_over(
                 self.history, self.reserved, sorted(self.users.by_name), self.wall_ms
             )
-            if self.feature_level < 3 < level:
+            if self.feature_level < 4 <= level:
                 self.unconfirmed = set(self.member_ids)
             self.use_level(level)
 

@@ -134,10 +134,10 @@ def test_members_stay_unconfirmed_until_they_confirm_or_leave():
     assert machine.unconfirmed == {1}
 
 
-@pytest.mark.parametrize(("level", "unconfirmed"), [(2, {1, 2}), (3, set())])
-def test_only_a_rise_from_below_level_3_needs_confirmation(level, unconfirmed):
+@pytest.mark.parametrize("level", [1, 2, 3])
+def test_every_rise_to_level_4_needs_confirmation(level):
     rises = (batch(index, payload("raise_feature_level", each)) for index, each in ((2, level), (3, 4)))
-    assert state(members(1, 1, 2), *rises).unconfirmed == unconfirmed
+    assert state(members(1, 1, 2), *rises).unconfirmed == {1, 2}
 
 
 @pytest.mark.parametrize("level", [1, 2, 3])

@@ -7,7 +7,8 @@ although authentication is enabled.
     a member confirms  ⇒  it has applied the rise, and no batch that it created before can be applied any more
 
 - From level 4 on, the state lists the members that have yet to confirm (`Machine.unconfirmed`). Each confirms once,
-  with a command, so a member that fails later does not block `auth_enable`.
+  with a command, so a member that fails later does not block `auth_enable`. A rise from level 3 needs confirmation too,
+  because the leader may propose it on reports that precede the rise to level 3.
 - Level 3 has no such command. A report for a digest that follows the rise counts as confirmation.
 - A node that joins later, including the replacement of a member, needs no confirmation. It accepts no anonymous write
   before it has applied the entry that adds it (`admission.py`), and that entry follows the rise.
@@ -61,10 +62,10 @@ class LevelConfirmation(Service):
 
     def _check_level(self) -> None:
         machine = self._replica.machine
-        if machine.feature_level >= AUTH_LEVEL:
-            if self._reached_index is None:
-                self._reached_index = machine.applied_index
-                self._earlier_batches = self._writes.batches.unapplied()
+        if machine.feature_level >= AUTH_LEVEL and self._reached_index is None:
+            self._reached_index = machine.applied_index
+            self._earlier_batches = self._writes.batches.unapplied()
+        if machine.feature_level > AUTH_LEVEL:
             self.wake()
 
     def _has_earlier_batches(self) -> bool:

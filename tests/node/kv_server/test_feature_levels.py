@@ -161,6 +161,38 @@ def test_auth_enable_at_level_3_needs_reports_after_the_rise(tmp_path):
     assert not node.enable_auth(3)
 
 
+def test_node_confirms_the_rise_from_level_3(tmp_path):
+    node = raised_from_level_2(tmp_path, 3)
+    node.write("raise_feature_level", 4)
+    assert "confirm_feature_level" in node.commit_proposals()
+    assert node.machine.unconfirmed == {2, 3}
+
+
+def test_auth_enable_waits_after_two_rises_on_old_reports(tmp_path):
+    node = Follower(tmp_path)
+    first_digest, second_digest = 3, 8
+    # Node 3 is partitioned before the rise to level 3, and node 2 is upgraded after it.
+    log = (
+        (2, "raise_feature_level", 2),
+        (2, "digest"),
+        (1, "digest_report", first_digest, FORMAT, bytes(32), 4),
+        (2, "digest_report", first_digest, FORMAT, bytes(32), 3),
+        (3, "digest_report", first_digest, FORMAT, bytes(32), 4),
+        (2, "raise_feature_level", 3),
+        (2, "digest"),
+        (2, "digest_report", second_digest, FORMAT, bytes(32), 4),
+    )
+    node.hear(node.kv.replica.role._replace(role="leader", leader_id=1))
+    # The new leader replays the entries of an earlier boot epoch, and then processes the reports.
+    node.commit(*(batch(at, payload(*write), (sender, 0, at)) for at, (sender, *write) in enumerate(log, 2)))
+    assert "raise_feature_level" in node.commit_proposals()
+    for write in (("confirm_feature_level",), *ADD_ROOT):
+        node.write(*write)
+    node.advance(200)
+    node.commit_proposals()
+    assert "waiting for h3:1 (node 3) to confirm feature level 4" in node.enable_auth(1)
+
+
 @pytest.mark.parametrize(("level", "confirmation"), [(3, "digest_report"), (4, "confirm_feature_level")])
 def test_node_confirms_only_after_its_anonymous_writes(tmp_path, level, confirmation):
     node = Follower(tmp_path)
