@@ -32,6 +32,7 @@ from danube_raft.kv.leases import Leases, LeaseState
 from danube_raft.kv.machine import Machine
 from danube_raft.kv.record import LEASE, VALUE, successor
 from danube_raft.kv.sessions import Sessions
+from danube_raft.kv.user_copies import keys_to_write
 from danube_raft.kv.users import User, Users
 from danube_raft.wire.arguments import COUNTERS, MARKS, USERS
 from danube_raft.wire.byte_key import AnyKey, below, bytes_of
@@ -237,7 +238,7 @@ class _Reading:
             wanted[COUNTERS + name] = b"%d" % min(max(last_id, found), MAX_INTEGER)
             wanted[MARKS + name] = b""
         for name, user in users.items():
-            for key in self._machine.reserved.keys_of_user(history, name):
+            for key in keys_to_write(history, name):
                 wanted[key] = None if user is None else user.to_json()
         self._check_reserved(wanted)
         revision = history.revision + 1

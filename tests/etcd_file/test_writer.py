@@ -147,6 +147,13 @@ def test_a_user_deleted_in_etcd_loses_its_access_keys(tmp_path, machine):
     assert not [key for key in back.history.records if "broker" in str(key)]
 
 
+def test_user_deleted_in_etcd_keeps_the_key_of_an_application(tmp_path, machine):
+    file = Edited(written(tmp_path, machine))
+    file.put(b"/users/broker", BROKER.to_json())
+    del file[buckets.USERS][b"broker"]
+    assert [key for key in after(file).history.records if "broker" in str(key)] == ["/users/broker"]
+
+
 def test_roles_revoked_or_changed_in_etcd_replace_paths_and_admin_flags(tmp_path, machine):
     file = Edited(written(tmp_path, machine))
     file[buckets.USERS][b"operator"] = protobuf.encode(b"operator")
