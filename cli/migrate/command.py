@@ -133,7 +133,7 @@ def _report(found: Export, written: int, how: Format) -> None:
         "imported": written + len(found.counters),
         "without_lease_ttl": len(found.entries) - written,
         "locks": found.locks,
-        "users": found.users,
+        "users": len(found.users),
         "missing": found.missing,
         "refused": refused,
     }

@@ -40,8 +40,8 @@ class Export:
     """The last allocated ID of each counter."""
     refused: dict[str | bytes, str] = field(default_factory=dict)
     """The keys that cannot be imported, each with the reason."""
-    users: int = 0
-    """User records. They are skipped, because access keys and permissions are valid only in their own cluster."""
+    users: set[str] = field(default_factory=set)
+    """User names. Their records are skipped, because access keys and permissions are valid only in their own cluster."""
     locks: int = 0
     """Lock holders and waiters. They are skipped, because no client would release them in another cluster."""
     missing: int = 0
@@ -49,7 +49,7 @@ class Export:
 
     def take(self, entry: KeyChange) -> None:
         """Classify one key."""
-        from danube_raft.wire.arguments import COUNTERS, OWN, USER_COPIES
+        from danube_raft.wire.arguments import COUNTERS, MARKS, USER_COPIES, USERS
         from danube_raft.wire.byte_key import key_of
 
         key, value, lease = key_of(entry.key), entry.value or b"", entry.lease
@@ -57,8 +57,10 @@ class Export:
             self._take_entry(key, entry)
         elif key.startswith(COUNTERS) and _COUNTED.fullmatch(value):
             self._count(key, value)
-        elif key.startswith(OWN) or (key.startswith(USER_COPIES) and is_user(value)):
-            self.users += key.startswith(USER_COPIES)
+        elif key.startswith(USERS) or (key.startswith(USER_COPIES) and is_user(value)):
+            self.users.add(key.removeprefix(USERS).removeprefix(USER_COPIES))
+        elif key.startswith(MARKS):
+            return
         elif lease and key.endswith(f"/{lease}"):
             self.locks += 1
         else:

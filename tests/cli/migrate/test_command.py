@@ -8,6 +8,7 @@ import sys
 import pytest
 
 from danube_raft import MetadataStore
+from danube_raft.kv.users import User
 
 RECORDED = json.loads("""
 {"header":{"cluster_id":12101053776118486841,"member_id":15985099378392235387,"revision":6,"raft_term":2},"kvs":[
@@ -78,6 +79,15 @@ def test_a_counter_that_cannot_be_reached_is_refused(tell, tmp_path):
     file.write_text(listing(*names, kv(b"/counters/", b"1")))
     done = tell("import", str(file), "-o", "json")
     assert (done.code, done.json["imported"], len(done.json["refused"])) == (1, 0, 3)
+
+
+@pytest.mark.parametrize(
+    "prefixes", [(b"/users/",), (b"/danube-raft/users/",), (b"/users/", b"/danube-raft/users/")]
+)
+def test_import_counts_each_user_once_with_or_without_copies(tell, tmp_path, prefixes):
+    file = tmp_path / "export.json"
+    file.write_text(listing(*(kv(prefix + b"ann", User().to_json()) for prefix in prefixes)))
+    assert tell("import", str(file), "-o", "json").json["users"] == 1
 
 
 def test_an_export_of_a_whole_cluster_is_imported_without_its_users_and_locks(live, tell, tmp_path):
