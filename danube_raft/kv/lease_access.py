@@ -1,7 +1,7 @@
 """Authorization of lease operations. Admins may use every lease.
 
 Access depends on the keys attached to the lease, as in etcd: attaching a key, renewing and revoking require write
-permission on all of them, and listing them requires read permission. A lease therefore outlives no revoked permission.
+permission on all of them, and listing them requires read permission.
 
 A user who authenticates with an access key may in addition use only the leases that it granted. Other leases appear not
 to exist.

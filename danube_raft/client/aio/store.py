@@ -396,6 +396,7 @@ class AsyncMetadataStore(AsyncBulk, AsyncAdministration):
 
         Raises:
             LeaseNotFound: Some leases do not exist. `details` lists their IDs. All other leases were renewed.
+            PermissionDenied: One of the leases has a key that the user may not write. No lease was renewed.
         """
         return await self._send(operation.lease_keep_alive(tuple(map(lease_id, leases))))
 

@@ -391,6 +391,7 @@ class MetadataStore(Bulk, Administration):
 
         Raises:
             LeaseNotFound: Some leases do not exist. `details` lists their IDs. All other leases were renewed.
+            PermissionDenied: One of the leases has a key that the user may not write. No lease was renewed.
         """
         return self._send(operation.lease_keep_alive(tuple(map(lease_id, leases))))
 
