@@ -41,7 +41,7 @@ class Export:
     refused: dict[str | bytes, str] = field(default_factory=dict)
     """The keys that cannot be imported, each with the reason."""
     users: set[str] = field(default_factory=set)
-    """User names. Their records are skipped, because access keys and permissions are valid only in their own cluster."""
+    """User names. Users are skipped, because access keys and permissions are valid only in their own cluster."""
     locks: int = 0
     """Lock holders and waiters. They are skipped, because no client would release them in another cluster."""
     missing: int = 0
