@@ -188,7 +188,7 @@ def test_log_lines_are_json_if_configured_also_after_a_restart_of_the_processes(
         until(lambda: node.logged('"message": "ready ') == 2, "the second start")
         assert node.stop()[0] == 0
     lines = [json.loads(line) for line in node.log_path.read_text().splitlines()]
-    assert {line["process"] for line in lines} == {"supervisor", "consensus"}
+    assert {line["process"] for line in lines} == {"supervisor", "consensus", "kv-server"}
     assert len({line["node_id"] for line in lines}) == 1
     assert all(set(line) >= {"time", "level", "process", "node_id", "message"} for line in lines)
     assert any(line.get("role") == "leader" and line["term"] > 0 for line in lines)

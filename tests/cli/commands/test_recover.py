@@ -13,6 +13,7 @@ from saved_snapshots import CHAIN, old_machine, saved
 from snapshot_store import spoil
 
 from danube_raft.errors import Corrupt
+from danube_raft.kv.limits import FEATURE_LEVEL
 from danube_raft.kv.machine import Machine
 from danube_raft.kv.relocation import STEP
 from danube_raft.kv.snapshot import encode
@@ -194,7 +195,9 @@ def test_a_backup_gives_a_node_of_its_own(run, backup, tmp_path):
     assert (done.code, done.err) == (0, "")
     assert "set-aside" not in done.out
     machine = sound(path)
-    assert machine.revision == old.revision + STEP
+    # The rise from level 1 takes one revision, because it writes the store's own records.
+    assert (old.feature_level, machine.feature_level) == (1, FEATURE_LEVEL)
+    assert machine.revision == old.revision + STEP + 1
     new = identity(path)
     assert members(machine).members == (Member(new.node_id, VOTER, RAFT, CLIENT, new.key),)
     with closing(InspectedLog(path / "log")) as log:
