@@ -47,7 +47,7 @@ def digest(
     deadline = time.monotonic() + duration_ms("--wait", wait) / 1000
     with settings.store() as store:
         members = {row["node_id"]: row for row in store.members()}
-        digests = _collect(store, members, deadline)
+        digests = collect_reports(store, members, deadline)
     index = _most_informative(digests, members)
     rows, agree = _judged(members, digests[index])
     cells = [list(row.values()) for row in rows]
@@ -61,7 +61,7 @@ def digest(
         raise typer.Exit(FAILED)
 
 
-def _collect(store: MetadataStore, members: Members, deadline: float) -> dict[int, dict[int, Report]]:
+def collect_reports(store: MetadataStore, members: Members, deadline: float) -> dict[int, dict[int, Report]]:
     """Request digests until all members have reported for the same index or the deadline passes. Returns the reports by index and node ID.
 
     Every node collects the reports of all nodes but loses them on restart, and a diverged node restarts. The command

@@ -17,6 +17,7 @@ import json
 import os
 import subprocess
 import sys
+import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from pathlib import Path
@@ -29,6 +30,7 @@ from release import RELEASES, TODAY, NoRelease, Release, take_out
 from danube_raft import MetadataStore
 from danube_raft.errors import NewerFormat
 from danube_raft.kv.limits import FEATURE_LEVEL
+from danube_raft_cli.commands.digest import collect_reports
 from tests.bench import travellers
 from tests.bench.promises import BrokenPromise
 from tests.bench.systems import Scale
@@ -45,7 +47,7 @@ LONG_S = 60.0
 def released_cluster(directory: Path, old: Release, **settings: object) -> RealCluster:
     """Three nodes that will run the release `old`. They make so many snapshots that each version starts from those of the other.
 
-    They make digests only on request. In its first minute, a cluster makes so many that it skips some.
+    They request no periodic digests, so that a test determines when the feature level rises.
     """
     cluster = RealCluster(
         directory,
@@ -192,18 +194,18 @@ def check_refused(node: ClusterNode, old: Release) -> str:
 
 
 def check_digests(cluster: RealCluster) -> None:
-    """Raise BrokenPromise if a node has another state than the others."""
+    """Raise BrokenPromise if a node has another state than the others.
+
+    A node skips a digest while it computes an earlier one, so the reports are collected as `danube-raft digest` does.
+    """
     with cluster.store() as store:
-        index = store.digest()
-        found: dict[int, bytes] = {}
-
-        def all_reported() -> bool:
-            found.update({report.node_id: report.sha256 for report in store.digest_reports(index)[1]})
-            return len(found) == len(cluster.nodes)
-
-        cluster.until(all_reported, "the digests of all nodes")
-    if len(set(found.values())) != 1:
-        raise BrokenPromise(f"the nodes have different states at index {index}: {found}")
+        members = {member["node_id"]: member for member in store.members()}
+        digests = collect_reports(store, members, time.monotonic() + LONG_S)
+    for index, reports in digests.items():
+        if len({report.sha256 for report in reports.values()}) > 1:
+            raise BrokenPromise(f"the nodes have different states at index {index}: {reports}")
+    is_complete = len(cluster.nodes) in map(len, digests.values())
+    assert is_complete, f"no digest has the reports of all nodes: {digests}\n{cluster.told()}"
 
 
 def check_ids(ids: list[int]) -> None:
