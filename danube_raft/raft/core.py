@@ -371,6 +371,13 @@ class Core:
         log = self._state.log
         return log.last_at_most(max(index, log.purged_index), term)
 
+    def is_awaiting_first_acks(self, now: int) -> bool:
+        """Whether this leader cannot yet distinguish a failed voter from a voter whose first ack is in flight."""
+        state, lead = self._state, self._state.lead
+        if lead is None or now - lead.elected_at >= state.config.election_min_ms:
+            return False
+        return any(not lead.peers[to].counted_index for to in state.membership.voters if to in lead.peers)
+
     def has_member(self, node_id: int) -> bool:
         """Whether the active configuration has this node."""
         return self._state.membership.has(node_id)

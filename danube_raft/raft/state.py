@@ -77,6 +77,7 @@ class LeaderState:
         The leader never commits an earlier index by counting replicas (Figure 8 of the Raft paper), and confirms no
         read until this entry is committed.
         """
+        self.elected_at = now
         self.reads = ReadRounds(first_of_term, max_reads)
         self.confirmers: set[int] | None = None
         """The peers that get a ReadIndex round immediately. None: all do, and the first quorum to reply is kept."""

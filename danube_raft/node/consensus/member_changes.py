@@ -11,6 +11,7 @@
   that it cannot apply.
 - Requests are idempotent and are repeated until they complete, so a new leader needs no record of them.
 - A change that would leave fewer than a majority of the voters healthy is rejected unless it is forced.
+- A request that only has to wait for the end of a leader change fails with NoLeader, which every client retries.
 """
 
 from __future__ import annotations
@@ -37,6 +38,11 @@ CHECK_MS = 50
 """How often the leader checks whether a joining node has caught up."""
 OCCUPIED_MS = 4_000
 """The delay before reporting two nodes at one address, because a killed node seems alive for an election timeout."""
+
+NEW_LEADER = (
+    "the new leader is still waiting for the voters to acknowledge its first entry; try again shortly"
+)
+LEADER_LEAVING = "the leader is transferring leadership; try again shortly"
 
 log = logging.getLogger("danube_raft.members")
 
@@ -210,7 +216,7 @@ class MemberChanges:
         changes.append(Change(0, "added", new.node_id, new.raft_addr, reason))
         try:
             self.change(core, (*members, new), changes, force=False, now=now)
-        except MembersChanging:
+        except (MembersChanging, NoLeader):
             return
         except Rejected as error:
             self._obstruct(node, error.message)
@@ -235,7 +241,7 @@ class MemberChanges:
     ) -> None:
         """Start a membership change. Raises MembersChanging, NoLeader, or Rejected with the reason."""
         if not force:
-            self._check_health(members, now)
+            self._check_health(core, members, now)
         wall_ms = self._wall_clock_ms()
         changes = [change._replace(wall_ms=wall_ms) for change in changes]
         history = (*core.configuration.history, *changes)[-HISTORY_MAX:]
@@ -249,7 +255,7 @@ class MemberChanges:
                 extra={"fields": change._asdict()},
             )  # fmt: skip
 
-    def _check_health(self, members: tuple[Member, ...], now: int) -> None:
+    def _check_health(self, core: Core, members: tuple[Member, ...], now: int) -> None:
         """Reject a change after which the reachable voters would not form a quorum."""
         voters = [member for member in members if member.kind == VOTER]
         if not voters:
@@ -261,6 +267,8 @@ class MemberChanges:
         ]
         needed = len(voters) // 2 + 1
         if len(reachable) < needed:
+            if core.is_awaiting_first_acks(now):
+                raise NoLeader(NEW_LEADER)
             silent = [self._nodes.name(each.node_id) for each in voters if each not in reachable]
             do_not, them = ("is not", "it") if len(silent) == 1 else ("are not", "them")
             raise Rejected(
@@ -274,6 +282,10 @@ def _error(refusal: Refusal) -> DanubeRaftError:
         return Rejected(
             "the last voter cannot be removed or demoted: add another voter or promote a learner first"
         )
-    if refusal.reason in ("changing", "not-ready", TRANSFERRING):
+    if refusal.reason == "changing":
         return MembersChanging("another membership change is in progress; try again when it has finished")
+    if refusal.reason == "not-ready":
+        return NoLeader(NEW_LEADER)
+    if refusal.reason == TRANSFERRING:
+        return NoLeader(LEADER_LEAVING)
     return NoLeader("this node is no longer the leader; try again")

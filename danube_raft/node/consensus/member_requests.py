@@ -25,7 +25,7 @@ from danube_raft.errors import (
 from danube_raft.node.boot import Identity
 from danube_raft.node.consensus.known_nodes import KnownNodes, was_removed
 from danube_raft.node.consensus.lookup import RECENT_MS, Lookup, NodeAt
-from danube_raft.node.consensus.member_changes import MemberChanges
+from danube_raft.node.consensus.member_changes import LEADER_LEAVING, NEW_LEADER, MemberChanges
 from danube_raft.node.consensus.snapshot_coordinator import SnapshotCoordinator
 from danube_raft.raft.core import Core
 from danube_raft.raft.transfer import TRANSFERRING
@@ -111,11 +111,15 @@ class MemberRequests:
                 return _state(member.node_id, member.raft_addr, "")
         refusal = core.transfer(member.node_id if node and member else 0, now)
         if refusal is not None and refusal.reason == TRANSFERRING:
+            if self._me.node_id not in core.configuration.voters:
+                raise NoLeader(LEADER_LEAVING)  # its removal or demotion has started that transfer
             successor = self._nodes.name(refusal.hint)
             raise MembersChanging(
                 f"a leadership transfer to {successor} is in progress; try again when it has finished"
             )
         if refusal is not None:
+            if core.is_awaiting_first_acks(now):
+                raise NoLeader(NEW_LEADER)
             who = f"{node} cannot" if node else "no other member can"
             raise Rejected(
                 f"{who} become leader now: the target must be a voter that is reachable and nearly caught up"

@@ -6,7 +6,7 @@ import pytest
 from stepped_consensus import CLUSTER, FIRST, MEMBERS, SteppedConsensus
 
 from danube_raft.config import Config
-from danube_raft.errors import InvalidArgument, MemberNotFound
+from danube_raft.errors import InvalidArgument, MemberNotFound, MembersChanging, NoLeader, Rejected
 from danube_raft.node.consensus.discovery import JOIN_MS
 from danube_raft.node.consensus.lookup import RECENT_MS
 from danube_raft.node.consensus.member_changes import CHECK_MS, JOINING_MAX
@@ -204,6 +204,7 @@ def test_the_last_voter_is_the_reason_of_a_refusal_with_and_without_force():
 def test_a_refused_transfer_says_what_a_leader_needs():
     node = SteppedConsensus()
     node.lead()
+    node.wait(Config().election_min_ms, match=0)
     needs = "become leader now: the target must be a voter that is reachable and nearly caught up"
     assert refusal(node, "transfer", "", False, "", False) == f"no other member can {needs}"
     assert refusal(node, "transfer", "1", False, "", False) == f"1 cannot {needs}"
@@ -215,3 +216,86 @@ def test_a_refused_transfer_says_what_a_leader_needs():
     assert (
         said == "a leadership transfer to 127.0.0.1:1 (node 1) is in progress; try again when it has finished"
     )
+
+
+def request_change(node, action, member, force=False):
+    """Send one request to the leader. Returns the error code of its reply, or 0."""
+    node.receive(KV, local.LeaderRequest(1, ("change_members", action, member, False, "", force)))
+    (reply,) = node.take(local.LeaderResult)
+    return reply.answer[0]
+
+
+def acknowledge_log(node, *followers):
+    for follower in followers:
+        node.hear(follower, peer.AppendReply(True, node.handler.report(node.now)["last_index"], 0, 0, True))
+
+
+@pytest.mark.parametrize("force", [False, True])
+@pytest.mark.parametrize("action", ["remove", "demote"])
+def test_change_before_first_commit_of_term_is_retryable(action, force):
+    node = SteppedConsensus()
+    node.lead()
+    assert request_change(node, action, "1", force) == NoLeader.code
+    acknowledge_log(node, 1, 3)
+    assert request_change(node, action, "1", force) == 0
+
+
+@pytest.mark.parametrize(("action", "member"), [("remove", "3"), ("demote", "3"), ("transfer", "1")])
+def test_new_leader_waits_for_slow_voter_before_rejecting(action, member):
+    """Each request depends on node 1, which responds later than node 3."""
+    node = SteppedConsensus()
+    node.lead()
+    acknowledge_log(node, 3)
+    assert request_change(node, action, member) == NoLeader.code
+    acknowledge_log(node, 1)
+    assert request_change(node, action, member) == 0
+
+
+@pytest.mark.parametrize(("action", "member"), [("remove", "1"), ("transfer", "3")])
+def test_voter_silent_for_election_timeout_causes_rejection(action, member):
+    node = SteppedConsensus()
+    node.lead()
+    acknowledge_log(node, 1)
+    node.wait(Config().election_min_ms + 1, match=2)
+    assert request_change(node, action, member) == Rejected.code
+
+
+def test_transfer_to_learner_is_rejected_after_first_acks():
+    node = SteppedConsensus()
+    node.lead()
+    acknowledge_log(node, 1, 3)
+    change(node, "demote", "3")
+    assert request_change(node, "transfer", "3") == Rejected.code
+
+
+def test_request_to_removed_leader_is_retryable():
+    """The removal is reported as complete while that leader still transfers leadership."""
+    node = SteppedConsensus()
+    node.lead()
+    acknowledge_log(node, 1, 3)
+    change(node, "remove", "2")
+    successor = node.to_peers(peer.TimeoutNow)[0][0]
+    other = "3" if successor == 1 else "1"
+    assert request_change(node, "remove", other) == NoLeader.code
+    assert request_change(node, "transfer", other) == NoLeader.code
+
+
+def test_change_during_another_change_is_rejected():
+    node = SteppedConsensus()
+    node.lead()
+    acknowledge_log(node, 1, 3)
+    assert request_change(node, "demote", "1") == 0
+    assert request_change(node, "demote", "3") == MembersChanging.code
+
+
+def test_new_leader_delays_joining_node_without_warning(caplog):
+    node, new = SteppedConsensus(), MEMBERS[3]
+    node.lead()
+    node.hear(4, peer.Join(VOTER, new.raft_addr, new.client_addr, ()))
+    acknowledge_log(node, 4)
+    node.wait(CHECK_MS, match=0)
+    assert new.raft_addr not in addresses(node)
+    assert "cannot join" not in caplog.text
+    acknowledge_log(node, 1)
+    node.wait(CHECK_MS, match=2)
+    assert new.raft_addr in addresses(node)
