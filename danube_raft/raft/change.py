@@ -77,7 +77,10 @@ def advance(state: RaftState, lead: LeaderState) -> None:
     lead.joining -= set(membership.others(state.node_id))
     for gone in sorted(lead.peers.keys() - set(membership.others(state.node_id)) - lead.joining):
         # This heartbeat lets the member learn that its removal is committed.
-        state.send(gone, peer.Heartbeat(lead.reads.number, state.commit_index, state.clock.time_ms))
+        heartbeat = peer.Heartbeat(
+            lead.reads.number, state.commit_index, state.clock.time_ms, boot_nonce=state.boot_nonce
+        )
+        state.send(gone, heartbeat)
         del lead.peers[gone]
     if state.node_id in membership.voters:
         lead.changing = False
