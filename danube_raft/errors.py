@@ -110,7 +110,7 @@ class NotLeader(Rejected):
 
 
 class NoLeader(Rejected):
-    """The cluster had no leader before the request timed out."""
+    """The cluster had no leader, or its leader was changing, until the request timed out."""
 
     code = 12
 

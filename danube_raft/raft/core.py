@@ -372,11 +372,11 @@ class Core:
         return log.last_at_most(max(index, log.purged_index), term)
 
     def is_awaiting_first_acks(self, now: int) -> bool:
-        """Whether this leader cannot yet distinguish a failed voter from a voter whose first ack is in flight."""
+        """Whether this leader cannot yet distinguish a failed member from a member whose first ack is in flight."""
         state, lead = self._state, self._state.lead
         if lead is None or now - lead.elected_at >= state.config.election_min_ms:
             return False
-        return any(not lead.peers[to].counted_index for to in state.membership.voters if to in lead.peers)
+        return any(self.has_member(to) and not progress.match_index for to, progress in lead.peers.items())
 
     def has_member(self, node_id: int) -> bool:
         """Whether the active configuration has this node."""

@@ -39,10 +39,8 @@ CHECK_MS = 50
 OCCUPIED_MS = 4_000
 """The delay before reporting two nodes at one address, because a killed node seems alive for an election timeout."""
 
-NEW_LEADER = (
-    "the new leader is still waiting for the voters to acknowledge its first entry; try again shortly"
-)
-LEADER_LEAVING = "the leader is transferring leadership; try again shortly"
+NEW_LEADER = "the change was not started: the new leader is waiting for responses from members; retry shortly"
+LEADER_LEAVING = "the change was not started: the leader is transferring leadership; retry shortly"
 
 log = logging.getLogger("danube_raft.members")
 
@@ -206,6 +204,8 @@ class MemberChanges:
         new = node.member
         old = node.replaced(core)
         if old:
+            if core.is_awaiting_first_acks(now):
+                return  # followers send each other nothing, so every member may seem silent to a new leader
             new = new._replace(kind=old[0].kind)
         members = tuple([member for member in core.configuration.members if member not in old])
         reason = f"in place of node {old[0].node_id}" if old else "it joined"
@@ -260,11 +260,7 @@ class MemberChanges:
         voters = [member for member in members if member.kind == VOTER]
         if not voters:
             raise _error(Refusal("no-voters", 0))
-        reachable = [
-            member
-            for member in voters
-            if member.node_id in self.joining or self._nodes.is_reachable(member.node_id, now)
-        ]
+        reachable = [member for member in voters if self._is_healthy(core, member.node_id, now)]
         needed = len(voters) // 2 + 1
         if len(reachable) < needed:
             if core.is_awaiting_first_acks(now):
@@ -275,6 +271,14 @@ class MemberChanges:
                 f"after this change, {needed} of {len(voters)} voters must be reachable, but {' and '.join(silent)} {do_not}. "
                 f"Start {them}, or remove {them} first. With --force the cluster may lose quorum permanently"
             )
+
+    def _is_healthy(self, core: Core, node_id: int, now: int) -> bool:
+        if node_id in self.joining:
+            return True
+        # A failover can take less than an election timeout, so the crashed leader may still count as reachable.
+        if core.is_awaiting_first_acks(now) and core.followers.get(node_id) == 0:
+            return False
+        return self._nodes.is_reachable(node_id, now)
 
 
 def _error(refusal: Refusal) -> DanubeRaftError:

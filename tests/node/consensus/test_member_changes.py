@@ -10,10 +10,10 @@ from danube_raft.errors import InvalidArgument, MemberNotFound, MembersChanging,
 from danube_raft.node.consensus.discovery import JOIN_MS
 from danube_raft.node.consensus.lookup import RECENT_MS
 from danube_raft.node.consensus.member_changes import CHECK_MS, JOINING_MAX
-from danube_raft.node.handler import KV, QUESTIONS, FromPeer, Peers
+from danube_raft.node.handler import KV, LINKS, QUESTIONS, FromPeer, LinkDown, Peers
 from danube_raft.wire import local, peer
 from danube_raft.wire.codec import pack, unpack
-from danube_raft.wire.entry import VOTER, Configuration, pack_configuration
+from danube_raft.wire.entry import LEARNER, VOTER, Configuration, pack_configuration
 
 
 def change(node, action, address, *, learner=False):
@@ -299,3 +299,49 @@ def test_new_leader_delays_joining_node_without_warning(caplog):
     acknowledge_log(node, 1)
     node.wait(CHECK_MS, match=2)
     assert new.raft_addr in addresses(node)
+
+
+def test_new_leader_does_not_count_crashed_leader_as_healthy():
+    """Without node 3, a quorum would need node 1, which sent a message less than an election timeout ago."""
+    node = SteppedConsensus()
+    node.follow(1)
+    crashed_at = node.now
+    node.receive(LINKS, LinkDown(1))
+    node.lead()
+    acknowledge_log(node, 3)
+    assert node.now - crashed_at < Config().election_min_ms
+    assert request_change(node, "remove", "3") == NoLeader.code
+    assert request_change(node, "remove", "1") == 0
+
+
+def test_new_leader_does_not_replace_member_before_its_first_ack():
+    node, new = SteppedConsensus(), MEMBERS[3]
+    node.lead()
+    acknowledge_log(node, 3)
+    node.hear(4, peer.Join(VOTER, new.raft_addr, new.client_addr, (1,)))
+    acknowledge_log(node, 4)
+    node.advance(CHECK_MS)
+    assert new.raft_addr not in addresses(node)
+
+
+def test_promotion_before_first_ack_of_learner_is_retryable():
+    members = (MEMBERS[1], MEMBERS[2]._replace(kind=LEARNER))
+    recovered = FIRST._replace(configurations=((1, pack_configuration(Configuration(members))),))
+    node = SteppedConsensus(recovered=recovered, members=members)
+    node.turn()
+    node.term += 1  # the only voter has elected itself
+    assert request_change(node, "promote", "3") == NoLeader.code
+    acknowledge_log(node, 3)
+    assert request_change(node, "promote", "3") == 0
+
+
+def test_last_heartbeat_to_removed_member_has_boot_nonce():
+    """With another nonce, the member would restart its history check, and not learn that its removal is committed."""
+    node = SteppedConsensus()
+    node.lead()
+    acknowledge_log(node, 1, 3)
+    change(node, "remove", "3")
+    (nonce,) = {message.boot_nonce for _, message in node.to_peers(peer.AppendEntries)}
+    last = [message for receiver, message in node.to_peers(peer.Heartbeat) if receiver == 3][-1]
+    assert last.commit_index == node.handler.report(node.now)["last_index"]
+    assert last.boot_nonce == nonce != 0
