@@ -72,6 +72,11 @@ def test_add_waits_for_an_invited_node_that_is_starting(change):
     assert change("add", [SILENT, STARTED, *[SILENT] * 30, DONE])[0] is None
 
 
+def test_promote_waits_for_the_learner_after_a_long_election(change):
+    election = [failure(errors.NoLeader)] * round(1_000 * cluster.START_S / cluster.PAUSE_MS + 1)
+    assert change("promote", [*election, LAGGING, DONE])[0] is None
+
+
 @pytest.mark.parametrize(
     ("action", "state", "text"),
     [("add", SILENT, "no node responds"), ("promote", LAGGING, "in sync with leader")],

@@ -81,6 +81,8 @@ class _Change:
         self._started_at = monotonic()
         timeout_s = timeout_ms / 1_000
         self._limit_s = min(CHANGE_S, max(timeout_s - ANSWER_S, timeout_s / 2)) if timeout_ms else CHANGE_S
+        self._first_reply_at: float | None = None
+        """`START_S` counts from the leader's first reply, because an election may have preceded it."""
         self._may_have_started = False
         """Whether a request of this call may have had an effect."""
 
@@ -134,6 +136,8 @@ class _Change:
 
     def _check_progress(self, state: MemberAnswer) -> None:
         """Raise EtcdError with the reason if an unfinished change has waited long enough."""
+        if self._first_reply_at is None:
+            self._first_reply_at = monotonic()
         if self._action == "add" and not state["node_id"]:
             obstacle = (
                 f"cannot add {self._member}: no node responds at this address; start the node first, with members "
@@ -146,7 +150,7 @@ class _Change:
         if self._may_have_started:
             if self._is_late:
                 raise refused(Status.UNAVAILABLE, state["waiting"])
-        elif self._is_late or monotonic() - self._started_at >= START_S:
+        elif self._is_late or monotonic() - self._first_reply_at >= START_S:
             raise refused(Status.FAILED_PRECONDITION, obstacle)
 
 
