@@ -6,7 +6,7 @@ import pytest
 from keyed_kv import KeyedKv
 from payloads import payload
 from stepped_cluster import ClusterNode, SteppedCluster
-from stepped_kv import NEVER_DUE, SteppedKv, batch, members
+from stepped_kv import FOLLOWER, NEVER_DUE, SteppedKv, batch, members
 
 from danube_raft import errors
 from danube_raft.config import Config
@@ -82,6 +82,17 @@ def test_no_node_of_a_new_cluster_is_ready_below_the_level(digest_ms):
         assert cluster.now < 10_000
         cluster.now += not cluster.step()
         assert all(node.machine.feature_level == FEATURE_LEVEL for node in cluster.up() if node.kv.ready)
+
+
+def test_leader_repeats_first_digest_that_precedes_catch_up(tmp_path):
+    node = SteppedKv(tmp_path, NEVER_DUE)
+    node.hear(local.LoadSnapshot(0, 0), FOLLOWER._replace(role="leader", leader_id=1))
+    node.commit(members(1, 1))
+    (skipped,) = node.take(local.Propose)
+    node.commit(batch(2, skipped.payload, (1, 1, skipped.seq)))
+    node.turn()
+    (repeated,) = node.take(local.Propose)
+    assert [command[NAME] for command in unpack_batch(repeated.payload)] == ["digest"]
 
 
 def test_follower_requests_a_digest_if_the_leader_does_not(tmp_path):
