@@ -175,6 +175,11 @@ def hold_level(cluster: RealCluster, old: Release) -> None:
 def reach_level(cluster: RealCluster, level: int) -> None:
     """Request a digest, which raises the feature level to the highest that all nodes support, and wait for `level`."""
     check_digests(cluster)
+    await_level(cluster, level)
+
+
+def await_level(cluster: RealCluster, level: int) -> None:
+    """Wait until all nodes report this feature level. A level never falls, so a higher level fails the test."""
     cluster.until(lambda: levels(cluster) == {level}, f"feature level {level} on all nodes")
 
 

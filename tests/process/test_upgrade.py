@@ -37,11 +37,11 @@ from danube_raft.wire import level_2
 from danube_raft.wire.limits import NEGATIVE_LEASES
 from danube_raft_cli.migrate.import_record import ImportRecord
 from tests.bench.upgrade import (
+    await_level,
     check_digests,
     check_ids,
     check_refused,
     hold_level,
-    levels,
     raise_level,
     reach_level,
     released_cluster,
@@ -445,7 +445,7 @@ def test_level_3_waits_for_the_last_node_and_for_the_operator(released, tmp_path
         # A rise that the first digest had caused would precede the second one in the log.
         check_digests(cluster)
         check_digests(cluster)
-        assert levels(cluster) == {2}
+        await_level(cluster, 2)
         check_level_3_is_rejected(first)
 
         raise_level(cluster)
@@ -558,7 +558,7 @@ def test_a_cluster_with_users_is_updated(old, tmp_path, monkeypatch, threads):
         check_commands(old, tmp_path, "mixed", 2)
         matrix.check(cluster.nodes, has_etcd_ports)
         replace_node(first, TODAY)
-        assert levels(cluster) == {old.feature_level}
+        await_level(cluster, old.feature_level)
         raise_level(cluster)
         check_commands(old, tmp_path, "raised", 3)
         matrix.check(cluster.nodes, has_etcd_ports=True)
