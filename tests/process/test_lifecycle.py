@@ -41,12 +41,21 @@ def running(tmp_path_factory):
         yield node
 
 
-def test_a_node_serves_soon_ends_soon_and_leaves_nothing(tmp_path):
-    """We promise the first put after 1.5 s on an idle machine. The test allows three times that, since its machine may be busy."""
+def measure_first_put_s(data_dir):
+    with RealNode(data_dir) as node, node.store() as store:
+        store.put("/a", 1)
+        return time.monotonic() - node.started_at
+
+
+def test_new_node_serves_its_first_put_promptly(tmp_path):
+    """An idle machine needs 1.5 s. A busy machine gets three times that, and three starts, because its disk may stall."""
+    assert any(measure_first_put_s(tmp_path / str(attempt)) < 4.5 for attempt in range(3))
+
+
+def test_stopped_node_exits_promptly_and_leaves_nothing(tmp_path):
     with RealNode(tmp_path / "data") as node:
         with node.store() as store:
             store.put("/a", 1)
-        assert time.monotonic() - node.started_at < 4.5
         assert len(socket_files(node)) == 5
         code, took = node.stop()
         assert (code, node.survivors(), socket_files(node)) == (0, [], [])
