@@ -255,7 +255,7 @@ class Config:
         doc="Upper bound of the pause between two snapshots, which grows with the time that a snapshot takes. Also "
             "the pause after a failed snapshot.")
     snapshot_max_ms: int = setting(SNAPSHOTS, 600_000, low=1_000, high=86_400_000,
-        doc="Time after which an unfinished snapshot is aborted.")
+        doc="Time after which an unfinished snapshot or digest is aborted.")
     snapshot_tail_entries: int = setting(SNAPSHOTS, 1_000, low=0,
         doc="Number of log entries retained before the newest snapshot, so that a follower that lags slightly can "
             "catch up from the log. Also the maximum lag at which a learner can be promoted.")

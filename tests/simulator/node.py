@@ -77,6 +77,7 @@ class Node:
         self.node_id = node_id = member.node_id
         self.address, self.client_address = member.raft_addr, member.client_addr
         self.founding = founding
+        self.has_slow_jobs = True
         self._begun = []
         """What it knows of its cluster before its log says it."""
         self.gone = ""
@@ -160,7 +161,7 @@ class Node:
             around.tell(StartedReadOnly(self.node_id))
         start = Boot(config, identity, self.founding, 1, self.read_only, self.replaces)
         saved = SnapshotFiles(self._snapshots(), Counter(), read_only=self.read_only)
-        begin = beginner(self._random, self._begun)
+        begin = beginner(self._random, self._begun, lambda: self.has_slow_jobs)
         make = OldKvServer if self.old_level else SeenKvServer
         self._kv = make(start._replace(keys=around.keys), Counter(), saved, begin)
         if self.old_level:

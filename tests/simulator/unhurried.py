@@ -14,14 +14,17 @@ def split(chunks, size):
             yield chunk[start : start + size]
 
 
-def beginner(source, begun):
-    """Begins such work: some KB a second, or some hundred.
+def beginner(source, begun, is_slow=lambda: True):
+    """Begins such work: some KB a second, or some hundred. Unless `is_slow()`, it runs at the product's speed.
 
     It stays in the list `begun`. Otherwise the garbage collector would let the work of a crashed node delete its file, at a time that
     no seed decides.
     """
 
     def begin(name, work):
+        if not is_slow():
+            begun.append(Sliced(name, work))
+            return begun[-1]
         size = source.choice((50, 500, 5_000) if name == b"dr-snapshot" else (500, 5_000))
 
         def slowly(machine):

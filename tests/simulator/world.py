@@ -360,6 +360,9 @@ class World:
         self.keepers.stop()
         self._wait("every program to end its mirrors and locks", KEEPERS_MS, self.keepers.are_over)
         if self.settings.update:
+            # The rise needs one digest from every member, and a slow job can exceed a short `snapshot_max_ms`.
+            for node in self.members:
+                node.has_slow_jobs = config.snapshot_max_ms >= RISE_MS
             self._wait("the feature level to rise", RISE_MS, self._has_risen)
             self.pioneers.served.clear()
             self._wait("what the new feature level brings", WORK_MS, self.pioneers.are_served)
