@@ -14,6 +14,7 @@ use its node ID again (PromisesLost).
   being installed, it points at index 0, which is consistent with both the old and the new log.
 - The mark includes its node ID. If that is a previous ID of this data directory, the node has since received a new ID
   (`DataDir.renew`) that has not voted or acknowledged anything. The log is then repaired and the mark is recreated.
+  The new mark keeps the commit index, so that a leader of another history cannot replace committed entries.
 
 The mark is created before the node's identity (`data_dir.py`). A missing mark has therefore been lost, and there is no
 record of what the log contained.
@@ -87,6 +88,7 @@ class MarkKeeper:
         known = self._read()
         if known.node_id in replaces:
             found = self._store.repair(known.hard_state)
+            self._mark = self._mark._replace(commit_index=self._inherited_commit_index(known, found))
             self.replace(found)
             return found
         found = self._sound(known)
@@ -99,6 +101,16 @@ class MarkKeeper:
         if self._mark != known and not read_only:
             self._save(self._mark)
         return found
+
+    def _inherited_commit_index(self, old: Mark, found: Recovery) -> int:
+        """Return how far the repaired log is known to be committed, according to the mark of a previous ID.
+
+        A log without the marked entry may be an older state, with entries that a leader has since replaced.
+        """
+        is_in_log = found.purged.index <= old.point.index <= found.last.index
+        if is_in_log and self._store.point(old.point.index) == old.point:
+            return min(old.commit_index, old.point.index)
+        return 0
 
     def _read(self) -> Mark:
         slots = self._slots.read()

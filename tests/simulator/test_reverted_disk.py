@@ -24,6 +24,12 @@ def test_reverted_disk_never_mixes_two_histories():
     assert [name for name in EFFECTS if not effects[name]] == []
 
 
+@pytest.mark.parametrize("seed", [9501, 9588])
+def test_node_with_a_new_id_keeps_its_committed_writes(seed):
+    """The reverted node takes a new ID, and then meets a leader of the other history."""
+    RevertedDiskWorld(seed).run()
+
+
 def test_simulation_fails_if_logs_are_compared_by_terms_only(monkeypatch):
     monkeypatch.setattr("danube_raft.node.consensus.history_check.find_conflict", lambda *_: 0)
     with pytest.raises(Violation, match=r"two serving nodes differ|has discarded committed writes"):

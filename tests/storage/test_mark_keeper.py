@@ -348,6 +348,24 @@ def test_a_new_id_keeps_the_newest_vote_that_is_known(machine, state, lost, kept
     assert machine.open(RENEWED, NODE).hard_state == kept
 
 
+def test_new_id_keeps_the_commit_index_of_an_intact_log(machine):
+    machine.keeper.committed(2)
+    machine.follow()
+    machine.renew()
+    assert (machine.keeper.commit_index, machine.mark.commit_index) == (2, 2)
+
+
+def test_new_id_drops_the_commit_index_of_a_log_with_replaced_entries(machine):
+    """The log comes back with entry 3 of term 1, but the committed entry 3 has term 2."""
+    machine.write(entry(3, 2), cut=3, state=HardState(2, 0))
+    machine.keeper.committed(3)
+    machine.follow()
+    assert machine.mark.commit_index == 3
+    machine.forget(1)
+    assert machine.renew().last[:2] == (3, 1)
+    assert machine.keeper.commit_index == 0
+
+
 def test_a_new_id_knows_the_term_of_its_last_entry(machine):
     """Also if neither log nor mark hold it any more."""
     machine.write(entry(4, 3), state=HardState(3, 5))
