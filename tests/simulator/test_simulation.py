@@ -77,6 +77,12 @@ def test_seeds_of_all_kinds_give_the_same_trace_whatever_the_hash_seed():
     assert any(int(line.split()[2]) for line in found[0].splitlines())
 
 
+@pytest.mark.timeout(LIMIT_S)
+def test_permission_model_ignores_a_late_duplicate():
+    """A partition delays a duplicate of `user_set` until its session has discarded the result."""
+    World(Options(9717, faults=(6, 19))).run()
+
+
 @pytest.mark.parametrize("seed", range(1, 3))
 def test_a_killed_leader_is_followed_before_an_election_timeout(seed, monkeypatch):
     """Its connections close, which tells the others."""

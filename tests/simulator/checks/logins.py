@@ -197,6 +197,8 @@ def _check_writes(exchanges, committed, counts):
             name, arguments = command[NAME], command[ARGUMENTS:]
             # One `expire` command takes a revision for each lease.
             indexes |= dict.fromkeys(range(len(indexes) + 1, revision + 1), entry.index)
+            if status == errors.StaleSerial.code:
+                continue  # the session rejects a late duplicate before any permission is checked
             may_use_lease = use is None or _may_use_lease(model, use, status, counts)
             if hasattr(Model, name):
                 model = deepcopy(model)
