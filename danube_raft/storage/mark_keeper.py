@@ -14,7 +14,8 @@ use its node ID again (PromisesLost).
   being installed, it points at index 0, which is consistent with both the old and the new log.
 - The mark includes its node ID. If that is a previous ID of this data directory, the node has since received a new ID
   (`DataDir.renew`) that has not voted or acknowledged anything. The log is then repaired and the mark is recreated.
-  The new mark keeps the commit index, so that a leader of another history cannot replace committed entries.
+  If the log still has the marked entry, the new mark keeps the commit index, so that a leader of another history cannot
+  replace committed entries.
 
 The mark is created before the node's identity (`data_dir.py`). A missing mark has therefore been lost, and there is no
 record of what the log contained.

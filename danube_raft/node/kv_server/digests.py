@@ -118,9 +118,8 @@ class DigestService(Service):
             return
         self._last_at = now
         if not self._admission.caught_up:
-            self._has_asked = (
-                False  # a new cluster's readiness waits for this digest, so repeat it immediately
-            )
+            # A new cluster's readiness waits for this digest, so request another immediately.
+            self._has_asked = False
             return
         if self._judged[1].hopeful:
             self._judge(self._judged[0], waits=False)
