@@ -27,11 +27,6 @@ DOCSTRING = '''"""Generated from `aio/{name}.py` by `scripts/derive.py`. Do not 
 """
 '''
 RULES = (
-    # The synchronous pool has a module of its own.
-    (
-        r"\baio\.channel import AsyncPool, ",
-        "aio.pool import AsyncPool\nfrom danube_raft.client.aio.channel import ",
-    ),
     (r"\basync (?=def |for |with )", ""),
     (r"\bawait ", ""),
     (r"\bAsync(?=[A-Z])", ""),

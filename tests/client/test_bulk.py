@@ -254,7 +254,7 @@ async def test_an_interrupted_call_releases_its_serials(node, how):
             with pytest.raises(errors.Incomplete, match="the store is closed"):
                 await task
         assert is_settled(store)
-        assert not store._pool._multiplexer.flights
+        assert not store._pool.channel.multiplexer.flights
     assert len(node.records) == pipeline.WINDOW_FIRST
 
 

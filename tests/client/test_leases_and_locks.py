@@ -16,8 +16,8 @@ import pytest
 from real_node import RealNode, ran, until
 
 from danube_raft import AsyncMetadataStore, Key, MetadataStore, State, errors, when
-from danube_raft.client.aio import channel as async_channel
 from danube_raft.client.aio import lease as async_lease
+from danube_raft.client.aio import pool as async_pool
 from danube_raft.client.core.link import Owner
 
 LIMIT_S = 20.0
@@ -219,7 +219,7 @@ async def test_whoever_closes_a_lock_ends_the_block_of_its_owner(danube_node):
 
 async def test_waits_for_locks_leave_room_for_other_requests(danube_node, monkeypatch):
     """A program that waited for a thousand locks could not renew those that it had."""
-    monkeypatch.setattr(async_channel, "OTHERS_MAX", 1)
+    monkeypatch.setattr(async_pool, "OTHERS_MAX", 1)
     async with AsyncMetadataStore(danube_node.endpoint, timeout_ms=300) as store, store.lock("/locks/a"):
         waiting = asyncio.create_task(store.lock("/locks/a").open())
         while len(await store.keys("/locks/a/")) < 2:

@@ -89,9 +89,11 @@ class Keeper:
         self._store = AsyncMetadataStore(endpoints, timeout_ms=source.choice((1_000, 5_000)), key_file="")
         pool = self._store._pool
         pool.session = ClientSession(source=source)
-        pool.context.term()
-        pool.context = NoContext()
-        pool.connect = partial(Link, connections, number, self._loop)
+        pool.channel.context.term()
+        pool.channel.context = NoContext()
+        pool.channel.connect = partial(Link, connections, number, self._loop)
+        # The garbage collector runs at arbitrary times, so it must not schedule anything in the simulation.
+        pool.channel.abandon = lambda: False
         self._task = None
 
     def abandon(self, schedule):

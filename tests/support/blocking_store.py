@@ -82,7 +82,8 @@ class BlockingStore(Blocking):
 
 def closed(store):
     """Whether a store of either kind has released all its resources."""
-    return store._pool.context.closed
+    pool = store._pool
+    return getattr(pool, "channel", pool).context.closed
 
 
 def set_timeout(store, timeout_ms):

@@ -3,12 +3,10 @@
 Requests that are made in the same event-loop iteration leave in one frame. `multiplexer.py` drives their calls from the callbacks of the
 loop, and a task wakes only once, for the outcome. If a task is cancelled, its request leaves the queue, and a late reply is dropped.
 
-The descriptors of a link are edge-triggered, so its state is read after each send and receive (`_Line.turn`). The store belongs to the
-event loop that first used it, as its timers and futures do.
+The descriptors of a link are edge-triggered, so its state is read after each send and receive (`_Line.turn`).
 
-At most WRITES_MAX writes, LOCKS_MAX lock requests and OTHERS_MAX other requests are in flight. Further requests wait
-for a permit until their deadline, as does a write that is too far ahead of the oldest write in flight (see
-`ClientSession`).
+The event loop refers to the channel for as long as a connection is open. The channel must not refer to its pool
+(`pool.py`), or an unclosed client would never be garbage-collected.
 """
 
 from __future__ import annotations
@@ -17,44 +15,22 @@ import asyncio
 import contextlib
 import inspect
 import math
-import threading
-from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Iterable
+from collections.abc import AsyncIterable, AsyncIterator, Callable, Iterable
 from functools import partial
-from typing import Any, Protocol, TypeAlias, TypeVar
-from weakref import WeakSet
+from typing import Any, TypeAlias, TypeVar
 
 import zmq
 
-from danube_raft.client.aio.permits import AsyncPermits
-from danube_raft.client.core.call import TOO_FAR_AHEAD, Call
-from danube_raft.client.core.callback import callbacks
-from danube_raft.client.core.endpoints import Endpoints
 from danube_raft.client.core.keyring import Keyring
-from danube_raft.client.core.link import AT_ONCE, Link, Owner, now_ms, open_context
+from danube_raft.client.core.link import AT_ONCE, Link, now_ms, open_context
 from danube_raft.client.core.multiplexer import Flight, Multiplexer
-from danube_raft.client.core.operation import size_of
-from danube_raft.client.core.pipeline import Pipeline
-from danube_raft.client.core.session import ClientSession
-from danube_raft.errors import Overloaded, Rejected
-from danube_raft.wire import limits
-from danube_raft.wire.client import needs_serial
 
 T = TypeVar("T")
 AsyncItems: TypeAlias = Iterable[T] | AsyncIterable[T]
 
-WRITES_MAX = 1_024
-"""Permits for writes in flight."""
-PERMIT_BYTES = 4_096
-PERMITS_MAX = 4
-"""A write takes one more permit for each PERMIT_BYTES, up to PERMITS_MAX in all. With a thousand large writes in flight, they would wait
-in the node until their attempts time out and are retried."""
 SEND_AT = 128
 """This many queued requests are sent without waiting for the end of the event-loop iteration, so that the node and the client work in
 parallel."""
-OTHERS_MAX = 1_024
-"""Reads and other requests in flight at the same time."""
-LOCKS_MAX = 16_384
-"""Lock requests in flight at the same time. The separate limit keeps long waits from blocking lease renewals."""
 
 
 async def in_thread(function: Callable[..., T], *args: Any) -> T:
@@ -93,11 +69,6 @@ async def notify(callback: Callable[..., object], *args: Any) -> None:
     result = callback(*args)
     if result is not None and inspect.isawaitable(result):
         await result
-
-
-def _wake(landed: asyncio.Future[None], _: Flight) -> None:
-    if not landed.done():
-        landed.set_result(None)
 
 
 class _Line:
@@ -155,272 +126,108 @@ class _Line:
         self._served()
 
 
-class AsyncCloses(Protocol):
-    """A watch or handle."""
-
-    async def aclose(self) -> None:
-        """Close the watch or handle."""
-
-
-class AsyncPool:
-    """The connections and the session of one asynchronous store."""
+class AsyncChannel:
+    """The connections of one client, and the timer of their calls."""
 
     def __init__(self, keyring: Keyring) -> None:
         self.keyring = keyring
+        self.loop: asyncio.AbstractEventLoop | None = None
+        """The event loop of the client, or None before its first use."""
+        self.multiplexer = Multiplexer(self._prepare)
         self.context = open_context()
-        self.session = ClientSession()
-        self.owner = Owner()
-        self.finding = asyncio.Lock()
-        """Held by the request that performs cluster discovery."""
-        self._loop: asyncio.AbstractEventLoop | None = None
-        self._choosing = threading.Lock()
-        """Held while a thread binds the client to its event loop."""
-        self._open: WeakSet[AsyncCloses] = WeakSet()
-        """The client's open watches and handles. An unreferenced watch is closed when it is garbage-collected."""
-        self.queued: set[Callable[[], Awaitable[None]]] = set()
-        """The `aclose` methods of locks that the store still waits for."""
-        self.revoking: dict[asyncio.Task[None], None] = {}
-        """The tasks that revoke lost leases, in the order of their start. Closing the store cancels them."""
         self._lines: dict[str, _Line] = {}
-        self._multiplexer = Multiplexer(self._prepare)
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = math.inf
-        self._active = 0
-        """The number of requests and pipelines in flight."""
-        self._idle: asyncio.Future[None] | None = None
-        self._ending: asyncio.Future[None] | None = None
-        self._writes = AsyncPermits(WRITES_MAX)
-        self.serials = AsyncPermits(limits.SESSION_SERIALS)
-        self._locks = AsyncPermits(LOCKS_MAX)
-        self._others = AsyncPermits(OTHERS_MAX)
-
-    async def begin_search(self, timeout_ms: float) -> bool:
-        """Acquire `finding`, which the caller must release. Returns False on timeout."""
-        if not self.finding.locked():
-            return await self.finding.acquire()
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(timeout_ms / 1000):
-                return await self.finding.acquire()
-        return False
+        self._termination: asyncio.Future[None] | None = None
 
     def connect(self, endpoint: str) -> Link:
-        """Open a link."""
+        """Open a link, which the caller must close."""
         return Link(self.context, endpoint, self.keyring)
 
-    def check_usable(self) -> asyncio.AbstractEventLoop:
-        """The running loop. Raises Rejected if the store is closed or belongs to another loop."""
-        self.owner.check_usable()
-        return self._check_loop()
-
-    def check_loop(self) -> asyncio.AbstractEventLoop:
-        """The running loop. Raises Rejected if the store belongs to another loop, or to the parent process."""
-        self.owner.check_process()
-        return self._check_loop()
-
-    def _check_loop(self) -> asyncio.AbstractEventLoop:
-        loop = asyncio.get_running_loop()
-        if self._loop is None:
-            with self._choosing:
-                self._loop = self._loop or loop
-        if loop is not self._loop:
-            raise Rejected(
-                "the store belongs to the event loop that first used it: open a new store in this loop"
-            )
-        return loop
-
-    async def run(
-        self,
-        endpoints: Endpoints,
-        op: str,
-        args: tuple[Any, ...],
-        timeout_ms: int,
-        consistency: str | None = None,
-        once: bool = False,
-        cluster_id: int = 0,
-    ) -> Call:
-        """Send a request, and return its completed call. Raises the error of a failed request."""
-        started = now_ms()
-        loop = self.check_usable()
-        is_write = needs_serial(op)
-        room, weight = self._others, 1
-        if is_write:
-            room, weight = self._writes, min(1 + size_of(args) // PERMIT_BYTES, PERMITS_MAX)
-        elif op == "lock":
-            room = self._locks
-        if not room.try_take(weight) and not await room.take(timeout_ms, weight):
-            raise Overloaded(
-                f"{op} was not sent within {timeout_ms} ms: this client has too many requests in flight"
-            )
-        permits = 0
-        try:
-            if is_write:
-                if not self.serials.try_take() and not await self.serials.take(
-                    started + timeout_ms - now_ms()
-                ):
-                    raise Overloaded(TOO_FAR_AHEAD)
-                permits = 1
-            if self.owner.closed:
-                self.check_usable()
-            is_quiet = not self._active and not self._open
-            call = Call(
-                self.session,
-                endpoints,
-                op,
-                args,
-                started,
-                timeout_ms,
-                consistency,
-                once,
-                cluster_id,
-                is_quiet,
-            )
-            landed: asyncio.Future[None] = loop.create_future()
-            flight = Flight(call, partial(_wake, landed))
-            self._active += 1
-            try:
-                self._multiplexer.start(flight, now_ms())
-                if flight.queue is None:
-                    self._arm()
-                elif len(flight.queue) == SEND_AT:
-                    self._lines[flight.endpoint].flush()
-                await landed
-            finally:
-                self._multiplexer.cancel(flight)
-                permits = call.close()
-                self._deactivate()
-        finally:
-            if permits:
-                self.serials.give(permits)
-            room.give(weight)
-        if flight.error is not None:
-            callbacks().explain(flight.error, started)
-            raise flight.error
-        return call
-
-    async def run_pipeline(self, pipeline: Pipeline[AsyncPermits]) -> None:
-        """Drive a pipeline until it has results to report."""
-        loop, multiplexer = self.check_usable(), self._multiplexer
-        self._active += 1
-        try:
-            while pipeline.is_running:
-                pipeline.advance(multiplexer)
-                if pipeline.is_starved:
-                    pipeline.waited(multiplexer, await pipeline.permits.take(pipeline.timeout_ms))
-                self._arm()
-                if pipeline.must_wait:
-                    landed: asyncio.Future[None] = loop.create_future()
-                    pipeline.wake = partial(set_once, landed)
-                    await landed
-                else:
-                    await pause(0)
-        finally:
-            pipeline.cancel(multiplexer)
-            self._deactivate()
-
-    def _deactivate(self) -> None:
-        self._active -= 1
-        if self._idle is not None and not self._active:
-            set_once(self._idle)
+    def start(self, flight: Flight) -> None:
+        """Queue the first attempt of a call."""
+        self.multiplexer.start(flight, now_ms())
+        if flight.queue is None:
+            self.set_timer()
+        elif len(flight.queue) == SEND_AT:
+            self._lines[flight.endpoint].flush()
 
     def _prepare(self, endpoint: str) -> None:
         line = self._lines.get(endpoint)
         if line is None:
-            assert self._loop is not None
-            line = _Line(self.connect(endpoint), self._loop, self._multiplexer, self._arm, self._ended)
+            assert self.loop is not None
+            line = _Line(self.connect(endpoint), self.loop, self.multiplexer, self.set_timer, self._ended)
             self._lines[endpoint] = line
         line.soon()
 
-    def _arm(self) -> None:
+    def set_timer(self) -> None:
         """Set the store's only timer, unless it already fires early enough."""
-        wake_at = self._multiplexer.wake_at
+        wake_at = self.multiplexer.wake_at
         if wake_at < self._timer_at:
-            assert self._loop is not None
+            assert self.loop is not None
             if self._timer is not None:
                 self._timer.cancel()
             self._timer_at = wake_at
-            self._timer = self._loop.call_later(max(0.0, wake_at - now_ms()) / 1000, self._expire)
+            self._timer = self.loop.call_later(max(0.0, wake_at - now_ms()) / 1000, self._expire)
 
     def _expire(self) -> None:
         now = now_ms()
         for line in list(self._lines.values()):
             line.turn()
-        self._multiplexer.expire(now)
+        self.multiplexer.expire(now)
         if self._timer is not None:
             self._timer.cancel()
         self._timer, self._timer_at = None, math.inf
-        self._arm()
+        self.set_timer()
 
     def _ended(self, link: Link) -> None:
-        assert self._loop is not None
+        assert self.loop is not None
         inquiry = link.inquiry()
         self._lines.pop(link.endpoint).close()
-        parked = self._multiplexer.park(link.endpoint)
+        parked = self.multiplexer.park(link.endpoint)
         if inquiry is None or not parked:
-            self._multiplexer.resume(parked)
+            self.multiplexer.resume(parked)
         else:
-            self._loop.run_in_executor(None, inquiry).add_done_callback(partial(self._inquired, parked))
+            self.loop.run_in_executor(None, inquiry).add_done_callback(partial(self._inquired, parked))
 
     def _inquired(self, parked: list[Flight], refusal: asyncio.Future[str]) -> None:
         cause = ""
         try:
             cause = refusal.result()
         finally:
-            self._multiplexer.resume(parked, cause)
-            self._arm()
+            self.multiplexer.resume(parked, cause)
+            self.set_timer()
 
-    def opened(self, what: AsyncCloses) -> None:
-        """Record a watch or handle, so that the store closes it."""
-        self._open.add(what)
+    def close(self) -> asyncio.Future[None]:
+        """Fail the calls in flight and close the connections. The result is done once ZeroMQ's threads have exited."""
+        self.multiplexer.abort("the store is closed")
+        if self._timer is not None:
+            self._timer.cancel()
+        while self._lines:
+            self._lines.popitem()[1].close()
+        if self._termination is None:
+            self._termination = self._terminate_context()
+        return self._termination
 
-    def ended(self, what: AsyncCloses) -> None:
-        """Forget a watch or handle, which is closed."""
-        self._open.discard(what)
-
-    async def aclose(self) -> None:
-        """Reject new requests, close all watches and handles, wait for the requests in flight, and release everything.
-
-        In a forked process this does nothing, because all resources belong to the parent process.
-        """
-        if self.owner.forked:
-            return
-        loop = self.check_loop()
+    def _terminate_context(self) -> asyncio.Future[None]:
+        assert self.loop is not None
         try:
-            # Leaving a lock's queue needs a request, so do it before new requests are rejected.
-            await asyncio.gather(*[aclose() for aclose in self.queued])
-        finally:
-            self.owner.closed = True
-        for aclose in [*[what.aclose for what in self._open], *self.queued]:
-            await aclose()
-        try:
-            for task in self.revoking:
-                task.cancel()
-            if self.revoking:
-                await asyncio.wait(self.revoking)
-            while self._active:
-                if self._idle is None or self._idle.done():
-                    self._idle = loop.create_future()
-                await asyncio.shield(self._idle)
-        finally:
-            self._release()
-            # Terminating the context waits for the watches' last messages. It completes even if this call is cancelled.
-            if self._ending is None:
-                self._ending = self._end_context(loop)
-        await asyncio.shield(self._ending)
-
-    def _end_context(self, loop: asyncio.AbstractEventLoop) -> asyncio.Future[None]:
-        try:
-            return loop.run_in_executor(None, self.context.term)
+            # This blocks until the last messages of the watches are sent.
+            return self.loop.run_in_executor(None, self.context.term)
         except RuntimeError:
             # The main thread has exited, so executors are no longer available.
             self.context.term()
-            ended = loop.create_future()
-            ended.set_result(None)
-            return ended
+            termination = self.loop.create_future()
+            termination.set_result(None)
+            return termination
 
-    def _release(self) -> None:
-        self._multiplexer.abort("the store is closed")
-        if self._timer is not None:
-            self._timer.cancel()
-        for line in self._lines.values():
-            line.close()
-        self._lines.clear()
+    def abandon(self) -> bool:
+        """Close the channel without waiting, from any thread. Returns False if it was closed already."""
+        if self._termination is not None:
+            return False
+        if self.loop is not None:
+            with contextlib.suppress(RuntimeError):  # the loop is closed
+                self.loop.call_soon_threadsafe(self.close)
+                return True
+        self.context.destroy()
+        return True

@@ -14,7 +14,7 @@ from collections.abc import AsyncIterator
 from typing import Self
 from weakref import finalize, ref
 
-from danube_raft.client.aio.channel import AsyncPool
+from danube_raft.client.aio.pool import AsyncPool
 from danube_raft.client.core.leader_view import HOLD_MS, PAUSE_MS, Attachment, Leadership
 from danube_raft.errors import DanubeRaftError
 

@@ -12,7 +12,8 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Self, TypeVar
 
-from danube_raft.client.aio.channel import AsyncPool, pause
+from danube_raft.client.aio.channel import pause
+from danube_raft.client.aio.pool import AsyncPool
 from danube_raft.client.aio.watch import AsyncWatch
 from danube_raft.client.core import cluster, operation
 from danube_raft.client.core.call import TIMEOUT_MAX_MS, TIMEOUT_MS, Call

@@ -12,7 +12,8 @@ from collections.abc import Awaitable, Callable, Generator
 from typing import Any, Self, TypeVar
 from weakref import finalize
 
-from danube_raft.client.aio.channel import AsyncPool, set_once
+from danube_raft.client.aio.channel import set_once
+from danube_raft.client.aio.pool import AsyncPool
 from danube_raft.client.core.link import PAUSE, Owner, Steps, Wait, now_ms, turn
 from danube_raft.client.core.watch_connection import WatchConnection
 from danube_raft.client.record import Event

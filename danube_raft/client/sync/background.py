@@ -81,7 +81,7 @@ class Background:
             store._endpoints.names, store._timeout_ms, store._consistency, store._codec, key_file=""
         )
         self.store._endpoints = store._endpoints
-        self.store._pool.keyring = pool.keyring
+        self.store._pool.channel.keyring = pool.keyring
         self.store._pool.session = ClientSession(seen=pool.session.seen)
         self.owner = pool.owner
         self._errands: set[_Errand[Any]] = set()
@@ -167,7 +167,7 @@ class Background:
         left_ms = int(self._last_at - now_ms())
         if left_ms < 1:
             return
-        pool = Pool(self.store._pool.keyring)
+        pool = Pool(self.store._pool.channel.keyring)
         pool.session = self.store._pool.session
         # If a node does not respond, pyzmq may import a module to build its error, which fails during shutdown.
         with suppress(DanubeRaftError, ImportError):

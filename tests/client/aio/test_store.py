@@ -8,6 +8,7 @@ from fake_node import HOLD, LOST, NODE_ID, put_event
 
 from danube_raft import AsyncMetadataStore, errors
 from danube_raft.client.aio import channel as async_channel
+from danube_raft.client.aio import pool as async_pool
 from danube_raft.client.aio.permits import AsyncPermits
 from danube_raft.client.core import call, endpoints, multiplexer, watch_protocol
 from danube_raft.client.core.link import Link
@@ -41,25 +42,25 @@ def impatient():
 @pytest.fixture(autouse=True)
 def small_window(monkeypatch):
     """The fake node is too slow to serve a full window before the first retry."""
-    monkeypatch.setattr(async_channel, "WRITES_MAX", WRITES_MAX)
+    monkeypatch.setattr(async_pool, "WRITES_MAX", WRITES_MAX)
 
 
 def nothing_left(store):
     """Whether no request has left anything behind."""
     pool = store._pool
     return not (
-        pool._multiplexer._by_request
-        or pool._multiplexer.flights
+        pool.channel.multiplexer._by_request
+        or pool.channel.multiplexer.flights
         or pool._active
         or pool.session.low_water != pool.session._next_serial
-        or any(pool._multiplexer.queues.values())
+        or any(pool.channel.multiplexer.queues.values())
     )
 
 
 async def disconnected(store):
     """When it has noticed that its connection is gone."""
     deadline = time.monotonic() + LIMIT_S
-    while store._pool._lines:
+    while store._pool.channel._lines:
         assert time.monotonic() < deadline
         await asyncio.wait([asyncio.create_task(asyncio.to_thread(time.monotonic))])
 
@@ -100,7 +101,7 @@ async def test_a_limited_number_of_writes_is_in_flight(node):
 
 
 async def test_waiting_for_a_turn_is_part_of_the_deadline(node, monkeypatch):
-    monkeypatch.setattr(async_channel, "WRITES_MAX", 1)
+    monkeypatch.setattr(async_pool, "WRITES_MAX", 1)
     node.script += [LOST] * 99
     async with AsyncMetadataStore(node.endpoint, timeout_ms=800) as store:
         first = asyncio.create_task(store.put("/a", 1))
@@ -117,7 +118,7 @@ async def test_waiting_for_a_turn_is_part_of_the_deadline(node, monkeypatch):
 
 
 async def test_a_request_that_got_its_turn_late_has_what_is_left_of_its_time(node, monkeypatch):
-    monkeypatch.setattr(async_channel, "WRITES_MAX", 1)
+    monkeypatch.setattr(async_pool, "WRITES_MAX", 1)
     node.script.append(HOLD)
     async with AsyncMetadataStore(node.endpoint, timeout_ms=20_000) as store:
         first = asyncio.create_task(store.put("/a", 1))
@@ -179,7 +180,7 @@ async def test_a_request_that_is_cancelled_before_it_left_never_leaves(node):
 async def test_a_task_that_is_cancelled_while_it_waits_for_its_turn_leaves_the_turn_to_others(
     node, monkeypatch
 ):
-    monkeypatch.setattr(async_channel, "WRITES_MAX", 1)
+    monkeypatch.setattr(async_pool, "WRITES_MAX", 1)
     async with AsyncMetadataStore(node.endpoint) as store:
         node.script.append(HOLD)
         first = asyncio.create_task(store.put("/a", 1))
@@ -263,12 +264,12 @@ async def test_the_end_waits_for_the_answers_under_way_and_refuses_the_rest(node
         await store.get("/a")
     with pytest.raises(errors.Rejected, match="closed"):
         store.watch("/a")
-    assert not store._pool.context.closed
+    assert not store._pool.channel.context.closed
     await asyncio.to_thread(node.release)
     assert (await put).version == 1
     await asyncio.gather(*ends)
     await store.aclose()
-    assert store._pool.context.closed
+    assert store._pool.channel.context.closed
 
 
 async def test_an_end_that_is_cancelled_ends_what_is_under_way_and_says_what_is_known(node):
@@ -283,7 +284,7 @@ async def test_an_end_that_is_cancelled_ends_what_is_under_way_and_says_what_is_
     assert isinstance(await ended(put), errors.Uncertain)
     assert type(await ended(get)) is errors.Rejected
     await store.aclose()
-    assert store._pool.context.closed
+    assert store._pool.channel.context.closed
 
 
 # ---------------------------------------------------------------- watches and handles
@@ -429,7 +430,7 @@ async def test_an_end_that_is_cancelled_while_a_watch_waits_leaves_no_socket_ope
     assert isinstance(await ended(end), asyncio.CancelledError)
     assert isinstance(await ended(task), StopAsyncIteration)
     await asyncio.wait_for(store.aclose(), LIMIT_S)
-    assert store._pool.context.closed
+    assert store._pool.channel.context.closed
 
 
 async def test_a_store_forgets_what_has_ended(node):
@@ -473,7 +474,7 @@ async def test_a_write_that_was_sent_stays_uncertain_when_there_is_no_room_for_a
 
 
 async def test_large_writes_take_several_permits_and_small_ones_do_not_overtake_them(node, monkeypatch):
-    monkeypatch.setattr(async_channel, "WRITES_MAX", 2 * async_channel.PERMITS_MAX + 1)
+    monkeypatch.setattr(async_pool, "WRITES_MAX", 2 * async_pool.PERMITS_MAX + 1)
     async with AsyncMetadataStore(node.endpoint, raw=True, timeout_ms=30_000) as store:
         node.script += [HOLD] * 2
         values = [*[bytes(100_000)] * 3, b"small"]
@@ -485,7 +486,7 @@ async def test_large_writes_take_several_permits_and_small_ones_do_not_overtake_
         assert (await puts[3]).version == 3
         await asyncio.to_thread(node.release)
         await asyncio.gather(*puts[:2])
-        assert store._pool._writes._free == async_channel.WRITES_MAX
+        assert store._pool._writes._free == async_pool.WRITES_MAX
 
 
 async def test_a_task_cancelled_just_after_it_got_its_permit_returns_the_permit():

@@ -1,0 +1,136 @@
+"""An asyncio client that the application drops without `aclose` is released, with a ResourceWarning."""
+
+import asyncio
+import gc
+import random
+import socket
+import warnings
+
+import psutil
+import pytest
+
+from danube_raft import AsyncMetadataStore, errors
+from danube_raft.client.aio.channel import pause
+
+LIMIT_S = 30
+
+
+@pytest.fixture
+def messages():
+    """Return a function that lists the warnings so far."""
+    gc.collect()
+    with warnings.catch_warnings(record=True) as records:
+        warnings.simplefilter("always")
+        yield lambda: [
+            str(record.message) for record in records if "AsyncMetadataStore" in str(record.message)
+        ]
+
+
+async def collect_until(condition):
+    async with asyncio.timeout(LIMIT_S):
+        while not condition():
+            await asyncio.to_thread(gc.collect)
+
+
+async def use_randomly(store, source):
+    """Use the client in one of several ways, and return an object that depends on it, if any."""
+    match source.randrange(6):
+        case 0:
+            await store.put("/a", 1)
+        case 1:
+            await store.put_many({f"/a/{number}": number for number in range(20)})
+        case 2:
+            return await store.watch("/a")
+        case 3:
+            return store.leadership()
+        case 4:
+            task = asyncio.create_task(store.get("/a"))
+            await pause(0)
+            task.cancel()
+            await asyncio.wait([task])
+        case 5:
+            async with store.lease(), store.mirror("/a"):
+                pass
+    return None
+
+
+@pytest.mark.parametrize("seed", range(3))
+async def test_dropped_clients_are_released_after_random_use(danube_node, messages, seed):
+    source = random.Random(seed)
+    references, contexts, unclosed = [], [], 0
+    for _ in range(15):
+        store = AsyncMetadataStore(danube_node.endpoint)
+        contexts.append(store._pool.channel.context)
+        references += [store, *[await use_randomly(store, source) for _ in range(source.randrange(4))]]
+        if source.random() < 0.3:
+            await store.aclose()
+        else:
+            unclosed += 1
+        if source.random() < 0.3:
+            store.cycle = store
+    del store
+    assert not messages()
+    source.shuffle(references)
+    while references:
+        references.pop()
+        await pause(0)
+    await collect_until(lambda: all(context.closed for context in contexts))
+    assert len(messages()) == unclosed
+
+
+async def test_dropped_clients_hold_no_descriptors(node, messages):
+    process = psutil.Process()
+    descriptors = process.num_fds()
+    for _ in range(30):
+        await AsyncMetadataStore(node.endpoint).put("/a", 1)
+    await collect_until(lambda: process.num_fds() <= descriptors)
+    assert len(messages()) == 30
+
+
+async def test_dropped_client_needs_no_cycle_collection(node, messages):
+    store = AsyncMetadataStore(node.endpoint)
+    await store.put("/a", 1)
+    gc.disable()
+    try:
+        del store
+        assert len(messages()) == 1
+    finally:
+        gc.enable()
+
+
+async def test_watch_and_handle_outlive_dropped_client(danube_node, messages):
+    watch = await AsyncMetadataStore(danube_node.endpoint).watch("/a")
+    leadership = AsyncMetadataStore(danube_node.endpoint).leadership()
+    gc.collect()
+    async with AsyncMetadataStore(danube_node.endpoint) as writer, asyncio.timeout(LIMIT_S):
+        await writer.put("/a", 1)
+        assert (await anext(watch)).value == 1
+        while leadership.state.current_leader is None:
+            await leadership.wait(100)
+    assert not messages()
+    await watch.aclose()
+    await leadership.aclose()
+    del watch, leadership
+    await collect_until(lambda: len(messages()) == 2)
+
+
+async def test_dropped_client_without_connection_is_released(messages):
+    with socket.socket() as closed_port:
+        closed_port.bind(("127.0.0.1", 0))
+        store = AsyncMetadataStore(f"127.0.0.1:{closed_port.getsockname()[1]}", timeout_ms=100)
+        with pytest.raises(errors.NoConnection):
+            await store.get("/a")
+    context = store._pool.channel.context
+    del store
+    await collect_until(lambda: context.closed)
+    assert len(messages()) == 1
+
+
+def test_client_dropped_after_its_loop_closed_is_released(danube_node, messages):
+    store = AsyncMetadataStore(danube_node.endpoint)
+    asyncio.run(store.put("/a", 1))
+    context = store._pool.channel.context
+    del store
+    gc.collect()
+    assert context.closed
+    assert len(messages()) == 1
