@@ -320,25 +320,16 @@ def from_wire(code: int, message: str, details: Any = None) -> DanubeRaftError:
 class Incomplete(Uncertain):
     """`put_many` or `txn_many` stopped before the end of its input.
 
-    The first `attempted` items were applied, except for those in `failures`. Later items were not sent. `__cause__` is
-    the error that stopped the call. Only the client raises this error, so it has no wire code of its own.
+    The call took `attempted + len(unsent)` items from its input. The first `attempted` items were applied, except for
+    those in `failures` and those that `on_error` has handled. `__cause__` is the exception that stopped the call. Only
+    the client raises this error, so it has no wire code of its own.
     """
 
     attempted: int
     """The number of input items that were attempted."""
     failures: list[tuple[int, Any, DanubeRaftError]]
-    """The `(index, item, error)` of each failed item, in input order."""
-
-    @classmethod
-    def of(
-        cls, attempted: int, failures: list[tuple[int, Any, DanubeRaftError]], cause: DanubeRaftError
-    ) -> Incomplete:
-        """Create the error with its message. For internal use."""
-        failed = (
-            f", of which {len(failures)} failed (the first at index {failures[0][0]})" if failures else ""
-        )
-        error = cls(
-            f"the bulk write stopped after {attempted} item{'s' * (attempted != 1)}{failed}: {cause.message}"
-        )
-        error.attempted, error.failures = attempted, failures
-        return error
+    """The `(index, item, error)` of each failed item, in input order. An item that was in flight fails as `Uncertain`."""
+    results: list[tuple[int, Any, Any]]
+    """The `(index, item, result)` of each applied item that the call had yet to report to `on_result`, in input order."""
+    unsent: list[Any]
+    """The items that were taken from the input but not attempted, in input order."""

@@ -29,6 +29,7 @@ DOCSTRING = '''"""Generated from `aio/{name}.py` by `scripts/derive.py`. Do not 
 RULES = (
     (r"\basync (?=def |for |with )", ""),
     (r"\bawait ", ""),
+    (r"(?<=-> )AsyncGenerator\[(.*)\]", r"Generator[\1, None]"),
     (r"\bAsync(?=[A-Z])", ""),
     (r"\bclient\.aio\b", "client.sync"),
     (r"\baclose\b", "close"),

@@ -245,7 +245,7 @@ class Key(_Comparable):
         """Return a step that sets the value of the key. Its result is a `Written`.
 
         Args:
-            value: The value, which the client's codec encodes.
+            value: The value. It is not copied: the client encodes it when it receives the transaction.
             lease: A lease or lease ID to attach the key to.
             prev: Include the previous record in the result.
             keep_lease: Keep the key's current lease. The key must exist.
@@ -388,7 +388,11 @@ class Nested(Step["Outcome"]):
 
 
 class Txn(NamedTuple):
-    """An immutable transaction with conditions and two branches. Create it with `when`, and run it with `txn`."""
+    """An immutable transaction with conditions and two branches. Create it with `when`, and run it with `txn`.
+
+    Conditions and steps refer to their values without copying them. A client encodes all values of both branches once
+    per run, when `txn` or `txn_many` receives the transaction. Later changes to a value affect only later runs.
+    """
 
     conditions: tuple[Condition, ...] = ()
     """The conditions, all of which must hold for the `then` branch to run."""

@@ -1,15 +1,18 @@
-"""Bulk methods of the asyncio client. `core/pipeline.py` implements their ordering and flow control."""
+"""Bulk methods of the asyncio client. `core/pipeline.py` implements their ordering and flow control, and `core/backlog.py` their accounting."""
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping
 from functools import partial
 from typing import Any, SupportsIndex
 
-from danube_raft.client.aio.channel import AsyncItems, each_of, notify
+from danube_raft.client.aio.channel import AsyncItems, notify, pause
+from danube_raft.client.aio.reader import AsyncReader
 from danube_raft.client.aio.requests import AsyncRequests, Consistency
 from danube_raft.client.core import operation, pipeline
+from danube_raft.client.core.backlog import Backlog, IncompleteReporter
 from danube_raft.client.core.call import Call
+from danube_raft.client.core.link import AT_ONCE
 from danube_raft.client.core.operation import Request
 from danube_raft.client.core.pipeline import Job, Pipeline
 from danube_raft.client.record import Record, Written, lease_id
@@ -28,11 +31,13 @@ class AsyncBulk(AsyncRequests):
         lease: SupportsIndex = 0,
         on_result: Callable[[Any, Written], object] | None = None,
         on_error: Callable[[Any, DanubeRaftError], object] | None = None,
+        on_incomplete: Callable[[Incomplete], object] | None = None,
     ) -> int:
         """Write many keys with pipelined requests.
 
         The call is not atomic. Each put is applied exactly once and has its own timeout. Puts of the same key are
-        applied in input order, and puts of different keys in any order. Callbacks are called in input order.
+        applied in input order, and puts of different keys in any order. Callbacks are called in input order. Each
+        value is encoded as soon as the iterable yields it.
 
         Args:
             items: A mapping, or an iterable of `(key, value)` pairs of any length.
@@ -40,6 +45,9 @@ class AsyncBulk(AsyncRequests):
             on_result: Called as `on_result(item, written)` for each successful put.
             on_error: Called as `on_error(item, error)` for each failed put, after which the call continues. Without it,
                 the first failure stops the call once the puts in flight have completed.
+            on_incomplete: Called once before any exception leaves the call, including a cancellation or
+                `KeyboardInterrupt`. It receives an `Incomplete` with every item that was taken from the input and not
+                yet reported. It must be a regular function.
 
         Returns:
             The number of successful puts.
@@ -49,8 +57,8 @@ class AsyncBulk(AsyncRequests):
                 unavailable before the first put, the underlying error is raised instead.
         """
         pairs = items.items() if isinstance(items, Mapping) else items
-        prepare = partial(pipeline.prepare_put, self._codec, lease_id(lease))
-        return await self._write_many(pairs, prepare, on_result, on_error)
+        backlog = Backlog(partial(pipeline.prepare_put, self._codec, lease_id(lease)))
+        return await self._write_many(pairs, backlog, on_result, on_error, on_incomplete)
 
     async def txn_many(
         self,
@@ -58,16 +66,19 @@ class AsyncBulk(AsyncRequests):
         *,
         on_result: Callable[[Txn, Outcome], object] | None = None,
         on_error: Callable[[Txn, DanubeRaftError], object] | None = None,
+        on_incomplete: Callable[[Incomplete], object] | None = None,
     ) -> int:
         """Run many independent transactions with pipelined requests.
 
         Each transaction is atomic and is applied exactly once. Transactions are applied in any order, even if they use
-        the same keys. Callbacks are called in input order.
+        the same keys. Callbacks are called in input order. The values of each transaction are encoded as soon as the
+        iterable yields it.
 
         Args:
             txns: An iterable of transactions of any length.
             on_result: Called as `on_result(txn, outcome)` for each transaction that was applied.
             on_error: Called as `on_error(txn, error)` for each failed transaction, after which the call continues.
+            on_incomplete: Called once with the unreported transactions if any exception ends the call, as in `put_many`.
 
         Returns:
             The number of transactions whose conditions held.
@@ -75,66 +86,84 @@ class AsyncBulk(AsyncRequests):
         Raises:
             Incomplete: The call stopped early, as in `put_many`.
         """
-        return await self._write_many(txns, partial(pipeline.prepare_txn, self._codec), on_result, on_error)
+        backlog = Backlog(partial(pipeline.prepare_txn, self._codec))
+        return await self._write_many(txns, backlog, on_result, on_error, on_incomplete)
 
     async def get_many(
         self, keys: AsyncItems[str | bytes], *, revision: int | None = None, consistency: Consistency = None
-    ) -> AsyncIterator[Record | None]:
+    ) -> AsyncGenerator[Record | None, None]:
         """Read many keys with pipelined requests, and yield the record of each key (or None) in input order.
 
-        A failed read raises its error when the iteration reaches that key.
+        A failed read raises its error when the iteration reaches that key. To stop early, close the generator.
 
         Args:
             keys: An iterable of keys of any length.
             revision: Revision to read all keys at. Without it, the reads may observe different revisions.
             consistency: Consistency level. Defaults to the client's level.
         """
-        prepare = partial(pipeline.prepare_get, self._codec, revision)
+        backlog = Backlog(partial(pipeline.prepare_get, self._codec, revision))
         consistency = self._consistency if consistency is None else consistency
-        async for jobs in self._pipelined(keys, prepare, consistency, stops_at_error=True):
-            if isinstance(jobs, DanubeRaftError):
-                raise jobs
-            async for job in each_of(jobs):
-                if job.error is not None:
-                    raise job.error
-                yield job.result
+        async with self._open_reader(keys, backlog) as reader:
+            async for jobs in self._pipelined(reader, consistency, stops_at_error=True):
+                if isinstance(jobs, DanubeRaftError):
+                    raise jobs
+                for job in jobs:
+                    if job.error is not None:
+                        raise job.error
+                    backlog.remove_first()
+                    yield job.result
 
     async def _write_many(
         self,
         items: AsyncItems[Any],
-        prepare: Callable[[Job], None],
+        backlog: Backlog,
         on_result: Callable[[Any, Any], object] | None,
         on_error: Callable[[Any, DanubeRaftError], object] | None,
+        on_incomplete: Callable[[Incomplete], object] | None,
     ) -> int:
-        attempted = succeeded = 0
-        async for jobs in self._pipelined(items, prepare, SESSION, stops_at_error=on_error is None):
+        with IncompleteReporter(backlog, on_incomplete) as reporter:
+            async with self._open_reader(items, backlog) as reader:
+                cause = await self._write_batches(reader, on_result, on_error)
+            if cause is not None:
+                raise reporter.build_error(cause)
+            return backlog.succeeded
+
+    async def _write_batches(
+        self,
+        reader: AsyncReader,
+        on_result: Callable[[Any, Any], object] | None,
+        on_error: Callable[[Any, DanubeRaftError], object] | None,
+    ) -> DanubeRaftError | None:
+        """Write the input and call the callbacks. Return the failure that stopped the writes, if any."""
+        backlog = reader.backlog
+        async for jobs in self._pipelined(reader, SESSION, stops_at_error=on_error is None):
             if isinstance(jobs, DanubeRaftError):
-                if not attempted:
-                    raise jobs
-                raise Incomplete.of(attempted, [], jobs) from jobs
-            failures = []
-            async for job in each_of(jobs):
+                return jobs
+            for job in jobs:
                 if job.error is None:
-                    succeeded += bool(job.result)
+                    backlog.succeeded += bool(job.result)
                     if on_result is not None:
                         await notify(on_result, job.item, job.result)
                 elif on_error is None:
-                    failures.append((attempted, job.item, job.error))
+                    backlog.failures[backlog.reported] = (job.item, job.error)
                 else:
                     await notify(on_error, job.item, job.error)
-                attempted += 1
-            if failures:
-                cause = failures[0][2]
-                raise Incomplete.of(attempted, failures, cause) from cause
-        return succeeded
+                backlog.remove_first()
+        return next((error for _, error in backlog.failures.values()), None)
 
-    async def _pipelined(
-        self, items: AsyncItems[Any], prepare: Callable[[Job], None], consistency: str, stops_at_error: bool
-    ) -> AsyncIterator[list[Job] | DanubeRaftError]:
-        """Yield the finished jobs in input order. If the cluster is unavailable, yield that error last; errors of the input are raised."""
+    def _open_reader(self, items: AsyncItems[Any], backlog: Backlog) -> AsyncReader:
         self._pool.check_usable()
         if isinstance(items, str | bytes | Txn):
             raise InvalidArgument(f"expected an iterable of items, not a single {type(items).__name__}")
+        return AsyncReader(items, backlog)
+
+    async def _pipelined(
+        self, reader: AsyncReader, consistency: str, stops_at_error: bool
+    ) -> AsyncIterator[list[Job] | DanubeRaftError]:
+        """Yield the finished jobs in input order. If the cluster is unavailable, yield that error last; errors of the input are raised.
+
+        No request is in flight at a `yield`, so the caller does not need to close this generator.
+        """
         pool, cluster_id = self._pool, 0
         session, serials = pool.session, pool.serials
 
@@ -145,44 +174,26 @@ class AsyncBulk(AsyncRequests):
             return Call(session, self._endpoints, op, args, now, timeout_ms, consistency, False, cluster_id)
 
         line = Pipeline(new_call, serials, self._timeout_ms, stops_at_error)
-        async for batch in _batches(items, prepare):
-            line.waiting.extend(batch)
-            while line.waiting:
-                try:
-                    # An ordinary request finds the cluster and new members. All batches go to the cluster of the first one.
-                    # After a timeout it must reach a quorum, because a node without a leader still serves session reads.
-                    level = LINEARIZABLE if line.has_timed_out else consistency
-                    probe = await self._call(operation.present(), level, cluster_id=cluster_id)
-                    cluster_id, line.has_timed_out = probe.cluster_id, False
-                    await pool.run_pipeline(line)
-                except DanubeRaftError as error:
-                    if line.has_started:
-                        # A signal handler raised this error, so it does not describe the items.
-                        raise
-                    yield error
-                    return
-                yield line.take_finished()
-
-
-async def _batches(items: AsyncItems[Any], prepare: Callable[[Job], None]) -> AsyncIterator[list[Job]]:
-    """Split the input into batches. If the input raises an exception, the items before it are still processed, as in a plain loop."""
-    batch: list[Job] = []
-    keys: set[bytes] = set()
-    size = 0
-    try:
-        async for item in each_of(items):
-            job = Job(item, prepare)
-            if job.key in keys:
-                yield batch
-                batch, keys, size = [], set(), 0
-            batch.append(job)
-            size += job.size
-            if job.key is not None:
-                keys.add(job.key)
-            if len(batch) >= pipeline.BATCH_ITEMS or size >= pipeline.BATCH_BYTES:
-                yield batch
-                batch, keys, size = [], set(), 0
-    except Exception:
-        yield batch
-        raise
-    yield batch
+        while not line.has_stopped:
+            if not line.waiting:
+                line.waiting.extend(await reader.read_batch())
+            if not line.waiting:
+                return
+            try:
+                # An ordinary request finds the cluster and new members. All batches go to the cluster of the first one.
+                # After a timeout it must reach a quorum, because a node without a leader still serves session reads.
+                level = LINEARIZABLE if line.has_timed_out else consistency
+                probe = await self._call(operation.present(), level, cluster_id=cluster_id)
+                cluster_id, line.has_timed_out = probe.cluster_id, False
+                await pool.run_pipeline(line)
+            except DanubeRaftError as error:
+                if line.has_started:
+                    # A signal handler raised this error, so it does not describe the items.
+                    raise
+                yield error
+                return
+            finished = line.take_finished()
+            for start in range(0, len(finished), AT_ONCE):
+                if start:
+                    await pause(0)
+                yield finished[start : start + AT_ONCE]

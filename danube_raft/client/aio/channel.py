@@ -15,14 +15,14 @@ import asyncio
 import contextlib
 import inspect
 import math
-from collections.abc import AsyncIterable, AsyncIterator, Callable, Iterable
+from collections.abc import AsyncIterable, Callable, Iterable
 from functools import partial
 from typing import Any, TypeAlias, TypeVar
 
 import zmq
 
 from danube_raft.client.core.keyring import Keyring
-from danube_raft.client.core.link import AT_ONCE, Link, now_ms, open_context
+from danube_raft.client.core.link import Link, now_ms, open_context
 from danube_raft.client.core.multiplexer import Flight, Multiplexer
 
 T = TypeVar("T")
@@ -47,21 +47,6 @@ def set_once(future: asyncio.Future[None]) -> None:
     """Set the result of a future that several timers and descriptors may set."""
     if not future.done():
         future.set_result(None)
-
-
-async def each_of(items: AsyncItems[T]) -> AsyncIterator[T]:
-    """Iterate over any iterable, and let other tasks run now and then."""
-    count = 0
-    if isinstance(items, AsyncIterable):
-        async for item in items:
-            yield item
-            if not (count := count + 1) % AT_ONCE:
-                await pause(0)
-    else:
-        for item in items:
-            yield item
-            if not (count := count + 1) % AT_ONCE:
-                await pause(0)
 
 
 async def notify(callback: Callable[..., object], *args: Any) -> None:

@@ -23,7 +23,7 @@ class AsyncElection:
         """Create the lock that the leader holds. To campaign, use it as a context manager or call its `open` method.
 
         Args:
-            value: Identifies this candidate to other clients, which read it with `leader`.
+            value: Identifies this candidate to other clients, which read it with `leader`. It is encoded immediately.
             ttl_ms: TTL of the candidate's lease in milliseconds.
             wait_ms: How long to wait to win, in milliseconds, before raising `Timeout`. None waits indefinitely.
         """

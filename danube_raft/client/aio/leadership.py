@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator
+from collections.abc import AsyncGenerator
 from typing import Self
 from weakref import finalize, ref
 
@@ -53,7 +53,7 @@ class AsyncLeadershipHandle(Attachment):
                 await self._news.wait_for(lambda: self._ended or self.state != known)
         return self._change_from(known)
 
-    async def changes(self) -> AsyncIterator[Leadership]:
+    async def changes(self) -> AsyncGenerator[Leadership, None]:
         """Yield the current state, then each change until the handle is closed. A slow reader skips to the latest."""
         self._pool.check_loop()
         state: Leadership | None = self.state

@@ -29,7 +29,7 @@ from danube_raft.client.aio.requests import AsyncRequests
 from danube_raft.client.aio.watch import AsyncWatch
 from danube_raft.client.core.callback import callbacks
 from danube_raft.client.core.link import BEFORE_A_FORK, now_ms
-from danube_raft.client.core.operation import Request, lease_keep_alive, lock, number
+from danube_raft.client.core.operation import Request, encode_lock_value, lease_keep_alive, lock, number
 from danube_raft.client.state import State, reports_loss
 from danube_raft.client.transaction import Condition, Key
 from danube_raft.errors import (
@@ -356,7 +356,7 @@ class AsyncLock(AsyncLease):
         self._token = 0
         self._name = name
         self._wait_ms = wait_ms
-        self._value = value
+        self._encoded_value = encode_lock_value(store._codec, value)  # noqa: SLF001 -- internal to the client
         self._wait: asyncio.Timeout | None = None
         """Interrupts the wait for the lock when the lock is closed."""
 
@@ -458,8 +458,7 @@ class AsyncLock(AsyncLease):
         while self.state is not State.LOST:
             wait_ms = int(max(0, min(QUEUE_MS, until - now_ms())))
             try:
-                request = lock(self._store._codec, self._name, self._id, wait_ms, self._value)  # noqa: SLF001
-                place = await self._send(request)
+                place = await self._send(lock(self._name, self._id, wait_ms, self._encoded_value))
             except LeaseNotFound:
                 self._ended()
             except AGAIN as error:

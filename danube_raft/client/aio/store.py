@@ -10,7 +10,7 @@ All durations are in milliseconds.
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncGenerator, Callable
 from functools import partial
 from typing import Any, Literal, SupportsIndex, TypeVar, overload
 
@@ -178,7 +178,7 @@ class AsyncMetadataStore(AsyncBulk, AsyncAdministration):
         keys_only: bool = False,
         reverse: bool = False,
         consistency: Consistency = None,
-    ) -> AsyncIterator[list[Record]]:
+    ) -> AsyncGenerator[list[Record], None]:
         """Yield the records whose keys start with `prefix`, one page at a time. All pages are from the same revision.
 
         Use this instead of `get_prefix` when the result is too large to hold in memory.
@@ -444,7 +444,8 @@ class AsyncMetadataStore(AsyncBulk, AsyncAdministration):
         Returns:
             The queue position, which is true if the lease holds the lock.
         """
-        return await self._send(operation.lock(self._codec, name, lease_id(lease), wait_ms, value))
+        data = operation.encode_lock_value(self._codec, value)
+        return await self._send(operation.lock(name, lease_id(lease), wait_ms, data))
 
     # ---------------------------------------------------------------- objects maintained in the background
 
@@ -496,7 +497,7 @@ class AsyncMetadataStore(AsyncBulk, AsyncAdministration):
             name: Name of the lock, which is the prefix of its keys.
             ttl_ms: TTL of the lock's lease in milliseconds. If the holder crashes, other clients wait up to this long.
             wait_ms: How long to wait for the lock, in milliseconds, before raising `Timeout`. None waits indefinitely.
-            value: The value of the lock's key, which other clients can read.
+            value: The value of the lock's key, which other clients can read. It is encoded immediately.
         """
         return AsyncLock(self, name, ttl_ms, wait_ms, value)
 

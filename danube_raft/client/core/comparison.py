@@ -6,6 +6,9 @@ stored bytes as the expected value. Each attempt is atomic, and only the last at
 
 A `RequestSequence` yields its requests one at a time, and receives the result and revision of each. If a read at such a
 revision fails with Compacted, the error is thrown into the sequence, which starts over.
+
+A sequence encodes the caller's values once, for its first request. Later requests reuse those bytes, because the caller
+may have modified the values in the meantime.
 """
 
 from __future__ import annotations
@@ -76,7 +79,7 @@ def transact(codec: Codec, what: Txn) -> RequestSequence[Outcome]:
     if any(step.name not in ("get", "range") for step in what.others):
         # The `otherwise` branch writes, so the nodes must not take it merely because of a different JSON encoding.
         check_call(request.op, request.args)
-        return (yield from _in_rounds(codec, what, conditions))
+        return (yield from _in_rounds(codec, request, conditions))
     while True:
         outcome = yield from _at_once(request)
         if outcome:
@@ -87,7 +90,11 @@ def transact(codec: Codec, what: Txn) -> RequestSequence[Outcome]:
             continue
         if not held:
             return outcome
-        request = operation.txn(codec, what._replace(conditions=conditions))
+        request = request._replace(args=(_encode_conditions(codec, conditions), *request.args[1:]))
+
+
+def _encode_conditions(codec: Codec, conditions: tuple[Condition, ...]) -> tuple[Any, ...]:
+    return tuple([each.encoded(codec) for each in conditions])
 
 
 def _check_comparable(what: Txn, *, is_nested: bool = False) -> None:
@@ -109,23 +116,26 @@ def _at_once(request: Request[Outcome]) -> RequestSequence[Outcome]:
     return outcome
 
 
-def _in_rounds(codec: Codec, what: Txn, conditions: tuple[Condition, ...]) -> RequestSequence[Outcome]:
+def _in_rounds(
+    codec: Codec, request: Request[Outcome], conditions: tuple[Condition, ...]
+) -> RequestSequence[Outcome]:
     """Run a transaction optimistically.
 
     First assume that the conditions hold. If that fails, read the keys to choose the branch, and run it on the
     condition that they have not changed.
     """
+    _, steps, others = request.args
     held, reasons = True, conditions
     for _ in range(ROUNDS):
-        chosen = Txn(reasons, what.steps if held else what.others)
-        result, revision = yield Request("txn", chosen.arguments(codec), tuple)
+        args = (_encode_conditions(codec, reasons), steps if held else others, ())
+        result, revision = yield Request("txn", args, tuple)
         if result[0]:
-            outcome = what.outcome((held, result[1]), codec)
+            outcome = request.read((held, result[1]))
             outcome.revision = revision
             return outcome
         held, reasons = yield from _look(codec, conditions, None)
     # Under constant contention, let the nodes choose the branch. They compare bytes, but this always terminates.
-    return (yield from _at_once(operation.txn(codec, what)))
+    return (yield from _at_once(request))
 
 
 def _look(

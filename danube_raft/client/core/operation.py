@@ -185,10 +185,14 @@ def is_end_of_leases(first: int, error: Rejected) -> bool:
     return first >= NEGATIVE_LEASES and isinstance(error, InvalidArgument | ProtocolVersion)
 
 
-def lock(codec: Codec, name: str, lease: int, wait_ms: int, value: Any) -> Request[Place]:
-    """Join the queue of a lock, and wait up to `wait_ms` to acquire it."""
+def encode_lock_value(codec: Codec, value: Any) -> bytes:
+    """Encode the value of a lock's key."""
     # With JSON, None is stored as null, because an empty value could not be decoded. Other codecs may not encode None.
-    data = b"" if value is None and codec is not JSON else codec.encode(value)
+    return b"" if value is None and codec is not JSON else codec.encode(value)
+
+
+def lock(name: str, lease: int, wait_ms: int, data: bytes) -> Request[Place]:
+    """Join the queue of a lock, and wait up to `wait_ms` to acquire it."""
     return Request("lock", (name, lease, wait_ms, data), lambda result: Place(*result[:2]))
 
 

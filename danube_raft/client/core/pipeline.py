@@ -1,8 +1,8 @@
 """The pipeline behind `put_many`, `get_many` and `txn_many`: which requests are in flight, and which results are ready. No I/O.
 
-The store reads a batch of items from the input, runs the batch through a sliding window, and then reports its results in input order.
+The store takes a batch from its backlog (`backlog.py`), runs it through a sliding window, and then reports its results in input order.
 
-- No request is in flight while the application's iterator or callback runs. They may block or use the store without using up a deadline.
+- No request is in flight when the store calls the application's iterator or callback, so a slow one does not use up a deadline.
 - Every request is an ordinary `Call`, so each write is applied exactly once. Its deadline starts when it enters the window.
 - A batch never has two puts of one key, because a retry could reorder them. The second put starts the next batch.
 - Jobs start in input order, so the finished jobs are always a prefix of the input.
@@ -47,7 +47,18 @@ FORGETTING = 0.99
 class Job:
     """One item of the input, and its result or error."""
 
-    __slots__ = ("deadline", "error", "item", "key", "plan", "request", "result", "size")
+    __slots__ = (
+        "deadline",
+        "error",
+        "has_started",
+        "has_succeeded",
+        "item",
+        "key",
+        "plan",
+        "request",
+        "result",
+        "size",
+    )
 
     request: Request[Any]
     """The next request, unless the item is invalid."""
@@ -60,6 +71,10 @@ class Job:
         """The source of further requests."""
         self.deadline = 0.0
         self.size = 0
+        self.has_started = False
+        """Set before the first request is sent. A started job that has neither succeeded nor failed has an unknown outcome."""
+        self.has_succeeded = False
+        """Set after `result` is final."""
         self.result: Any = None
         self.error: DanubeRaftError | None = None
         try:
@@ -145,11 +160,12 @@ class Pipeline(Generic[P]):
         """Whether the next write lacks a permit, and no flight of this pipeline can free one."""
         self.has_timed_out = False
         """Whether a job has used up its retries. No further job starts until the store resets this."""
+        self.has_stopped = False
+        """Whether a job has failed, and `stops_at_error` keeps all further jobs from starting."""
         self.wake: Callable[[], object] = lambda: None
         """Called when a flight lands and no other landed flight is waiting for `advance`."""
         self._new_call = new_call
         self._stops_at_error = stops_at_error
-        self._stopped = False
         self._can_start = False
         self._started: list[Job] = []
         self._continuing: deque[Job] = deque()
@@ -214,13 +230,14 @@ class Pipeline(Generic[P]):
 
     def _next(self) -> deque[Job]:
         """The queue from which the next request starts."""
-        if self._continuing or self._stopped or self.has_timed_out or self._result_bytes >= BATCH_BYTES:
+        if self._continuing or self.has_stopped or self.has_timed_out or self._result_bytes >= BATCH_BYTES:
             return self._continuing
         return self.waiting
 
     def _pop(self, queue: deque[Job]) -> Job:
         job = queue.popleft()
         if queue is self.waiting:
+            job.has_started = True
             self._started.append(job)
         return job
 
@@ -265,11 +282,13 @@ class Pipeline(Generic[P]):
             try:
                 if job.proceed(call, flight.error):
                     self._continuing.append(job)
+                else:
+                    job.has_succeeded = True
             except DanubeRaftError as error:
                 self._fail(job, error)
         self._window = min(max(self._window, WINDOW_FIRST), WINDOW_REQUESTS)
 
     def _fail(self, job: Job, error: DanubeRaftError) -> None:
         job.error = error
-        self._stopped = self._stops_at_error
+        self.has_stopped = self._stops_at_error
         self.has_timed_out |= isinstance(error, (*RETRYABLE, NoConnection))

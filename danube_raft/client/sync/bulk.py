@@ -5,16 +5,19 @@ Bulk methods of the synchronous client.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Generator, Iterator, Mapping
 from functools import partial
 from typing import Any, SupportsIndex
 
 from danube_raft.client.core import operation, pipeline
+from danube_raft.client.core.backlog import Backlog, IncompleteReporter
 from danube_raft.client.core.call import Call
+from danube_raft.client.core.link import AT_ONCE
 from danube_raft.client.core.operation import Request
 from danube_raft.client.core.pipeline import Job, Pipeline
 from danube_raft.client.record import Record, Written, lease_id
-from danube_raft.client.sync.channel import Items, each_of, notify
+from danube_raft.client.sync.channel import Items, notify, pause
+from danube_raft.client.sync.reader import Reader
 from danube_raft.client.sync.requests import Consistency, Requests
 from danube_raft.client.transaction import Outcome, Txn
 from danube_raft.errors import DanubeRaftError, Incomplete, InvalidArgument
@@ -31,11 +34,13 @@ class Bulk(Requests):
         lease: SupportsIndex = 0,
         on_result: Callable[[Any, Written], object] | None = None,
         on_error: Callable[[Any, DanubeRaftError], object] | None = None,
+        on_incomplete: Callable[[Incomplete], object] | None = None,
     ) -> int:
         """Write many keys with pipelined requests.
 
         The call is not atomic. Each put is applied exactly once and has its own timeout. Puts of the same key are
-        applied in input order, and puts of different keys in any order. Callbacks are called in input order.
+        applied in input order, and puts of different keys in any order. Callbacks are called in input order. Each
+        value is encoded as soon as the iterable yields it.
 
         Args:
             items: A mapping, or an iterable of `(key, value)` pairs of any length.
@@ -43,6 +48,9 @@ class Bulk(Requests):
             on_result: Called as `on_result(item, written)` for each successful put.
             on_error: Called as `on_error(item, error)` for each failed put, after which the call continues. Without it,
                 the first failure stops the call once the puts in flight have completed.
+            on_incomplete: Called once before any exception leaves the call, including a cancellation or
+                `KeyboardInterrupt`. It receives an `Incomplete` with every item that was taken from the input and not
+                yet reported. It must be a regular function.
 
         Returns:
             The number of successful puts.
@@ -52,8 +60,8 @@ class Bulk(Requests):
                 unavailable before the first put, the underlying error is raised instead.
         """
         pairs = items.items() if isinstance(items, Mapping) else items
-        prepare = partial(pipeline.prepare_put, self._codec, lease_id(lease))
-        return self._write_many(pairs, prepare, on_result, on_error)
+        backlog = Backlog(partial(pipeline.prepare_put, self._codec, lease_id(lease)))
+        return self._write_many(pairs, backlog, on_result, on_error, on_incomplete)
 
     def txn_many(
         self,
@@ -61,16 +69,19 @@ class Bulk(Requests):
         *,
         on_result: Callable[[Txn, Outcome], object] | None = None,
         on_error: Callable[[Txn, DanubeRaftError], object] | None = None,
+        on_incomplete: Callable[[Incomplete], object] | None = None,
     ) -> int:
         """Run many independent transactions with pipelined requests.
 
         Each transaction is atomic and is applied exactly once. Transactions are applied in any order, even if they use
-        the same keys. Callbacks are called in input order.
+        the same keys. Callbacks are called in input order. The values of each transaction are encoded as soon as the
+        iterable yields it.
 
         Args:
             txns: An iterable of transactions of any length.
             on_result: Called as `on_result(txn, outcome)` for each transaction that was applied.
             on_error: Called as `on_error(txn, error)` for each failed transaction, after which the call continues.
+            on_incomplete: Called once with the unreported transactions if any exception ends the call, as in `put_many`.
 
         Returns:
             The number of transactions whose conditions held.
@@ -78,66 +89,84 @@ class Bulk(Requests):
         Raises:
             Incomplete: The call stopped early, as in `put_many`.
         """
-        return self._write_many(txns, partial(pipeline.prepare_txn, self._codec), on_result, on_error)
+        backlog = Backlog(partial(pipeline.prepare_txn, self._codec))
+        return self._write_many(txns, backlog, on_result, on_error, on_incomplete)
 
     def get_many(
         self, keys: Items[str | bytes], *, revision: int | None = None, consistency: Consistency = None
-    ) -> Iterator[Record | None]:
+    ) -> Generator[Record | None, None, None]:
         """Read many keys with pipelined requests, and yield the record of each key (or None) in input order.
 
-        A failed read raises its error when the iteration reaches that key.
+        A failed read raises its error when the iteration reaches that key. To stop early, close the generator.
 
         Args:
             keys: An iterable of keys of any length.
             revision: Revision to read all keys at. Without it, the reads may observe different revisions.
             consistency: Consistency level. Defaults to the client's level.
         """
-        prepare = partial(pipeline.prepare_get, self._codec, revision)
+        backlog = Backlog(partial(pipeline.prepare_get, self._codec, revision))
         consistency = self._consistency if consistency is None else consistency
-        for jobs in self._pipelined(keys, prepare, consistency, stops_at_error=True):
-            if isinstance(jobs, DanubeRaftError):
-                raise jobs
-            for job in each_of(jobs):
-                if job.error is not None:
-                    raise job.error
-                yield job.result
+        with self._open_reader(keys, backlog) as reader:
+            for jobs in self._pipelined(reader, consistency, stops_at_error=True):
+                if isinstance(jobs, DanubeRaftError):
+                    raise jobs
+                for job in jobs:
+                    if job.error is not None:
+                        raise job.error
+                    backlog.remove_first()
+                    yield job.result
 
     def _write_many(
         self,
         items: Items[Any],
-        prepare: Callable[[Job], None],
+        backlog: Backlog,
         on_result: Callable[[Any, Any], object] | None,
         on_error: Callable[[Any, DanubeRaftError], object] | None,
+        on_incomplete: Callable[[Incomplete], object] | None,
     ) -> int:
-        attempted = succeeded = 0
-        for jobs in self._pipelined(items, prepare, SESSION, stops_at_error=on_error is None):
+        with IncompleteReporter(backlog, on_incomplete) as reporter:
+            with self._open_reader(items, backlog) as reader:
+                cause = self._write_batches(reader, on_result, on_error)
+            if cause is not None:
+                raise reporter.build_error(cause)
+            return backlog.succeeded
+
+    def _write_batches(
+        self,
+        reader: Reader,
+        on_result: Callable[[Any, Any], object] | None,
+        on_error: Callable[[Any, DanubeRaftError], object] | None,
+    ) -> DanubeRaftError | None:
+        """Write the input and call the callbacks. Return the failure that stopped the writes, if any."""
+        backlog = reader.backlog
+        for jobs in self._pipelined(reader, SESSION, stops_at_error=on_error is None):
             if isinstance(jobs, DanubeRaftError):
-                if not attempted:
-                    raise jobs
-                raise Incomplete.of(attempted, [], jobs) from jobs
-            failures = []
-            for job in each_of(jobs):
+                return jobs
+            for job in jobs:
                 if job.error is None:
-                    succeeded += bool(job.result)
+                    backlog.succeeded += bool(job.result)
                     if on_result is not None:
                         notify(on_result, job.item, job.result)
                 elif on_error is None:
-                    failures.append((attempted, job.item, job.error))
+                    backlog.failures[backlog.reported] = (job.item, job.error)
                 else:
                     notify(on_error, job.item, job.error)
-                attempted += 1
-            if failures:
-                cause = failures[0][2]
-                raise Incomplete.of(attempted, failures, cause) from cause
-        return succeeded
+                backlog.remove_first()
+        return next((error for _, error in backlog.failures.values()), None)
 
-    def _pipelined(
-        self, items: Items[Any], prepare: Callable[[Job], None], consistency: str, stops_at_error: bool
-    ) -> Iterator[list[Job] | DanubeRaftError]:
-        """Yield the finished jobs in input order. If the cluster is unavailable, yield that error last; errors of the input are raised."""
+    def _open_reader(self, items: Items[Any], backlog: Backlog) -> Reader:
         self._pool.check_usable()
         if isinstance(items, str | bytes | Txn):
             raise InvalidArgument(f"expected an iterable of items, not a single {type(items).__name__}")
+        return Reader(items, backlog)
+
+    def _pipelined(
+        self, reader: Reader, consistency: str, stops_at_error: bool
+    ) -> Iterator[list[Job] | DanubeRaftError]:
+        """Yield the finished jobs in input order. If the cluster is unavailable, yield that error last; errors of the input are raised.
+
+        No request is in flight at a `yield`, so the caller does not need to close this generator.
+        """
         pool, cluster_id = self._pool, 0
         session, serials = pool.session, pool.serials
 
@@ -148,44 +177,26 @@ class Bulk(Requests):
             return Call(session, self._endpoints, op, args, now, timeout_ms, consistency, False, cluster_id)
 
         line = Pipeline(new_call, serials, self._timeout_ms, stops_at_error)
-        for batch in _batches(items, prepare):
-            line.waiting.extend(batch)
-            while line.waiting:
-                try:
-                    # An ordinary request finds the cluster and new members. All batches go to the cluster of the first one.
-                    # After a timeout it must reach a quorum, because a node without a leader still serves session reads.
-                    level = LINEARIZABLE if line.has_timed_out else consistency
-                    probe = self._call(operation.present(), level, cluster_id=cluster_id)
-                    cluster_id, line.has_timed_out = probe.cluster_id, False
-                    pool.run_pipeline(line)
-                except DanubeRaftError as error:
-                    if line.has_started:
-                        # A signal handler raised this error, so it does not describe the items.
-                        raise
-                    yield error
-                    return
-                yield line.take_finished()
-
-
-def _batches(items: Items[Any], prepare: Callable[[Job], None]) -> Iterator[list[Job]]:
-    """Split the input into batches. If the input raises an exception, the items before it are still processed, as in a plain loop."""
-    batch: list[Job] = []
-    keys: set[bytes] = set()
-    size = 0
-    try:
-        for item in each_of(items):
-            job = Job(item, prepare)
-            if job.key in keys:
-                yield batch
-                batch, keys, size = [], set(), 0
-            batch.append(job)
-            size += job.size
-            if job.key is not None:
-                keys.add(job.key)
-            if len(batch) >= pipeline.BATCH_ITEMS or size >= pipeline.BATCH_BYTES:
-                yield batch
-                batch, keys, size = [], set(), 0
-    except Exception:
-        yield batch
-        raise
-    yield batch
+        while not line.has_stopped:
+            if not line.waiting:
+                line.waiting.extend(reader.read_batch())
+            if not line.waiting:
+                return
+            try:
+                # An ordinary request finds the cluster and new members. All batches go to the cluster of the first one.
+                # After a timeout it must reach a quorum, because a node without a leader still serves session reads.
+                level = LINEARIZABLE if line.has_timed_out else consistency
+                probe = self._call(operation.present(), level, cluster_id=cluster_id)
+                cluster_id, line.has_timed_out = probe.cluster_id, False
+                pool.run_pipeline(line)
+            except DanubeRaftError as error:
+                if line.has_started:
+                    # A signal handler raised this error, so it does not describe the items.
+                    raise
+                yield error
+                return
+            finished = line.take_finished()
+            for start in range(0, len(finished), AT_ONCE):
+                if start:
+                    pause(0)
+                yield finished[start : start + AT_ONCE]

@@ -40,11 +40,6 @@ def pause(ms: float) -> None:
     time.sleep(max(0.0, ms) / 1000)
 
 
-def each_of(items: Items[T]) -> Items[T]:
-    """Return the items unchanged. Unlike a task, a thread does not need to yield."""
-    return items
-
-
 def notify(callback: Callable[..., object], *args: Any) -> None:
     """Call a function of the application. Raises InvalidArgument for a coroutine function, whose body would never run."""
     result = callback(*args)

@@ -14,7 +14,7 @@ import os
 import queue
 import sys
 import threading
-from collections.abc import Iterator
+from collections.abc import Generator
 from pathlib import Path
 from typing import Self
 from weakref import finalize, ref
@@ -95,7 +95,7 @@ class LeadershipHandle(Attachment):
             self._waiting.discard(news)
         return self._change_from(known)
 
-    def changes(self) -> Iterator[Leadership]:
+    def changes(self) -> Generator[Leadership, None, None]:
         """Yield the current state, then each change until the handle is closed. A slow reader skips to the latest."""
         self._owner.check_process()
         state: Leadership | None = self.state

@@ -5,7 +5,7 @@ The synchronous client, `MetadataStore`.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator
 from functools import partial
 from typing import Any, Literal, SupportsIndex, TypeVar, overload
 
@@ -173,7 +173,7 @@ class MetadataStore(Bulk, Administration):
         keys_only: bool = False,
         reverse: bool = False,
         consistency: Consistency = None,
-    ) -> Iterator[list[Record]]:
+    ) -> Generator[list[Record], None, None]:
         """Yield the records whose keys start with `prefix`, one page at a time. All pages are from the same revision.
 
         Use this instead of `get_prefix` when the result is too large to hold in memory.
@@ -437,7 +437,8 @@ class MetadataStore(Bulk, Administration):
         Returns:
             The queue position, which is true if the lease holds the lock.
         """
-        return self._send(operation.lock(self._codec, name, lease_id(lease), wait_ms, value))
+        data = operation.encode_lock_value(self._codec, value)
+        return self._send(operation.lock(name, lease_id(lease), wait_ms, data))
 
     # ---------------------------------------------------------------- objects maintained in the background
 
@@ -487,7 +488,7 @@ class MetadataStore(Bulk, Administration):
             name: Name of the lock, which is the prefix of its keys.
             ttl_ms: TTL of the lock's lease in milliseconds. If the holder crashes, other clients wait up to this long.
             wait_ms: How long to wait for the lock, in milliseconds, before raising `Timeout`. None waits indefinitely.
-            value: The value of the lock's key, which other clients can read.
+            value: The value of the lock's key, which other clients can read. It is encoded immediately.
         """
         return Lock(self, name, ttl_ms, wait_ms, value)
 

@@ -1,0 +1,144 @@
+"""Reads the input of a bulk call, so that a slow async iterable does not hold back the items that it has yielded.
+
+The call must send a batch and report its results while the next `__anext__` is still pending. A timeout on that
+`__anext__` would end an async generator, and a task for each item would break a generator that uses context variables
+or `asyncio.timeout` across a `yield`. One task therefore runs an async iterable from start to end.
+
+- The task starts an `__anext__` only while the call waits for a batch, and stores each item in the backlog at once.
+- The call does not end before the task, so no item is taken from the input afterwards.
+- Exceptions of the iterable, including `KeyboardInterrupt`, are raised in the caller's task.
+
+A synchronous iterable runs in the caller's task.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+from collections.abc import AsyncIterable, AsyncIterator
+from contextlib import suppress
+from itertools import chain, count
+from typing import Any, Self
+
+from danube_raft.client.aio.channel import AsyncItems, pause, set_once
+from danube_raft.client.core.backlog import Backlog
+from danube_raft.client.core.link import AT_ONCE, now_ms
+from danube_raft.client.core.pipeline import Job
+
+IDLE_MS = 5
+LINGER_MS = 100
+"""A batch that is not full is sent when the input has yielded nothing for IDLE_MS, or LINGER_MS after its first item."""
+
+_TASKS: set[asyncio.Task[None]] = set()
+"""Keeps the task of an abandoned `get_many` alive until the event loop closes that generator."""
+
+
+class AsyncReader:
+    """Moves the items of an iterable or an async iterable into a backlog. Leaving its block stops the reading."""
+
+    def __init__(self, items: AsyncItems[Any], backlog: Backlog) -> None:
+        self.backlog = backlog
+        self._items = items if isinstance(items, AsyncIterable) else chain(items)
+        self._task: asyncio.Task[None] | None = None
+        self._demand = asyncio.Event()
+        """Set while the call waits for a batch that is not full."""
+        self._wakeup: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        """Completed at the first item of a batch, when the batch is full, and when the input ends."""
+        self._is_closing = False
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        self._is_closing = True
+        interrupt: BaseException | None = None
+        while self._task is not None and self._task.cancel():
+            try:
+                await asyncio.wait([self._task])
+            except asyncio.CancelledError as error:
+                interrupt = error
+        if isinstance(self.backlog.input_error, KeyboardInterrupt | SystemExit):
+            interrupt = self.backlog.input_error
+        if interrupt is not None:
+            raise interrupt
+
+    async def read_batch(self) -> list[Job]:
+        """Return the next batch, or no jobs at the end of the input."""
+        backlog = self.backlog
+        if not isinstance(self._items, AsyncIterable):
+            while backlog.needs_items:
+                backlog.read(self._items, AT_ONCE)
+                if backlog.needs_items:
+                    await pause(0)
+        elif backlog.needs_items:
+            await self._wait_for_batch(self._items)
+        return backlog.take_batch()
+
+    async def _wait_for_batch(self, items: AsyncIterable[Any]) -> None:
+        backlog = self.backlog
+        if self._task is None:
+            self._task = asyncio.create_task(self._run(items), name="danube-raft-bulk-input")
+            _TASKS.add(self._task)
+            self._task.add_done_callback(self._on_task_done)
+        self._demand.set()
+        try:
+            while backlog.needs_items and not backlog.items:
+                await self._sleep(None)
+            send_at, length = now_ms() + LINGER_MS, 0
+            while backlog.needs_items and length < len(backlog.items) and now_ms() < send_at:
+                length = len(backlog.items)
+                await self._sleep(IDLE_MS)
+        finally:
+            self._demand.clear()
+
+    async def _sleep(self, limit_ms: float | None) -> None:
+        loop = asyncio.get_running_loop()
+        self._wakeup = loop.create_future()
+        if limit_ms is not None:
+            loop.call_later(limit_ms / 1000, set_once, self._wakeup)
+        await self._wakeup
+
+    def _on_task_done(self, task: asyncio.Task[None]) -> None:
+        _TASKS.discard(task)
+        error = asyncio.CancelledError() if task.cancelled() else task.exception()
+        if self._is_closing and isinstance(error, Exception):
+            message = "the input of a bulk call raised an exception after the call had stopped"
+            task.get_loop().call_exception_handler({"message": message, "exception": error})
+        elif not self.backlog.has_ended:
+            self.backlog.end_input(error)
+        set_once(self._wakeup)
+
+    async def _run(self, items: AsyncIterable[Any]) -> None:
+        try:
+            with suppress(StopAsyncIteration):
+                await self._read_items(aiter(items))
+        except (KeyboardInterrupt, SystemExit) as error:
+            # If these exceptions left the task, they would stop the event loop instead of reaching the caller.
+            self.backlog.end_input(error)
+
+    async def _read_items(self, items: AsyncIterator[Any]) -> None:
+        backlog, demand = self.backlog, self._demand
+        for number in count(1):
+            try:
+                if not number % AT_ONCE:
+                    await pause(0)
+                while not demand.is_set():
+                    await demand.wait()
+            except asyncio.CancelledError as error:
+                if not inspect.isasyncgen(items) or items.ag_frame is None:
+                    raise
+                # The generator cleans up in its own task. The cancellation may also come from a timeout that it handles.
+                item = await items.athrow(error)
+            else:
+                item = await anext(items)
+            backlog.items.append(item)
+            if self._is_closing:
+                break
+            if backlog.add_job(item):
+                demand.clear()
+                set_once(self._wakeup)
+            elif len(backlog.items) == 1:
+                set_once(self._wakeup)
+        # The input has yielded an item in spite of its cancellation.
+        if inspect.isasyncgen(items):
+            await items.aclose()

@@ -1,0 +1,165 @@
+"""The items that a bulk call has taken from its input and not yet reported. No I/O.
+
+    input ──> open batch ──> full batches ──> pipeline ──> callback returns ──> removed
+
+- An item is encoded when it arrives, so the application may then modify or reuse its objects.
+- An item enters `items` before any other code runs, and leaves only after it has been reported. Wherever an exception
+  ends the call, `build_incomplete` therefore accounts for every item that no callback has handled.
+- If the input raises an `Exception`, the items before it are still processed, as in a plain loop. Any other exception,
+  such as `KeyboardInterrupt`, stops the call before the next batch.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections import deque
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from itertools import islice, zip_longest
+from typing import Any, Self
+
+from danube_raft.client.core import pipeline
+from danube_raft.client.core.pipeline import Job
+from danube_raft.errors import DanubeRaftError, Incomplete, InvalidArgument, Uncertain
+
+INTERRUPTED = "the call was interrupted while the write was in flight; it may have been applied"
+
+
+class Backlog:
+    """The unreported items of one bulk call, split into batches. `prepare` encodes the request of a job."""
+
+    def __init__(self, prepare: Callable[[Job], None]) -> None:
+        self.items: deque[Any] = deque()
+        """The unreported items, in input order."""
+        self.reported = 0
+        """The number of removed items, which is the input index of `items[0]`."""
+        self.succeeded = 0
+        """The number of reported items whose result is true."""
+        self.failures: dict[int, tuple[Any, DanubeRaftError]] = {}
+        """By input index: the failed items for which the call has no callback."""
+        self.has_ended = False
+        """Whether the input is exhausted or has raised `input_error`."""
+        self.input_error: BaseException | None = None
+        self._prepare = prepare
+        self._jobs: deque[Job] = deque()
+        """The job of each item. The last item has none if an exception interrupted its encoding."""
+        self._full_batches: deque[list[Job]] = deque()
+        self._open_batch: list[Job] = []
+        self._open_keys: set[bytes] = set()
+        self._open_bytes = 0
+
+    @property
+    def needs_items(self) -> bool:
+        """Whether the input may have more items, and no batch is full."""
+        return not self._full_batches and not self.has_ended
+
+    def read(self, items: Iterator[Any], limit: int) -> None:
+        """Take up to `limit` items, until a batch is full or the input ends."""
+        expected = len(self.items) + limit
+        try:
+            for item in islice(items, limit):
+                # Python runs signal handlers only at a call or a loop, so none runs before the item is stored.
+                self.items.append(item)
+                if self.add_job(item):
+                    return
+        except Exception as error:  # noqa: BLE001 -- `take_batch` raises it
+            self.end_input(error)
+        if len(self.items) < expected:
+            self.has_ended = True
+
+    def add_job(self, item: Any) -> bool:
+        """Encode the item that was just appended to `items`. Returns whether a batch is full."""
+        job = Job(item, self._prepare)
+        self._jobs.append(job)
+        if job.key is not None:
+            if job.key in self._open_keys:
+                self._close_batch()
+            self._open_keys.add(job.key)
+        self._open_batch.append(job)
+        self._open_bytes += job.size
+        if len(self._open_batch) >= pipeline.BATCH_ITEMS or self._open_bytes >= pipeline.BATCH_BYTES:
+            self._close_batch()
+        return bool(self._full_batches)
+
+    def end_input(self, error: BaseException | None) -> None:
+        """Record that the input is exhausted, or that it has raised an exception."""
+        self.input_error, self.has_ended = error, True
+
+    def take_batch(self) -> list[Job]:
+        """Return the oldest batch, even if it is not full. After the last batch, return no jobs or raise `input_error`."""
+        if not self._full_batches:
+            self._close_batch()
+        batch, error = self._full_batches.popleft(), self.input_error
+        if error is not None and not (batch and isinstance(error, Exception)):
+            raise error
+        return batch
+
+    def remove_first(self) -> None:
+        """Remove the oldest item, which has been reported."""
+        # These statements contain no call, so a signal handler cannot separate them.
+        del self.items[0], self._jobs[0]
+        self.reported += 1
+
+    def build_incomplete(self, cause: BaseException) -> Incomplete:
+        """Return the outcome of every unreported item, after `cause` has stopped the call."""
+        failures, results, unsent = dict(self.failures), [], []
+        for index, (item, job) in enumerate(zip_longest(self.items, self._jobs), self.reported):
+            if job is None or not job.has_started:
+                unsent.append(item)
+            elif job.has_succeeded:
+                results.append((index, item, job.result))
+            else:
+                failures[index] = (item, job.error or Uncertain(INTERRUPTED))
+        attempted = self.reported + len(self.items) - len(unsent)
+        text = f"the bulk write stopped after {attempted} item{'s' * (attempted != 1)}"
+        if failures:
+            text += f", of which {len(failures)} failed (the first at index {min(failures)})"
+        error = Incomplete(f"{text}: {cause.message if isinstance(cause, DanubeRaftError) else repr(cause)}")
+        error.attempted, error.results, error.unsent = attempted, results, unsent
+        error.failures = [(index, *failure) for index, failure in failures.items()]
+        error.__cause__ = cause
+        return error
+
+    def _close_batch(self) -> None:
+        # In this order, an interrupt can leave a batch unsent, but cannot cause it to be sent twice.
+        batch, self._open_batch, self._open_keys, self._open_bytes = self._open_batch, [], set(), 0
+        self._full_batches.append(batch)
+
+
+class IncompleteReporter:
+    """Surrounds a bulk write, and passes its backlog to `on_incomplete` if any exception ends the write.
+
+    The exception itself propagates, because `asyncio.timeout`, task groups and Ctrl-C depend on its type.
+    """
+
+    def __init__(self, backlog: Backlog, on_incomplete: Callable[[Incomplete], object] | None) -> None:
+        if inspect.iscoroutinefunction(on_incomplete):
+            raise InvalidArgument("on_incomplete must not be async, because it also runs during cancellation")
+        self._backlog = backlog
+        self._on_incomplete = on_incomplete
+        self._own_error: Incomplete | None = None
+        """The error from `build_error`. A callback may raise the `Incomplete` of another call."""
+
+    def build_error(self, cause: DanubeRaftError) -> DanubeRaftError:
+        """Return the error to raise after a failed item or an outage: `cause` itself if no item was attempted."""
+        if not self._backlog.reported:
+            return cause
+        self._own_error = self._backlog.build_incomplete(cause)
+        return self._own_error
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, _kind: object, error: BaseException | None, _trace: object) -> None:
+        if error is None:
+            return
+        incomplete = self._own_error if error is self._own_error else self._backlog.build_incomplete(error)
+        if self._on_incomplete is not None:
+            self._on_incomplete(incomplete)
+        elif error is not incomplete and (incomplete.failures or incomplete.unsent):
+            # Some exceptions, such as frozen dataclasses, reject notes.
+            with suppress(AttributeError):
+                error.add_note(
+                    f"the bulk write left items unwritten ({len(incomplete.unsent)} not sent, {len(incomplete.failures)} "
+                    "failed or uncertain); pass on_incomplete to receive them"
+                )

@@ -1,0 +1,31 @@
+"""Reads the input of a bulk call in the calling thread. Nothing is sent while the iterable blocks."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from itertools import chain
+from typing import Any, Self
+
+from danube_raft.client.core import pipeline
+from danube_raft.client.core.backlog import Backlog
+from danube_raft.client.core.pipeline import Job
+
+
+class Reader:
+    """Moves the items of an iterable into a backlog. It is a context manager only to match `AsyncReader`."""
+
+    def __init__(self, items: Iterable[Any], backlog: Backlog) -> None:
+        self.backlog = backlog
+        self._items = chain(items)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        pass
+
+    def read_batch(self) -> list[Job]:
+        """Return the next batch, or no jobs at the end of the input."""
+        while self.backlog.needs_items:
+            self.backlog.read(self._items, pipeline.BATCH_ITEMS)
+        return self.backlog.take_batch()
