@@ -1,5 +1,7 @@
 //! Benchmarks this client against a running cluster: `cargo run --release --example speed -- HOST:PORT,HOST:PORT`.
 //!
+//! An optional second argument sets the seconds per measurement; the default is 10.
+//!
 //! The benchmark writes keys under `/speed/` and deletes that prefix when it finishes.
 
 use std::time::{Duration, Instant};
@@ -9,14 +11,24 @@ use danube_raft_client::{Client, Result, Step, Transaction};
 const PREFIX: &str = "/speed/";
 const KEYS: usize = 100_000;
 const VALUE: &[u8] = &[b'v'; 100];
-const TIME: Duration = Duration::from_secs(10);
+
+#[derive(Clone, Copy)]
+enum Operation {
+    Put,
+    Get,
+}
 
 #[tokio::main]
 async fn main() -> Result<()> {
     let endpoints = std::env::args().nth(1).unwrap_or_else(|| "127.0.0.1:7750".to_owned());
+    let seconds = std::env::args().nth(2).map_or(Ok(10), |text| text.parse());
+    let duration = Duration::from_secs(seconds.expect("the second argument is a number of seconds"));
     let store = Client::new(&endpoints)?;
-    for tasks in [1, 100, 1_000] {
-        println!("{tasks} tasks: {:.0} puts/s", puts(&store, tasks).await?);
+    for (operation, unit) in [(Operation::Put, "puts/s"), (Operation::Get, "gets/s")] {
+        for tasks in [1, 100, 1_000] {
+            let rate = measure(&store, operation, tasks, duration).await?;
+            println!("{tasks} tasks: {rate:.0} {unit}");
+        }
     }
     store.delete_prefix(PREFIX).await?;
 
@@ -31,7 +43,7 @@ async fn main() -> Result<()> {
     let mirror = store.mirror(PREFIX).await?;
     println!("mirror of {KEYS} keys: {} KiB", memory().saturating_sub(before));
     let (began, mut reads) = (Instant::now(), 0);
-    while began.elapsed() < TIME / 5 {
+    while began.elapsed() < duration / 5 {
         for number in 0..KEYS / 10 {
             assert!(mirror.get(&format!("{PREFIX}{:06}", number * 7 % KEYS))?.is_some());
         }
@@ -42,15 +54,19 @@ async fn main() -> Result<()> {
     Ok(())
 }
 
-async fn puts(store: &Client, tasks: usize) -> Result<f64> {
+/// Returns the requests per second of `tasks` tasks, each with one request in flight.
+async fn measure(store: &Client, operation: Operation, tasks: usize, duration: Duration) -> Result<f64> {
     let began = Instant::now();
     let tasks: Vec<_> = (0..tasks)
         .map(|task| {
             let (store, key) = (store.clone(), format!("{PREFIX}{task}"));
             tokio::spawn(async move {
                 let mut done = 0;
-                while began.elapsed() < TIME {
-                    store.put(&key, VALUE).await?;
+                while began.elapsed() < duration {
+                    match operation {
+                        Operation::Put => drop(store.put(&key, VALUE).await?),
+                        Operation::Get => drop(store.get(&key).await?),
+                    }
                     done += 1;
                 }
                 Ok(done)
@@ -59,7 +75,7 @@ async fn puts(store: &Client, tasks: usize) -> Result<f64> {
         .collect();
     let mut done = 0;
     for task in tasks {
-        done += task.await.expect("a writer task panicked")?;
+        done += task.await.expect("a benchmark task panicked")?;
     }
     Ok(per_second(done, began))
 }

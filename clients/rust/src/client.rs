@@ -11,6 +11,7 @@ use rmpv::Value;
 use crate::call::{Reply, Request};
 use crate::endpoints::Endpoints;
 use crate::error::{Error, Reason, Result};
+use crate::io_thread::IoThread;
 use crate::key::{Keyring, Secret, Source};
 use crate::record::{LeaseInfo, Listing, Record, Swapped, Written};
 use crate::requests::{read_nothing, Requests};
@@ -82,11 +83,12 @@ impl Builder {
         self
     }
 
-    /// Validates the settings and creates the client. No connection is opened until the first request.
+    /// Validates the settings and starts the client's I/O thread. No connection is opened until the first request.
     ///
     /// # Errors
     /// Returns [`Reason::InvalidArgument`] if an endpoint is not of the form `host:port`, the timeout is zero, the
-    /// access key is unreadable or malformed, or the key file is accessible to all users.
+    /// access key is unreadable or malformed, or the key file is accessible to all users. Returns [`Error::Fatal`] if the
+    /// process cannot start another thread or open another file descriptor.
     pub fn build(self) -> Result<Client> {
         if self.timeout.is_zero() {
             return Err(Error::invalid("the timeout must be positive"));
@@ -94,6 +96,7 @@ impl Builder {
         let keyring = Keyring::new(self.key)?;
         let endpoints = Endpoints::parse(&self.endpoints)?;
         Ok(Client(Arc::new(Requests::new(
+            IoThread::start()?,
             endpoints,
             keyring,
             self.timeout,
@@ -105,10 +108,12 @@ impl Builder {
 /// A client for a danube-raft cluster.
 ///
 /// Requests can go to any node. Concurrent requests are multiplexed over one connection per node, and the client opens
-/// another connection for every 500 watches. Clones are cheap and share the connections and the session.
+/// another connection for every 500 watches. Clones are cheap and share the connections, the session and the I/O
+/// thread. The thread exits once all clones and their watches, mirrors and leases are dropped, and the leases revoked.
 ///
 /// # Cancellation
-/// Dropping a request's future stops its retries. A write that was already sent may still be applied.
+/// A request starts when its future is first polled, and continues whether or not the future is polled again. Dropping
+/// the future stops the retries. A write that was already sent may still be applied.
 #[derive(Clone, Debug)]
 pub struct Client(pub(crate) Arc<Requests>);
 
@@ -143,6 +148,15 @@ impl Client {
 
     pub(crate) async fn ask(&self, op: &'static str, arguments: Arguments) -> Result<Reply> {
         self.0.call(self.0.request(op, arguments)).await
+    }
+
+    /// Runs an operation of several steps on the I/O thread. `operation` receives a clone of this client.
+    pub(crate) async fn on_io_thread<T, F>(&self, operation: impl FnOnce(Client) -> F) -> Result<T>
+    where
+        T: Send + 'static,
+        F: Future<Output = Result<T>> + Send + 'static,
+    {
+        self.0.io_thread.run(operation(self.clone())).await
     }
 
     // ---------------------------------------------------------------- reads

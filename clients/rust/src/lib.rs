@@ -24,7 +24,9 @@
 //!
 //! # Runtime and logging
 //!
-//! The client requires a Tokio runtime, and logs through the `tracing` crate.
+//! Each client has its own I/O thread, which runs its requests, watches and lease renewals. A request starts when its
+//! future is first polled, and then completes even if the application's runtime is busy or the future is not polled
+//! again. Dropping the future cancels the request. The client logs through the `tracing` crate.
 //!
 //! # Cargo features
 //!
@@ -36,6 +38,7 @@ mod client;
 pub mod danube;
 mod endpoints;
 mod error;
+mod io_thread;
 mod key;
 mod lease;
 mod line;

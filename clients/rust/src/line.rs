@@ -13,8 +13,10 @@ use futures_util::future::select_ok;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::net::{lookup_host, TcpStream};
 use tokio::sync::mpsc::{unbounded_channel, UnboundedReceiver, UnboundedSender};
-use tokio::time::timeout;
+use tokio::task::yield_now;
+use tokio::time::{timeout, Instant};
 
+use crate::io_thread::IoThread;
 use crate::key::Keyring;
 use crate::session::locked;
 use crate::wire::zmtp::{shake_hands, Failure, Reader, Writer};
@@ -24,6 +26,8 @@ use crate::wire::{Answer, FRAME_BYTES, FRAME_REQUESTS};
 const CONNECT_MAX: Duration = Duration::from_secs(2);
 /// A connection is considered lost when the peer has been unreachable for this long.
 const VANISHED: Duration = Duration::from_secs(4);
+/// The longest time that a message waits for others to share its frame.
+const BATCH_DELAY_MAX: Duration = Duration::from_millis(1);
 
 /// A notification from the connection to a request.
 ///
@@ -66,39 +70,63 @@ pub(crate) struct Message {
 
 /// A handle to a connection's send queue.
 #[derive(Clone, Debug)]
-pub(crate) struct Line(UnboundedSender<Message>);
+pub(crate) struct Line {
+    queue: UnboundedSender<Message>,
+    has_connected: Arc<AtomicBool>,
+}
 
 impl Line {
-    pub fn open(endpoint: Arc<str>, keyring: Arc<Keyring>) -> Line {
+    /// Spawns the connection's task, which keeps `io_thread` running until the last queued message is sent.
+    pub fn open(endpoint: Arc<str>, keyring: Arc<Keyring>, io_thread: IoThread) -> Line {
         let (queue, messages) = unbounded_channel();
-        tokio::spawn(serve(endpoint, keyring, messages));
-        Line(queue)
+        let line = Line {
+            queue,
+            has_connected: Arc::default(),
+        };
+        let has_connected = line.has_connected.clone();
+        tokio::spawn(async move {
+            serve(endpoint, keyring, messages, &has_connected).await;
+            drop(io_thread);
+        });
+        line
     }
 
     /// Queues a message to be sent once connected. Returns false if the connection is closed.
     pub fn send(&self, message: Message) -> bool {
-        self.0.send(message).is_ok()
+        self.queue.send(message).is_ok()
     }
 
     pub fn has_ended(&self) -> bool {
-        self.0.is_closed()
+        self.queue.is_closed()
+    }
+
+    pub fn is_connected(&self) -> bool {
+        self.has_connected.load(Ordering::Relaxed) && !self.has_ended()
     }
 
     /// The number of handles. The client and each watch hold one while they use the connection, a request only briefly.
     pub fn owners(&self) -> usize {
-        self.0.strong_count()
+        self.queue.strong_count()
     }
 }
 
-async fn serve(endpoint: Arc<str>, keyring: Arc<Keyring>, mut messages: UnboundedReceiver<Message>) {
+async fn serve(
+    endpoint: Arc<str>,
+    keyring: Arc<Keyring>,
+    mut messages: UnboundedReceiver<Message>,
+    has_connected: &AtomicBool,
+) {
     let waiting = Waiting::default();
     // The first message of the next frame.
     let mut held = None;
     let failure = match connect(&endpoint, &keyring).await {
-        Ok((writer, reader)) => tokio::select! {
-            failure = send_all(writer, &mut messages, &mut held, &waiting) => failure,
-            failure = receive_all(reader, &waiting) => failure,
-        },
+        Ok((writer, reader)) => {
+            has_connected.store(true, Ordering::Relaxed);
+            tokio::select! {
+                failure = send_all(writer, &mut messages, &mut held, &waiting) => failure,
+                failure = receive_all(reader, &waiting) => failure,
+            }
+        }
         Err(failure) => failure,
     };
     tracing::debug!("{endpoint}: {failure:?}");
@@ -223,13 +251,7 @@ async fn send_all(
         if next.is_none() {
             return Failure::Lost("the client was closed".to_owned());
         }
-        // Yield until the queue stops growing, because tasks that just got a response are about to send again. A few
-        // large frames cost a node less CPU time than many small frames.
-        let mut queued = usize::MAX;
-        while queued != messages.len() {
-            queued = messages.len();
-            tokio::task::yield_now().await;
-        }
+        wait_for_batch(messages).await;
         let mut frame = Vec::new();
         let mut count = 0;
         while let Some(mut message) = next.take() {
@@ -254,7 +276,21 @@ async fn send_all(
     }
 }
 
+/// Yields while the queue grows, until it fills a frame or `BATCH_DELAY_MAX` has passed.
+///
+/// Callers that just got a response are about to send again, and a few large frames cost a node less CPU time than
+/// many small frames.
+async fn wait_for_batch(messages: &UnboundedReceiver<Message>) {
+    let deadline = Instant::now() + BATCH_DELAY_MAX;
+    let mut queued = usize::MAX;
+    while queued != messages.len() && messages.len() < FRAME_REQUESTS && Instant::now() < deadline {
+        queued = messages.len();
+        yield_now().await;
+    }
+}
+
 async fn receive_all(mut reader: Reader, waiting: &Waiting) -> Failure {
+    let mut bytes_since_yield = 0;
     loop {
         let frame = match reader.receive().await {
             Ok(frame) => frame,
@@ -268,7 +304,11 @@ async fn receive_all(mut reader: Reader, waiting: &Waiting) -> Failure {
             }
         }
         // Decoding a megabyte of events takes milliseconds, and the next frame may be ready. Let other tasks run.
-        tokio::task::yield_now().await;
+        bytes_since_yield += frame.len();
+        if bytes_since_yield >= FRAME_BYTES {
+            bytes_since_yield = 0;
+            yield_now().await;
+        }
     }
 }
 
@@ -281,7 +321,8 @@ mod tests {
     const LIMIT: Duration = Duration::from_secs(10);
 
     fn open(endpoint: &str) -> Line {
-        Line::open(endpoint.into(), Arc::new(Keyring::new(Source::Nothing).unwrap()))
+        let keyring = Arc::new(Keyring::new(Source::Nothing).unwrap());
+        Line::open(endpoint.into(), keyring, IoThread::start().unwrap())
     }
 
     fn message(id: u64, size: usize, news: &UnboundedSender<News>) -> Message {
@@ -388,5 +429,23 @@ mod tests {
         assert!(!line.has_ended());
         drop(first);
         assert!(line.has_ended());
+    }
+
+    #[tokio::test]
+    async fn batching_is_bounded_while_the_queue_keeps_growing() {
+        let (queue, messages) = unbounded_channel();
+        let (news, _arriving) = unbounded_channel();
+        let produce = async {
+            for id in 0..3 {
+                queue.send(message(id, 1, &news)).unwrap();
+                std::thread::sleep(BATCH_DELAY_MAX);
+                yield_now().await;
+            }
+        };
+        tokio::select! {
+            biased;
+            () = produce => panic!("the batch is still growing"),
+            () = wait_for_batch(&messages) => {}
+        }
     }
 }

@@ -151,7 +151,14 @@ impl Client {
         self.change_members("transfer", node, false, patience).await
     }
 
-    async fn change_members(&self, action: &str, node: &str, learner: bool, patience: Duration) -> Result<u64> {
+    async fn change_members(&self, action: &'static str, node: &str, learner: bool, patience: Duration) -> Result<u64> {
+        let node = node.to_owned();
+        self.on_io_thread(|client| async move { client.drive_change(action, &node, learner, patience).await })
+            .await
+    }
+
+    /// Repeats the request for a membership change until the change completes.
+    async fn drive_change(&self, action: &str, node: &str, learner: bool, patience: Duration) -> Result<u64> {
         let deadline = after(patience);
         let arguments = vec![action.into(), node.into(), learner.into()];
         let mut request = self.0.request("change_members", arguments);

@@ -18,10 +18,11 @@ use std::time::Duration;
 
 use imbl::OrdSet;
 use tokio::sync::{watch, Notify};
-use tokio::time::{sleep, timeout_at, Instant};
+use tokio::time::{sleep, Instant};
 
 use crate::client::Client;
 use crate::error::{Error, Reason, Result};
+use crate::io_thread::{receive_until, task_panicked, IoThread};
 use crate::record::{Event, Kind, Record};
 use crate::state::{after, State};
 use crate::watch::{Watch, AT_ONCE, HURRY};
@@ -128,6 +129,7 @@ impl<'a> IntoFuture for Mirroring<'a> {
         Box::pin(async move {
             let (view, shown) = watch::channel(View::default());
             let hurry = Arc::new(Notify::new());
+            let io_thread = self.client.0.io_thread.clone();
             let mut keeper = Keeper {
                 client: self.client.clone(),
                 prefix: self.prefix.to_owned(),
@@ -135,10 +137,18 @@ impl<'a> IntoFuture for Mirroring<'a> {
                 view,
                 hurry: hurry.clone(),
             };
-            // There is no data to serve yet, so a failure of the first listing is returned to the caller.
-            let changes = keeper.begin().await?;
-            tokio::spawn(keeper.keep(changes));
-            Ok(Mirror { shown, hurry })
+            let start = async move {
+                // There is no data to serve yet, so a failure of the first listing is returned to the caller.
+                let changes = keeper.begin().await?;
+                tokio::spawn(keeper.keep(changes));
+                Ok(())
+            };
+            io_thread.run(start).await?;
+            Ok(Mirror {
+                shown,
+                hurry,
+                io_thread,
+            })
         })
     }
 }
@@ -155,6 +165,7 @@ pub struct Mirror {
     shown: watch::Receiver<View>,
     /// Signals that a caller is waiting for a revision.
     hurry: Arc<Notify>,
+    io_thread: IoThread,
 }
 
 impl fmt::Debug for Mirror {
@@ -170,9 +181,7 @@ impl Mirror {
         match &view.error {
             Some(error) => Err(error.clone()),
             // The background task is gone, so the view would never be updated again.
-            None if self.shown.has_changed().is_err() => Err(Error::Fatal(
-                "the mirror stopped because its Tokio runtime was shut down".to_owned(),
-            )),
+            None if self.shown.has_changed().is_err() => Err(task_panicked("mirror")),
             None => Ok(view),
         }
     }
@@ -239,7 +248,8 @@ impl Mirror {
     pub fn state(&self) -> State {
         match self.view().map(|view| view.lost_at) {
             Err(_) => State::Lost,
-            Ok(Some(at)) if at.elapsed() >= PATIENCE => State::Suspended,
+            // The caller's Tokio clock may be paused.
+            Ok(Some(at)) if at.into_std().elapsed() >= PATIENCE => State::Suspended,
             Ok(_) => State::Connected,
         }
     }
@@ -257,6 +267,16 @@ impl Mirror {
     /// # Errors
     /// Returns [`Reason::Timeout`] after `limit`. If the mirror has failed permanently, returns the cause.
     pub async fn wait_for(&self, revision: u64, limit: Duration) -> Result<()> {
+        if self.view()?.revision >= revision {
+            return Ok(());
+        }
+        let mirror = self.clone();
+        let wait = async move { mirror.catch_up(revision, limit).await };
+        self.io_thread.run(wait).await
+    }
+
+    /// Requests progress marks until the mirror has reached `revision`, or `limit` has passed.
+    async fn catch_up(&self, revision: u64, limit: Duration) -> Result<()> {
         let end = after(limit);
         let mut shown = self.shown.clone();
         let mut reached = pin!(async {
@@ -266,9 +286,9 @@ impl Mirror {
                 .await;
         });
         let mut patience = MOMENT;
-        while timeout_at(end.min(Instant::now() + patience), &mut reached)
+        while receive_until(end.min(Instant::now() + patience), &mut reached)
             .await
-            .is_err()
+            .is_none()
         {
             if Instant::now() >= end {
                 let text = format!(
@@ -480,7 +500,7 @@ fn size_of(record: &Record) -> usize {
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use rmpv::Value;
     use tokio::time::timeout;
 
@@ -491,7 +511,7 @@ mod tests {
     const LIMIT: Duration = Duration::from_secs(10);
 
     /// Creates an empty mirror at revision 4. Also returns the ID of its watch.
-    async fn mirror(node: &mut FakeNode, store: &Client) -> (Mirror, u64) {
+    pub async fn mirror(node: &mut FakeNode, store: &Client) -> (Mirror, u64) {
         let store = store.clone();
         let beginning = tokio::spawn(async move { store.mirror("/a").await });
         let asked = node.asked("range").await;
@@ -587,14 +607,14 @@ mod tests {
 
     #[test]
     fn a_mirror_without_its_task_does_not_pretend_to_follow() {
-        let runtime = tokio::runtime::Runtime::new().unwrap();
-        let (mut mirror, _) = runtime.block_on(async {
-            let mut node = FakeNode::start().await;
-            let store = node.client();
-            mirror(&mut node, &store).await
-        });
+        let (task, shown) = watch::channel(View::default());
+        let mut mirror = Mirror {
+            shown,
+            hurry: Arc::default(),
+            io_thread: IoThread::start().unwrap(),
+        };
         assert_eq!(mirror.count(), Ok(0));
-        drop(runtime);
+        drop(task);
         assert!(mirror.get("/a").is_err());
         assert_eq!(mirror.state(), State::Lost);
         let runtime = tokio::runtime::Runtime::new().unwrap();

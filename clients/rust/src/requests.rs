@@ -1,4 +1,6 @@
 //! Request I/O: connection pooling, concurrency limits and cluster discovery. The retry policy is in `call.rs`.
+//!
+//! Any thread may use `Requests::call`. The other async methods run on the client's I/O thread.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -7,16 +9,17 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use rmpv::Value;
-use tokio::sync::mpsc::unbounded_channel;
-use tokio::sync::Semaphore;
+use tokio::sync::mpsc::{unbounded_channel, UnboundedSender};
+use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{sleep, timeout_at, Instant};
 
 use crate::call::{Attempt, Call, Reply, Request, CONNECT};
 use crate::endpoints::{decide, Endpoints, Told};
 use crate::error::{Error, Reason, Result};
+use crate::io_thread::{receive_until, IoThread};
 use crate::key::Keyring;
 use crate::line::{Expects, Line, Message, News, Ticket};
-use crate::session::{locked, Session};
+use crate::session::{locked, Session, Write};
 use crate::state;
 use crate::wire::zmtp::Failure;
 use crate::wire::{payload_bytes, Arguments};
@@ -28,8 +31,10 @@ const WRITES_MAX: usize = 1_024;
 const HEAVY_WRITE: u32 = 4;
 /// A write is large if its key and values together exceed this size.
 const LIGHT_WRITE_BYTES: usize = 1_024;
-/// Lock requests can block for a long time. They have their own limit so that they cannot starve lease renewals.
+/// Lock requests can block for a long time. They have their own limit so that they cannot starve reads.
 const LOCKS_MAX: usize = 16_384;
+/// Lease renewals have their own limit so that they do not wait behind a backlog of reads.
+const RENEWALS_MAX: usize = 1_024;
 const OTHERS_MAX: usize = 1_024;
 /// The maximum number of watches per connection. A node accepts up to 1,000.
 const WATCHES_MAX: usize = 500;
@@ -59,6 +64,7 @@ pub(crate) fn read_nothing() -> Arguments {
 
 /// The connections, the session and the settings of a client.
 pub(crate) struct Requests {
+    pub io_thread: IoThread,
     pub session: Session,
     pub endpoints: Endpoints,
     pub timeout: Duration,
@@ -69,6 +75,7 @@ pub(crate) struct Requests {
     finding: tokio::sync::Mutex<Option<(Instant, Result<()>)>>,
     writes: Semaphore,
     locks: Semaphore,
+    renewals: Semaphore,
     others: Semaphore,
 }
 
@@ -80,8 +87,15 @@ impl fmt::Debug for Requests {
 }
 
 impl Requests {
-    pub fn new(endpoints: Endpoints, keyring: Keyring, timeout: Duration, consistency: &'static str) -> Requests {
+    pub fn new(
+        io_thread: IoThread,
+        endpoints: Endpoints,
+        keyring: Keyring,
+        timeout: Duration,
+        consistency: &'static str,
+    ) -> Requests {
         Requests {
+            io_thread,
             session: Session::new(),
             endpoints,
             timeout: timeout.min(TIMEOUT_MAX),
@@ -91,6 +105,7 @@ impl Requests {
             finding: tokio::sync::Mutex::default(),
             writes: Semaphore::new(WRITES_MAX),
             locks: Semaphore::new(LOCKS_MAX),
+            renewals: Semaphore::new(RENEWALS_MAX),
             others: Semaphore::new(OTHERS_MAX),
         }
     }
@@ -118,15 +133,27 @@ impl Requests {
         if let Some(line) = lines.iter().find(|line| line.owners() <= WATCHES_MAX) {
             return line.clone();
         }
-        let line = Line::open(endpoint.clone(), self.keyring.clone());
+        let line = Line::open(endpoint.clone(), self.keyring.clone(), self.io_thread.clone());
         lines.push(line.clone());
         line
+    }
+
+    fn is_connected(&self, endpoint: &str) -> bool {
+        let all = locked(&self.lines);
+        all.get(endpoint)
+            .is_some_and(|lines| lines.iter().any(Line::is_connected))
+    }
+
+    /// Submits a request to the I/O thread and waits for its outcome.
+    pub async fn call(self: &Arc<Self>, request: Request) -> Result<Reply> {
+        let requests = self.clone();
+        self.io_thread.run(async move { requests.execute(request).await }).await
     }
 
     /// Runs a request, after determining which cluster to use if necessary.
     ///
     /// The rare steps are boxed to keep the future small, because every put and get allocates one.
-    pub async fn call(&self, mut request: Request) -> Result<Reply> {
+    pub async fn execute(&self, mut request: Request) -> Result<Reply> {
         let deadline = Instant::now() + request.timeout;
         if self.endpoints.checked() && self.endpoints.is_time_to_look(Instant::now()) {
             // Refresh the members first, because the current node may be partitioned from the others.
@@ -228,85 +255,92 @@ impl Requests {
         })
     }
 
-    /// Runs a request against these endpoints. If the future is dropped, attempts already sent may still take effect.
-    async fn run(&self, endpoints: &Endpoints, request: &Request, connect: Duration) -> Result<Reply> {
-        let started = Instant::now();
-        let deadline = started + request.timeout;
-        let overloaded = |_| {
-            let text = "the request was not sent: this client has too many requests in flight".to_owned();
-            Error::Rejected(Reason::Overloaded, text)
-        };
+    /// Waits until the request is within the client's concurrency limits, and assigns the serial of a write.
+    async fn admit(&self, request: &Request) -> (SemaphorePermit<'_>, Option<Write<'_>>) {
         let permits = match request.op {
             _ if request.is_write() => self.writes.acquire_many(weight(request)),
             "lock" => self.locks.acquire_many(1),
+            "lease_keep_alive" => self.renewals.acquire_many(1),
             _ => self.others.acquire_many(1),
         };
-        let _permits = timeout_at(deadline, permits).await.map_err(overloaded)?;
-        let write = if request.is_write() {
-            Some(
-                timeout_at(deadline, self.session.begin_write())
-                    .await
-                    .map_err(overloaded)?,
-            )
+        let permits = permits.await.expect("the semaphores are never closed");
+        if request.is_write() {
+            (permits, Some(self.session.begin_write().await))
         } else {
-            None
+            (permits, None)
+        }
+    }
+
+    /// Runs a request against these endpoints. If the future is dropped, attempts already sent may still take effect.
+    async fn run(&self, endpoints: &Endpoints, request: &Request, connect: Duration) -> Result<Reply> {
+        let (started, awake) = (Instant::now(), state::now());
+        let Ok((_permits, write)) = timeout_at(started + request.timeout, self.admit(request)).await else {
+            let text = "the request was not sent: this client has too many requests in flight".to_owned();
+            return Err(Error::Rejected(Reason::Overloaded, text));
         };
         let mut call = Call::new(&self.session, endpoints, request, write, connect, started);
-        let awake = state::now();
         let (news, mut arriving) = unbounded_channel();
         let mut queued: Option<Queued> = None;
         loop {
+            // The call times out only here, after everything that has arrived was processed below.
             if queued.is_none() {
                 call.suspended = state::now().saturating_sub(awake + started.elapsed());
-                if let Some(Attempt {
-                    id,
-                    endpoint,
-                    body,
-                    connect_until,
-                }) = call.next(Instant::now())?
-                {
-                    let ticket = Ticket::default();
-                    queued = Some(Queued {
-                        id,
-                        until: connect_until,
-                        ticket: ticket.clone(),
-                    });
-                    let message = Message {
-                        id,
-                        body,
-                        expects: Expects::One,
-                        ticket,
-                        news: news.clone(),
-                    };
-                    if !self.line(&endpoint).send(message) {
-                        let _ = news.send(News::Lost(id, Failure::Lost(String::new()).into()));
+                queued = call.next(Instant::now())?.map(|attempt| self.enqueue(attempt, &news));
+            }
+            loop {
+                let until = queued.as_ref().map_or(call.wait_until, |queued| queued.until);
+                let arrived = receive_until(until, arriving.recv()).await.flatten();
+                let now = Instant::now();
+                match arrived {
+                    Some(News::Sent) => {
+                        queued = None;
+                        call.sent(now);
                     }
+                    Some(News::Answer(answer)) => {
+                        if let Some(reply) = call.receive(*answer, now)? {
+                            return Ok(reply);
+                        }
+                    }
+                    Some(News::Lost(id, failure)) => {
+                        queued = queued.filter(|queued| queued.id != id);
+                        call.unreachable(id, *failure, now)?;
+                    }
+                    None => break,
                 }
             }
-            let until = queued.as_ref().map_or(call.wait_until, |queued| queued.until);
-            let arrived = timeout_at(until, arriving.recv()).await.ok().flatten();
-            let now = Instant::now();
-            match arrived {
-                Some(News::Sent) => {
-                    queued = None;
-                    call.sent(now);
-                }
-                Some(News::Answer(answer)) => {
-                    if let Some(reply) = call.receive(*answer, now)? {
-                        return Ok(reply);
-                    }
-                }
-                Some(News::Lost(id, failure)) => {
-                    queued = queued.filter(|queued| queued.id != id);
-                    call.unreachable(id, *failure, now)?;
-                }
-                None => {
-                    // If the connection has already taken the ticket, `News::Sent` is about to arrive.
-                    if let Some(late) = queued.take_if(|queued| queued.ticket.take()) {
-                        call.unreachable(late.id, Failure::Lost(String::new()), now)?;
-                    }
+            let Some(late) = &mut queued else { continue };
+            let (now, is_connected) = (Instant::now(), self.is_connected(&late.endpoint));
+            if is_connected && now < late.send_until {
+                late.until = late.send_until;
+            } else if let Some(withdrawn) = queued.take_if(|queued| queued.ticket.take()) {
+                if is_connected {
+                    call.stalled(now);
+                } else {
+                    call.unreachable(withdrawn.id, Failure::Lost(String::new()), now)?;
                 }
             }
+        }
+    }
+
+    /// Puts an attempt into the send queue of its endpoint. The connection reports on it through `news`.
+    fn enqueue(&self, attempt: Attempt, news: &UnboundedSender<News>) -> Queued {
+        let (id, ticket) = (attempt.id, Ticket::default());
+        let message = Message {
+            id,
+            body: attempt.body,
+            expects: Expects::One,
+            ticket: ticket.clone(),
+            news: news.clone(),
+        };
+        if !self.line(&attempt.endpoint).send(message) {
+            let _ = news.send(News::Lost(id, Failure::Lost(String::new()).into()));
+        }
+        Queued {
+            id,
+            endpoint: attempt.endpoint,
+            until: attempt.connect_until,
+            send_until: attempt.send_until,
+            ticket,
         }
     }
 }
@@ -314,8 +348,10 @@ impl Requests {
 /// An attempt that has not been sent yet. Dropping it withdraws the attempt, so that it cannot take effect later.
 struct Queued {
     id: u64,
-    /// The deadline for establishing a connection.
+    endpoint: Arc<str>,
+    /// The deadline for establishing a connection. It is extended to `send_until` if the connection is established.
     until: Instant,
+    send_until: Instant,
     ticket: Ticket,
 }
 
@@ -364,7 +400,13 @@ mod tests {
     fn requests(names: &[&str], timeout: Duration) -> Arc<Requests> {
         let endpoints = Endpoints::parse(&names.join(",")).unwrap();
         let keyring = Keyring::new(Source::Nothing).unwrap();
-        Arc::new(Requests::new(endpoints, keyring, timeout, "session"))
+        Arc::new(Requests::new(
+            IoThread::start().unwrap(),
+            endpoints,
+            keyring,
+            timeout,
+            "session",
+        ))
     }
 
     fn put(requests: &Requests) -> Request {
@@ -520,5 +562,37 @@ mod tests {
         };
         let (result, _node) = futures_util::future::join(requests.call(put(&requests)), node).await;
         assert_eq!(result.unwrap().revision, 4);
+    }
+
+    #[tokio::test]
+    async fn full_send_queue_is_not_a_connection_failure() {
+        let (port, endpoint) = listen().await;
+        let requests = requests(&[&endpoint], Duration::from_millis(500));
+        let (line, (news, mut arriving)) = (requests.line(&endpoint.into()), unbounded_channel());
+        // More data than the kernel buffers for a node that does not read.
+        assert!(line.send(Message {
+            id: 0,
+            body: vec![0; 64 << 20],
+            expects: Expects::Nothing,
+            ticket: Ticket::default(),
+            news,
+        }));
+        let _node = accept(&port).await;
+        assert!(matches!(arriving.recv().await, Some(News::Sent)));
+        let error = requests.call(put(&requests)).await.unwrap_err();
+        assert_eq!(error.reason(), Some(Reason::Overloaded), "{error}");
+    }
+
+    #[tokio::test]
+    async fn lease_renewal_does_not_wait_behind_reads() {
+        let requests = requests(&["a:1"], LIMIT);
+        requests.others.forget_permits(OTHERS_MAX);
+        let is_admitted = |op| {
+            requests
+                .admit(&requests.request(op, Vec::new()))
+                .now_or_never()
+                .is_some()
+        };
+        assert!(!is_admitted("get") && is_admitted("lease_keep_alive"));
     }
 }

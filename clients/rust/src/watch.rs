@@ -1,6 +1,6 @@
 //! Watches: ordered streams of the changes under a set of prefixes, without gaps or duplicates across failovers.
 //!
-//! Each watch has its own background task. Flow control is credit-based: the node sends only as many bytes as it has
+//! Each watch has its own task on the I/O thread. Flow control is credit-based: the node sends only as many bytes as it has
 //! credit for, and the credit is replenished as the application consumes events. A slow consumer therefore delays only
 //! its own watch. If the connection drops or the node stops responding, the watch resumes on the next endpoint, from
 //! the first revision that was not received completely.
@@ -18,14 +18,15 @@ use rmpv::Value;
 use tokio::sync::mpsc::{unbounded_channel, UnboundedReceiver, UnboundedSender};
 use tokio::sync::Notify;
 use tokio::task::coop::poll_proceed;
-use tokio::time::{sleep_until, timeout_at, Instant};
+use tokio::time::{sleep_until, Instant};
 
 use crate::call::{CONNECT, REFUSALS_MAX};
 use crate::client::Client;
 use crate::error::{Error, Reason, Refusal, Result};
+use crate::io_thread::{receive_until, task_panicked};
 use crate::line::{Expects, Line, Message, News, Ticket};
 use crate::record::Event;
-use crate::requests::Requests;
+use crate::requests::{read_nothing, Requests};
 use crate::wire::zmtp::Failure;
 use crate::wire::{encode, unexpected, Answer, Arguments, Fields, Head};
 
@@ -144,12 +145,13 @@ impl<'a> Watching<'a> {
         self
     }
 
-    fn arguments(&self, from: u64) -> Arguments {
+    /// The arguments of the `watch` request. The task sets the start revision and the credit for each node.
+    fn arguments(&self) -> Arguments {
         let prefixes = self.prefixes.iter().map(|prefix| prefix.as_str().into()).collect();
         vec![
             Value::Array(prefixes),
-            from.into(),
-            CREDIT.into(),
+            Value::Nil,
+            Value::Nil,
             self.previous.into(),
             self.keys_only.into(),
             self.puts.into(),
@@ -168,52 +170,64 @@ impl<'a> IntoFuture for Watching<'a> {
             if !self.puts && !self.deletes {
                 return Err(Error::invalid("a watch cannot be both puts_only and deletes_only"));
             }
-            let requests = self.client.0.clone();
-            let (from, cluster_id) = match self.from {
-                Some(0) => return Err(Error::invalid("the start revision of a watch must be at least 1")),
-                Some(from) => {
-                    requests.find_cluster(Instant::now() + requests.timeout).await?;
-                    (from, self.cluster_id)
-                }
-                // Pin the start revision. Otherwise a disconnect before the first event would lose events.
-                None => {
-                    let reply = self.client.ask("range", crate::requests::read_nothing()).await?;
-                    (reply.revision + 1, reply.cluster_id)
-                }
-            };
-            let cluster_id = if cluster_id == 0 {
-                requests.session.cluster_id()
-            } else {
-                cluster_id
-            };
-            let (changes, arriving) = unbounded_channel();
-            let shared = Arc::new(Shared::default());
-            let following = Following {
-                arguments: self.arguments(from),
-                position: Position {
-                    next: from,
-                    partial: Vec::new(),
-                },
-                cluster_id,
-                requests,
-                shared: shared.clone(),
-                changes,
-                is_served: true,
-                losses: 0,
-                patience: CONNECT,
-            };
-            tokio::spawn(following.run());
-            Ok(Watch {
-                arriving,
-                shared,
-                events: VecDeque::new(),
-                taken: from - 1,
-                revision: from - 1,
-                is_served: false,
-                has_ended: false,
-            })
+            let arguments = self.arguments();
+            self.client
+                .on_io_thread(|client| start_watch(client.0, arguments, self.from, self.cluster_id))
+                .await
         })
     }
+}
+
+/// Determines the start revision and the cluster, and spawns the watch's task.
+async fn start_watch(
+    requests: Arc<Requests>,
+    arguments: Arguments,
+    from: Option<u64>,
+    cluster_id: u64,
+) -> Result<Watch> {
+    let (from, cluster_id) = match from {
+        Some(0) => return Err(Error::invalid("the start revision of a watch must be at least 1")),
+        Some(from) => {
+            requests.find_cluster(Instant::now() + requests.timeout).await?;
+            (from, cluster_id)
+        }
+        // Pin the start revision. Otherwise a disconnect before the first event would lose events.
+        None => {
+            let reply = requests.execute(requests.request("range", read_nothing())).await?;
+            (reply.revision + 1, reply.cluster_id)
+        }
+    };
+    let cluster_id = if cluster_id == 0 {
+        requests.session.cluster_id()
+    } else {
+        cluster_id
+    };
+    let (changes, arriving) = unbounded_channel();
+    let shared = Arc::new(Shared::default());
+    let following = Following {
+        arguments,
+        position: Position {
+            next: from,
+            partial: Vec::new(),
+        },
+        cluster_id,
+        requests,
+        shared: shared.clone(),
+        changes,
+        is_served: true,
+        losses: 0,
+        patience: CONNECT,
+    };
+    tokio::spawn(following.run());
+    Ok(Watch {
+        arriving,
+        shared,
+        events: VecDeque::new(),
+        taken: from - 1,
+        revision: from - 1,
+        is_served: false,
+        has_ended: false,
+    })
 }
 
 /// The state shared between a [`Watch`] and its background task.
@@ -293,7 +307,7 @@ impl Watch {
                 _ if self.has_ended => return Poll::Ready(None),
                 other => {
                     self.has_ended = true;
-                    let lost = || Error::Fatal("the watch stopped because its Tokio runtime was shut down".to_owned());
+                    let lost = || task_panicked("watch");
                     return Poll::Ready(Some(Err(other.and_then(Result::err).unwrap_or_else(lost))));
                 }
             };
@@ -492,16 +506,18 @@ impl Following {
             return End::Lost;
         }
         // Wait for the connection.
-        match timeout_at(Instant::now() + self.patience, arriving.recv()).await {
-            Ok(Some(News::Lost(_, failure))) => {
+        match receive_until(Instant::now() + self.patience, arriving.recv()).await {
+            Some(Some(News::Lost(_, failure))) => {
                 return match *failure {
                     Failure::Refused(why) => End::Refused(why),
                     Failure::Lost(_) => End::Lost,
                 }
             }
-            Ok(None) => return End::Lost,
-            Ok(Some(_)) => self.patience = CONNECT,
-            Err(_) => {
+            Some(None) => return End::Lost,
+            Some(Some(_)) => self.patience = CONNECT,
+            // The request is waiting in the send queue.
+            None if node.line.is_connected() => {}
+            None => {
                 // The node or DNS may have high latency.
                 self.patience = CONNECT_MAX.min(2 * self.patience);
                 if ticket.take() {
@@ -1086,8 +1102,8 @@ pub(crate) mod tests {
         let runtime = tokio::runtime::Runtime::new().unwrap();
         let begun = async { Client::new("127.0.0.1:1").unwrap().watch("/a").from(5).await };
         let mut changes = runtime.block_on(begun).unwrap();
-        drop(runtime);
-        let runtime = tokio::runtime::Runtime::new().unwrap();
+        // A task that panics drops its sender.
+        changes.arriving = unbounded_channel().1;
         assert!(runtime.block_on(changes.next()).unwrap().is_err());
         assert_eq!(runtime.block_on(changes.next()), None);
     }

@@ -2,13 +2,16 @@
 
 mod support;
 
+use std::process::Stdio;
 use std::time::Duration;
 
-use danube_raft_client::{Kind, State};
+use danube_raft_client::{Client, Kind, State};
 use support::Cluster;
-use tokio::runtime::Runtime;
+use tokio::io::{AsyncBufReadExt as _, BufReader};
+use tokio::process::Command;
 use tokio::time::{sleep, timeout};
 
+const LIMIT: Duration = Duration::from_secs(30);
 const TASKS: usize = 50;
 const WRITES: usize = 40;
 
@@ -65,19 +68,53 @@ async fn every_write_happens_once_while_leaders_are_killed() {
         .all(|record| record.version == WRITES as u64));
 }
 
-#[test]
-fn a_lock_is_passed_on_when_its_holder_has_died() {
+/// Passes the endpoints to the child process that holds the lock.
+const HOLDER_ENDPOINTS: &str = "DANUBE_RAFT_TEST_HOLDER_ENDPOINTS";
+
+/// Acquires a lock, prints its token, and expects to have lost it when stdin closes.
+async fn run_holder(endpoints: &str) {
+    let store = Client::builder(endpoints).key_file("").timeout(LIMIT).build().unwrap();
+    let lock = store.lock("/locks/l").ttl(Duration::from_secs(2)).await.unwrap();
+    println!("\ntoken {}", lock.token());
+    std::io::stdin().read_line(&mut String::new()).unwrap();
+    assert_eq!(lock.state(), State::Lost);
+    assert!(lock.hold(async {}).await.is_err());
+}
+
+/// The holder is a child process that runs this same test, because only a signal stops a client's I/O thread.
+#[tokio::test]
+async fn lock_is_passed_on_when_its_holder_is_stopped() {
+    if let Ok(endpoints) = std::env::var(HOLDER_ENDPOINTS) {
+        return run_holder(&endpoints).await;
+    }
     let cluster = Cluster::start(1);
-    let lock = async |ttl_seconds| {
-        let store = cluster.client();
-        let lock = store.lock("/locks/l").ttl(Duration::from_secs(ttl_seconds)).await;
-        lock.unwrap()
+    let mut holder = Command::new(std::env::current_exe().unwrap())
+        .args(["--exact", "lock_is_passed_on_when_its_holder_is_stopped", "--nocapture"])
+        .env(HOLDER_ENDPOINTS, cluster.endpoints())
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .kill_on_drop(true)
+        .spawn()
+        .unwrap();
+    let mut lines = BufReader::new(holder.stdout.take().unwrap()).lines();
+    let first_token: u64 = loop {
+        let line = lines.next_line().await.unwrap().expect("the holder has exited");
+        if let Some(token) = line.strip_prefix("token ") {
+            break token.parse().unwrap();
+        }
     };
-    // Once its runtime is gone, the lock is neither renewed nor released.
-    let first = Runtime::new().unwrap().block_on(lock(1));
-    let runtime = Runtime::new().unwrap();
+    let pid = holder.id().unwrap().to_string();
+    let signal = async |name: &str| {
+        let status = Command::new("kill").args([name, &pid]).status().await;
+        assert!(status.unwrap().success());
+    };
+    signal("-STOP").await;
     // With a long TTL, the second lock stays `Connected` even if a renewal is slow.
-    let second = runtime.block_on(async { timeout(Duration::from_secs(10), lock(60)).await.unwrap() });
-    assert!(second.token() > first.token());
-    assert_eq!((first.state(), second.state()), (State::Lost, State::Connected));
+    let store = cluster.client();
+    let second = store.lock("/locks/l").ttl(2 * LIMIT).wait(LIMIT).await.unwrap();
+    assert!(second.token() > first_token);
+    signal("-CONT").await;
+    // Waiting closes the holder's stdin.
+    assert!(timeout(LIMIT, holder.wait()).await.unwrap().unwrap().success());
+    assert_eq!(second.state(), State::Connected);
 }

@@ -54,12 +54,6 @@ async fn a_lease_lives_as_long_as_its_owner() {
         (Some(Reason::LeaseNotFound), State::Lost)
     );
 
-    // All tasks of this test share this thread, so blocking it stops the renewals.
-    let lease = store.lease(TTL).await.unwrap();
-    std::thread::sleep(2 * TTL / 3);
-    assert_eq!(lease.state(), State::Lost);
-    assert!(lease.hold(async {}).await.is_err());
-
     let lease = store.lease(TTL).await.unwrap();
     assert_eq!(lease.state(), State::Connected);
     cluster.nodes[0].kill();

@@ -86,7 +86,6 @@ fn a_client_outlives_bad_endpoints_dropped_futures_and_its_runtime() {
         cluster.endpoints(),
     ];
     let store = client(&endpoints.join(","), LIMIT);
-    // Shutting down a runtime closes its connections.
     for version in 1..=2 {
         let written = Runtime::new().unwrap().block_on(async { store.put("/a", "1").await });
         assert_eq!(written.unwrap().version, version);

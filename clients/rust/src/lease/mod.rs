@@ -1,4 +1,4 @@
-//! Leases and locks that a background task keeps alive.
+//! Leases and locks that a task on the client's I/O thread keeps alive.
 //!
 //! ```text
 //! last renewal      2/5 TTL: Suspended     2/3 TTL: Lost               TTL: the lease can expire
@@ -10,13 +10,16 @@
 //! client therefore always detects the loss first, unless its process is paused. Fencing covers that case: a
 //! transaction conditioned on [`Lock::fence`] does not apply its `then` branch once the lock has expired.
 
+mod lock;
+
 use std::fmt;
-use std::future::{poll_fn, Future, IntoFuture};
-use std::pin::{pin, Pin};
+use std::future::{poll_fn, Future};
+use std::pin::pin;
 use std::sync::{Arc, Mutex};
 use std::task::Poll;
 use std::time::Duration;
 
+use futures_util::future::join;
 use rmpv::Value;
 use tokio::sync::{oneshot, Notify};
 use tokio::time::{sleep, timeout, Instant};
@@ -24,31 +27,30 @@ use tokio::time::{sleep, timeout, Instant};
 use crate::call::Request;
 use crate::client::{milliseconds, renewed, Client};
 use crate::error::{Error, Reason, Result};
-use crate::record::Record;
 use crate::session::locked;
-use crate::state::{after, now, State};
-use crate::transaction::Condition;
+use crate::state::{now, State};
 use crate::wire::Arguments;
 
-const TTL: Duration = Duration::from_secs(30);
+#[cfg(feature = "danube")]
+pub(crate) use lock::holder_of;
+pub use lock::{Lock, Locking};
+
 const TTL_MIN: Duration = Duration::from_millis(100);
 /// The number of renewals per TTL.
 const RENEWALS: u32 = 5;
 /// The delay after a failed attempt. It is short because the TTL keeps running.
 const AGAIN_MIN: Duration = Duration::from_millis(100);
-const AGAIN_MAX: Duration = Duration::from_secs(2);
 /// The pause before a failed revocation is retried.
 const REVOKE_AGAIN: Duration = Duration::from_millis(500);
 /// The limit for these retries, which keep the client's connections open. After a longer outage, the lease expires by its TTL.
 const REVOKE_MAX: Duration = Duration::from_secs(3600);
 /// The interval between clock checks. Timers stop while the machine is suspended, but a lease's TTL does not.
 const LOOK: Duration = Duration::from_secs(1);
-/// How long one lock request blocks on the node before the client sends another.
-const QUEUE: Duration = Duration::from_secs(20);
 
 /// A lease that a background task renews. Created by [`Client::lease`].
 ///
-/// The keys attached to the lease are deleted when it is released or dropped, or when it expires after a crash.
+/// The keys attached to the lease are deleted when it is released or dropped, or when it expires after a crash. The
+/// renewals run on the client's I/O thread, so they continue while the application's runtime is busy or blocked.
 ///
 /// Call [`Lease::release`] before the process exits. A dropped lease is revoked by the background task, which may not
 /// get to run during shutdown.
@@ -89,6 +91,7 @@ struct Held {
     granted: Granted,
     ttl: Duration,
     renewal: Mutex<Renewal>,
+    /// Notified only when the lease is lost.
     changed: Notify,
 }
 
@@ -113,6 +116,12 @@ impl Client {
                 "invalid lease TTL {ttl:?}: automatic renewal requires at least {TTL_MIN:?}"
             )));
         }
+        self.on_io_thread(|client| async move { client.start_lease(ttl).await })
+            .await
+    }
+
+    /// Grants a lease and spawns the task that renews it.
+    async fn start_lease(&self, ttl: Duration) -> Result<Lease> {
         let mut began = now();
         let mut granted = self.grant(ttl).await?;
         while now().saturating_sub(began) > ttl / RENEWALS {
@@ -150,11 +159,12 @@ impl Client {
         })
     }
 
+    /// Renews a lease. This runs on the I/O thread and bypasses its job queue, which may have a backlog.
     async fn keep_alive(&self, lease: Granted, within: Duration) -> Result<()> {
         let leases = Value::Array(vec![lease.id.into()]);
         let mut request = self.request_for(lease, "lease_keep_alive", vec![leases]);
         request.timeout = request.timeout.min(within);
-        renewed(self.0.call(request).await?, lease.id)
+        renewed(self.0.execute(request).await?, lease.id)
     }
 
     /// Creates a request that has no effect if the lease's cluster has been replaced.
@@ -164,46 +174,6 @@ impl Client {
             ..self.0.request(op, arguments)
         }
     }
-
-    /// Acquires a distributed lock. Waiters are served in FIFO order.
-    ///
-    /// # Errors
-    /// The request fails after the client's timeout if no node is reachable at the start. Once queued, it waits through
-    /// outages. It returns [`Reason::Timeout`] if the lock is still taken when the [`Locking::wait`] limit expires.
-    pub fn lock<'a>(&'a self, name: &'a str) -> Locking<'a> {
-        Locking {
-            client: self,
-            name,
-            ttl: TTL,
-            wait: None,
-            value: Vec::new(),
-        }
-    }
-
-    /// Returns the record of a lock's current holder, or `None` if the lock is free.
-    ///
-    /// The record contains the value set with [`Locking::value`], which identifies the leader in an election. The read
-    /// is linearizable.
-    ///
-    /// # Errors
-    /// Returns an [`Error`] if the request is rejected or times out.
-    pub async fn holder(&self, name: &str) -> Result<Option<Record>> {
-        let places = self
-            .range(&format!("{name}/"))
-            .consistency(crate::Consistency::Linearizable)
-            .await?;
-        Ok(holder_of(name, places.records.iter()).cloned())
-    }
-}
-
-/// Selects the holder's record from the records under a lock's name.
-pub(crate) fn holder_of<'a>(name: &str, records: impl Iterator<Item = &'a Record>) -> Option<&'a Record> {
-    records
-        .filter(|record| {
-            let lease = record.key.strip_prefix(name).and_then(|rest| rest.strip_prefix('/'));
-            lease.is_some_and(|lease| !lease.is_empty() && lease.bytes().all(|byte| byte.is_ascii_digit()))
-        })
-        .min_by_key(|record| (record.create_revision, &record.key))
 }
 
 impl Lease {
@@ -287,15 +257,21 @@ impl Held {
     }
 
     async fn lost(&self) -> Error {
-        loop {
-            let changed = self.changed.notified();
-            if self.state() == State::Lost {
-                return self.loss();
-            }
+        let changed = self.changed.notified();
+        if self.state() != State::Lost {
+            changed.await;
+        }
+        self.loss()
+    }
+
+    /// Checks the clock until the lease is lost, and then wakes the callers of `lost`.
+    async fn detect_loss(&self) {
+        while self.state() != State::Lost {
             let passed = now().saturating_sub(locked(&self.renewal).began);
             let left = (2 * self.ttl / 3).saturating_sub(passed);
-            let _ = timeout(left.clamp(Duration::from_millis(1), LOOK), changed).await;
+            let _ = timeout(left.clamp(Duration::from_millis(1), LOOK), self.lost()).await;
         }
+        self.changed.notify_waiters();
     }
 
     async fn hold<T>(&self, work: impl Future<Output = T>) -> Result<T> {
@@ -337,7 +313,7 @@ impl Held {
 async fn keep(held: Arc<Held>, mut dropped: oneshot::Receiver<()>) {
     tokio::select! {
         _ = &mut dropped => {}
-        () = renew(&held) => {
+        _ = join(held.detect_loss(), held.hold(renew(&held))) => {
             let passed = now().saturating_sub(locked(&held.renewal).began);
             let _ = timeout(held.ttl.saturating_sub(passed), dropped).await;
         }
@@ -355,7 +331,8 @@ async fn keep(held: Arc<Held>, mut dropped: oneshot::Receiver<()>) {
 
 async fn renew(held: &Held) {
     let mut pause = held.ttl / RENEWALS;
-    while held.hold(sleep(pause)).await.is_ok() {
+    loop {
+        sleep(pause).await;
         let began = now();
         // A later response would be useless. This timeout also leaves time to fail over from a hung node.
         let result = held.client.keep_alive(held.granted, 2 * held.ttl / 3).await;
@@ -373,225 +350,8 @@ async fn renew(held: &Held) {
     }
 }
 
-/// A request to acquire a lock, created by [`Client::lock`] and sent when awaited.
-#[derive(Clone, Debug)]
-#[must_use = "the lock is not acquired unless you `.await` this request"]
-pub struct Locking<'a> {
-    client: &'a Client,
-    name: &'a str,
-    ttl: Duration,
-    wait: Option<Duration>,
-    value: Vec<u8>,
-}
-
-impl<'a> Locking<'a> {
-    /// Sets the TTL of the lock's lease: how long other clients wait if this process crashes. The default is 30 s.
-    pub fn ttl(mut self, ttl: Duration) -> Locking<'a> {
-        self.ttl = ttl;
-        self
-    }
-
-    /// Limits how long to wait for the lock. By default there is no limit.
-    ///
-    /// The total time can exceed `limit` by the client's request timeout.
-    pub fn wait(mut self, limit: Duration) -> Locking<'a> {
-        self.wait = Some(limit);
-        self
-    }
-
-    /// Sets a value that identifies the holder, as in an election. Other clients read it with [`Client::holder`].
-    pub fn value(mut self, value: impl Into<Vec<u8>>) -> Locking<'a> {
-        self.value = value.into();
-        self
-    }
-
-    async fn acquire(self) -> Result<Lock> {
-        let until = self.wait.map(after);
-        let mut lease = self.client.lease(self.ttl).await?;
-        let mut pause = AGAIN_MIN;
-        loop {
-            match self.queue(&lease, until).await {
-                Ok(token) => {
-                    let lock = Lock {
-                        lease,
-                        name: self.name.to_owned(),
-                        token,
-                    };
-                    tokio::spawn(watch_key(lock.lease.held.clone(), lock.key(), token));
-                    return Ok(lock);
-                }
-                Err(error) if error.reason() != Some(Reason::LeaseNotFound) => return Err(error),
-                Err(_) => {}
-            }
-            // The lease is lost, and its queue position with it. Queue again with a new lease.
-            lease = loop {
-                sleep(pause).await;
-                pause = AGAIN_MAX.min(2 * pause);
-                match self.client.lease(self.ttl).await {
-                    Err(error) if error.may_pass() && until.is_none_or(|until| Instant::now() < until) => {}
-                    other => break other?,
-                }
-            };
-        }
-    }
-
-    /// Waits for the lock with this lease, and returns the fencing token.
-    async fn queue(&self, lease: &Lease, until: Option<Instant>) -> Result<u64> {
-        let mut pause = AGAIN_MIN;
-        loop {
-            let left = until.map(|until| until.saturating_duration_since(Instant::now()));
-            let wait = QUEUE.min(left.unwrap_or(QUEUE));
-            let wait_ms = milliseconds(wait).unwrap_or(0);
-            let arguments = vec![
-                self.name.into(),
-                lease.id().into(),
-                wait_ms.into(),
-                self.value.clone().into(),
-            ];
-            let request = self.client.request_for(lease.held.granted, "lock", arguments);
-            match lease.hold(self.client.0.call(request)).await? {
-                Ok(mut reply) => {
-                    let (token, ahead) = (reply.result.number()?, reply.result.number()?);
-                    if ahead == 0 {
-                        return Ok(token);
-                    }
-                }
-                Err(error) if !error.may_pass() => return Err(error),
-                Err(error) if left == Some(Duration::ZERO) => return Err(error),
-                Err(_) => {
-                    sleep(pause).await;
-                    pause = AGAIN_MAX.min(2 * pause);
-                }
-            }
-            if left == Some(Duration::ZERO) {
-                let text = format!(
-                    "timed out after {:?} waiting for lock {}",
-                    self.wait.unwrap_or_default(),
-                    self.name
-                );
-                return Err(Error::Rejected(Reason::Timeout, text));
-            }
-        }
-    }
-}
-
-impl<'a> IntoFuture for Locking<'a> {
-    type Output = Result<Lock>;
-    type IntoFuture = Pin<Box<dyn Future<Output = Result<Lock>> + Send + 'a>>;
-
-    fn into_future(self) -> Self::IntoFuture {
-        Box::pin(self.acquire())
-    }
-}
-
-/// Marks a lock as lost when its key is deleted or modified.
-async fn watch_key(held: Arc<Held>, key: String, token: u64) {
-    let changed = async {
-        // Errors are retried. Detecting an outage is left to the lease.
-        while !matches!(has_changed(&held.client, &key, token).await, Ok(true)) {
-            sleep(AGAIN_MAX).await;
-        }
-    };
-    if held.hold(changed).await.is_ok() {
-        held.lose("the lock key was deleted or modified");
-    }
-}
-
-/// Waits until the key is deleted or modified. Returns false if the watch closes first.
-async fn has_changed(client: &Client, key: &str, token: u64) -> Result<bool> {
-    let listing = client.range(key).to_follow().keys_only().await?;
-    let is_own = |record: &Record| record.key == key && record.create_revision == token;
-    if !listing.records.iter().any(is_own) {
-        return Ok(true);
-    }
-    let mut changes = client.watch(key).from(listing.revision + 1).keys_only().await?;
-    while let Some(event) = changes.next().await {
-        // The watch covers a prefix, so it can match other keys.
-        if event?.record.key == key {
-            return Ok(true);
-        }
-    }
-    Ok(false)
-}
-
-/// An acquired distributed lock. Created by [`Client::lock`].
-///
-/// The lock is freed when it is released or dropped, or when its lease expires after a crash. Call [`Lock::release`]
-/// before the process exits. Otherwise the next waiter may have to wait for the TTL.
-///
-/// ```no_run
-/// use danube_raft_client::{Step, Transaction};
-/// # async fn example(store: danube_raft_client::Client) -> danube_raft_client::Result<()> {
-/// let lock = store.lock("/locks/plan").await?;
-/// store.transact(&Transaction::when([lock.fence()]).then([Step::put("/plan", "rebalance")])).await?;
-/// lock.release().await
-/// # }
-/// ```
-#[derive(Debug)]
-pub struct Lock {
-    lease: Lease,
-    name: String,
-    token: u64,
-}
-
-impl Lock {
-    /// Returns the key that represents this holder. Deleting the key forcibly releases the lock.
-    #[must_use]
-    pub fn key(&self) -> String {
-        format!("{}/{}", self.name, self.lease.id())
-    }
-
-    /// Returns the fencing token, which increases with each new holder.
-    ///
-    /// An external system can reject stale holders by comparing it with the highest token that it has seen.
-    #[must_use]
-    pub fn token(&self) -> u64 {
-        self.token
-    }
-
-    /// Returns a transaction condition that holds only while this lock is held.
-    #[must_use]
-    pub fn fence(&self) -> Condition {
-        Condition::create_revision(&self.key(), self.token)
-    }
-
-    /// Returns the state of the lock. See [`Lease::state`].
-    #[must_use]
-    pub fn state(&self) -> State {
-        self.lease.state()
-    }
-
-    /// Waits until the lock is lost, and returns the cause.
-    pub async fn lost(&self) -> Error {
-        self.lease.lost().await
-    }
-
-    /// Like [`Lock::lost`], but the future does not borrow the lock.
-    #[cfg(feature = "danube")]
-    pub(crate) fn when_lost(&self) -> impl Future<Output = Error> {
-        let held = self.lease.held.clone();
-        async move { held.lost().await }
-    }
-
-    /// Runs `work` while the lock is held, and cancels it if the lock is lost.
-    ///
-    /// # Errors
-    /// Returns [`Reason::LeaseNotFound`] if the lock is lost before `work` completes.
-    pub async fn hold<T>(&self, work: impl Future<Output = T>) -> Result<T> {
-        self.lease.hold(work).await
-    }
-
-    /// Releases the lock.
-    ///
-    /// # Errors
-    /// Returns an [`Error`] if the request fails. After a transient error, a background task retries for up to an hour.
-    pub async fn release(self) -> Result<()> {
-        self.lease.release().await
-    }
-}
-
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use std::cell::Cell;
     use std::task::Context;
 
@@ -603,6 +363,10 @@ mod tests {
 
     async fn lease(node: &mut FakeNode, ttl: Duration) -> Lease {
         let store = node.client();
+        grant(node, store, ttl).await
+    }
+
+    pub async fn grant(node: &mut FakeNode, store: Client, ttl: Duration) -> Lease {
         let granting = tokio::spawn(async move { store.lease(ttl).await });
         let asked = node.asked("lease_grant").await;
         node.answer(asked.id, vec![ID.into()]).await;
@@ -684,5 +448,16 @@ mod tests {
         releasing.await.unwrap().unwrap();
         let again = timeout(Duration::from_millis(200), node.next()).await;
         assert!(again.is_err(), "{again:?}");
+    }
+
+    #[tokio::test]
+    async fn lease_is_lost_while_the_io_thread_is_paused() {
+        let mut node = FakeNode::start().await;
+        let ttl = Duration::from_secs(3);
+        let lease = lease(&mut node, ttl).await;
+        let _paused = crate::io_thread::tests::pause(&lease.held.client);
+        std::thread::sleep(2 * ttl / 3);
+        assert_eq!(lease.state(), State::Lost);
+        assert!(lease.hold(async {}).await.is_err());
     }
 }

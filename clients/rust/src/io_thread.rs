@@ -1,0 +1,186 @@
+//! The thread on which a client runs its connections, requests, timers, watches and lease renewals.
+//!
+//! The application's runtime may be busy, idle or shut down, its clock may be paused, and it may leave a future unpolled
+//! for any length of time. None of that may fail a request or lose a lease, so these rules hold throughout the crate:
+//!
+//! - A future that the application polls only submits work with [`IoThread::run`] and waits on a channel. It uses no
+//!   socket and no timer, and holds no permit, serial or lock.
+//! - An operation whose steps must follow each other promptly, such as a grant and its first renewal, is one job.
+//! - The thread runs no application code. Long computations yield, because they would delay lease renewals.
+//!
+//! The thread exits when the last [`IoThread`] handle is dropped. A task that must finish first holds a handle.
+
+use std::future::Future;
+use std::pin::Pin;
+
+use tokio::sync::mpsc::{unbounded_channel, UnboundedReceiver, UnboundedSender};
+use tokio::sync::oneshot;
+use tokio::task::yield_now;
+use tokio::time::{sleep_until, Instant};
+
+use crate::error::{Error, Result};
+
+/// How often a task yields to the connections before it times out. In each iteration a connection decodes up to a
+/// megabyte, so this covers the receive buffer of a socket.
+const DRAIN_YIELDS: usize = 16;
+
+type Job = Pin<Box<dyn Future<Output = ()> + Send>>;
+
+/// A handle to a client's I/O thread.
+#[derive(Clone, Debug)]
+pub(crate) struct IoThread(UnboundedSender<Job>);
+
+impl IoThread {
+    pub fn start() -> Result<IoThread> {
+        let (jobs, queue) = unbounded_channel();
+        let (report, started) = std::sync::mpsc::channel();
+        // The thread creates its own runtime, because dropping a runtime in the caller's async context would panic.
+        let main = move || match tokio::runtime::Builder::new_current_thread().enable_all().build() {
+            Ok(runtime) => {
+                let _ = report.send(Ok(()));
+                let _ = runtime.block_on(runtime.spawn(dispatch(queue)));
+            }
+            Err(error) => drop(report.send(Err(error))),
+        };
+        std::thread::Builder::new()
+            .name("danube-raft-io".to_owned())
+            .spawn(main)
+            .and_then(|_| started.recv().map_err(std::io::Error::other)?)
+            .map_err(|error| Error::Fatal(format!("cannot start the client's I/O thread: {error}")))?;
+        Ok(IoThread(jobs))
+    }
+
+    /// Runs `work` on the thread, starting at the first poll. Dropping the returned future cancels `work`.
+    pub async fn run<T: Send + 'static>(&self, work: impl Future<Output = Result<T>> + Send + 'static) -> Result<T> {
+        let (mut caller, result) = oneshot::channel();
+        let _ = self.0.send(Box::pin(async move {
+            tokio::select! {
+                biased;
+                () = caller.closed() => {}
+                result = work => drop(caller.send(result)),
+            }
+        }));
+        result.await.unwrap_or_else(|_| Err(task_panicked("request")))
+    }
+}
+
+/// Spawns the submitted jobs in order.
+///
+/// This task takes turns with the others, so a backlog of jobs does not delay the connections and the lease renewals.
+async fn dispatch(mut queue: UnboundedReceiver<Job>) {
+    while let Some(job) = queue.recv().await {
+        tokio::spawn(job);
+    }
+}
+
+/// Waits for `response` until `deadline`. Data that has already reached a socket takes precedence over the deadline.
+///
+/// After the process was paused, the timers can fire before the connections have read anything.
+pub(crate) async fn receive_until<T>(deadline: Instant, response: impl Future<Output = T>) -> Option<T> {
+    let expiry = async {
+        sleep_until(deadline).await;
+        for _ in 0..DRAIN_YIELDS {
+            yield_now().await;
+        }
+    };
+    tokio::select! {
+        biased;
+        response = response => Some(response),
+        () = expiry => None,
+    }
+}
+
+/// The error for a request, watch or mirror whose task is gone. Only a bug in this crate can cause it.
+pub(crate) fn task_panicked(subject: &str) -> Error {
+    Error::Fatal(format!(
+        "the {subject} stopped because its task on the client's I/O thread panicked"
+    ))
+}
+
+#[cfg(test)]
+pub(crate) mod tests {
+    use std::cell::RefCell;
+    use std::future::pending;
+    use std::sync::mpsc::{channel, RecvTimeoutError, Sender};
+    use std::time::Duration;
+
+    use futures_util::FutureExt as _;
+    use tokio::time::timeout;
+
+    use super::*;
+    use crate::watch::tests::FakeNode;
+    use crate::Client;
+
+    const LIMIT: Duration = Duration::from_secs(10);
+
+    /// Blocks a client's I/O thread, as a process pause does, until the returned guard is dropped.
+    pub fn pause(client: &Client) -> Sender<()> {
+        let ((guard, resumed), (report, paused)) = (channel(), channel());
+        let block = async move {
+            report.send(()).unwrap();
+            let _ = resumed.recv();
+        };
+        client.0.io_thread.0.send(Box::pin(block)).unwrap();
+        paused.recv_timeout(LIMIT).unwrap();
+        guard
+    }
+
+    #[tokio::test]
+    async fn dropping_the_future_cancels_the_job() {
+        let io_thread = IoThread::start().unwrap();
+        let ((report, started), (alive, dropped)) = (oneshot::channel(), oneshot::channel::<()>());
+        let mut job = Box::pin(io_thread.run(async move {
+            let _alive = alive;
+            report.send(()).unwrap();
+            pending::<Result<()>>().await
+        }));
+        assert!((&mut job).now_or_never().is_none());
+        timeout(LIMIT, started).await.unwrap().unwrap();
+        drop(job);
+        assert!(timeout(LIMIT, dropped).await.unwrap().is_err());
+    }
+
+    #[tokio::test]
+    async fn panic_fails_only_its_own_job() {
+        let io_thread = IoThread::start().unwrap();
+        let failed = io_thread.run::<()>(async { panic!("injected") }).await;
+        assert_eq!(failed, Err(task_panicked("request")));
+        assert_eq!(io_thread.run(async { Ok(1) }).await, Ok(1));
+    }
+
+    #[tokio::test]
+    async fn thread_exits_after_the_last_handle_and_the_last_revocation() {
+        thread_local!(static UNTIL_EXIT: RefCell<Option<Sender<()>>> = const { RefCell::new(None) });
+        let mut node = FakeNode::start().await;
+        let (store, (alive, exit)) = (node.client(), channel());
+        let mark_thread = async move { Ok(UNTIL_EXIT.replace(Some(alive))) };
+        store.0.io_thread.run(mark_thread).await.unwrap();
+        let (mirror, _) = crate::mirror::tests::mirror(&mut node, &store).await;
+        let watch = store.watch("/a").from(5).await.unwrap();
+        let lease = crate::lease::tests::grant(&mut node, store, Duration::from_secs(60)).await;
+        drop((mirror, watch, lease));
+        let revocation = node.asked("lease_revoke").await;
+        node.answer(revocation.id, vec![0.into()]).await;
+        assert_eq!(exit.recv_timeout(LIMIT), Err(RecvTimeoutError::Disconnected));
+    }
+
+    #[tokio::test]
+    async fn response_in_the_socket_wins_over_the_deadline() {
+        const TIMEOUT: Duration = Duration::from_secs(2);
+        let mut node = FakeNode::start().await;
+        let builder = Client::builder(&node.endpoint).key_file("");
+        let store = builder.timeout(TIMEOUT).build().unwrap();
+        let own = store.clone();
+        let allocating = tokio::spawn(async move { own.allocate_id("/ids").await });
+        let request = node.asked("allocate_id").await;
+        let paused = pause(&store);
+        // The response is behind many other frames.
+        for _ in 0..100 {
+            node.answer(u64::MAX, vec![vec![0; 100].into()]).await;
+        }
+        node.answer(request.id, vec![7.into()]).await;
+        tokio::time::sleep(TIMEOUT).await;
+        drop(paused);
+        assert_eq!(allocating.await.unwrap(), Ok(7));
+    }
+}

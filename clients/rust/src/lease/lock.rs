@@ -1,0 +1,293 @@
+//! Distributed locks. Each waiter has a lease and a key under the lock's name, and the oldest key holds the lock.
+//!
+//! A waiter runs on the client's I/O thread. It keeps its queue position for as long as its lease lives, and queues
+//! again with a new lease otherwise. The holder watches its key, because an operator can delete the key.
+
+use std::future::{Future, IntoFuture};
+use std::pin::Pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::{sleep, Instant};
+
+use super::{Held, Lease, AGAIN_MIN};
+use crate::client::{milliseconds, Client};
+use crate::error::{Error, Reason, Result};
+use crate::record::Record;
+use crate::state::{after, State};
+use crate::transaction::Condition;
+
+const TTL: Duration = Duration::from_secs(30);
+const AGAIN_MAX: Duration = Duration::from_secs(2);
+/// How long one lock request blocks on the node before the client sends another.
+const QUEUE: Duration = Duration::from_secs(20);
+
+impl Client {
+    /// Acquires a distributed lock. Waiters are served in FIFO order.
+    ///
+    /// Once its future has been polled, the request keeps its queue position and acquires the lock in turn, even if the
+    /// future is not polled again. Drop the future to leave the queue.
+    ///
+    /// # Errors
+    /// The request fails after the client's timeout if no node is reachable at the start. Once queued, it waits through
+    /// outages. It returns [`Reason::Timeout`] if the lock is still taken when the [`Locking::wait`] limit expires.
+    pub fn lock<'a>(&'a self, name: &'a str) -> Locking<'a> {
+        let waiter = Waiter {
+            name: name.to_owned(),
+            ttl: TTL,
+            wait: None,
+            value: Vec::new(),
+        };
+        Locking { client: self, waiter }
+    }
+
+    /// Returns the record of a lock's current holder, or `None` if the lock is free.
+    ///
+    /// The record contains the value set with [`Locking::value`], which identifies the leader in an election. The read
+    /// is linearizable.
+    ///
+    /// # Errors
+    /// Returns an [`Error`] if the request is rejected or times out.
+    pub async fn holder(&self, name: &str) -> Result<Option<Record>> {
+        let places = self
+            .range(&format!("{name}/"))
+            .consistency(crate::Consistency::Linearizable)
+            .await?;
+        Ok(holder_of(name, places.records.iter()).cloned())
+    }
+}
+
+/// Selects the holder's record from the records under a lock's name.
+pub(crate) fn holder_of<'a>(name: &str, records: impl Iterator<Item = &'a Record>) -> Option<&'a Record> {
+    records
+        .filter(|record| {
+            let lease = record.key.strip_prefix(name).and_then(|rest| rest.strip_prefix('/'));
+            lease.is_some_and(|lease| !lease.is_empty() && lease.bytes().all(|byte| byte.is_ascii_digit()))
+        })
+        .min_by_key(|record| (record.create_revision, &record.key))
+}
+
+/// A request to acquire a lock, created by [`Client::lock`] and sent when awaited.
+#[derive(Clone, Debug)]
+#[must_use = "the lock is not acquired unless you `.await` this request"]
+pub struct Locking<'a> {
+    client: &'a Client,
+    waiter: Waiter,
+}
+
+/// The settings of a request to acquire a lock.
+#[derive(Clone, Debug)]
+struct Waiter {
+    name: String,
+    ttl: Duration,
+    wait: Option<Duration>,
+    value: Vec<u8>,
+}
+
+impl<'a> Locking<'a> {
+    /// Sets the TTL of the lock's lease: how long other clients wait if this process crashes. The default is 30 s.
+    pub fn ttl(mut self, ttl: Duration) -> Locking<'a> {
+        self.waiter.ttl = ttl;
+        self
+    }
+
+    /// Limits how long to wait for the lock. By default there is no limit.
+    ///
+    /// The total time can exceed `limit` by the client's request timeout.
+    pub fn wait(mut self, limit: Duration) -> Locking<'a> {
+        self.waiter.wait = Some(limit);
+        self
+    }
+
+    /// Sets a value that identifies the holder, as in an election. Other clients read it with [`Client::holder`].
+    pub fn value(mut self, value: impl Into<Vec<u8>>) -> Locking<'a> {
+        self.waiter.value = value.into();
+        self
+    }
+}
+
+impl Waiter {
+    async fn acquire(self, client: Client) -> Result<Lock> {
+        let until = self.wait.map(after);
+        let mut lease = client.lease(self.ttl).await?;
+        let mut pause = AGAIN_MIN;
+        loop {
+            match self.queue(&client, &lease, until).await {
+                Ok(token) => {
+                    let lock = Lock {
+                        lease,
+                        name: self.name,
+                        token,
+                    };
+                    tokio::spawn(watch_key(lock.lease.held.clone(), lock.key(), token));
+                    return Ok(lock);
+                }
+                Err(error) if error.reason() != Some(Reason::LeaseNotFound) => return Err(error),
+                Err(_) => {}
+            }
+            // The lease is lost, and its queue position with it. Queue again with a new lease.
+            lease = loop {
+                sleep(pause).await;
+                pause = AGAIN_MAX.min(2 * pause);
+                match client.lease(self.ttl).await {
+                    Err(error) if error.may_pass() && until.is_none_or(|until| Instant::now() < until) => {}
+                    other => break other?,
+                }
+            };
+        }
+    }
+
+    /// Waits for the lock with this lease, and returns the fencing token.
+    async fn queue(&self, client: &Client, lease: &Lease, until: Option<Instant>) -> Result<u64> {
+        let mut pause = AGAIN_MIN;
+        loop {
+            let left = until.map(|until| until.saturating_duration_since(Instant::now()));
+            let wait = QUEUE.min(left.unwrap_or(QUEUE));
+            let wait_ms = milliseconds(wait).unwrap_or(0);
+            let arguments = vec![
+                self.name.as_str().into(),
+                lease.id().into(),
+                wait_ms.into(),
+                self.value.clone().into(),
+            ];
+            let request = client.request_for(lease.held.granted, "lock", arguments);
+            match lease.hold(client.0.execute(request)).await? {
+                Ok(mut reply) => {
+                    let (token, ahead) = (reply.result.number()?, reply.result.number()?);
+                    if ahead == 0 {
+                        return Ok(token);
+                    }
+                }
+                Err(error) if !error.may_pass() => return Err(error),
+                Err(error) if left == Some(Duration::ZERO) => return Err(error),
+                Err(_) => {
+                    sleep(pause).await;
+                    pause = AGAIN_MAX.min(2 * pause);
+                }
+            }
+            if left == Some(Duration::ZERO) {
+                let text = format!(
+                    "timed out after {:?} waiting for lock {}",
+                    self.wait.unwrap_or_default(),
+                    self.name
+                );
+                return Err(Error::Rejected(Reason::Timeout, text));
+            }
+        }
+    }
+}
+
+impl<'a> IntoFuture for Locking<'a> {
+    type Output = Result<Lock>;
+    type IntoFuture = Pin<Box<dyn Future<Output = Result<Lock>> + Send + 'a>>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        Box::pin(self.client.on_io_thread(|client| self.waiter.acquire(client)))
+    }
+}
+
+/// Marks a lock as lost when its key is deleted or modified.
+async fn watch_key(held: Arc<Held>, key: String, token: u64) {
+    let changed = async {
+        // Errors are retried. Detecting an outage is left to the lease.
+        while !matches!(has_changed(&held.client, &key, token).await, Ok(true)) {
+            sleep(AGAIN_MAX).await;
+        }
+    };
+    if held.hold(changed).await.is_ok() {
+        held.lose("the lock key was deleted or modified");
+    }
+}
+
+/// Waits until the key is deleted or modified. Returns false if the watch closes first.
+async fn has_changed(client: &Client, key: &str, token: u64) -> Result<bool> {
+    let listing = client.range(key).to_follow().keys_only().await?;
+    let is_own = |record: &Record| record.key == key && record.create_revision == token;
+    if !listing.records.iter().any(is_own) {
+        return Ok(true);
+    }
+    let mut changes = client.watch(key).from(listing.revision + 1).keys_only().await?;
+    while let Some(event) = changes.next().await {
+        // The watch covers a prefix, so it can match other keys.
+        if event?.record.key == key {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+/// An acquired distributed lock. Created by [`Client::lock`].
+///
+/// The lock is freed when it is released or dropped, or when its lease expires after a crash. Call [`Lock::release`]
+/// before the process exits. Otherwise the next waiter may have to wait for the TTL.
+///
+/// ```no_run
+/// use danube_raft_client::{Step, Transaction};
+/// # async fn example(store: danube_raft_client::Client) -> danube_raft_client::Result<()> {
+/// let lock = store.lock("/locks/plan").await?;
+/// store.transact(&Transaction::when([lock.fence()]).then([Step::put("/plan", "rebalance")])).await?;
+/// lock.release().await
+/// # }
+/// ```
+#[derive(Debug)]
+pub struct Lock {
+    lease: Lease,
+    name: String,
+    token: u64,
+}
+
+impl Lock {
+    /// Returns the key that represents this holder. Deleting the key forcibly releases the lock.
+    #[must_use]
+    pub fn key(&self) -> String {
+        format!("{}/{}", self.name, self.lease.id())
+    }
+
+    /// Returns the fencing token, which increases with each new holder.
+    ///
+    /// An external system can reject stale holders by comparing it with the highest token that it has seen.
+    #[must_use]
+    pub fn token(&self) -> u64 {
+        self.token
+    }
+
+    /// Returns a transaction condition that holds only while this lock is held.
+    #[must_use]
+    pub fn fence(&self) -> Condition {
+        Condition::create_revision(&self.key(), self.token)
+    }
+
+    /// Returns the state of the lock. See [`Lease::state`].
+    #[must_use]
+    pub fn state(&self) -> State {
+        self.lease.state()
+    }
+
+    /// Waits until the lock is lost, and returns the cause.
+    pub async fn lost(&self) -> Error {
+        self.lease.lost().await
+    }
+
+    /// Like [`Lock::lost`], but the future does not borrow the lock.
+    #[cfg(feature = "danube")]
+    pub(crate) fn when_lost(&self) -> impl Future<Output = Error> {
+        let held = self.lease.held.clone();
+        async move { held.lost().await }
+    }
+
+    /// Runs `work` while the lock is held, and cancels it if the lock is lost.
+    ///
+    /// # Errors
+    /// Returns [`Reason::LeaseNotFound`] if the lock is lost before `work` completes.
+    pub async fn hold<T>(&self, work: impl Future<Output = T>) -> Result<T> {
+        self.lease.hold(work).await
+    }
+
+    /// Releases the lock.
+    ///
+    /// # Errors
+    /// Returns an [`Error`] if the request fails. After a transient error, a background task retries for up to an hour.
+    pub async fn release(self) -> Result<()> {
+        self.lease.release().await
+    }
+}
