@@ -242,12 +242,6 @@ impl Client {
         Ok(self.ask("delete", vec![key.into()]).await?.result.number()? > 0)
     }
 
-    /// Deletes a key, and returns a revision at which it no longer exists.
-    #[cfg(feature = "danube")]
-    pub(crate) async fn delete_at(&self, key: &str) -> Result<u64> {
-        Ok(self.ask("delete", vec![key.into()]).await?.revision)
-    }
-
     /// Deletes all keys that start with `prefix`, and returns their number.
     ///
     /// Up to 100,000 keys are deleted atomically, in one revision. Deleting millions of keys can take a minute; the

@@ -1,13 +1,13 @@
 //! The session state shared by all requests of a client: the highest revision seen, and the writes in flight.
 
 use std::collections::BTreeSet;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 
 use crypto_box::aead::rand_core::RngCore as _;
 use crypto_box::aead::OsRng;
 
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, SetOnce};
 
 use crate::wire::SESSION_SERIALS;
 
@@ -35,6 +35,10 @@ pub(crate) struct Session {
     ids: AtomicU64,
     /// The cluster ID and the highest revision seen.
     seen: Mutex<Option<(u64, u64)>>,
+    /// Whether the session stays with its cluster even after another cluster has replaced it.
+    is_pinned: AtomicBool,
+    /// The first cluster that a pinned session did not switch to.
+    replacement: SetOnce<u64>,
     serials: Mutex<Serials>,
     places: Semaphore,
 }
@@ -53,6 +57,8 @@ impl Session {
             client_id: 1 + random(MAX_INTEGER - 1),
             ids: AtomicU64::new(1),
             seen: Mutex::default(),
+            is_pinned: AtomicBool::new(false),
+            replacement: SetOnce::new(),
             serials: Mutex::new(Serials {
                 next: 1,
                 low_water: 1,
@@ -86,12 +92,26 @@ impl Session {
         }
     }
 
-    /// Switches to this cluster. The highest revision is reset if the cluster differs from the current one.
+    /// Switches to this cluster, unless the session is pinned. The highest revision is reset if the cluster differs from the current one.
     pub fn adopt(&self, cluster_id: u64) {
         let mut seen = locked(&self.seen);
-        if seen.is_none_or(|(used, _)| used != cluster_id) {
-            *seen = Some((cluster_id, 0));
+        match *seen {
+            Some((used, _)) if used == cluster_id => {}
+            Some(_) if self.is_pinned.load(Ordering::SeqCst) => drop(self.replacement.set(cluster_id)),
+            _ => *seen = Some((cluster_id, 0)),
         }
+    }
+
+    /// Binds all later requests to the current cluster. The nodes of any other cluster reject them.
+    #[cfg(any(test, feature = "danube"))]
+    pub fn pin(&self) {
+        self.is_pinned.store(true, Ordering::SeqCst);
+    }
+
+    /// Waits until another cluster has replaced the pinned cluster, and returns the new cluster ID.
+    #[cfg(any(test, feature = "danube"))]
+    pub async fn wait_for_replacement(&self) -> u64 {
+        *self.replacement.wait().await
     }
 
     /// Waits for a free slot in the window and assigns the next serial.
@@ -198,5 +218,17 @@ mod tests {
         assert_eq!(session.seen(), Some((9, 10)));
         session.adopt(11);
         assert_eq!(session.seen(), Some((11, 0)));
+    }
+
+    #[test]
+    fn pinned_session_reports_another_cluster_and_stays() {
+        let session = Session::new();
+        session.observe(9, 10);
+        session.pin();
+        session.adopt(9);
+        assert_eq!(session.wait_for_replacement().now_or_never(), None);
+        session.adopt(11);
+        assert_eq!(session.wait_for_replacement().now_or_never(), Some(11));
+        assert_eq!(session.seen(), Some((9, 10)));
     }
 }

@@ -21,17 +21,18 @@ use futures_util::stream::{iter, unfold, Stream, StreamExt as _};
 use serde_json::Value;
 use tokio::time::{sleep, Instant};
 
+use super::writer::ConditionalWrite;
 use crate::mirror::Mirror;
 use crate::record::{Event, Kind, Record};
 use crate::session::locked;
-use crate::transaction::{Condition, Step, Transaction};
+use crate::transaction::{Condition, Step};
 
 /// Followed by `/NAMESPACE/TOPIC`.
-const UNASSIGNED: &str = "/cluster/unassigned";
+pub(super) const UNASSIGNED: &str = "/cluster/unassigned";
 /// Followed by `BROKER/NAMESPACE/TOPIC` for an assignment, and by `BROKER/state` for the broker's mode.
-const BROKERS: &str = "/cluster/brokers/";
+pub(super) const BROKERS: &str = "/cluster/brokers/";
 /// Followed by `/BROKER`.
-const REGISTER: &str = "/cluster/register";
+pub(super) const REGISTER: &str = "/cluster/register";
 /// The interval at which the leading broker repeats events.
 const REMIND: Duration = Duration::from_secs(1);
 
@@ -70,15 +71,21 @@ impl Drop for Leading {
 }
 
 /// Split the key of an assignment into the broker ID and `/NAMESPACE/TOPIC`.
-fn assignment_of(key: &str) -> Option<(&str, &str)> {
+pub(super) fn assignment_of(key: &str) -> Option<(&str, &str)> {
     let rest = key.strip_prefix(BROKERS)?;
     let (broker, topic) = rest.split_at(rest.find('/')?);
     topic[1..].contains('/').then_some((broker, topic))
 }
 
-/// Whether the key is a broker's registration.
-pub(super) fn is_registration(key: &str) -> bool {
-    key.strip_prefix(REGISTER).is_some_and(|rest| rest.starts_with('/'))
+/// Return the broker ID, if the key is a broker's registration.
+pub(super) fn registered_broker(key: &str) -> Option<&str> {
+    key.strip_prefix(REGISTER)?.strip_prefix('/')
+}
+
+/// Whether the marker makes the topic's old broker unload the topic instead of deleting it.
+pub(super) fn is_unload_marker(marker: Option<&Record>) -> bool {
+    let marker = marker.and_then(|record| serde_json::from_slice::<Value>(&record.value).ok());
+    marker.is_some_and(|marker| marker["reason"] == "unload")
 }
 
 impl Assignments {
@@ -122,7 +129,7 @@ impl Assignments {
             }
             WatchEvent::Delete { key, .. } => {
                 let key = String::from_utf8_lossy(key);
-                if is_registration(&key) {
+                if registered_broker(&key).is_some() {
                     *locked(&self.expired) = key.into_owned();
                 }
             }
@@ -133,7 +140,7 @@ impl Assignments {
     ///
     /// A retried request can mark a topic that already has a broker. Such a topic keeps that broker. A topic that moves loses its old
     /// assignment here at the latest.
-    pub fn assign(&self, key: &str, value: &[u8]) -> Option<Transaction> {
+    pub fn assign(&self, key: &str, value: &[u8]) -> Option<ConditionalWrite> {
         let (_, topic) = assignment_of(key)?;
         let mut offer = locked(&self.offer);
         let offer = offer.as_mut().filter(|offer| offer.topic == topic && !offer.is_taken)?;
@@ -149,18 +156,20 @@ impl Assignments {
         conditions.extend(existing.as_deref().map(Condition::exists));
         let mut steps = vec![Step::put(target, value), Step::delete(&marker)];
         steps.extend(source.filter(|key| key != target).map(|key| Step::delete(&key)));
-        Some(Transaction::when(conditions).then(steps))
+        Some(ConditionalWrite { conditions, steps })
     }
 
     /// Return the transaction that replaces a delete, if the leader takes a topic away from the broker whose expiry was delivered last.
     ///
     /// Danube writes the marker after the delete. If the leader died in between, the topic would have neither a broker nor a marker.
-    pub fn unassign(&self, key: &str) -> Option<Transaction> {
+    pub fn unassign(&self, key: &str) -> Option<ConditionalWrite> {
         let (broker, topic) = assignment_of(key)?;
         let registration = format!("{REGISTER}/{broker}");
         let is_failover = self.leads() && *locked(&self.expired) == registration && !self.exists(&registration);
-        let steps = [Step::delete(key), Step::put(&format!("{UNASSIGNED}{topic}"), "null")];
-        is_failover.then(|| Transaction::when([Condition::exists(key)]).then(steps))
+        is_failover.then(|| ConditionalWrite {
+            conditions: vec![Condition::exists(key)],
+            steps: vec![Step::delete(key), Step::put(&format!("{UNASSIGNED}{topic}"), "null")],
+        })
     }
 
     /// Whether to skip the delete that follows an assignment. The transaction has deleted the marker, or else the marker is still needed.
@@ -228,7 +237,7 @@ impl Assignments {
 
     /// The event for a registration that is still missing, or for a marker that still exists.
     fn reminder(&self, key: String) -> Option<WatchEvent> {
-        if is_registration(&key) {
+        if registered_broker(&key).is_some() {
             return (!self.exists(&key)).then(|| WatchEvent::Delete {
                 key: key.into_bytes(),
                 mod_revision: None,

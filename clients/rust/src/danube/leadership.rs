@@ -45,8 +45,11 @@ impl Leadership {
         let (runs, has_left) = oneshot::channel();
         let lock = Arc::new(Mutex::new(None));
         let campaign = campaign(store.clone(), broker_id, lock.clone());
+        let (history, held) = (store.history().clone(), lock.clone());
         tokio::spawn(async move {
             tokio::select! {
+                biased;
+                _ = history.stopped() => drop(locked(&held).take()),
                 _ = has_left => {}
                 () = campaign => {}
             }

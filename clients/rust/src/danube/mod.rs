@@ -14,15 +14,21 @@
 //! `docs/guides/danube.md` in the danube-raft repository explains how to integrate this module into a broker.
 
 mod assignment;
+mod events;
+mod history;
 mod leadership;
 mod nodes;
+mod outage;
+mod receipt;
 mod status;
 mod store;
+mod writer;
 
 use std::fs;
 use std::io::{Error, ErrorKind, Result, Write as _};
 use std::path::Path;
 
+pub use history::STALE_BROKER_EXIT_CODE;
 pub use leadership::Leadership;
 pub use nodes::Nodes;
 pub use store::Store;

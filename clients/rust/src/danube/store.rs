@@ -1,65 +1,100 @@
 //! The implementation of Danube's `MetadataStore` trait. Reads are served from a mirror in the broker's memory.
 
-use std::future::IntoFuture;
 use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use danube_core::metadata::{
-    KeyValueVersion, MetaOptions, MetadataError, MetadataStore, Result, WatchEvent, WatchStream,
-};
-use futures_util::stream::{iter, select, unfold, StreamExt as _};
+use danube_core::metadata::{KeyValueVersion, MetaOptions, MetadataError, MetadataStore, Result, WatchStream};
+use futures_util::stream::{iter, once, select, unfold, StreamExt as _};
 use serde_json::Value;
-use tokio::time::{sleep, Instant};
+use tokio::time::Instant;
 
-use super::assignment::{is_registration, Assignments};
+use super::assignment::{registered_broker, Assignments, UNASSIGNED};
+use super::events::Events;
+use super::history::{exit_process, History};
+use super::outage::{is_outage, retry, RETRY_DELAY};
+use super::writer::{Completion, OnOutage, Writer};
 use crate::client::Client;
 use crate::error::{Error, Reason};
 use crate::mirror::Mirror;
-use crate::record::{Event, Kind, Record};
-use crate::watch::Watch;
+use crate::record::Record;
 
 /// The prefix of all Danube keys.
 const ROOT: &str = "/";
+/// Followed by the broker ID.
+const LOAD_REPORTS: &str = "/cluster/load/";
+/// The ID of the leading broker.
+const LEADER: &str = "/cluster/leader";
 /// The maximum wait for the mirror to reach a revision. Usually no wait is needed.
-const SHOWN: Duration = Duration::from_secs(5);
-/// The delay before a retry.
-const AGAIN: Duration = Duration::from_millis(500);
-/// The shortest interval between two log lines about the same wait.
-const REPORT: Duration = Duration::from_secs(10);
+const MIRROR_WAIT: Duration = Duration::from_secs(5);
 
 /// A Danube `MetadataStore` backed by danube-raft. Clones share the mirror and the connections.
 ///
 /// - Reads are served from memory. They reflect this broker's completed writes and all events delivered to its watches.
-/// - Retried writes are deduplicated, so no write is applied twice.
-/// - Watches never close. After a gap, a watch yields an error that contains "lagged" and continues with new events.
+/// - A write that Danube does not repeat waits for as long as the nodes are down, and continues if its caller is cancelled.
+/// - No write is applied twice. A write that was delayed fails if another client has changed its key in the meantime.
+/// - After a gap, a watch yields an error that contains "lagged" and continues with new events.
 /// - A broker's registration is retried for as long as the nodes are down, so an outage does not drain the broker.
 /// - Assigning a topic and deleting its key in `/cluster/unassigned` is one transaction, so no topic gets two brokers.
+/// - The broker stops if the store's history changes. See [`Store::open`].
 #[derive(Clone, Debug)]
 pub struct Store {
     client: Client,
     mirror: Mirror,
     assignments: Arc<Assignments>,
+    history: Arc<History>,
+    writer: Writer,
+    opened_at: Instant,
 }
 
 impl Store {
     /// Opens the store and loads all metadata.
     ///
     /// While no node is available, this logs a warning and keeps waiting. Use `tokio::time::timeout` to set a limit.
+    /// From then on, `client` and its clones never switch to another cluster.
+    ///
+    /// # Process exit
+    /// If the store is later restored or replaced, or rejects the access key, the broker's topics may no longer match the metadata. The
+    /// store then logs the cause and **exits the process** with [`super::STALE_BROKER_EXIT_CODE`]. To shut down in another way, use
+    /// [`Store::open_with_stop_handler`].
     ///
     /// # Errors
     /// Returns an error if the nodes reject the request, for example because authentication fails, or if the endpoints
     /// belong to two clusters.
     pub async fn open(client: &Client) -> crate::Result<Store> {
+        Store::open_with_stop_handler(client, |error| exit_process(&error)).await
+    }
+
+    /// Opens the store like [`Store::open`], but calls `on_stop` with the cause instead of exiting the process.
+    ///
+    /// The handler must not block, and must make the broker stop serving its topics. From then on, every operation fails, and every
+    /// watch yields the cause and closes. To continue, open a new store with a new client.
+    ///
+    /// # Errors
+    /// Fails like [`Store::open`].
+    pub async fn open_with_stop_handler(
+        client: &Client,
+        on_stop: impl FnOnce(Error) + Send + 'static,
+    ) -> crate::Result<Store> {
         let may_start = |error: &Error| {
             is_outage(error) && !matches!(error, Error::Fatal(_) | Error::Rejected(Reason::ClusterIdMismatch, _))
         };
+        retry("load the metadata", may_start, || client.revision()).await?;
+        client.0.session.pin();
         let mirror = retry("load the metadata", may_start, || client.mirror(ROOT)).await?;
+        let history = Arc::new(History::new(client.clone(), Box::new(on_stop)));
         Ok(Store {
             client: client.clone(),
             assignments: Arc::new(Assignments::new(mirror.clone())),
+            writer: Writer::start(client, &mirror, &history),
+            opened_at: Instant::now(),
             mirror,
+            history,
         })
+    }
+
+    pub(super) fn history(&self) -> &Arc<History> {
+        &self.history
     }
 
     pub(super) fn assignments(&self) -> &Arc<Assignments> {
@@ -79,34 +114,54 @@ impl Store {
     }
 
     /// Waits until the mirror has reached a revision. Logs a warning if it does not.
-    async fn shown(&self, revision: u64) {
-        if let Err(error) = self.mirror.wait_for(revision, SHOWN).await {
+    pub(super) async fn wait_for_mirror(&self, revision: u64) {
+        if let Err(error) = self.mirror.wait_for(revision, MIRROR_WAIT).await {
             tracing::warn!("metadata reads may be stale until the mirror reaches revision {revision}: {error}");
         }
     }
-}
 
-/// Whether the nodes are unavailable or out of disk space.
-fn is_outage(error: &Error) -> bool {
-    error.may_pass() || error.reason() == Some(Reason::NoSpace)
-}
+    /// Returns the mirror for a read, unless the broker has been stopped.
+    fn readable_mirror(&self) -> Result<&Mirror> {
+        self.history.ensure_running().map_err(failed)?;
+        Ok(&self.mirror)
+    }
 
-/// Retry a request as long as `waits` returns true for its error.
-async fn retry<T, R>(purpose: &str, waits: impl Fn(&Error) -> bool, request: impl Fn() -> R) -> crate::Result<T>
-where
-    R: IntoFuture<Output = crate::Result<T>>,
-{
-    let mut reported: Option<Instant> = None;
-    loop {
-        let error = match request().await {
-            Err(error) if waits(&error) => error,
-            done => return done,
-        };
-        if reported.is_none_or(|at| at.elapsed() >= REPORT) {
-            tracing::warn!("waiting for the danube-raft nodes to {purpose}: {error}");
-            reported = Some(Instant::now());
+    /// Decides whether a put outlasts an outage.
+    ///
+    /// Danube sends most writes once, from an event handler or in the middle of a sequence, and an error leaves that work half done. The
+    /// exceptions are the periodic reports, and the marker of a new topic, which is the first write of its request.
+    fn outage_policy(&self, key: &str) -> OnOutage {
+        let creates_topic = key.starts_with(UNASSIGNED) && !self.assignments.moves_topic(key);
+        if creates_topic || key.starts_with(LOAD_REPORTS) || key == LEADER {
+            OnOutage::Fail
+        } else {
+            OnOutage::Wait
         }
-        sleep(AGAIN).await;
+    }
+
+    /// Waits until reads reflect a write, and converts a conflict to an error.
+    async fn finish_write(&self, key: &str, completion: crate::Result<Completion>) -> Result<()> {
+        let completion = completion.map_err(failed)?;
+        self.wait_for_mirror(completion.revision).await;
+        if completion.is_applied {
+            return Ok(());
+        }
+        let text = format!("{key} was not written: a newer change by another client has made the write obsolete");
+        Err(failed(Error::Rejected(Reason::Refused, text)))
+    }
+
+    /// Sends one put with a TTL, and returns its revision. A transaction cannot set a TTL, so a separate request verifies the history.
+    async fn renew(&self, key: &str, value: &[u8], ttl: Duration) -> crate::Result<u64> {
+        self.history.verify().await?;
+        if let Some(broker_id) = registered_broker(key) {
+            let receipt = &self.history.receipt;
+            receipt.announce(&self.client, broker_id, ttl).await?;
+            // A process that is still running has had time to write its receipt.
+            if self.opened_at.elapsed() >= ttl {
+                receipt.delete_predecessors(&self.client, &self.mirror).await?;
+            }
+        }
+        Ok(self.client.put(key, value).ttl(ttl).await?.revision)
     }
 }
 
@@ -122,7 +177,7 @@ fn failed(error: Error) -> MetadataError {
     }
 }
 
-fn signed(number: u64) -> i64 {
+pub(super) fn signed(number: u64) -> i64 {
     i64::try_from(number).unwrap_or(i64::MAX)
 }
 
@@ -134,15 +189,15 @@ fn decoded(record: &Arc<Record>) -> Result<Value> {
 impl MetadataStore for Store {
     async fn get(&self, key: &str, options: MetaOptions) -> Result<Option<Value>> {
         let found = match options {
-            MetaOptions::WithPrefix => self.mirror.first(key),
-            MetaOptions::None | MetaOptions::WithPrevKey => self.mirror.get(key),
+            MetaOptions::WithPrefix => self.readable_mirror()?.first(key),
+            MetaOptions::None | MetaOptions::WithPrevKey => self.readable_mirror()?.get(key),
         };
         found.map_err(failed)?.as_ref().map(decoded).transpose()
     }
 
     async fn get_childrens(&self, path: &str) -> Result<Vec<String>> {
         Ok(self
-            .mirror
+            .readable_mirror()?
             .range(path)
             .map_err(failed)?
             .iter()
@@ -152,54 +207,45 @@ impl MetadataStore for Store {
 
     async fn put(&self, key: &str, value: Value, _: MetaOptions) -> Result<()> {
         let value = serde_json::to_vec(&value)?;
-        let revision = if let Some(assignment) = self.assignments.assign(key, &value) {
-            let outcome = self.client.transact(&assignment).await.map_err(failed)?;
-            if !outcome.held {
-                let text = format!("{key} was not written: the topic was assigned or marked again in the meantime");
-                return Err(failed(Error::Rejected(Reason::Refused, text)));
-            }
-            outcome.revision
-        } else if self.assignments.moves_topic(key) {
-            if matches!(self.mirror.get(key), Ok(Some(marker)) if marker.value == value) {
-                return Ok(());
-            }
-            let put = || self.client.put(key, value.clone());
-            retry(&format!("write {key}"), is_outage, put)
-                .await
-                .map_err(failed)?
-                .revision
-        } else {
-            self.client.put(key, value).await.map_err(failed)?.revision
-        };
-        self.shown(revision).await;
-        Ok(())
+        let mirror = self.readable_mirror()?;
+        if let Some(assignment) = self.assignments.assign(key, &value) {
+            // If this fails, the marker remains and its event is repeated.
+            return self.finish_write(key, self.writer.transact(assignment).await).await;
+        }
+        if self.assignments.moves_topic(key) && matches!(mirror.get(key), Ok(Some(marker)) if marker.value == value) {
+            return Ok(());
+        }
+        let completion = self.writer.write(key, Some(value), self.outage_policy(key)).await;
+        self.finish_write(key, completion).await
     }
 
     async fn delete(&self, key: &str) -> Result<()> {
+        self.history.ensure_running().map_err(failed)?;
         if self.assignments.absorbs_delete(key) {
             return Ok(());
         }
-        let revision = match self.assignments.unassign(key) {
-            Some(failover) => self.client.transact(&failover).await.map_err(failed)?.revision,
-            None => self.client.delete_at(key).await.map_err(failed)?,
-        };
-        self.shown(revision).await;
-        Ok(())
+        if let Some(failover) = self.assignments.unassign(key) {
+            // If this fails, the assignment remains and the broker's expiry is repeated.
+            let completion = self.writer.transact(failover).await.map_err(failed)?;
+            self.wait_for_mirror(completion.revision).await;
+            return Ok(());
+        }
+        let completion = self.writer.write(key, None, OnOutage::Wait).await;
+        self.finish_write(key, completion).await
     }
 
     async fn watch(&self, prefix: &str) -> Result<WatchStream> {
-        let changes = self.client.watch(prefix).await.map_err(failed)?;
-        let following = Following {
-            store: self.clone(),
-            prefix: prefix.to_owned(),
-            changes: Some(changes),
-        };
-        let changes = unfold(following, |mut following| async move {
-            Some((following.next().await, following))
+        let events = self.history.unless_stopped(Events::open(self, prefix)).await;
+        let changes = unfold(events.map_err(failed)?, |mut events| async move {
+            Some((events.next().await, events))
         });
         let reminders = iter(self.assignments.reminders(prefix)).flatten().map(Ok);
-        let assignments = self.assignments.clone();
-        Ok(WatchStream::new(select(changes, reminders).inspect(move |event| {
+        let (assignments, history) = (self.assignments.clone(), self.history.clone());
+        let stopped = self.history.clone();
+        let events = select(changes, reminders)
+            .take_until(async move { stopped.stopped().await })
+            .chain(once(async move { Err(failed(history.stopped().await)) }));
+        Ok(WatchStream::new(events.inspect(move |event| {
             if let Ok(event) = event {
                 assignments.delivered(event);
             }
@@ -213,19 +259,20 @@ impl MetadataStore for Store {
         }
         let value = serde_json::to_vec(&value)?;
         // Danube drains a broker after four failed renewals, although a TTL does not run while the cluster has no leader.
-        let (started, has_no_limit) = (Instant::now(), is_registration(key));
+        let (started, has_no_limit) = (Instant::now(), registered_broker(key).is_some());
         if has_no_limit {
             self.assignments.registers_for(ttl);
         }
-        let waits = |error: &Error| is_outage(error) && (has_no_limit || started.elapsed() + AGAIN < ttl);
-        let put = || self.client.put(key, value.clone()).ttl(ttl);
-        let written = retry(&format!("renew {key}"), waits, put).await.map_err(failed)?;
-        self.shown(written.revision).await;
+        let waits = |error: &Error| is_outage(error) && (has_no_limit || started.elapsed() + RETRY_DELAY < ttl);
+        let purpose = format!("renew {key}");
+        let renewal = retry(&purpose, waits, || self.renew(key, &value, ttl));
+        let revision = self.history.unless_stopped(renewal).await.map_err(failed)?;
+        self.wait_for_mirror(revision).await;
         Ok(())
     }
 
     async fn get_bulk(&self, prefix: &str) -> Result<Vec<KeyValueVersion>> {
-        let records = self.mirror.range(prefix).map_err(failed)?;
+        let records = self.readable_mirror()?.range(prefix).map_err(failed)?;
         let read = |record: &Arc<Record>| KeyValueVersion {
             key: record.key.clone(),
             value: record.value.clone(),
@@ -235,72 +282,11 @@ impl MetadataStore for Store {
     }
 
     async fn allocate_monotonic_id(&self, counter_key: &str) -> Result<u64> {
-        self.client.allocate_id(counter_key).await.map_err(failed)
-    }
-}
-
-/// A watch that restarts after a failure.
-struct Following {
-    store: Store,
-    prefix: String,
-    changes: Option<Watch>,
-}
-
-impl Following {
-    async fn next(&mut self) -> Result<WatchEvent> {
-        if let Some(changes) = &mut self.changes {
-            let error = match changes.next().await {
-                Some(Ok(event)) => {
-                    // The broker may read related keys when it handles the event, so the mirror must catch up first.
-                    self.store.shown(event.record.mod_revision).await;
-                    return Ok(event.into());
-                }
-                Some(Err(error)) => error.to_string(),
-                None => "the stream closed".to_owned(),
-            };
-            tracing::warn!("restarting the watch on {:?}: {error}", self.prefix);
-        }
-        self.changes = None;
-        loop {
-            match self.store.client.watch(&self.prefix).await {
-                Ok(changes) => {
-                    // The new watch starts before the broker reloads its state, so no change is missed.
-                    self.store.shown(changes.revision()).await;
-                    self.changes = Some(changes);
-                    // Danube's brokers match the word "lagged".
-                    return Err(MetadataError::WatchError(
-                        "watch lagged: events may have been missed; reload the watched keys".to_owned(),
-                    ));
-                }
-                Err(error) => tracing::warn!("failed to restart the watch on {:?}, retrying: {error}", self.prefix),
-            }
-            sleep(AGAIN).await;
-        }
-    }
-}
-
-impl From<Event> for WatchEvent {
-    fn from(event: Event) -> WatchEvent {
-        let Record {
-            key,
-            value,
-            mod_revision,
-            version,
-            ..
-        } = event.record;
-        let (key, mod_revision, version) = (key.into_bytes(), Some(signed(mod_revision)), Some(signed(version)));
-        match event.kind {
-            Kind::Put => WatchEvent::Put {
-                key,
-                value,
-                mod_revision,
-                version,
-            },
-            Kind::Delete => WatchEvent::Delete {
-                key,
-                mod_revision,
-                version,
-            },
-        }
+        // This is the first write of its request, which the client repeats after an error.
+        let allocation = self.history.unless_stopped(async {
+            self.history.verify().await?;
+            self.client.allocate_id(counter_key).await
+        });
+        allocation.await.map_err(failed)
     }
 }

@@ -125,6 +125,11 @@ impl Node {
         self.start();
     }
 
+    /// Adds a command-line option for the next start.
+    pub fn add_option(&mut self, option: String) {
+        self.arguments.push(option);
+    }
+
     fn wait(&mut self) {
         if let Some(mut shell) = self.shell.take() {
             drop(shell.stdin.take());
@@ -221,6 +226,14 @@ impl Cluster {
         node.start();
         self.nodes.push(node);
         raft
+    }
+
+    /// Runs `danube-raft node recover` for a stopped node.
+    pub fn recover(&self, number: usize, options: &[&str]) {
+        let mut arguments = vec!["node", "recover"];
+        // The data directory and the two listen addresses.
+        arguments.extend(self.nodes[number].arguments[..3].iter().map(String::as_str));
+        danube_raft(self.directory.path(), &[&arguments, options].concat());
     }
 
     pub fn endpoints(&self) -> String {

@@ -1,0 +1,151 @@
+//! Stops a broker whose state no longer derives from the store's history.
+//!
+//! A broker keeps its topics in memory and changes them only in response to events, so it cannot follow a store that has gone back in
+//! time. The missing events cannot be synthesized either: when an assignment is deleted, Danube deletes the topic's messages and cursors.
+//!
+//! | Change                                      | Evidence                                  | Fence                              |
+//! |---------------------------------------------|-------------------------------------------|------------------------------------|
+//! | `node recover`, or a new cluster            | only another cluster ID has a leader      | the client is pinned to one ID     |
+//! | a reverted disk, or `danube-raft restore /` | the serial in the receipt has gone back   | writes are conditional on it       |
+//! | `danube-raft restore` of an assignment      | a delete event without a receipt          | the event is withheld              |
+//! | a new cluster with other access keys        | all nodes reject the broker's access key  | the nodes reject every request     |
+//!
+//! An outage, a failover or a compaction produces none of this evidence.
+
+use std::fmt;
+use std::future::{pending, Future};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::Mutex;
+
+use tokio::sync::SetOnce;
+
+use super::receipt::{serial_of, Receipt};
+use crate::client::{Client, Consistency};
+use crate::error::{Error, Result};
+use crate::mirror::Mirror;
+use crate::session::locked;
+
+/// The exit code of a broker that was stopped by [`super::Store::open`]. It is `EX_DATAERR` in `sysexits.h`.
+pub const STALE_BROKER_EXIT_CODE: i32 = 65;
+
+pub(super) type StopHandler = Box<dyn FnOnce(Error) + Send>;
+
+/// The history that a broker's state derives from.
+pub(super) struct History {
+    pub receipt: Receipt,
+    client: Client,
+    /// The highest serial that the receipt is known to have had.
+    acknowledged_serial: AtomicU64,
+    stop_error: SetOnce<Error>,
+    on_stop: Mutex<Option<StopHandler>>,
+}
+
+impl fmt::Debug for History {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(formatter, "History({})", self.receipt.key)
+    }
+}
+
+/// Logs the error and exits. Returning the error is not enough, because Danube ignores it and keeps acknowledging messages.
+pub(super) fn exit_process(error: &Error) -> ! {
+    if tracing::enabled!(tracing::Level::ERROR) {
+        tracing::error!("{}", error.message());
+    } else {
+        eprintln!("{}", error.message());
+    }
+    std::process::exit(STALE_BROKER_EXIT_CODE)
+}
+
+impl History {
+    pub fn new(client: Client, on_stop: StopHandler) -> History {
+        History {
+            receipt: Receipt::new(),
+            client,
+            acknowledged_serial: AtomicU64::new(0),
+            stop_error: SetOnce::new(),
+            on_stop: Mutex::new(Some(on_stop)),
+        }
+    }
+
+    /// Stops the broker because of a change of the history, and returns the error for the current operation.
+    pub fn report_change(&self, evidence: &str) -> Error {
+        self.stop(&format!("the history of the metadata store has changed: {evidence}"))
+    }
+
+    fn stop(&self, cause: &str) -> Error {
+        let error = Error::Fatal(format!(
+            "stopping the broker, because {cause}. Before you restart it, read \"Restore the metadata\" in danube-raft's \
+             docs/guides/danube.md"
+        ));
+        let _ = self.stop_error.set(error.clone());
+        let handler = locked(&self.on_stop).take();
+        if let Some(handler) = handler {
+            handler(error.clone());
+        }
+        error
+    }
+
+    /// Fails if the broker has been stopped.
+    pub fn ensure_running(&self) -> Result<()> {
+        self.stop_error.get().cloned().map_or(Ok(()), Err)
+    }
+
+    /// Waits until the broker is stopped.
+    pub async fn stopped(&self) -> Error {
+        self.stop_error.wait().await.clone()
+    }
+
+    /// Runs `work`, and cancels it when the broker is stopped.
+    pub async fn unless_stopped<T>(&self, work: impl Future<Output = Result<T>>) -> Result<T> {
+        tokio::select! {
+            biased;
+            error = self.stopped() => Err(error),
+            result = work => result,
+        }
+    }
+
+    /// Records the serial that a transaction found in the receipt or wrote to it. Transactions must not overlap.
+    pub fn acknowledge(&self, serial: u64) -> Result<()> {
+        self.compare_serials(serial, self.acknowledged_serial.fetch_max(serial, Ordering::SeqCst))
+    }
+
+    /// Verifies that the store contains all acknowledged writes of this broker.
+    pub async fn verify(&self) -> Result<()> {
+        let acknowledged = self.acknowledged_serial.load(Ordering::SeqCst);
+        let read = self.client.get(&self.receipt.key);
+        let receipt = read.consistency(Consistency::Linearizable).await?;
+        self.compare_serials(serial_of(receipt.as_ref()), acknowledged)
+    }
+
+    fn compare_serials(&self, stored: u64, acknowledged: u64) -> Result<()> {
+        if stored >= acknowledged {
+            return Ok(());
+        }
+        Err(self.report_change(&format!(
+            "it contains only {stored} of this broker's {acknowledged} transactions"
+        )))
+    }
+
+    /// Stops the broker when another cluster replaces the store, or when the nodes reject the mirror permanently.
+    pub async fn monitor(&self, mut mirror: Mirror) {
+        let session = &self.client.0.session;
+        let rejection = async {
+            loop {
+                match mirror.changed().await {
+                    Ok(()) => {}
+                    Err(error @ Error::Rejected(..)) => return error,
+                    // The runtime is shutting down.
+                    Err(_) => pending().await,
+                }
+            }
+        };
+        tokio::select! {
+            new = session.wait_for_replacement() => {
+                self.report_change(&format!("cluster {new} has replaced cluster {}", session.cluster_id()));
+            }
+            error = rejection => {
+                self.stop(&format!("it can no longer read the metadata store, which may have been replaced: {error}"));
+            }
+        }
+    }
+}

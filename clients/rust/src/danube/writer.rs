@@ -1,0 +1,383 @@
+//! Applies a broker's writes in order and at most once, across outages of any length.
+//!
+//! The nodes deduplicate retries for only a few minutes, and a late write must not replace a newer value. One task therefore sends all
+//! writes, in batches, and only one transaction is in flight:
+//!
+//! ```text
+//! when       the receipt is unchanged, and each key is as the broker saw it when it started the write
+//! then       put the next serial in the receipt, and write the keys
+//! otherwise  read the receipt and the keys
+//! ```
+//!
+//! All attempts require the same receipt, so at most one is applied, and none is applied after a later transaction. If a condition fails:
+//!
+//! | Serial in the receipt    | Meaning                               | Action                                                       |
+//! |--------------------------|---------------------------------------|--------------------------------------------------------------|
+//! | this transaction's       | an earlier attempt was applied        | succeed                                                      |
+//! | between the two          | an abandoned transaction was applied  | retry                                                        |
+//! | the last acknowledged    | another client has written a key      | retry a recent write; a delayed write yields to that client  |
+//! | lower                    | the history has changed               | stop the broker                                              |
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::{timeout, Instant};
+
+use super::history::History;
+use super::outage::{is_outage, retry};
+use super::receipt::serial_of;
+use crate::client::Client;
+use crate::error::{Error, Result};
+use crate::mirror::Mirror;
+use crate::record::Record;
+use crate::transaction::{Condition, Output, Step, Transaction};
+
+/// The number of queued writes. Further callers wait for a slot.
+const QUEUE_MAX: usize = 4_096;
+/// The number of writes in a transaction. The nodes accept 128 steps.
+const BATCH_MAX: usize = 100;
+/// A larger write gets its own transaction, so that a batch stays below the size limit of a request.
+const BATCHED_WRITE_BYTES: usize = 8 << 10;
+/// An idle broker writes its receipt at this interval, so that every older copy of the store lacks one of its transactions.
+const HEARTBEAT: Duration = Duration::from_secs(5);
+/// After this time, a conflicting value may be newer than the write, and is not merely missing from a lagging mirror.
+const RECENT: Duration = Duration::from_secs(2);
+
+/// What a write does while the nodes are unavailable.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum OnOutage {
+    /// The write is retried until the nodes return, even if its caller is cancelled.
+    Wait,
+    /// The write fails after the client's timeout.
+    Fail,
+}
+
+/// Steps that are applied only if all conditions hold.
+#[derive(Debug, Default)]
+pub(super) struct ConditionalWrite {
+    pub conditions: Vec<Condition>,
+    pub steps: Vec<Step>,
+}
+
+/// The result of a write that reached the store.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Completion {
+    /// False if a condition failed, or if the write yielded to a newer value.
+    pub is_applied: bool,
+    pub revision: u64,
+}
+
+type Responder = oneshot::Sender<Result<Completion>>;
+
+/// A put, or a delete if there is no value.
+struct KeyWrite {
+    key: String,
+    value: Option<Vec<u8>>,
+    /// The key's `mod_revision` at `seen_revision`, or 0 if the key did not exist.
+    mod_revision: u64,
+    seen_revision: u64,
+    started_at: Instant,
+    on_outage: OnOutage,
+    responder: Responder,
+}
+
+impl KeyWrite {
+    fn can_be_batched(&self) -> bool {
+        let bytes = 3 * self.key.len() + self.value.as_ref().map_or(0, Vec::len);
+        self.on_outage == OnOutage::Wait && bytes <= BATCHED_WRITE_BYTES
+    }
+
+    fn step(&self) -> Step {
+        match &self.value {
+            Some(value) => Step::put(&self.key, value.clone()),
+            None => Step::delete(&self.key),
+        }
+    }
+}
+
+enum QueuedWrite {
+    Key(KeyWrite),
+    Conditional(ConditionalWrite, Responder),
+}
+
+/// Submits writes to the background task, which exits when the last clone is dropped or the broker is stopped.
+#[derive(Clone, Debug)]
+pub(super) struct Writer {
+    queue: mpsc::Sender<QueuedWrite>,
+    mirror: Mirror,
+    history: Arc<History>,
+    /// The limit for a write with [`OnOutage::Fail`]: one request timeout in the queue, and one for its own transaction.
+    time_limit: Duration,
+}
+
+impl Writer {
+    pub fn start(client: &Client, mirror: &Mirror, history: &Arc<History>) -> Writer {
+        let (queue, writes) = mpsc::channel(QUEUE_MAX);
+        let task = WriterTask {
+            client: client.clone(),
+            mirror: mirror.clone(),
+            history: history.clone(),
+            serial: 0,
+            receipt_revision: 0,
+            failed_at: None,
+            own_writes: HashMap::new(),
+        };
+        tokio::spawn(async move {
+            let (history, mirror) = (task.history.clone(), task.mirror.clone());
+            tokio::select! {
+                biased;
+                _ = history.stopped() => {}
+                () = history.monitor(mirror) => {}
+                () = task.run(writes) => {}
+            }
+        });
+        Writer {
+            queue,
+            mirror: mirror.clone(),
+            history: history.clone(),
+            time_limit: 2 * client.0.timeout,
+        }
+    }
+
+    /// Puts a value, or deletes the key if there is none.
+    pub async fn write(&self, key: &str, value: Option<Vec<u8>>, on_outage: OnOutage) -> Result<Completion> {
+        let (started_at, seen_revision) = (Instant::now(), self.mirror.revision());
+        let mod_revision = self.mirror.get(key)?.map_or(0, |record| record.mod_revision);
+        let write = |responder| {
+            QueuedWrite::Key(KeyWrite {
+                key: key.to_owned(),
+                value,
+                mod_revision,
+                seen_revision,
+                started_at,
+                on_outage,
+                responder,
+            })
+        };
+        self.submit(write, on_outage).await
+    }
+
+    /// Runs a conditional write. It fails during an outage.
+    pub async fn transact(&self, write: ConditionalWrite) -> Result<Completion> {
+        let write = |responder| QueuedWrite::Conditional(write, responder);
+        self.submit(write, OnOutage::Fail).await
+    }
+
+    async fn submit(&self, write: impl FnOnce(Responder) -> QueuedWrite, on_outage: OnOutage) -> Result<Completion> {
+        let (responder, response) = oneshot::channel();
+        let completion = self.history.unless_stopped(async {
+            // If the task has exited, the responder is dropped.
+            let _ = self.queue.send(write(responder)).await;
+            response.await.unwrap_or_else(|_| {
+                self.history.ensure_running()?;
+                let text = "the metadata writer stopped because its Tokio runtime was shut down";
+                Err(Error::Fatal(text.to_owned()))
+            })
+        });
+        match on_outage {
+            OnOutage::Wait => completion.await,
+            OnOutage::Fail => timeout(self.time_limit, completion).await.unwrap_or_else(|_| {
+                let limit_ms = self.time_limit.as_millis();
+                Err(Error::Uncertain(format!(
+                    "the metadata write did not complete within {limit_ms} ms; it may have been applied"
+                )))
+            }),
+        }
+    }
+}
+
+/// The task's last write of a key.
+struct OwnWrite {
+    revision: u64,
+    /// 0 after a delete.
+    mod_revision: u64,
+    completed_at: Instant,
+}
+
+struct WriterTask {
+    client: Client,
+    mirror: Mirror,
+    history: Arc<History>,
+    /// The serial of the newest transaction, whether or not it was applied.
+    serial: u64,
+    /// The `mod_revision` of the receipt, or 0 before the first transaction is applied.
+    receipt_revision: u64,
+    /// When the last attempt failed.
+    failed_at: Option<Instant>,
+    /// The writes that a queued write may not have seen in the mirror. They are no conflict, because they are older.
+    own_writes: HashMap<String, OwnWrite>,
+}
+
+impl WriterTask {
+    async fn run(mut self, mut queue: mpsc::Receiver<QueuedWrite>) {
+        let mut next = None;
+        loop {
+            if next.is_none() && queue.is_empty() {
+                self.forget_mirrored_writes();
+            }
+            let first = match next.take() {
+                Some(write) => Ok(Some(write)),
+                None => timeout(HEARTBEAT, queue.recv()).await,
+            };
+            match first {
+                Ok(Some(QueuedWrite::Key(first))) => {
+                    let mut batch = vec![first];
+                    next = fill_batch(&mut batch, &mut queue);
+                    self.write_batch(batch).await;
+                }
+                Ok(Some(QueuedWrite::Conditional(write, mut responder))) => {
+                    let result = tokio::select! {
+                        biased;
+                        () = responder.closed() => continue,
+                        result = self.commit(&write, &[], OnOutage::Fail) => result,
+                    };
+                    let _ = responder.send(result.map(|(completion, _)| completion));
+                }
+                Ok(None) => return,
+                Err(_) if self.receipt_revision == 0 => {}
+                // A failed heartbeat is followed by the next one.
+                Err(_) => drop(self.commit(&ConditionalWrite::default(), &[], OnOutage::Fail).await),
+            }
+        }
+    }
+
+    /// Keeps the recent writes too, because a caller may be between its read of the mirror and the queue.
+    fn forget_mirrored_writes(&mut self) {
+        let mirrored = self.mirror.revision();
+        self.own_writes
+            .retain(|_, own| own.revision > mirrored || own.completed_at.elapsed() < RECENT);
+    }
+
+    async fn write_batch(&mut self, mut batch: Vec<KeyWrite>) {
+        for write in &mut batch {
+            let own = self.own_writes.get(&write.key);
+            if let Some(own) = own.filter(|own| own.revision > write.seen_revision) {
+                (write.mod_revision, write.seen_revision) = (own.mod_revision, own.revision);
+            }
+        }
+        while let Some(on_outage) = batch.first().map(|write| write.on_outage) {
+            let unchanged = |write: &KeyWrite| Condition::mod_revision(&write.key, write.mod_revision);
+            let writes = ConditionalWrite {
+                conditions: batch.iter().map(unchanged).collect(),
+                steps: batch.iter().map(KeyWrite::step).collect(),
+            };
+            let reads: Vec<Step> = batch.iter().map(|write| Step::get(&write.key)).collect();
+            let result = tokio::select! {
+                biased;
+                () = batch[0].responder.closed(), if on_outage == OnOutage::Fail => return,
+                result = self.commit(&writes, &reads, on_outage) => result,
+            };
+            match result {
+                Ok((completion, _)) if completion.is_applied => {
+                    return batch.into_iter().for_each(|write| self.complete(write, completion));
+                }
+                Ok((completion, records)) => {
+                    let remaining = batch.into_iter().zip(records);
+                    batch = remaining
+                        .filter_map(|(write, record)| self.resolve_conflict(write, record, completion.revision))
+                        .collect();
+                }
+                Err(error) if batch.len() == 1 => return drop(batch.remove(0).responder.send(Err(error))),
+                // One invalid write must not fail the others.
+                Err(_) => {
+                    for write in batch.drain(..) {
+                        Box::pin(self.write_batch(vec![write])).await;
+                    }
+                }
+            }
+        }
+    }
+
+    fn complete(&mut self, write: KeyWrite, completion: Completion) {
+        let own = OwnWrite {
+            revision: completion.revision,
+            mod_revision: write.value.map_or(0, |_| completion.revision),
+            completed_at: Instant::now(),
+        };
+        self.own_writes.insert(write.key, own);
+        let _ = write.responder.send(Ok(completion));
+    }
+
+    /// Returns the write if it should be retried. `current` is the key's record at `revision`.
+    fn resolve_conflict(&self, mut write: KeyWrite, current: Option<Record>, revision: u64) -> Option<KeyWrite> {
+        let mod_revision = current.as_ref().map_or(0, |record| record.mod_revision);
+        let is_delayed = write.started_at.elapsed() > RECENT || self.failed_at > Some(write.started_at);
+        if mod_revision == write.mod_revision || !is_delayed {
+            (write.mod_revision, write.seen_revision) = (mod_revision, revision);
+            return Some(write);
+        }
+        let is_applied = current.map(|record| record.value) == write.value;
+        let _ = write.responder.send(Ok(Completion { is_applied, revision }));
+        None
+    }
+
+    /// Runs one transaction with the next serial. Also returns the results of `reads` if a condition of `write` fails.
+    async fn commit(
+        &mut self,
+        write: &ConditionalWrite,
+        reads: &[Step],
+        on_outage: OnOutage,
+    ) -> Result<(Completion, Vec<Option<Record>>)> {
+        self.serial += 1;
+        let receipt = &self.history.receipt;
+        loop {
+            self.history.ensure_running()?;
+            let unchanged = Condition::mod_revision(&receipt.key, self.receipt_revision);
+            let transaction = Transaction::when(write.conditions.iter().cloned().chain([unchanged]))
+                .then([receipt.put(self.serial)])
+                .then(write.steps.iter().cloned())
+                .otherwise([Step::get(&receipt.key)])
+                .otherwise(reads.iter().cloned());
+            let mirrored = self.mirror.revision();
+            let should_retry = |error: &Error| {
+                self.failed_at = is_outage(error).then(Instant::now).or(self.failed_at);
+                is_outage(error) && on_outage == OnOutage::Wait
+            };
+            let outcome = retry("write metadata", should_retry, || self.client.transact(&transaction)).await?;
+
+            let mut outputs = outcome.outputs.into_iter();
+            let (serial, revision) = match outputs.next() {
+                Some(Output::Written(written)) if written.revision <= mirrored => {
+                    let evidence = format!("its revision has gone back from {mirrored} to {}", written.revision);
+                    return Err(self.history.report_change(&evidence));
+                }
+                Some(Output::Written(written)) => (self.serial, written.revision),
+                output => {
+                    let record = output.and_then(into_record);
+                    (
+                        serial_of(record.as_ref()),
+                        record.map_or(0, |record| record.mod_revision),
+                    )
+                }
+            };
+            self.history.acknowledge(serial)?;
+            let is_applied = serial == self.serial;
+            if std::mem::replace(&mut self.receipt_revision, revision) == revision || is_applied {
+                let revision = if is_applied { revision } else { outcome.revision };
+                return Ok((Completion { is_applied, revision }, outputs.map(into_record).collect()));
+            }
+        }
+    }
+}
+
+/// Adds queued writes of distinct keys to a batch. Returns the first write that does not fit.
+fn fill_batch(batch: &mut Vec<KeyWrite>, queue: &mut mpsc::Receiver<QueuedWrite>) -> Option<QueuedWrite> {
+    while batch[0].can_be_batched() && batch.len() < BATCH_MAX {
+        match queue.try_recv().ok()? {
+            QueuedWrite::Key(write) if write.can_be_batched() && batch.iter().all(|other| other.key != write.key) => {
+                batch.push(write);
+            }
+            other => return Some(other),
+        }
+    }
+    None
+}
+
+fn into_record(output: Output) -> Option<Record> {
+    match output {
+        Output::Read(record) => record,
+        _ => None,
+    }
+}
