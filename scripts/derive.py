@@ -32,7 +32,7 @@ RULES = (
     (r"(?<=-> )AsyncGenerator\[(.*)\]", r"Generator[\1, None]"),
     (r"\bAsync(?=[A-Z])", ""),
     (r"\bclient\.aio\b", "client.sync"),
-    (r"\baclose\b", "close"),
+    (r"\ba(?=close\b|closing\b)", ""),
     (r"\b__a(?=enter__|exit__)", "__"),
 )
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping
+from contextlib import aclosing
 from functools import partial
 from typing import Any, SupportsIndex
 
@@ -103,8 +104,9 @@ class AsyncBulk(AsyncRequests):
         """
         backlog = Backlog(partial(pipeline.prepare_get, self._codec, revision))
         consistency = self._consistency if consistency is None else consistency
-        async with self._open_reader(keys, backlog) as reader:
-            async for jobs in self._pipelined(reader, consistency, stops_at_error=True):
+        reader = self._create_reader(keys, backlog)
+        async with reader, aclosing(self._pipelined(reader, consistency, stops_at_error=True)) as results:
+            async for jobs in results:
                 if isinstance(jobs, DanubeRaftError):
                     raise jobs
                 for job in jobs:
@@ -122,36 +124,14 @@ class AsyncBulk(AsyncRequests):
         on_incomplete: Callable[[Incomplete], object] | None,
     ) -> int:
         with IncompleteReporter(backlog, on_incomplete) as reporter:
-            async with self._open_reader(items, backlog) as reader:
-                cause = await self._write_batches(reader, on_result, on_error)
+            reader = self._create_reader(items, backlog)
+            async with reader, aclosing(self._pipelined(reader, SESSION, on_error is None)) as results:
+                cause = await _report_writes(results, backlog, on_result, on_error)
             if cause is not None:
                 raise reporter.build_error(cause)
             return backlog.succeeded
 
-    async def _write_batches(
-        self,
-        reader: AsyncReader,
-        on_result: Callable[[Any, Any], object] | None,
-        on_error: Callable[[Any, DanubeRaftError], object] | None,
-    ) -> DanubeRaftError | None:
-        """Write the input and call the callbacks. Return the failure that stopped the writes, if any."""
-        backlog = reader.backlog
-        async for jobs in self._pipelined(reader, SESSION, stops_at_error=on_error is None):
-            if isinstance(jobs, DanubeRaftError):
-                return jobs
-            for job in jobs:
-                if job.error is None:
-                    backlog.succeeded += bool(job.result)
-                    if on_result is not None:
-                        await notify(on_result, job.item, job.result)
-                elif on_error is None:
-                    backlog.failures[backlog.reported] = (job.item, job.error)
-                else:
-                    await notify(on_error, job.item, job.error)
-                backlog.remove_first()
-        return next((error for _, error in backlog.failures.values()), None)
-
-    def _open_reader(self, items: AsyncItems[Any], backlog: Backlog) -> AsyncReader:
+    def _create_reader(self, items: AsyncItems[Any], backlog: Backlog) -> AsyncReader:
         self._pool.check_usable()
         if isinstance(items, str | bytes | Txn):
             raise InvalidArgument(f"expected an iterable of items, not a single {type(items).__name__}")
@@ -159,11 +139,8 @@ class AsyncBulk(AsyncRequests):
 
     async def _pipelined(
         self, reader: AsyncReader, consistency: str, stops_at_error: bool
-    ) -> AsyncIterator[list[Job] | DanubeRaftError]:
-        """Yield the finished jobs in input order. If the cluster is unavailable, yield that error last; errors of the input are raised.
-
-        No request is in flight at a `yield`, so the caller does not need to close this generator.
-        """
+    ) -> AsyncGenerator[list[Job] | DanubeRaftError, None]:
+        """Yield the finished jobs in input order. If the cluster is unavailable, yield that error last; errors of the input are raised."""
         pool, cluster_id = self._pool, 0
         session, serials = pool.session, pool.serials
 
@@ -197,3 +174,26 @@ class AsyncBulk(AsyncRequests):
                 if start:
                     await pause(0)
                 yield finished[start : start + AT_ONCE]
+
+
+async def _report_writes(
+    results: AsyncIterator[list[Job] | DanubeRaftError],
+    backlog: Backlog,
+    on_result: Callable[[Any, Any], object] | None,
+    on_error: Callable[[Any, DanubeRaftError], object] | None,
+) -> DanubeRaftError | None:
+    """Pass the results to the callbacks. Return the failure that stopped the writes, if any."""
+    async for jobs in results:
+        if isinstance(jobs, DanubeRaftError):
+            return jobs
+        for job in jobs:
+            if job.error is None:
+                backlog.succeeded += bool(job.result)
+                if on_result is not None:
+                    await notify(on_result, job.item, job.result)
+            elif on_error is None:
+                backlog.failures[backlog.reported] = (job.item, job.error)
+            else:
+                await notify(on_error, job.item, job.error)
+            backlog.remove_first()
+    return backlog.failures[min(backlog.failures)][1] if backlog.failures else None

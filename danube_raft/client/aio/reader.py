@@ -37,7 +37,7 @@ class AsyncReader:
     """Moves the items of an iterable or an async iterable into a backlog. Leaving its block stops the reading."""
 
     def __init__(self, items: AsyncItems[Any], backlog: Backlog) -> None:
-        self.backlog = backlog
+        self._backlog = backlog
         self._items = items if isinstance(items, AsyncIterable) else chain(items)
         self._task: asyncio.Task[None] | None = None
         self._demand = asyncio.Event()
@@ -50,21 +50,22 @@ class AsyncReader:
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        self._is_closing = True
+        # The traceback of a failed job may keep this reader alive, so release the iterable.
+        self._is_closing, self._items = True, chain()
         interrupt: BaseException | None = None
         while self._task is not None and self._task.cancel():
             try:
                 await asyncio.wait([self._task])
             except asyncio.CancelledError as error:
                 interrupt = error
-        if isinstance(self.backlog.input_error, KeyboardInterrupt | SystemExit):
-            interrupt = self.backlog.input_error
+        if isinstance(self._backlog.input_error, KeyboardInterrupt | SystemExit):
+            interrupt = self._backlog.input_error
         if interrupt is not None:
             raise interrupt
 
     async def read_batch(self) -> list[Job]:
         """Return the next batch, or no jobs at the end of the input."""
-        backlog = self.backlog
+        backlog = self._backlog
         if not isinstance(self._items, AsyncIterable):
             while backlog.needs_items:
                 backlog.read(self._items, AT_ONCE)
@@ -75,7 +76,7 @@ class AsyncReader:
         return backlog.take_batch()
 
     async def _wait_for_batch(self, items: AsyncIterable[Any]) -> None:
-        backlog = self.backlog
+        backlog = self._backlog
         if self._task is None:
             self._task = asyncio.create_task(self._run(items), name="danube-raft-bulk-input")
             _TASKS.add(self._task)
@@ -104,8 +105,8 @@ class AsyncReader:
         if self._is_closing and isinstance(error, Exception):
             message = "the input of a bulk call raised an exception after the call had stopped"
             task.get_loop().call_exception_handler({"message": message, "exception": error})
-        elif not self.backlog.has_ended:
-            self.backlog.end_input(error)
+        elif not self._backlog.has_ended:
+            self._backlog.end_input(error)
         set_once(self._wakeup)
 
     async def _run(self, items: AsyncIterable[Any]) -> None:
@@ -114,10 +115,10 @@ class AsyncReader:
                 await self._read_items(aiter(items))
         except (KeyboardInterrupt, SystemExit) as error:
             # If these exceptions left the task, they would stop the event loop instead of reaching the caller.
-            self.backlog.end_input(error)
+            self._backlog.end_input(error)
 
     async def _read_items(self, items: AsyncIterator[Any]) -> None:
-        backlog, demand = self.backlog, self._demand
+        backlog, demand = self._backlog, self._demand
         for number in count(1):
             try:
                 if not number % AT_ONCE:

@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncGenerator, Sequence
 from contextlib import suppress
 from pathlib import Path
 from types import TracebackType
@@ -199,7 +199,7 @@ class AsyncRequests:
 
     async def _pages(
         self, request: Request[ResultPage[T]], consistency: Consistency = None
-    ) -> AsyncIterator[ResultPage[T]]:
+    ) -> AsyncGenerator[ResultPage[T], None]:
         following: Request[ResultPage[T]] | None = request
         cluster_id = 0
         while following is not None:

@@ -11,6 +11,7 @@ All durations are in milliseconds.
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Callable
+from contextlib import aclosing
 from functools import partial
 from typing import Any, Literal, SupportsIndex, TypeVar, overload
 
@@ -195,8 +196,9 @@ class AsyncMetadataStore(AsyncBulk, AsyncAdministration):
             Compacted: The revision was compacted before the last page was read.
         """
         what = Range(prefix, limit=page_size, revision=revision, keys_only=keys_only, reverse=reverse)
-        async for page in self._pages(operation.records(self._codec, what), consistency):
-            yield page.items
+        async with aclosing(self._pages(operation.records(self._codec, what), consistency)) as pages:
+            async for page in pages:
+                yield page.items
 
     async def keys(
         self, prefix: str | bytes = "", *, revision: int | None = None, consistency: Consistency = None

@@ -6,6 +6,7 @@ Bulk methods of the synchronous client.
 from __future__ import annotations
 
 from collections.abc import Callable, Generator, Iterator, Mapping
+from contextlib import closing
 from functools import partial
 from typing import Any, SupportsIndex
 
@@ -106,8 +107,9 @@ class Bulk(Requests):
         """
         backlog = Backlog(partial(pipeline.prepare_get, self._codec, revision))
         consistency = self._consistency if consistency is None else consistency
-        with self._open_reader(keys, backlog) as reader:
-            for jobs in self._pipelined(reader, consistency, stops_at_error=True):
+        reader = self._create_reader(keys, backlog)
+        with reader, closing(self._pipelined(reader, consistency, stops_at_error=True)) as results:
+            for jobs in results:
                 if isinstance(jobs, DanubeRaftError):
                     raise jobs
                 for job in jobs:
@@ -125,36 +127,14 @@ class Bulk(Requests):
         on_incomplete: Callable[[Incomplete], object] | None,
     ) -> int:
         with IncompleteReporter(backlog, on_incomplete) as reporter:
-            with self._open_reader(items, backlog) as reader:
-                cause = self._write_batches(reader, on_result, on_error)
+            reader = self._create_reader(items, backlog)
+            with reader, closing(self._pipelined(reader, SESSION, on_error is None)) as results:
+                cause = _report_writes(results, backlog, on_result, on_error)
             if cause is not None:
                 raise reporter.build_error(cause)
             return backlog.succeeded
 
-    def _write_batches(
-        self,
-        reader: Reader,
-        on_result: Callable[[Any, Any], object] | None,
-        on_error: Callable[[Any, DanubeRaftError], object] | None,
-    ) -> DanubeRaftError | None:
-        """Write the input and call the callbacks. Return the failure that stopped the writes, if any."""
-        backlog = reader.backlog
-        for jobs in self._pipelined(reader, SESSION, stops_at_error=on_error is None):
-            if isinstance(jobs, DanubeRaftError):
-                return jobs
-            for job in jobs:
-                if job.error is None:
-                    backlog.succeeded += bool(job.result)
-                    if on_result is not None:
-                        notify(on_result, job.item, job.result)
-                elif on_error is None:
-                    backlog.failures[backlog.reported] = (job.item, job.error)
-                else:
-                    notify(on_error, job.item, job.error)
-                backlog.remove_first()
-        return next((error for _, error in backlog.failures.values()), None)
-
-    def _open_reader(self, items: Items[Any], backlog: Backlog) -> Reader:
+    def _create_reader(self, items: Items[Any], backlog: Backlog) -> Reader:
         self._pool.check_usable()
         if isinstance(items, str | bytes | Txn):
             raise InvalidArgument(f"expected an iterable of items, not a single {type(items).__name__}")
@@ -162,11 +142,8 @@ class Bulk(Requests):
 
     def _pipelined(
         self, reader: Reader, consistency: str, stops_at_error: bool
-    ) -> Iterator[list[Job] | DanubeRaftError]:
-        """Yield the finished jobs in input order. If the cluster is unavailable, yield that error last; errors of the input are raised.
-
-        No request is in flight at a `yield`, so the caller does not need to close this generator.
-        """
+    ) -> Generator[list[Job] | DanubeRaftError, None, None]:
+        """Yield the finished jobs in input order. If the cluster is unavailable, yield that error last; errors of the input are raised."""
         pool, cluster_id = self._pool, 0
         session, serials = pool.session, pool.serials
 
@@ -200,3 +177,26 @@ class Bulk(Requests):
                 if start:
                     pause(0)
                 yield finished[start : start + AT_ONCE]
+
+
+def _report_writes(
+    results: Iterator[list[Job] | DanubeRaftError],
+    backlog: Backlog,
+    on_result: Callable[[Any, Any], object] | None,
+    on_error: Callable[[Any, DanubeRaftError], object] | None,
+) -> DanubeRaftError | None:
+    """Pass the results to the callbacks. Return the failure that stopped the writes, if any."""
+    for jobs in results:
+        if isinstance(jobs, DanubeRaftError):
+            return jobs
+        for job in jobs:
+            if job.error is None:
+                backlog.succeeded += bool(job.result)
+                if on_result is not None:
+                    notify(on_result, job.item, job.result)
+            elif on_error is None:
+                backlog.failures[backlog.reported] = (job.item, job.error)
+            else:
+                notify(on_error, job.item, job.error)
+            backlog.remove_first()
+    return backlog.failures[min(backlog.failures)][1] if backlog.failures else None

@@ -12,20 +12,21 @@ from danube_raft.client.core.pipeline import Job
 
 
 class Reader:
-    """Moves the items of an iterable into a backlog. It is a context manager only to match `AsyncReader`."""
+    """Moves the items of an iterable into a backlog. Leaving its block releases the iterable."""
 
     def __init__(self, items: Iterable[Any], backlog: Backlog) -> None:
-        self.backlog = backlog
+        self._backlog = backlog
         self._items = chain(items)
 
     def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *_: object) -> None:
-        pass
+        # The traceback of a failed job may keep this reader alive.
+        self._items = chain()
 
     def read_batch(self) -> list[Job]:
         """Return the next batch, or no jobs at the end of the input."""
-        while self.backlog.needs_items:
-            self.backlog.read(self._items, pipeline.BATCH_ITEMS)
-        return self.backlog.take_batch()
+        while self._backlog.needs_items:
+            self._backlog.read(self._items, pipeline.BATCH_ITEMS)
+        return self._backlog.take_batch()

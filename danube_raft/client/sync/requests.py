@@ -6,7 +6,7 @@ Request dispatch for the synchronous client: endpoint and cluster discovery, pag
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Generator, Sequence
 from contextlib import suppress
 from pathlib import Path
 from types import TracebackType
@@ -199,7 +199,7 @@ class Requests:
 
     def _pages(
         self, request: Request[ResultPage[T]], consistency: Consistency = None
-    ) -> Iterator[ResultPage[T]]:
+    ) -> Generator[ResultPage[T], None, None]:
         following: Request[ResultPage[T]] | None = request
         cluster_id = 0
         while following is not None:

@@ -6,6 +6,7 @@ The synchronous client, `MetadataStore`.
 from __future__ import annotations
 
 from collections.abc import Callable, Generator
+from contextlib import closing
 from functools import partial
 from typing import Any, Literal, SupportsIndex, TypeVar, overload
 
@@ -190,8 +191,9 @@ class MetadataStore(Bulk, Administration):
             Compacted: The revision was compacted before the last page was read.
         """
         what = Range(prefix, limit=page_size, revision=revision, keys_only=keys_only, reverse=reverse)
-        for page in self._pages(operation.records(self._codec, what), consistency):
-            yield page.items
+        with closing(self._pages(operation.records(self._codec, what), consistency)) as pages:
+            for page in pages:
+                yield page.items
 
     def keys(
         self, prefix: str | bytes = "", *, revision: int | None = None, consistency: Consistency = None

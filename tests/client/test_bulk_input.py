@@ -1,0 +1,282 @@
+"""Bulk calls with an input that waits, is cancelled, or depends on its task. `test_bulk_accounting.py` has the model."""
+
+import asyncio
+import contextvars
+import dataclasses
+import gc
+import itertools
+import pickle
+import subprocess
+import sys
+from contextlib import aclosing, closing, suppress
+from pathlib import Path
+
+import pytest
+from fake_node import HOLD, OK
+
+from danube_raft import AsyncMetadataStore, MetadataStore, errors
+from danube_raft.client.aio import reader
+from danube_raft.client.core import pipeline
+
+ROOT = Path(__file__).parents[2]
+ITEMS = [(f"/k/{number}", number) for number in range(100)]
+TIMEOUT_MS = 30_000
+
+
+def queue_of(items):
+    queue = asyncio.Queue()
+    for item in items:
+        queue.put_nowait(item)
+    return queue
+
+
+async def drain(queue):
+    while True:
+        yield await queue.get()
+
+
+def input_tasks():
+    return [task for task in asyncio.all_tasks() if task.get_name() == "danube-raft-bulk-input"]
+
+
+async def test_put_many_writes_the_items_of_an_idle_queue(node):
+    queue, written, stops = queue_of(ITEMS), asyncio.Queue(), []
+    async with AsyncMetadataStore(node.endpoint, TIMEOUT_MS) as store:
+        call = store.put_many(
+            drain(queue), on_result=lambda item, _: written.put(item), on_incomplete=stops.append
+        )
+        task = asyncio.create_task(call)
+        assert [await written.get() for _ in ITEMS] == ITEMS
+        task.cancel()
+        with pytest.raises(asyncio.CancelledError):
+            await task
+    assert len(node.records) == 100
+    assert [(stop.attempted, stop.failures, stop.unsent) for stop in stops] == [(100, [], [])]
+    assert not input_tasks()
+
+
+async def test_put_many_sends_while_the_input_is_never_idle(node, monkeypatch):
+    monkeypatch.setattr(reader, "LINGER_MS", 20)
+    monkeypatch.setattr(pipeline, "BATCH_ITEMS", 100_000)
+    written = []
+
+    async def generate():
+        for number in itertools.takewhile(lambda _: not written, itertools.count()):
+            yield f"/k/{number}", number
+
+    async with AsyncMetadataStore(node.endpoint, TIMEOUT_MS) as store:
+        assert await store.put_many(generate(), on_result=lambda item, _: written.append(item)) < 100_000
+
+
+async def test_wait_for_reports_puts_in_flight_as_uncertain(node):
+    stops = []
+    async with AsyncMetadataStore(node.endpoint, TIMEOUT_MS) as store:
+        node.script += [OK, *[HOLD] * 10_000]
+        task = asyncio.create_task(store.put_many(ITEMS, on_incomplete=stops.append))
+        await asyncio.to_thread(node.until, lambda: len(node.records) == 64)
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(task, 0.001)
+    (stop,) = stops
+    assert [(item, type(error)) for _, item, error in stop.failures] == [
+        (item, errors.Uncertain) for item in ITEMS[:64]
+    ]
+    assert stop.unsent == ITEMS[64:]
+
+
+async def test_failed_put_ends_the_wait_and_leaves_later_items_queued(node):
+    queue = queue_of([("", 1)])
+    async with AsyncMetadataStore(node.endpoint, TIMEOUT_MS) as store:
+        with pytest.raises(errors.Incomplete):
+            await store.put_many(drain(queue))
+        queue.put_nowait(ITEMS[0])
+        await store.revision()
+    assert queue.qsize() == 1
+
+
+async def test_item_yielded_during_repeated_cancellation_is_reported(node):
+    waiting, stops, closed = asyncio.Queue(), [], []
+
+    async def flush_on_cancel():
+        try:
+            for _ in range(2):
+                waiting.put_nowait(None)
+                with suppress(asyncio.CancelledError):
+                    await asyncio.Future()
+            yield ITEMS[0]
+        finally:
+            closed.append(True)
+
+    async with AsyncMetadataStore(node.endpoint, TIMEOUT_MS) as store:
+        task = asyncio.create_task(store.put_many(flush_on_cancel(), on_incomplete=stops.append))
+        for _ in range(2):
+            await waiting.get()
+            task.cancel()
+        with pytest.raises(asyncio.CancelledError):
+            await task
+    assert (stops[0].unsent, closed) == ([ITEMS[0]], [True])
+
+
+@pytest.mark.parametrize("last_key", ["/k/0", ""], ids=["exhausted", "stopped"])
+async def test_generator_keeps_its_task_and_context(node, last_key):
+    variable, tasks = contextvars.ContextVar("variable"), []
+
+    async def generate():
+        assert variable.get() == "caller"
+        token = variable.set("generator")
+        try:
+            for key in ("/k/0", last_key, "/k/0", "/k/0"):
+                tasks.append(asyncio.current_task())
+                yield key, variable.get()
+        finally:
+            variable.reset(token)
+            tasks.append(asyncio.current_task())
+
+    variable.set("caller")
+    async with AsyncMetadataStore(node.endpoint, TIMEOUT_MS) as store, aclosing(generate()) as items:
+        with suppress(errors.Incomplete):
+            await store.put_many(items)
+    assert len(set(tasks)) == 1
+    assert node.records["/k/0"][1] == b'"generator"'
+
+
+@pytest.mark.parametrize("second_key", ["/b", "/a"], ids=["while it waits", "at its yield"])
+async def test_timeout_inside_the_generator_ends_only_the_input(node, second_key):
+    """A repeated key fills the batch, so the generator is suspended at its `yield` when the timeout expires."""
+    timeouts = []
+
+    async def collect():
+        with suppress(TimeoutError):
+            async with asyncio.timeout(None) as timeout:
+                timeouts.append(timeout)
+                async for item in drain(queue_of([("/a", 1), (second_key, 2)])):
+                    yield item
+        yield "/last", 3
+
+    def expire(item, _):
+        if item == ("/a", 1):
+            timeouts[0].reschedule(0)
+
+    async with AsyncMetadataStore(node.endpoint, TIMEOUT_MS) as store:
+        assert await store.put_many(collect(), on_result=expire) == 3
+
+
+async def test_failed_cleanup_of_the_input_is_logged(node):
+    logged = []
+    asyncio.get_running_loop().set_exception_handler(lambda _, context: logged.append(context["exception"]))
+
+    async def generate():
+        try:
+            yield "", 1
+            await asyncio.Future()
+        finally:
+            raise OSError("cleanup")
+
+    async with AsyncMetadataStore(node.endpoint, TIMEOUT_MS) as store:
+        with pytest.raises(errors.Incomplete):
+            await store.put_many(generate())
+    assert [str(error) for error in logged] == ["cleanup"]
+
+
+async def test_get_many_yields_while_the_queue_is_idle_and_closes(node):
+    queue = asyncio.Queue()
+    async with AsyncMetadataStore(node.endpoint, TIMEOUT_MS) as store:
+        await store.put_many(ITEMS)
+        async with aclosing(store.get_many(drain(queue))) as records:
+            for key, value in ITEMS[:3]:
+                queue.put_nowait(key)
+                assert (await anext(records)).value == value
+        assert not input_tasks()
+        queue.put_nowait("/k/3")
+        await store.revision()
+    assert queue.qsize() == 1
+
+
+async def test_abandoned_get_many_stops_its_input_task(node):
+    logged = []
+    asyncio.get_running_loop().set_exception_handler(lambda _, context: logged.append(context))
+    async with AsyncMetadataStore(node.endpoint, TIMEOUT_MS) as store:
+        cycle = [store.get_many(drain(queue_of(["/a"])))]
+        cycle.append(cycle)
+        await anext(cycle[0])
+        tasks = input_tasks()
+        del cycle
+        gc.collect()
+        await asyncio.wait(tasks)
+    assert not logged
+
+
+def test_closed_get_many_releases_its_input(node):
+    released = []
+
+    def keys():
+        try:
+            yield from itertools.repeat("")
+        finally:
+            released.append(True)
+
+    with MetadataStore(node.endpoint, TIMEOUT_MS) as store:
+        with closing(store.get_many(itertools.chain(["/a"], keys()))) as records:
+            assert next(records) is None
+            assert not released
+        assert released
+
+
+def test_incomplete_lists_the_items_that_were_read_ahead(store):
+    with pytest.raises(errors.Incomplete) as caught:
+        store.put_many([("", 0), *ITEMS])
+    error = pickle.loads(pickle.dumps(caught.value))
+    assert (error.attempted, error.unsent) == (1, ITEMS)
+
+
+def test_interrupt_without_on_incomplete_gets_a_note(node):
+    @dataclasses.dataclass(frozen=True)
+    class FrozenInterrupt(BaseException):
+        pass
+
+    def generate(error):
+        yield from ITEMS
+        raise error
+
+    with MetadataStore(node.endpoint) as store:
+        with pytest.raises(KeyboardInterrupt, match="100 not sent, 0 failed"):
+            store.put_many(generate(KeyboardInterrupt))
+        with pytest.raises(FrozenInterrupt):
+            store.put_many(generate(FrozenInterrupt))
+
+
+def test_async_on_incomplete_is_rejected(store):
+    async def on_incomplete(_):
+        pass
+
+    with pytest.raises(errors.InvalidArgument, match="must not be async"):
+        store.put_many(ITEMS, on_incomplete=on_incomplete)
+
+
+PROGRAM = """
+from contextlib import aclosing, closing
+from typing import assert_type
+
+from danube_raft import AsyncMetadataStore, Leadership, MetadataStore, Record
+
+def read(store: MetadataStore) -> None:
+    with closing(store.get_many(["/a"])) as records, closing(store.pages("/")) as pages:
+        assert_type(next(records), Record | None)
+        assert_type(next(pages), list[Record])
+    with closing(store.leadership().changes()) as changes, closing(store.watch("/")):
+        assert_type(next(changes), Leadership)
+
+async def read_async(store: AsyncMetadataStore) -> None:
+    async with aclosing(store.get_many(["/a"])) as records, aclosing(store.pages("/")) as pages:
+        assert_type(await anext(records), Record | None)
+        assert_type(await anext(pages), list[Record])
+    async with aclosing(store.leadership().changes()) as changes, aclosing(store.watch("/")):
+        assert_type(await anext(changes), Leadership)
+"""
+
+
+def test_closing_a_public_generator_passes_mypy(tmp_path):
+    program = tmp_path / "program.py"
+    program.write_text(PROGRAM)
+    command = [sys.executable, "-m", "mypy", "--follow-imports=silent", f"--cache-dir={tmp_path}", program]
+    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr

@@ -1,0 +1,235 @@
+"""A call stores the values that it received, even if the application modifies them immediately afterwards.
+
+Every argument is a fresh mutable object. It is overwritten when the client starts its next request, or when a bulk call
+resumes its input. Stored values often have a different JSON encoding, so that comparisons need several requests.
+`ARGUMENT_SEEDS` sets the number of seeds.
+"""
+
+import inspect
+import json
+import os
+import pickle
+import random
+
+import pytest
+
+from danube_raft import AsyncMetadataStore, Key, MetadataStore, errors, when
+from danube_raft.client.core import comparison
+
+SEEDS = int(os.environ.get("ARGUMENT_SEEDS", "4"))
+OPERATIONS = 50
+TIMEOUT_MS = 30_000
+CLIENTS = pytest.mark.parametrize("client", [MetadataStore, AsyncMetadataStore])
+
+
+async def resolve(result):
+    return await result if inspect.iscoroutine(result) else result
+
+
+async def close(handle):
+    await resolve(handle.aclose() if hasattr(handle, "aclose") else handle.close())
+
+
+class Application:
+    """Performs random operations on a client, and on a dict of the number that each key must hold."""
+
+    def __init__(self, store, raw, seed, monkeypatch):
+        self.store, self.raw, self.monkeypatch = store, raw, monkeypatch
+        self.random = random.Random(seed)
+        self.prefix = f"/{seed}/"
+        self.keys = [f"{self.prefix}{name}" for name in "abcdef"]
+        self.model = {}
+        self.lent = []
+        send = store._call
+
+        def overwrite_and_send(*args, **named):
+            self.overwrite()
+            return send(*args, **named)
+
+        monkeypatch.setattr(store, "_call", overwrite_and_send)
+
+    def lend(self, number):
+        inner = [number]
+        self.lent.append(inner)
+        return {"n": inner}
+
+    def overwrite(self):
+        while self.lent:
+            self.lent.pop()[:] = ["/overwritten"]
+
+    def choose(self):
+        return self.random.choice(self.keys), self.random.randrange(3)
+
+    def build_txn(self, key, other_key):
+        """Return a transaction on two keys, and apply it to the model."""
+        expected, *numbers = (self.random.randrange(3) for _ in range(4))
+        held = self.model.get(key) == expected
+        nested = when().then(Key(other_key).put(self.lend(numbers[1])))
+        txn = when(Key(key).has(value=self.lend(expected))).then(Key(key).put(self.lend(numbers[0])), nested)
+        if held:
+            self.model |= {key: numbers[0], other_key: numbers[1]}
+        if self.random.random() < 0.6:
+            step = Key(key).put(self.lend(numbers[2]))
+            txn = txn.otherwise(self.random.choice([step, when().then(step)]))
+            if not held:
+                self.model[key] = numbers[2]
+        return txn
+
+    async def write_other_encoding(self):
+        for key in self.random.sample(self.keys, 4):
+            self.model[key] = self.random.randrange(3)
+            self.raw.put(key, b'{ "n": [%d.0] }' % self.model[key])
+
+    async def put(self):
+        key, number = self.choose()
+        self.model[key] = number
+        if self.random.random() < 0.5:
+            await resolve(self.store.put(key, self.lend(number)))
+        else:
+            await resolve(self.store.put_with_ttl(key, self.lend(number), 3_600_000))
+
+    async def compare_and_swap(self):
+        (key, expected), new = self.choose(), self.random.randrange(3)
+        swapped = await resolve(self.store.compare_and_swap(key, self.lend(expected), self.lend(new)))
+        assert bool(swapped) == (self.model.get(key) == expected)
+        if swapped:
+            self.model[key] = new
+
+    async def txn(self):
+        await resolve(self.store.txn(self.build_txn(*self.random.sample(self.keys, 2))))
+
+    async def contended_txn(self):
+        """After its last round, the client lets the nodes compare bytes."""
+        key, other_key = self.random.sample(self.keys, 2)
+        self.model[key] = self.random.randrange(3)
+        await resolve(self.store.put(key, self.lend(self.model[key])))
+        with self.monkeypatch.context() as patch:
+            patch.setattr(comparison, "ROUNDS", 1)
+            await resolve(self.store.txn(self.build_txn(key, other_key)))
+
+    async def put_many(self):
+        pair = []
+
+        def pairs():
+            for _ in range(8):
+                key, number = self.choose()
+                self.model[key] = number
+                pair[:] = key, self.lend(number)
+                yield pair
+
+        await resolve(self.store.put_many(self.overwriting(pairs())))
+
+    async def txn_many(self):
+        keys = self.random.sample(self.keys, 6)
+        await resolve(self.store.txn_many(self.overwriting(map(self.build_txn, keys[:3], keys[3:]))))
+
+    def overwriting(self, items):
+        def generate():
+            for item in items:
+                yield item
+                self.overwrite()
+
+        async def generate_async():
+            for item in generate():
+                yield item
+
+        is_async = isinstance(self.store, AsyncMetadataStore) and self.random.random() < 0.5
+        return generate_async() if is_async else generate()
+
+    async def lock(self):
+        name, number = f"/locks{self.prefix}", self.random.randrange(3)
+        if self.random.random() < 0.5:
+            lock = self.store.lock(name, value=self.lend(number))
+        else:
+            lock = self.store.election(name).campaign(self.lend(number))
+        self.overwrite()
+        await resolve(lock.open())
+        assert json.loads(self.raw.get(lock.key).value) == {"n": [number]}
+        await close(lock)
+
+    async def set_user(self):
+        paths = self.random.sample(self.keys, 2)
+        self.lent.append(list(paths))
+        await resolve(self.store.set_user("reader", read=self.lent[-1]))
+        assert sorted(self.raw.users("reader")["reader"]["read"]) == sorted(paths)
+
+    async def watch(self):
+        key, number = self.choose()
+        self.model[key] = number
+        revision = self.raw.put(key, b'{"n":[%d]}' % number).revision
+        self.lent.append([key])
+        watch = self.store.watch(self.lent[-1], from_revision=revision)
+        self.overwrite()
+        self.raw.put("/overwritten", b"0")
+        event = await anext(watch) if hasattr(watch, "__anext__") else next(watch)
+        assert event.key == key
+        await close(watch)
+
+    async def run(self):
+        comparisons = [self.write_other_encoding, self.compare_and_swap, self.txn, self.txn_many]
+        others = [self.put, self.put_many, self.contended_txn, self.lock, self.set_user, self.watch]
+        for operation in self.random.choices(2 * comparisons + others, k=OPERATIONS):
+            await operation()
+            stored = {record.key: json.loads(record.value) for record in self.raw.get_prefix(self.prefix)}
+            assert stored == {key: {"n": [number]} for key, number in self.model.items()}, operation.__name__
+
+
+@CLIENTS
+@pytest.mark.parametrize("seed", range(SEEDS))
+async def test_modified_arguments_do_not_change_what_is_stored(danube_node, client, seed, monkeypatch):
+    endpoints = [danube_node.endpoint]
+    store = client(endpoints, TIMEOUT_MS)
+    endpoints.clear()
+    try:
+        with MetadataStore(danube_node.endpoint, TIMEOUT_MS, raw=True) as raw:
+            await Application(store, raw, seed, monkeypatch).run()
+    finally:
+        await close(store)
+
+
+def test_reused_transaction_takes_its_values_at_each_run(make, danube_node):
+    row = {"n": 0}
+    txn = when().then(Key("/a").put(row))
+    with make(danube_node.endpoint, TIMEOUT_MS) as store:
+        pickled = pickle.dumps(txn)
+        for row["n"] in (1, 2):
+            store.txn(txn)
+            assert store.get("/a").value == row
+        store.txn(pickle.loads(pickled))
+        assert store.get("/a").value == {"n": 0}
+
+
+def test_raw_buffer_is_copied_when_it_is_yielded(make, node):
+    buffer = bytearray(1)
+
+    def pairs():
+        for buffer[0] in range(4):
+            yield f"/k/{buffer[0]}", memoryview(buffer) if buffer[0] % 2 else buffer
+
+    with make(node.endpoint, raw=True) as store:
+        store.put_many(pairs())
+    assert [record[1] for record in node.records.values()] == [b"\0", b"\1", b"\2", b"\3"]
+
+
+class IdentityCodec:
+    encode = decode = staticmethod(lambda value: value)
+
+
+@pytest.mark.parametrize(
+    "buffer", [bytearray(b"/a"), memoryview(bytearray(b"/a"))], ids=["bytearray", "memoryview"]
+)
+def test_mutable_key_or_codec_result_is_never_sent(make, node, buffer):
+    """A request keeps its arguments for retries, so it accepts only immutable ones."""
+    with make(node.endpoint, codec=IdentityCodec()) as store:
+        for key, value in ((buffer, b"1"), ("/a", buffer)):
+            txns = [when().then(Key(key).put(value)), when(Key(key).has(value=value))]
+            rejected = []
+            store.put_many(
+                [(key, value)], on_error=lambda _, error, found=rejected: found.append(type(error))
+            )
+            store.txn_many(txns, on_error=lambda _, error, found=rejected: found.append(type(error)))
+            assert rejected == [errors.InvalidArgument] * 3
+            for method, *args in (("put", key, value), ("compare_and_swap", key, value, b"2")):
+                with pytest.raises(errors.InvalidArgument):
+                    getattr(store, method)(*args)
+    assert {request[1] for request in node.requests} == {"range"}
