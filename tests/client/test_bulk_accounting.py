@@ -15,6 +15,7 @@ import pytest
 from fake_node import OK, FakeNode
 
 from danube_raft import AsyncMetadataStore, Key, MetadataStore, errors, when
+from danube_raft.client.aio import reader
 from danube_raft.client.core import pipeline
 from danube_raft.client.value import JsonCodec
 from danube_raft.wire import client as wire
@@ -187,6 +188,7 @@ def scenarios(node, monkeypatch, endings):
         node.scenario = scenario = Scenario(seed, endings)
         monkeypatch.setattr(pipeline, "BATCH_ITEMS", scenario.random.choice([3, 10, 10_000]))
         monkeypatch.setattr(pipeline, "WINDOW_FIRST", scenario.random.choice([2, 64]))
+        monkeypatch.setattr(reader, "GRACE_MS", scenario.random.choice([0, 5]))
         yield scenario
 
 
@@ -304,7 +306,8 @@ def test_async_bulk_write_reports_each_item_once(monkeypatch):
             for scenario in scenarios(node, monkeypatch, endings):
                 async with asyncio.timeout(TIMEOUT_MS / 1000):
                     raised = await run_async_scenario(store, scenario)
-                assert len(asyncio.all_tasks()) == 1
+                # The event loop closes an abandoned input in a task of its own.
+                assert "danube-raft-bulk-input" not in {task.get_name() for task in asyncio.all_tasks()}
                 outcomes.update(count_outcomes(scenario.check(raised)))
 
     with CountingNode() as node:

@@ -83,7 +83,8 @@ async def test_wait_for_reports_puts_in_flight_as_uncertain(node):
     assert stop.unsent == ITEMS[64:]
 
 
-async def test_failed_put_ends_the_wait_and_leaves_later_items_queued(node):
+async def test_failed_put_ends_the_wait_and_leaves_later_items_queued(node, monkeypatch):
+    monkeypatch.setattr(reader, "GRACE_MS", 10)
     queue = queue_of([("", 1)])
     async with AsyncMetadataStore(node.endpoint, TIMEOUT_MS) as store:
         with pytest.raises(errors.Incomplete):
@@ -91,6 +92,32 @@ async def test_failed_put_ends_the_wait_and_leaves_later_items_queued(node):
         queue.put_nowait(ITEMS[0])
         await store.revision()
     assert queue.qsize() == 1
+
+
+@pytest.mark.parametrize("is_waiting", [False, True], ids=["at its yield", "while it waits"])
+async def test_generator_resumes_after_the_call_has_failed(node, monkeypatch, is_waiting):
+    """Without `is_waiting`, a repeated key fills the batch, which suspends the generator."""
+    monkeypatch.setattr(reader, "GRACE_MS", TIMEOUT_MS)
+    has_failed = asyncio.Event()
+
+    async def generate():
+        yield "/a", 1
+        if is_waiting:
+            await has_failed.wait()
+        yield "/a", 2
+        for item in ITEMS:
+            yield item
+
+    def fail(*_):
+        asyncio.get_running_loop().call_later(0.01, has_failed.set)
+        raise OSError
+
+    items, stops = generate(), []
+    async with AsyncMetadataStore(node.endpoint, TIMEOUT_MS) as store:
+        with pytest.raises(OSError):  # noqa: PT011 -- the callback's own error
+            await store.put_many(items, on_result=fail, on_incomplete=stops.append)
+    assert [item for _, item, _ in stops[0].results] == [("/a", 1)]
+    assert [*stops[0].unsent, *[item async for item in items]] == [("/a", 2), *ITEMS]
 
 
 async def test_item_yielded_during_repeated_cancellation_is_reported(node):
@@ -106,8 +133,8 @@ async def test_item_yielded_during_repeated_cancellation_is_reported(node):
         finally:
             closed.append(True)
 
-    async with AsyncMetadataStore(node.endpoint, TIMEOUT_MS) as store:
-        task = asyncio.create_task(store.put_many(flush_on_cancel(), on_incomplete=stops.append))
+    async with AsyncMetadataStore(node.endpoint, TIMEOUT_MS) as store, aclosing(flush_on_cancel()) as items:
+        task = asyncio.create_task(store.put_many(items, on_incomplete=stops.append))
         for _ in range(2):
             await waiting.get()
             task.cancel()
@@ -116,15 +143,14 @@ async def test_item_yielded_during_repeated_cancellation_is_reported(node):
     assert (stops[0].unsent, closed) == ([ITEMS[0]], [True])
 
 
-@pytest.mark.parametrize("last_key", ["/k/0", ""], ids=["exhausted", "stopped"])
-async def test_generator_keeps_its_task_and_context(node, last_key):
+async def test_generator_keeps_its_task_and_context(node):
     variable, tasks = contextvars.ContextVar("variable"), []
 
     async def generate():
         assert variable.get() == "caller"
         token = variable.set("generator")
         try:
-            for key in ("/k/0", last_key, "/k/0", "/k/0"):
+            for key in ["/k/0"] * 4:
                 tasks.append(asyncio.current_task())
                 yield key, variable.get()
         finally:
@@ -133,8 +159,7 @@ async def test_generator_keeps_its_task_and_context(node, last_key):
 
     variable.set("caller")
     async with AsyncMetadataStore(node.endpoint, TIMEOUT_MS) as store, aclosing(generate()) as items:
-        with suppress(errors.Incomplete):
-            await store.put_many(items)
+        await store.put_many(items)
     assert len(set(tasks)) == 1
     assert node.records["/k/0"][1] == b'"generator"'
 
@@ -160,7 +185,8 @@ async def test_timeout_inside_the_generator_ends_only_the_input(node, second_key
         assert await store.put_many(collect(), on_result=expire) == 3
 
 
-async def test_failed_cleanup_of_the_input_is_logged(node):
+async def test_failed_cleanup_of_the_input_is_logged(node, monkeypatch):
+    monkeypatch.setattr(reader, "GRACE_MS", 10)
     logged = []
     asyncio.get_running_loop().set_exception_handler(lambda _, context: logged.append(context["exception"]))
 

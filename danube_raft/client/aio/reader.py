@@ -6,6 +6,8 @@ or `asyncio.timeout` across a `yield`. One task therefore runs an async iterable
 
 - The task starts an `__anext__` only while the call waits for a batch, and stores each item in the backlog at once.
 - The call does not end before the task, so no item is taken from the input afterwards.
+- A call that stops early leaves the iterable resumable, as a plain loop does. Cancelling a pending `__anext__` ends an
+  async generator, so the call first waits for it, unless the call itself is cancelled or interrupted.
 - Exceptions of the iterable, including `KeyboardInterrupt`, are raised in the caller's task.
 
 A synchronous iterable runs in the caller's task.
@@ -28,6 +30,8 @@ from danube_raft.client.core.pipeline import Job
 IDLE_MS = 5
 LINGER_MS = 100
 """A batch that is not full is sent when the input has yielded nothing for IDLE_MS, or LINGER_MS after its first item."""
+GRACE_MS = 2_000
+"""How long a failed call waits for a pending `__anext__` before it cancels it."""
 
 _TASKS: set[asyncio.Task[None]] = set()
 """Keeps the task of an abandoned `get_many` alive until the event loop closes that generator."""
@@ -49,15 +53,20 @@ class AsyncReader:
     async def __aenter__(self) -> Self:
         return self
 
-    async def __aexit__(self, *_: object) -> None:
+    async def __aexit__(self, _kind: object, cause: BaseException | None, _trace: object) -> None:
         # The traceback of a failed job may keep this reader alive, so release the iterable.
         self._is_closing, self._items = True, chain()
         interrupt: BaseException | None = None
-        while self._task is not None and self._task.cancel():
+        grace_s = GRACE_MS / 1000 if cause is None or isinstance(cause, Exception) else 0
+        self._demand.set()
+        while self._task is not None and not self._task.done():
+            if not grace_s:
+                self._task.cancel()
             try:
-                await asyncio.wait([self._task])
+                await asyncio.wait([self._task], timeout=grace_s or None)
             except asyncio.CancelledError as error:
                 interrupt = error
+            grace_s = 0
         if isinstance(self._backlog.input_error, KeyboardInterrupt | SystemExit):
             interrupt = self._backlog.input_error
         if interrupt is not None:
@@ -126,20 +135,19 @@ class AsyncReader:
                 while not demand.is_set():
                     await demand.wait()
             except asyncio.CancelledError as error:
-                if not inspect.isasyncgen(items) or items.ag_frame is None:
+                if self._is_closing or not inspect.isasyncgen(items) or items.ag_frame is None:
                     raise
-                # The generator cleans up in its own task. The cancellation may also come from a timeout that it handles.
+                # The cancellation may come from a timeout that the generator has opened, and handles.
                 item = await items.athrow(error)
             else:
+                if self._is_closing:
+                    return
                 item = await anext(items)
             backlog.items.append(item)
             if self._is_closing:
-                break
+                return
             if backlog.add_job(item):
                 demand.clear()
                 set_once(self._wakeup)
             elif len(backlog.items) == 1:
                 set_once(self._wakeup)
-        # The input has yielded an item in spite of its cancellation.
-        if inspect.isasyncgen(items):
-            await items.aclose()
