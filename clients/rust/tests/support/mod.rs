@@ -152,7 +152,7 @@ impl Drop for Node {
 }
 
 /// Returns a free address that no other test gets. The port is below the kernel's ephemeral range.
-fn free_address() -> String {
+pub fn free_address() -> String {
     static NEXT: AtomicU16 = AtomicU16::new(0);
     loop {
         let offset = u32::from(NEXT.fetch_add(1, Ordering::Relaxed));

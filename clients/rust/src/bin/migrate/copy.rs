@@ -1,0 +1,83 @@
+//! The copy of the metadata, and the file that holds it. After the brokers have stopped, it may be the only copy.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io::{ErrorKind, Write as _};
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::Path;
+
+use anyhow::{Context as _, Result};
+use serde::{Deserialize, Serialize};
+
+use crate::wire::Record;
+
+#[derive(Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct MetadataCopy {
+    /// Whether the fence held until all brokers had stopped, so that the copy includes their last change.
+    pub is_final: bool,
+    /// The Raft address of each voter.
+    pub brokers: BTreeMap<u64, String>,
+    /// The JSON text of each key.
+    pub values: BTreeMap<String, String>,
+    /// The last allocated ID of each counter.
+    pub counters: BTreeMap<String, u64>,
+}
+
+impl MetadataCopy {
+    /// Omits registrations, which have a TTL, and cursors, because a restarted broker numbers messages from 0.
+    pub fn new(
+        brokers: BTreeMap<u64, String>,
+        records: BTreeMap<String, Record>,
+        counters: BTreeMap<String, u64>,
+    ) -> MetadataCopy {
+        let values = records
+            .into_iter()
+            .filter(|(key, record)| record.ttl_ms.is_none() && !is_cursor(key))
+            .map(|(key, record)| (key, record.value.to_string()));
+        MetadataCopy {
+            is_final: false,
+            brokers,
+            values: values.collect(),
+            counters,
+        }
+    }
+
+    /// Returns `None` if the file does not exist.
+    pub fn load(path: &Path) -> Result<Option<MetadataCopy>> {
+        let text = match fs::read(path) {
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+            result => result.with_context(|| format!("failed to read {}", path.display()))?,
+        };
+        let copy = serde_json::from_slice(&text);
+        let copy =
+            copy.with_context(|| format!("{} exists, but is not a copy of Danube's metadata", path.display()))?;
+        Ok(Some(copy))
+    }
+
+    /// Replaces the file atomically and durably. Only its owner can read it, because it holds Danube's permissions.
+    pub fn save(&self, path: &Path) -> Result<()> {
+        let write = || -> std::io::Result<()> {
+            let path = std::path::absolute(path)?;
+            let mut temporary = path.clone().into_os_string();
+            temporary.push(".partial");
+            let mut options = File::options();
+            let mut file = options
+                .write(true)
+                .create(true)
+                .truncate(true)
+                .mode(0o600)
+                .open(&temporary)?;
+            file.write_all(&serde_json::to_vec_pretty(self)?)?;
+            file.sync_all()?;
+            fs::rename(temporary, &path)?;
+            File::open(path.parent().unwrap_or(&path))?.sync_all()
+        };
+        write().with_context(|| format!("failed to write {}", path.display()))
+    }
+}
+
+fn is_cursor(key: &str) -> bool {
+    let segments: Vec<&str> = key.split('/').collect();
+    matches!(segments[..], ["", "topics", _, _, "subscriptions", _, .., "cursor"])
+}

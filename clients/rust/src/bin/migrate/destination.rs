@@ -1,0 +1,138 @@
+//! The danube-raft cluster that receives the copy.
+//!
+//! Under Danube's prefixes, the destination may hold only a part of the copy, as an interrupted import leaves it. Each
+//! write is conditional on what was read, so a repeated or concurrent import neither overwrites a key nor advances a
+//! counter twice.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use anyhow::{bail, Context as _, Result};
+use danube_raft_client::{Client, Condition, Step, Transaction};
+
+use crate::copy::MetadataCopy;
+
+/// The prefixes that every Danube cluster uses. The prefix of the storage metadata is a setting of the brokers.
+const DANUBE_PREFIXES: [&str; 5] = ["/auth/", "/cluster/", "/namespaces/", "/schemas/", "/topics/"];
+const COUNTER_PREFIX: &str = "/counters/";
+/// The nodes' limits for a transaction are 128 steps and 1.5 MiB.
+const MAX_BATCH_KEYS: usize = 100;
+const MAX_BATCH_BYTES: usize = 256 << 10;
+/// The nodes' limit for one allocation.
+const MAX_ALLOCATED_IDS: u64 = 1_000_000;
+/// An import takes one round, or one for each allocation of its largest counter.
+const MAX_ROUNDS: usize = 100;
+
+/// A write, and the condition under which it is still needed.
+type Write = (Condition, Step);
+
+pub struct Destination {
+    /// Its reads must be linearizable.
+    pub client: Client,
+}
+
+impl Destination {
+    /// Checks that the nodes respond, hold no Danube metadata, and permit writes to it.
+    pub async fn check_empty(&self) -> Result<()> {
+        let empty = MetadataCopy::new(BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
+        self.plan(&empty).await?;
+        let steps = DANUBE_PREFIXES.map(|prefix| Step::put(&format!("{prefix}key"), ""));
+        self.dry_run(steps).await
+    }
+
+    /// Checks that the nodes would accept every write of the import, without changing anything.
+    pub async fn check_import(&self, copy: &MetadataCopy) -> Result<()> {
+        for batch in self.plan(copy).await? {
+            self.dry_run(batch.into_iter().map(|(_, step)| step)).await?;
+        }
+        Ok(())
+    }
+
+    /// Writes what the destination lacks, until reading it back shows no difference from the copy.
+    pub async fn import(&self, copy: &MetadataCopy) -> Result<()> {
+        for _ in 0..MAX_ROUNDS {
+            let batches = self.plan(copy).await?;
+            if batches.is_empty() {
+                return Ok(());
+            }
+            for batch in batches {
+                let (conditions, steps): (Vec<_>, Vec<_>) = batch.into_iter().unzip();
+                let outcome = self.client.transact(&Transaction::when(conditions).then(steps)).await;
+                // If a condition fails, the next round finds out whether the other write was part of the copy.
+                outcome.context("failed to write to danube-raft")?;
+            }
+        }
+        bail!("danube-raft still differs from the copy after {MAX_ROUNDS} rounds of writes")
+    }
+
+    /// The nodes check the permissions and limits of steps even if the conditions, as here, cannot hold.
+    async fn dry_run(&self, steps: impl IntoIterator<Item = Step>) -> Result<()> {
+        let never = [Condition::exists("/cluster/key"), Condition::absent("/cluster/key")];
+        let outcome = self.client.transact(&Transaction::when(never).then(steps)).await;
+        outcome.context("danube-raft does not accept the metadata")?;
+        Ok(())
+    }
+
+    /// Returns the next writes, in batches. Fails if the destination holds Danube metadata that is not in the copy.
+    async fn plan(&self, copy: &MetadataCopy) -> Result<Vec<Vec<Write>>> {
+        let mut existing = self.read(copy).await.context("failed to read from danube-raft")?;
+        let (mut batches, mut batch_bytes): (Vec<Vec<Write>>, usize) = (Vec::new(), 0);
+        for (key, value) in &copy.values {
+            match existing.remove(key) {
+                Some(found) if found == value.as_bytes() => continue,
+                Some(_) => bail!(foreign_metadata(key)),
+                None => {}
+            }
+            let write = (Condition::absent(key), Step::put(key, value.clone()));
+            let bytes = 2 * key.len() + value.len();
+            batch_bytes += bytes;
+            match batches.last_mut() {
+                Some(batch) if batch.len() < MAX_BATCH_KEYS && batch_bytes <= MAX_BATCH_BYTES => batch.push(write),
+                _ => {
+                    batches.push(vec![write]);
+                    batch_bytes = bytes;
+                }
+            }
+        }
+        for (name, &last_id) in &copy.counters {
+            let key = format!("{COUNTER_PREFIX}{name}");
+            let (condition, allocated) = match existing.remove(&key) {
+                Some(found) => (Condition::value(&key, &*found), serde_json::from_slice(&found).ok()),
+                None => (Condition::absent(&key), Some(0)),
+            };
+            let missing = allocated.and_then(|allocated| last_id.checked_sub(allocated));
+            let missing = missing.with_context(|| foreign_metadata(&key))?;
+            if missing > 0 {
+                let step = Step::allocate_ids(name, missing.min(MAX_ALLOCATED_IDS));
+                batches.push(vec![(condition, step)]);
+            }
+        }
+        match existing.keys().next() {
+            Some(key) => bail!(foreign_metadata(key)),
+            None => Ok(batches),
+        }
+    }
+
+    /// Reads the keys and the counters under Danube's prefixes and under the top-level prefixes of the copy.
+    async fn read(&self, copy: &MetadataCopy) -> Result<BTreeMap<String, Vec<u8>>> {
+        let names = copy.values.keys().chain(copy.counters.keys());
+        let prefixes: BTreeSet<&str> = names.map(|name| top_prefix(name)).chain(DANUBE_PREFIXES).collect();
+        let mut existing = BTreeMap::new();
+        for prefix in prefixes {
+            for prefix in [prefix, &format!("{COUNTER_PREFIX}{prefix}")] {
+                let records = self.client.range(prefix).await?.records;
+                existing.extend(records.into_iter().map(|record| (record.key, record.value)));
+            }
+        }
+        Ok(existing)
+    }
+}
+
+/// Returns `/a/` for `/a/b/c`.
+fn top_prefix(key: &str) -> &str {
+    let slash = key.match_indices('/').find(|(offset, _)| *offset > 0);
+    slash.map_or(key, |(offset, _)| &key[..=offset])
+}
+
+fn foreign_metadata(key: &str) -> String {
+    format!("danube-raft already holds other Danube metadata, such as {key}: migrate to a new danube-raft cluster")
+}

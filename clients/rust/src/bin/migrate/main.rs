@@ -1,0 +1,161 @@
+//! `danube-raft-migrate` moves the metadata of a running Danube cluster from its embedded store to danube-raft.
+//!
+//! Everything that can be checked is checked while the brokers still run, because the embedded store may be unable to
+//! restart. The destination is written only from the file, and only after the brokers have stopped.
+
+mod copy;
+mod destination;
+mod fence;
+mod learner;
+mod replica;
+mod transport;
+mod wire;
+
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+use std::time::Duration;
+
+use anyhow::{bail, ensure, Context as _, Result};
+use clap::Parser;
+use danube_raft_client::{Client, Consistency};
+use futures_util::future::join_all;
+use tokio::net::TcpStream;
+use tokio::task::spawn_blocking;
+use tokio::time::timeout;
+
+use crate::copy::MetadataCopy;
+use crate::destination::Destination;
+use crate::fence::Fence;
+use crate::learner::Learner;
+use crate::transport::{CredentialOptions, Credentials};
+
+/// The address of a stopped container may drop connection attempts instead of rejecting them.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Migrate the metadata of a running Danube cluster from its embedded store to danube-raft.
+///
+/// The tool joins the brokers' Raft group as a learner, makes their metadata read-only, and saves a
+/// copy to a file. It then prompts you to stop the brokers, and imports the copy when all have stopped.
+/// Do not stop a broker before the prompt. If the file exists, the tool resumes with the import.
+///
+/// The exit code is 0 if danube-raft holds the verified copy, 2 for invalid arguments, and otherwise 1.
+#[derive(Parser)]
+#[command(name = "danube-raft-migrate", verbatim_doc_comment)]
+struct Options {
+    /// The admin URLs of the brokers, separated by commas, such as `http://broker1:50051`
+    #[arg(long, value_name = "URLS", value_delimiter = ',', required = true)]
+    brokers: Vec<String>,
+    /// An address of this host that the brokers can connect to. Port 0 selects a free port
+    #[arg(long, value_name = "HOST:PORT")]
+    listen: String,
+    /// The danube-raft nodes, as HOST:PORT separated by commas
+    #[arg(long)]
+    endpoints: String,
+    /// The file for the copy of the metadata
+    #[arg(long)]
+    file: PathBuf,
+    /// The access key for danube-raft [default: `$DANUBE_RAFT_KEY`, `$DANUBE_RAFT_KEY_FILE` or the user's key file]
+    #[arg(long, value_name = "FILE")]
+    key_file: Option<PathBuf>,
+    /// The timeout of each request, and of the replication to this tool
+    #[arg(long, value_name = "SECONDS", default_value_t = 60)]
+    #[arg(value_parser = clap::value_parser!(u64).range(1..=86_400))]
+    timeout: u64,
+    /// Import an existing file even if it may lack the brokers' last changes
+    #[arg(long)]
+    allow_stale: bool,
+    #[command(flatten)]
+    credentials: CredentialOptions,
+}
+
+#[tokio::main]
+async fn main() -> ExitCode {
+    match migrate(&Options::parse()).await {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => {
+            eprintln!("error: {error:#}");
+            ExitCode::FAILURE
+        }
+    }
+}
+
+async fn migrate(options: &Options) -> Result<()> {
+    let limit = Duration::from_secs(options.timeout);
+    let mut client = Client::builder(&options.endpoints).timeout(limit);
+    if let Some(path) = &options.key_file {
+        client = client.key_file(path);
+    }
+    let client = client.consistency(Consistency::Linearizable).build()?;
+    let destination = Destination { client };
+
+    let copy = match MetadataCopy::load(&options.file)? {
+        Some(copy) => {
+            check_resumable(&copy, options).await?;
+            copy
+        }
+        None => export(options, &destination, limit).await?,
+    };
+    let file = options.file.display();
+    let imported = destination.import(&copy).await;
+    imported
+        .with_context(|| format!("failed to import {file} (keep the file, and run the command again to resume)"))?;
+    println!(
+        "Imported and verified {} key(s) and {} counter(s). Start the patched brokers.",
+        copy.values.len(),
+        copy.counters.len()
+    );
+    Ok(())
+}
+
+/// Copies the metadata to the file, and returns the copy when the brokers have stopped.
+async fn export(options: &Options, destination: &Destination, limit: Duration) -> Result<MetadataCopy> {
+    let credentials = Credentials::load(&options.credentials)?;
+    destination.check_empty().await?;
+    let mut learner = Learner::join(&options.brokers, &options.listen, &credentials, limit).await?;
+    println!("Joined the brokers as learner {}. Do not stop them yet.", learner.id);
+    let (fence, mut copy) = Fence::raise(&mut learner, &credentials, limit).await?;
+    let holding = tokio::spawn(fence.hold());
+
+    destination.check_import(&copy).await?;
+    save(&copy, &options.file).await?;
+    let file = options.file.display();
+    if !holding.is_finished() {
+        println!("The metadata is read-only, and saved in {file}. Stop all brokers now.");
+    }
+    if let Err(error) = holding.await? {
+        bail!("{error:#}, so {}", stale_copy(&options.file));
+    }
+    copy.is_final = true;
+    save(&copy, &options.file).await?;
+    Ok(copy)
+}
+
+async fn save(copy: &MetadataCopy, path: &Path) -> Result<()> {
+    let (copy, path) = (copy.clone(), path.to_owned());
+    spawn_blocking(move || copy.save(&path)).await?
+}
+
+/// Fails if the brokers may have changed the metadata since the copy was taken.
+async fn check_resumable(copy: &MetadataCopy, options: &Options) -> Result<()> {
+    let probes = copy.brokers.iter().map(async |(id, address)| {
+        let connection = timeout(PROBE_TIMEOUT, TcpStream::connect(address)).await;
+        ensure!(
+            !matches!(connection, Ok(Ok(_))),
+            "broker {id} runs the embedded store at {address}, so the copy in {} is outdated: move the file away and \
+             run the command again",
+            options.file.display()
+        );
+        Ok(())
+    });
+    join_all(probes).await.into_iter().collect::<Result<()>>()?;
+    ensure!(copy.is_final || options.allow_stale, stale_copy(&options.file));
+    Ok(())
+}
+
+fn stale_copy(path: &Path) -> String {
+    format!(
+        "the copy in {} may lack the brokers' last changes. If all brokers still run, move the file away and run the \
+         command again. Otherwise stop them, and add --allow-stale to import the copy anyway",
+        path.display()
+    )
+}

@@ -1,0 +1,461 @@
+//! Runs `danube-raft-migrate` between fake brokers and real nodes.
+//!
+//! The invariant is that the tool exits with 0 only if the destination equals the brokers' final state, and that every
+//! failure leaves either running brokers or a file from which the tool can resume. `MIGRATE_SEEDS` sets the number of
+//! seeds.
+
+mod brokers;
+mod history;
+#[path = "../support/mod.rs"]
+mod support;
+
+use std::collections::BTreeMap;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use std::time::{Duration, Instant};
+
+use danube_raft_client::Client;
+use serde_json::{json, Value};
+use tempfile::TempDir;
+use tokio::io::{AsyncBufReadExt as _, BufReader, Lines};
+use tokio::process::{Child, ChildStdout, Command};
+use tokio::time::{sleep, timeout};
+use tonic::transport::{Certificate, Identity};
+
+use brokers::{Brokers, LEADER_LEASE, TOKEN};
+use history::State;
+use support::{danube_raft, eventually, free_address, Cluster};
+
+const LIMIT: Duration = Duration::from_secs(120);
+const PROMPT: &str = "Stop all brokers now";
+const STALE: &str = "may lack the brokers' last changes";
+const FOREIGN: &str = "already holds other Danube metadata";
+const COUNTER: &str = "/schemas/_global/next_schema_id";
+
+struct Run {
+    child: Child,
+    stdout: Lines<BufReader<ChildStdout>>,
+    started_at: Instant,
+}
+
+impl Run {
+    /// Reads the output up to a line that contains `text`. Returns false if the tool exits before that.
+    async fn prints(&mut self, text: &str) -> bool {
+        while let Some(line) = timeout(LIMIT, self.stdout.next_line()).await.unwrap().unwrap() {
+            if line.contains(text) {
+                return true;
+            }
+        }
+        false
+    }
+
+    async fn wait_for(&mut self, text: &str) {
+        assert!(self.prints(text).await, "expected {text:?}: {:?}", self.finish().await);
+    }
+
+    /// Waits for the tool to exit, and returns its error message if it fails.
+    async fn finish(&mut self) -> Result<(), String> {
+        let status = timeout(LIMIT, self.child.wait()).await.unwrap().unwrap();
+        let mut message = String::new();
+        let stderr = self.child.stderr.as_mut().unwrap();
+        tokio::io::AsyncReadExt::read_to_string(stderr, &mut message)
+            .await
+            .unwrap();
+        match status.code() {
+            Some(0) => Ok(()),
+            Some(1) => Err(message),
+            _ => panic!("{status}: {message}"),
+        }
+    }
+
+    async fn assert_fails(&mut self, expected: &str) {
+        let message = self.finish().await.unwrap_err();
+        assert!(message.contains(expected), "{message}");
+    }
+
+    async fn assert_fails_before_prompt(&mut self, expected: &str) {
+        assert!(!self.prints(PROMPT).await, "expected {expected:?}");
+        self.assert_fails(expected).await;
+    }
+}
+
+struct Migration {
+    brokers: Brokers,
+    directory: TempDir,
+    options: BTreeMap<&'static str, String>,
+}
+
+impl Migration {
+    fn new(brokers: Brokers, cluster: &Cluster) -> Migration {
+        let urls: Vec<_> = brokers.addresses.iter().map(|at| format!("http://{at}")).collect();
+        let options = [
+            ("--brokers", urls.join(",")),
+            ("--endpoints", cluster.endpoints()),
+            ("--file", "copy.json".to_owned()),
+            ("--key-file", String::new()),
+        ];
+        Migration {
+            brokers,
+            directory: TempDir::new().unwrap(),
+            options: options.into(),
+        }
+    }
+
+    /// Returns a migration of one topic and one counter.
+    fn small(cluster: &Cluster) -> Migration {
+        Migration::new(Brokers::start(0, small_state(), None), cluster)
+    }
+
+    fn file(&self) -> PathBuf {
+        self.directory.path().join("copy.json")
+    }
+
+    /// Starts the tool. `changes` adds or replaces options.
+    fn run(&self, changes: &[(&'static str, &str)]) -> Run {
+        let mut options = self.options.clone();
+        options.insert("--listen", free_address());
+        options.extend(changes.iter().map(|(name, value)| (*name, (*value).to_owned())));
+        let format = |(name, value)| match name {
+            "--allow-stale" => name.to_owned(),
+            _ => format!("{name}={value}"),
+        };
+        let mut child = Command::new(env!("CARGO_BIN_EXE_danube-raft-migrate"))
+            .args(
+                options
+                    .into_iter()
+                    .filter(|option| *option != ("--key-file", String::new()))
+                    .map(format),
+            )
+            .env_clear()
+            .env("HOME", self.directory.path())
+            .current_dir(self.directory.path())
+            .stdout(Stdio::piped())
+            .stderr(Stdio::piped())
+            .kill_on_drop(true)
+            .spawn()
+            .unwrap();
+        let stdout = BufReader::new(child.stdout.take().unwrap()).lines();
+        let started_at = Instant::now();
+        Run {
+            child,
+            stdout,
+            started_at,
+        }
+    }
+
+    async fn run_to_prompt(&self) -> Run {
+        let mut run = self.run(&[]);
+        run.wait_for(PROMPT).await;
+        run
+    }
+
+    /// Stops the brokers, and asserts that the tool succeeds.
+    async fn complete(&mut self, mut run: Run) {
+        self.brokers.stop_all();
+        if let Err(message) = run.finish().await {
+            // A machine that stalls for a whole leader lease makes this failure correct.
+            assert!(
+                message.contains(STALE) && run.started_at.elapsed() > LEADER_LEASE,
+                "{message}"
+            );
+            self.run(&[("--allow-stale", "")]).finish().await.unwrap();
+        }
+    }
+
+    async fn assert_migrated(&self, store: &Client) {
+        let expected = self.brokers.group().state().migrated();
+        assert_eq!(contents(store).await, expected);
+    }
+}
+
+fn small_state() -> State {
+    let mut state = State::default();
+    state.put("/topics/default/a", json!(0));
+    state.put("/danube/storage/a", json!({"sealed": true}));
+    state.counters.insert(COUNTER.to_owned(), 7);
+    state
+}
+
+/// Returns all keys except those of the nodes and of other applications.
+async fn contents(store: &Client) -> BTreeMap<String, Value> {
+    let records = store
+        .range("/")
+        .consistency(danube_raft_client::Consistency::Linearizable);
+    let records = records.await.unwrap().records.into_iter();
+    records
+        .filter(|record| !matches!(record.key.split('/').nth(1), Some("danube-raft" | "users" | "other")))
+        .map(|record| (record.key, serde_json::from_slice(&record.value).unwrap()))
+        .collect()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn random_histories_and_interruptions_match_the_model() {
+    let cluster = Cluster::start(1);
+    let store = cluster.client();
+    for seed in 0..std::env::var("MIGRATE_SEEDS").map_or(8, |count| count.parse().unwrap()) {
+        eprintln!("seed {seed}");
+        store.delete_prefix("/").await.unwrap();
+        // Counters cannot be deleted, so each seed has its own prefix for them.
+        let mut expected = contents(&store).await;
+        let mut rng = fastrand::Rng::with_seed(seed);
+        let mut state = State::default();
+        for (name, limit) in [("small", 10), ("large", 5_000_000)] {
+            state.counters.insert(format!("/seed{seed}/{name}"), rng.u64(1..limit));
+        }
+        for number in 0..rng.u32(..400) {
+            state.put(&format!("/topics/bulk/{number}"), json!(number));
+        }
+        if seed % 4 == 0 {
+            state = State::default();
+        }
+        let mut migration = Migration::new(Brokers::start(seed, state, None), &cluster);
+        migration.brokers.group().changes_left = rng.usize(20..120);
+        let mut run = migration.run_to_prompt().await;
+        if seed % 2 == 0 {
+            migration.complete(run).await;
+        } else {
+            let revision = store.revision().await.unwrap() + rng.u64(1..4);
+            migration.brokers.stop_all();
+            let killing = async {
+                eventually(async || store.revision().await.unwrap(), |now| *now >= revision).await;
+            };
+            tokio::select! {
+                () = killing => run.child.kill().await.unwrap(),
+                _ = run.child.wait() => {}
+            }
+        }
+        migration.run(&[("--allow-stale", "")]).finish().await.unwrap();
+        expected.extend(migration.brokers.group().state().migrated());
+        assert_eq!(contents(&store).await, expected, "seed {seed}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn write_that_the_learner_missed_is_copied_after_a_retry() {
+    let cluster = Cluster::start(1);
+    let mut migration = Migration::small(&cluster);
+    migration.brokers.group().hidden_writes = 1;
+    let mut run = migration.run(&[]);
+    run.wait_for("Retrying").await;
+    run.wait_for(PROMPT).await;
+
+    migration.brokers.stop(0);
+    run.wait_for("has stopped").await;
+    migration.brokers.restart(0);
+    run.wait_for("is running again").await;
+    migration.brokers.stop(1);
+    migration.brokers.stop(2);
+    run.wait_for("has stopped").await;
+    run.wait_for("has stopped").await;
+    assert_eq!(contents(&cluster.client()).await, BTreeMap::new());
+
+    migration.complete(run).await;
+    assert!(contents(&cluster.client()).await.contains_key("/topics/default/last"));
+    migration.assert_migrated(&cluster.client()).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn copy_is_not_imported_after_the_fence_has_lapsed() {
+    let cluster = Cluster::start(1);
+    let mut migration = Migration::small(&cluster);
+    let mut run = migration.run_to_prompt().await;
+    migration.brokers.group().elect();
+    run.assert_fails(STALE).await;
+    migration
+        .run(&[("--allow-stale", "")])
+        .assert_fails("is outdated")
+        .await;
+
+    // The tool is killed at the prompt.
+    std::fs::remove_file(migration.file()).unwrap();
+    migration.run_to_prompt().await.child.kill().await.unwrap();
+    migration.brokers.stop_all();
+    migration.run(&[]).assert_fails(STALE).await;
+
+    // The brokers are unreachable for long enough to elect a leader, and then stop.
+    let mut migration = Migration::small(&cluster);
+    let mut run = migration.run_to_prompt().await;
+    migration.brokers.group().is_silent = true;
+    sleep(LEADER_LEASE).await;
+    migration.brokers.stop_all();
+    run.assert_fails("lost contact with broker").await;
+    migration.run(&[]).assert_fails(STALE).await;
+    assert_eq!(contents(&cluster.client()).await, BTreeMap::new());
+
+    migration.run(&[("--allow-stale", "")]).finish().await.unwrap();
+    migration.assert_migrated(&cluster.client()).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn import_resumes_from_the_file_after_the_destination_fails() {
+    let mut cluster = Cluster::start(1);
+    let mut migration = Migration::small(&cluster);
+    let mut run = migration.run_to_prompt().await;
+    assert_eq!(migration.file().metadata().unwrap().permissions().mode() & 0o777, 0o600);
+    cluster.nodes[0].kill();
+    migration.brokers.stop_all();
+    let is_final = || {
+        std::fs::read_to_string(migration.file())
+            .unwrap()
+            .contains("\"is_final\": true")
+    };
+    support::until(LIMIT, is_final).await;
+    run.child.kill().await.unwrap();
+    migration
+        .run(&[("--timeout", "1")])
+        .assert_fails("run the command again to resume")
+        .await;
+
+    cluster.nodes[0].restart();
+    let store = cluster.client();
+    migration.run(&[]).finish().await.unwrap();
+    let revision = store.revision().await.unwrap();
+    migration.run(&[]).finish().await.unwrap();
+    migration.assert_migrated(&store).await;
+    assert_eq!(store.revision().await.unwrap(), revision);
+
+    // Patched brokers have changed the metadata, so the file must not be imported again.
+    store.put("/topics/default/a", "1").await.unwrap();
+    migration.run(&[]).assert_fails(FOREIGN).await;
+    store.put("/topics/default/a", "0").await.unwrap();
+    assert_eq!(store.allocate_id(COUNTER).await.unwrap(), 8);
+    migration.run(&[]).assert_fails(FOREIGN).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn unusable_destination_fails_before_the_prompt() {
+    let cluster = Cluster::start(1);
+    let store = cluster.client();
+    let mut migration = Migration::small(&cluster);
+    let unreachable = [("--endpoints", &*free_address()), ("--timeout", "1")];
+    migration
+        .run(&unreachable)
+        .assert_fails_before_prompt("failed to read from danube-raft")
+        .await;
+    store.put("/cluster/MY_CLUSTER", "null").await.unwrap();
+    migration.run(&[]).assert_fails_before_prompt(FOREIGN).await;
+    assert_eq!(migration.brokers.group().learners, []);
+
+    store.delete_prefix("/").await.unwrap();
+    store.put("/danube/storage/b", "null").await.unwrap();
+    migration.run(&[]).assert_fails_before_prompt(FOREIGN).await;
+    store.delete_prefix("/").await.unwrap();
+    migration
+        .run(&[("--file", "missing/copy.json")])
+        .assert_fails_before_prompt("failed to write")
+        .await;
+    std::fs::write(migration.file(), "notes").unwrap();
+    migration.run(&[]).assert_fails_before_prompt("is not a copy").await;
+    std::fs::remove_file(migration.file()).unwrap();
+
+    for (key, bytes) in [("/topics/a".repeat(500), 1), ("/topics/a".to_owned(), 1600 << 10)] {
+        let mut state = State::default();
+        state.put(&key, json!("x".repeat(bytes)));
+        let oversized = Migration::new(Brokers::start(0, state, None), &cluster);
+        oversized
+            .run(&[])
+            .assert_fails_before_prompt("does not accept the metadata")
+            .await;
+    }
+
+    store.put("/other/application", "1").await.unwrap();
+    let run = migration.run_to_prompt().await;
+    migration.complete(run).await;
+    migration.assert_migrated(&store).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn unusable_brokers_fail_before_the_prompt() {
+    let cluster = Cluster::start(1);
+    let mut migration = Migration::small(&cluster);
+    let follower = format!("http://{}", migration.brokers.addresses[0]);
+    migration
+        .run(&[("--brokers", &follower)])
+        .assert_fails_before_prompt("not the leader")
+        .await;
+
+    migration.brokers.stop(2);
+    let listen = [("--listen", &*free_address())];
+    migration
+        .run(&listen)
+        .assert_fails_before_prompt("failed to reach broker 3")
+        .await;
+    migration
+        .run(&listen)
+        .assert_fails_before_prompt("choose another port")
+        .await;
+
+    migration
+        .brokers
+        .group()
+        .commit(|_, _| json!({"Put": {"key": "/a", "value": 1, "lease": 1}}));
+    migration.run(&[]).assert_fails_before_prompt("not supported").await;
+
+    migration.brokers.group().commit(|state, _| {
+        state.membership["configs"] = json!([[2]]);
+        Value::Null
+    });
+    migration.run(&[]).assert_fails_before_prompt("only one voter").await;
+}
+
+/// Generates a self-signed certificate for 127.0.0.1. Returns `None` if openssl is not installed.
+fn generate_certificate(directory: &Path) -> Option<(Certificate, Identity)> {
+    let arguments = "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout key.pem -out cert.pem \
+                     -subj /CN=broker -addext subjectAltName=IP:127.0.0.1 -addext basicConstraints=CA:FALSE";
+    let mut openssl = std::process::Command::new("openssl");
+    let output = openssl
+        .args(arguments.split_whitespace())
+        .current_dir(directory)
+        .output()
+        .ok()?;
+    assert!(output.status.success(), "{output:?}");
+    let [certificate, key] = ["cert.pem", "key.pem"].map(|name| std::fs::read(directory.join(name)).unwrap());
+    Some((
+        Certificate::from_pem(&certificate),
+        Identity::from_pem(certificate, key),
+    ))
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn tls_token_and_access_key_are_used_and_checked() {
+    let directory = TempDir::new().unwrap();
+    let path = |name| directory.path().join(name).display().to_string();
+    let Some(tls) = generate_certificate(directory.path()) else {
+        assert!(std::env::var("CI").is_err(), "openssl is not installed");
+        return eprintln!("skipped: the TLS test, because openssl is not installed");
+    };
+    danube_raft(directory.path(), &["key", "new"]);
+    let cluster = Cluster::with(1, &[&format!("--cluster-key-file={}", path("cluster.key"))]);
+    let store = Client::builder(&cluster.endpoints()).key_file(path("admin.key"));
+    let store = store.timeout(LIMIT).build().unwrap();
+    store.revision().await.unwrap();
+    let add_user = format!(
+        "user add partial --read * --write /auth/* --write /cluster/* --write /namespaces/* --write /schemas/* \
+         --write /topics/* --key-file admin.key --endpoints {}",
+        cluster.endpoints()
+    );
+    danube_raft(directory.path(), &add_user.split_whitespace().collect::<Vec<_>>());
+
+    let mut migration = Migration::new(Brokers::start(0, small_state(), Some(&tls)), &cluster);
+    migration.options.extend([
+        ("--brokers", migration.options["--brokers"].replace("http:", "https:")),
+        ("--key-file", path("admin.key")),
+        ("--tls-ca", path("cert.pem")),
+        ("--tls-cert", path("cert.pem")),
+        ("--tls-key", path("key.pem")),
+        ("--token", TOKEN.to_owned()),
+    ]);
+    migration
+        .run(&[("--token", "wrong")])
+        .assert_fails_before_prompt("invalid token")
+        .await;
+    let partial = [("--key-file", &*path("partial.key"))];
+    migration
+        .run(&partial)
+        .assert_fails_before_prompt("does not accept the metadata")
+        .await;
+    let run = migration.run_to_prompt().await;
+    migration.complete(run).await;
+    migration.assert_migrated(&store).await;
+}
