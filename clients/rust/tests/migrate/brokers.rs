@@ -84,7 +84,11 @@ impl Group {
     fn change(&mut self) {
         match self.rng.u8(..10) {
             0 => self.elect(),
-            1..5 => self.append(|state, rng| json!({"Normal": state.change(rng)})),
+            // No later write hides an entry with a unique key, if the learner fails to truncate it.
+            1..4 => {
+                self.append(|state, rng| json!({"Normal": state.put(&format!("/topics/{}", rng.u64(..)), json!(1))}))
+            }
+            4..7 => {}
             _ => self.commit(State::change),
         }
     }
@@ -100,7 +104,7 @@ impl Group {
         if self.changes_left > 0 {
             self.changes_left -= 1;
             self.change();
-            if self.rng.u8(..40) == 0 {
+            if self.rng.u8(..100) == 0 {
                 self.purged_count = self.commit_index + 1;
             }
             if let (0, Some((rpc, duplicate))) = (self.rng.u8(..3), self.rng.choice(&self.sent)) {

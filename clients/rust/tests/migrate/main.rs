@@ -210,7 +210,7 @@ async fn random_histories_and_interruptions_match_the_model() {
             state = State::default();
         }
         let mut migration = Migration::new(Brokers::start(seed, state, None), &cluster);
-        migration.brokers.group().changes_left = rng.usize(20..120);
+        migration.brokers.group().changes_left = rng.usize(50..250);
         let mut run = migration.run_to_prompt().await;
         if seed % 2 == 0 {
             migration.complete(run).await;
