@@ -86,7 +86,7 @@ impl Group {
             0 => self.elect(),
             // No later write hides an entry with a unique key, if the learner fails to truncate it.
             1..4 => {
-                self.append(|state, rng| json!({"Normal": state.put(&format!("/topics/{}", rng.u64(..)), json!(1))}))
+                self.append(|state, rng| json!({"Normal": state.put(&format!("/topics/{}", rng.u64(..)), json!(1))}));
             }
             4..7 => {}
             _ => self.commit(State::change),
