@@ -151,12 +151,13 @@ impl Client {
     }
 
     /// Runs an operation of several steps on the I/O thread. `operation` receives a clone of this client.
-    pub(crate) async fn on_io_thread<T, F>(&self, operation: impl FnOnce(Client) -> F) -> Result<T>
+    pub(crate) async fn on_io_thread<T, F>(&self, operation: impl FnOnce(Client) -> F + Send + 'static) -> Result<T>
     where
         T: Send + 'static,
         F: Future<Output = Result<T>> + Send + 'static,
     {
-        self.0.io_thread.run(operation(self.clone())).await
+        let client = self.clone();
+        self.0.io_thread.run(|| operation(client)).await
     }
 
     // ---------------------------------------------------------------- reads

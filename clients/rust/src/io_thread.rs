@@ -1,7 +1,7 @@
 //! The thread on which a client runs its connections, requests, timers, watches and lease renewals.
 //!
 //! The application's runtime may be busy, idle or shut down, its clock may be paused, and it may leave a future unpolled
-//! for any length of time. None of that may fail a request or lose a lease, so these rules hold throughout the crate:
+//! for any length of time. None of that may fail a request or lose a lease, so the client follows these rules:
 //!
 //! - A future that the application polls only submits work with [`IoThread::run`] and waits on a channel. It uses no
 //!   socket and no timer, and holds no permit, serial or lock.
@@ -9,9 +9,10 @@
 //! - The thread runs no application code. Long computations yield, because they would delay lease renewals.
 //!
 //! The thread exits when the last [`IoThread`] handle is dropped. A task that must finish first holds a handle.
+//!
+//! The `danube` module is an application of the client. Its own tasks run on the broker's runtime.
 
 use std::future::Future;
-use std::pin::Pin;
 
 use tokio::sync::mpsc::{unbounded_channel, UnboundedReceiver, UnboundedSender};
 use tokio::sync::oneshot;
@@ -24,7 +25,8 @@ use crate::error::{Error, Result};
 /// megabyte, so this covers the receive buffer of a socket.
 const DRAIN_YIELDS: usize = 16;
 
-type Job = Pin<Box<dyn Future<Output = ()> + Send>>;
+/// A function that spawns a task. The task's future is large, so it is cheaper to create on the thread than to send.
+type Job = Box<dyn FnOnce() + Send>;
 
 /// A handle to a client's I/O thread.
 #[derive(Clone, Debug)]
@@ -50,17 +52,23 @@ impl IoThread {
         Ok(IoThread(jobs))
     }
 
-    /// Runs `work` on the thread, starting at the first poll. Dropping the returned future cancels `work`.
-    pub async fn run<T: Send + 'static>(&self, work: impl Future<Output = Result<T>> + Send + 'static) -> Result<T> {
-        let (mut caller, result) = oneshot::channel();
-        let _ = self.0.send(Box::pin(async move {
-            tokio::select! {
-                biased;
-                () = caller.closed() => {}
-                result = work => drop(caller.send(result)),
-            }
+    /// Runs the future of `work` on the thread, starting at the first poll. Dropping the returned future cancels it.
+    pub async fn run<T, F>(&self, work: impl FnOnce() -> F + Send + 'static) -> Result<T>
+    where
+        T: Send + 'static,
+        F: Future<Output = Result<T>> + Send + 'static,
+    {
+        let (mut caller, outcome) = oneshot::channel();
+        let _ = self.0.send(Box::new(move || {
+            tokio::spawn(async move {
+                tokio::select! {
+                    biased;
+                    () = caller.closed() => {}
+                    result = work() => drop(caller.send(result)),
+                }
+            });
         }));
-        result.await.unwrap_or_else(|_| Err(task_panicked("request")))
+        outcome.await.unwrap_or_else(|_| Err(task_panicked("request")))
     }
 }
 
@@ -69,7 +77,7 @@ impl IoThread {
 /// This task takes turns with the others, so a backlog of jobs does not delay the connections and the lease renewals.
 async fn dispatch(mut queue: UnboundedReceiver<Job>) {
     while let Some(job) = queue.recv().await {
-        tokio::spawn(job);
+        job();
     }
 }
 
@@ -116,11 +124,11 @@ pub(crate) mod tests {
     /// Blocks a client's I/O thread, as a process pause does, until the returned guard is dropped.
     pub fn pause(client: &Client) -> Sender<()> {
         let ((guard, resumed), (report, paused)) = (channel(), channel());
-        let block = async move {
+        let block = move || {
             report.send(()).unwrap();
             let _ = resumed.recv();
         };
-        client.0.io_thread.0.send(Box::pin(block)).unwrap();
+        client.0.io_thread.0.send(Box::new(block)).unwrap();
         paused.recv_timeout(LIMIT).unwrap();
         guard
     }
@@ -129,7 +137,7 @@ pub(crate) mod tests {
     async fn dropping_the_future_cancels_the_job() {
         let io_thread = IoThread::start().unwrap();
         let ((report, started), (alive, dropped)) = (oneshot::channel(), oneshot::channel::<()>());
-        let mut job = Box::pin(io_thread.run(async move {
+        let mut job = Box::pin(io_thread.run(|| async move {
             let _alive = alive;
             report.send(()).unwrap();
             pending::<Result<()>>().await
@@ -143,9 +151,9 @@ pub(crate) mod tests {
     #[tokio::test]
     async fn panic_fails_only_its_own_job() {
         let io_thread = IoThread::start().unwrap();
-        let failed = io_thread.run::<()>(async { panic!("injected") }).await;
+        let failed = io_thread.run::<(), _>(|| async { panic!("injected") }).await;
         assert_eq!(failed, Err(task_panicked("request")));
-        assert_eq!(io_thread.run(async { Ok(1) }).await, Ok(1));
+        assert_eq!(io_thread.run(|| async { Ok(1) }).await, Ok(1));
     }
 
     #[tokio::test]
@@ -153,7 +161,7 @@ pub(crate) mod tests {
         thread_local!(static UNTIL_EXIT: RefCell<Option<Sender<()>>> = const { RefCell::new(None) });
         let mut node = FakeNode::start().await;
         let (store, (alive, exit)) = (node.client(), channel());
-        let mark_thread = async move { Ok(UNTIL_EXIT.replace(Some(alive))) };
+        let mark_thread = || async move { Ok(UNTIL_EXIT.replace(Some(alive))) };
         store.0.io_thread.run(mark_thread).await.unwrap();
         let (mirror, _) = crate::mirror::tests::mirror(&mut node, &store).await;
         let watch = store.watch("/a").from(5).await.unwrap();
@@ -162,6 +170,17 @@ pub(crate) mod tests {
         let revocation = node.asked("lease_revoke").await;
         node.answer(revocation.id, vec![0.into()]).await;
         assert_eq!(exit.recv_timeout(LIMIT), Err(RecvTimeoutError::Disconnected));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn connections_get_to_read_after_the_deadline() {
+        let read = async |yields| {
+            for _ in 0..yields {
+                yield_now().await;
+            }
+        };
+        assert_eq!(receive_until(Instant::now(), read(DRAIN_YIELDS)).await, Some(()));
+        assert_eq!(receive_until(Instant::now(), read(2 * DRAIN_YIELDS)).await, None);
     }
 
     #[tokio::test]

@@ -32,12 +32,14 @@
 //!
 //! - `danube`: enables the `danube` module, a metadata store for Danube brokers. Building it requires `protoc`.
 
+mod batching;
 mod call;
 mod client;
 #[cfg(feature = "danube")]
 pub mod danube;
 mod endpoints;
 mod error;
+mod inbox;
 mod io_thread;
 mod key;
 mod lease;

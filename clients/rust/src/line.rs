@@ -16,6 +16,8 @@ use tokio::sync::mpsc::{unbounded_channel, UnboundedReceiver, UnboundedSender};
 use tokio::task::yield_now;
 use tokio::time::{timeout, Instant};
 
+use crate::batching::Batching;
+use crate::inbox::Sender;
 use crate::io_thread::IoThread;
 use crate::key::Keyring;
 use crate::session::locked;
@@ -26,18 +28,15 @@ use crate::wire::{Answer, FRAME_BYTES, FRAME_REQUESTS};
 const CONNECT_MAX: Duration = Duration::from_secs(2);
 /// A connection is considered lost when the peer has been unreachable for this long.
 const VANISHED: Duration = Duration::from_secs(4);
-/// The longest time that a message waits for others to share its frame.
-const BATCH_DELAY_MAX: Duration = Duration::from_millis(1);
 
 /// A notification from the connection to a request.
-///
-/// The payloads are boxed because each request has its own channel, which allocates 32 slots at once.
 #[derive(Debug)]
 pub(crate) enum News {
-    Sent,
-    Answer(Box<Answer>),
+    /// The message left the send queue at this time. This notification does not wake the request.
+    Sent(Instant),
+    Answer(Answer),
     /// The connection that this request needs was refused or lost.
-    Lost(u64, Box<Failure>),
+    Lost(u64, Failure),
 }
 
 /// The number of responses that a message expects.
@@ -65,7 +64,7 @@ pub(crate) struct Message {
     pub body: Vec<u8>,
     pub expects: Expects,
     pub ticket: Ticket,
-    pub news: UnboundedSender<News>,
+    pub news: Sender<News>,
 }
 
 /// A handle to a connection's send queue.
@@ -77,7 +76,7 @@ pub(crate) struct Line {
 
 impl Line {
     /// Spawns the connection's task, which keeps `io_thread` running until the last queued message is sent.
-    pub fn open(endpoint: Arc<str>, keyring: Arc<Keyring>, io_thread: IoThread) -> Line {
+    pub fn open(endpoint: Arc<str>, keyring: Arc<Keyring>, batching: Arc<Batching>, io_thread: IoThread) -> Line {
         let (queue, messages) = unbounded_channel();
         let line = Line {
             queue,
@@ -85,7 +84,7 @@ impl Line {
         };
         let has_connected = line.has_connected.clone();
         tokio::spawn(async move {
-            serve(endpoint, keyring, messages, &has_connected).await;
+            serve(endpoint, keyring, &batching, messages, &has_connected).await;
             drop(io_thread);
         });
         line
@@ -113,6 +112,7 @@ impl Line {
 async fn serve(
     endpoint: Arc<str>,
     keyring: Arc<Keyring>,
+    batching: &Batching,
     mut messages: UnboundedReceiver<Message>,
     has_connected: &AtomicBool,
 ) {
@@ -123,7 +123,7 @@ async fn serve(
         Ok((writer, reader)) => {
             has_connected.store(true, Ordering::Relaxed);
             tokio::select! {
-                failure = send_all(writer, &mut messages, &mut held, &waiting) => failure,
+                failure = send_all(writer, batching, &mut messages, &mut held, &waiting) => failure,
                 failure = receive_all(reader, &waiting) => failure,
             }
         }
@@ -132,10 +132,10 @@ async fn serve(
     tracing::debug!("{endpoint}: {failure:?}");
     messages.close();
     for (id, (news, _)) in locked(&waiting.0).answers.drain() {
-        let _ = news.send(News::Lost(id, failure.clone().into()));
+        news.send(News::Lost(id, failure.clone()));
     }
     let lose = |message: Message| {
-        let _ = message.news.send(News::Lost(message.id, failure.clone().into()));
+        message.news.send(News::Lost(message.id, failure.clone()));
     };
     held.into_iter().for_each(lose);
     while let Some(message) = messages.recv().await {
@@ -200,7 +200,7 @@ struct Waiting(Mutex<Table>);
 
 #[derive(Debug, Default)]
 struct Table {
-    answers: HashMap<u64, (UnboundedSender<News>, Expects)>,
+    answers: HashMap<u64, (Sender<News>, Expects)>,
     /// The table size at which abandoned requests are removed.
     sweep_at: usize,
 }
@@ -226,7 +226,7 @@ impl Waiting {
         let is_last = match table.answers.get(&id) {
             Some((news, expects)) => {
                 let is_last = *expects == Expects::One || answer.result.is_err();
-                news.send(News::Answer(answer.into())).is_err() || is_last
+                !news.send(News::Answer(answer)) || is_last
             }
             None => false,
         };
@@ -239,6 +239,7 @@ impl Waiting {
 /// Sends queued messages, batching as many as possible into each frame.
 async fn send_all(
     mut writer: Writer,
+    batching: &Batching,
     messages: &mut UnboundedReceiver<Message>,
     held: &mut Option<Message>,
     waiting: &Waiting,
@@ -251,9 +252,9 @@ async fn send_all(
         if next.is_none() {
             return Failure::Lost("the client was closed".to_owned());
         }
-        wait_for_batch(messages).await;
+        batching.wait(|| messages.len()).await;
         let mut frame = Vec::new();
-        let mut count = 0;
+        let (mut count, now) = (0, Instant::now());
         while let Some(mut message) = next.take() {
             if count == FRAME_REQUESTS || (count > 0 && frame.len() + message.body.len() > FRAME_BYTES) {
                 *held = Some(message);
@@ -263,7 +264,7 @@ async fn send_all(
                 count += 1;
                 waiting.add(&message);
                 // Report this before writing, so that it precedes the response on the same channel.
-                let _ = message.news.send(News::Sent);
+                message.news.send_without_waking(News::Sent(now));
                 frame.append(&mut message.body);
             }
             next = messages.try_recv().ok();
@@ -273,19 +274,6 @@ async fn send_all(
                 return error.into();
             }
         }
-    }
-}
-
-/// Yields while the queue grows, until it fills a frame or `BATCH_DELAY_MAX` has passed.
-///
-/// Callers that just got a response are about to send again, and a few large frames cost a node less CPU time than
-/// many small frames.
-async fn wait_for_batch(messages: &UnboundedReceiver<Message>) {
-    let deadline = Instant::now() + BATCH_DELAY_MAX;
-    let mut queued = usize::MAX;
-    while queued != messages.len() && messages.len() < FRAME_REQUESTS && Instant::now() < deadline {
-        queued = messages.len();
-        yield_now().await;
     }
 }
 
@@ -313,8 +301,9 @@ async fn receive_all(mut reader: Reader, waiting: &Waiting) -> Failure {
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use super::*;
+    use crate::inbox::Inbox;
     use crate::key::Source;
     use crate::wire::zmtp::tests::{accept, listen};
 
@@ -322,35 +311,45 @@ mod tests {
 
     fn open(endpoint: &str) -> Line {
         let keyring = Arc::new(Keyring::new(Source::Nothing).unwrap());
-        Line::open(endpoint.into(), keyring, IoThread::start().unwrap())
+        Line::open(endpoint.into(), keyring, Arc::default(), IoThread::start().unwrap())
     }
 
-    fn message(id: u64, size: usize, news: &UnboundedSender<News>) -> Message {
+    fn message(id: u64, size: usize, inbox: &Inbox<News>) -> Message {
         Message {
             id,
             body: vec![0xc0; size],
             expects: Expects::One,
             ticket: Ticket::default(),
-            news: news.clone(),
+            news: inbox.sender(),
         }
     }
 
-    async fn next(arriving: &mut UnboundedReceiver<News>) -> News {
-        timeout(LIMIT, arriving.recv()).await.expect("no news").unwrap()
+    pub async fn next(arriving: &mut Inbox<News>) -> News {
+        // `News::Sent` does not wake the receiver.
+        let mut ticks = tokio::time::interval(Duration::from_millis(1));
+        let poll = async {
+            loop {
+                tokio::select! {
+                    news = arriving.receive() => return news,
+                    _ = ticks.tick() => {}
+                }
+            }
+        };
+        timeout(LIMIT, poll).await.expect("no news")
     }
 
     #[tokio::test]
     async fn who_waits_for_a_lost_connection_is_told() {
         let (port, endpoint) = listen().await;
         let line = open(&endpoint);
-        let (news, mut arriving) = unbounded_channel();
+        let mut arriving = Inbox::new();
         // More data than the kernel buffers for a node that does not read.
         let all = 1..=20;
         for id in all.clone() {
-            assert!(line.send(message(id, 1_500_000, &news)));
+            assert!(line.send(message(id, 1_500_000, &arriving)));
         }
         let node = accept(&port).await;
-        assert!(matches!(next(&mut arriving).await, News::Sent));
+        assert!(matches!(next(&mut arriving).await, News::Sent(_)));
         drop(node);
         let mut lost = Vec::new();
         while lost.len() < all.clone().count() {
@@ -360,20 +359,20 @@ mod tests {
         }
         lost.sort_unstable();
         assert!(lost.into_iter().eq(all));
-        assert!(line.has_ended() && !line.send(message(21, 1, &news)));
+        assert!(line.has_ended() && !line.send(message(21, 1, &arriving)));
     }
 
     #[tokio::test]
     async fn a_message_that_was_withdrawn_is_not_sent() {
         let (port, endpoint) = listen().await;
         let line = open(&endpoint);
-        let (news, mut arriving) = unbounded_channel();
-        let withdrawn = message(1, 10, &news);
+        let mut arriving = Inbox::new();
+        let withdrawn = message(1, 10, &arriving);
         assert!(withdrawn.ticket.take());
-        assert!(line.send(withdrawn) && line.send(message(2, 3, &news)));
+        assert!(line.send(withdrawn) && line.send(message(2, 3, &arriving)));
         let (_writer, mut reader) = accept(&port).await;
         assert_eq!(reader.receive().await.unwrap().len(), 3);
-        assert!(matches!(next(&mut arriving).await, News::Sent));
+        assert!(matches!(next(&mut arriving).await, News::Sent(_)));
     }
 
     #[tokio::test]
@@ -388,11 +387,10 @@ mod tests {
     #[tokio::test]
     async fn the_table_forgets_those_that_nobody_waits_for() {
         let waiting = Waiting::default();
-        let (news, _arriving) = unbounded_channel();
-        waiting.add(&message(0, 1, &news));
+        let arriving = Inbox::new();
+        waiting.add(&message(0, 1, &arriving));
         for id in 1..=10_000 {
-            let (news, _) = unbounded_channel();
-            waiting.add(&message(id, 1, &news));
+            waiting.add(&message(id, 1, &Inbox::new()));
         }
         let table = locked(&waiting.0);
         assert!(table.answers.contains_key(&0) && table.answers.len() <= 2 * FRAME_REQUESTS);
@@ -401,11 +399,11 @@ mod tests {
     #[tokio::test]
     async fn a_name_without_an_address_is_told() {
         // The name is syntactically invalid, so no DNS query is sent.
-        let (news, mut arriving) = unbounded_channel();
-        assert!(open("a..b:7750").send(message(1, 1, &news)));
+        let mut arriving = Inbox::new();
+        assert!(open("a..b:7750").send(message(1, 1, &arriving)));
         match next(&mut arriving).await {
             News::Lost(1, failure) => assert!(
-                matches!(&*failure, Failure::Lost(why) if why.starts_with("cannot resolve \"a..b\"")),
+                matches!(&failure, Failure::Lost(why) if why.starts_with("cannot resolve \"a..b\"")),
                 "{failure:?}"
             ),
             other => panic!("{other:?}"),
@@ -429,23 +427,5 @@ mod tests {
         assert!(!line.has_ended());
         drop(first);
         assert!(line.has_ended());
-    }
-
-    #[tokio::test]
-    async fn batching_is_bounded_while_the_queue_keeps_growing() {
-        let (queue, messages) = unbounded_channel();
-        let (news, _arriving) = unbounded_channel();
-        let produce = async {
-            for id in 0..3 {
-                queue.send(message(id, 1, &news)).unwrap();
-                std::thread::sleep(BATCH_DELAY_MAX);
-                yield_now().await;
-            }
-        };
-        tokio::select! {
-            biased;
-            () = produce => panic!("the batch is still growing"),
-            () = wait_for_batch(&messages) => {}
-        }
     }
 }

@@ -153,7 +153,7 @@ impl Client {
 
     async fn change_members(&self, action: &'static str, node: &str, learner: bool, patience: Duration) -> Result<u64> {
         let node = node.to_owned();
-        self.on_io_thread(|client| async move { client.drive_change(action, &node, learner, patience).await })
+        self.on_io_thread(move |client| async move { client.drive_change(action, &node, learner, patience).await })
             .await
     }
 

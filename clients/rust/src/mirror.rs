@@ -137,7 +137,7 @@ impl<'a> IntoFuture for Mirroring<'a> {
                 view,
                 hurry: hurry.clone(),
             };
-            let start = async move {
+            let start = || async move {
                 // There is no data to serve yet, so a failure of the first listing is returned to the caller.
                 let changes = keeper.begin().await?;
                 tokio::spawn(keeper.keep(changes));
@@ -271,7 +271,7 @@ impl Mirror {
             return Ok(());
         }
         let mirror = self.clone();
-        let wait = async move { mirror.catch_up(revision, limit).await };
+        let wait = move || async move { mirror.catch_up(revision, limit).await };
         self.io_thread.run(wait).await
     }
 

@@ -9,13 +9,14 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use rmpv::Value;
-use tokio::sync::mpsc::{unbounded_channel, UnboundedSender};
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{sleep, timeout_at, Instant};
 
+use crate::batching::Batching;
 use crate::call::{Attempt, Call, Reply, Request, CONNECT};
 use crate::endpoints::{decide, Endpoints, Told};
 use crate::error::{Error, Reason, Result};
+use crate::inbox::Inbox;
 use crate::io_thread::{receive_until, IoThread};
 use crate::key::Keyring;
 use crate::line::{Expects, Line, Message, News, Ticket};
@@ -70,6 +71,7 @@ pub(crate) struct Requests {
     pub timeout: Duration,
     pub consistency: &'static str,
     keyring: Arc<Keyring>,
+    batching: Arc<Batching>,
     lines: Mutex<HashMap<Arc<str>, Vec<Line>>>,
     /// Held during cluster discovery. Contains the time and the result of the last attempt.
     finding: tokio::sync::Mutex<Option<(Instant, Result<()>)>>,
@@ -101,6 +103,7 @@ impl Requests {
             timeout: timeout.min(TIMEOUT_MAX),
             consistency,
             keyring: Arc::new(keyring),
+            batching: Arc::default(),
             lines: Mutex::default(),
             finding: tokio::sync::Mutex::default(),
             writes: Semaphore::new(WRITES_MAX),
@@ -133,7 +136,12 @@ impl Requests {
         if let Some(line) = lines.iter().find(|line| line.owners() <= WATCHES_MAX) {
             return line.clone();
         }
-        let line = Line::open(endpoint.clone(), self.keyring.clone(), self.io_thread.clone());
+        let line = Line::open(
+            endpoint.clone(),
+            self.keyring.clone(),
+            self.batching.clone(),
+            self.io_thread.clone(),
+        );
         lines.push(line.clone());
         line
     }
@@ -147,15 +155,21 @@ impl Requests {
     /// Submits a request to the I/O thread and waits for its outcome.
     pub async fn call(self: &Arc<Self>, request: Request) -> Result<Reply> {
         let requests = self.clone();
-        self.io_thread.run(async move { requests.execute(request).await }).await
+        let work = || async move {
+            let is_write = request.is_write();
+            let reply = requests.execute(request).await?;
+            Ok((reply, is_write.then(|| requests.batching.track_result())))
+        };
+        self.io_thread.run(work).await.map(|(reply, _collected)| reply)
     }
 
     /// Runs a request, after determining which cluster to use if necessary.
     ///
     /// The rare steps are boxed to keep the future small, because every put and get allocates one.
     pub async fn execute(&self, mut request: Request) -> Result<Reply> {
-        let deadline = Instant::now() + request.timeout;
-        if self.endpoints.checked() && self.endpoints.is_time_to_look(Instant::now()) {
+        let started = Instant::now();
+        let deadline = started + request.timeout;
+        if self.endpoints.checked() && self.endpoints.is_time_to_look(started) {
             // Refresh the members first, because the current node may be partitioned from the others.
             Box::pin(self.find_members(request.timeout / 2)).await;
         }
@@ -279,39 +293,43 @@ impl Requests {
             return Err(Error::Rejected(Reason::Overloaded, text));
         };
         let mut call = Call::new(&self.session, endpoints, request, write, connect, started);
-        let (news, mut arriving) = unbounded_channel();
+        let mut inbox = Inbox::new();
         let mut queued: Option<Queued> = None;
         loop {
             // The call times out only here, after everything that has arrived was processed below.
             if queued.is_none() {
-                call.suspended = state::now().saturating_sub(awake + started.elapsed());
-                queued = call.next(Instant::now())?.map(|attempt| self.enqueue(attempt, &news));
+                let now = Instant::now();
+                call.suspended = state::now().saturating_sub(awake + (now - started));
+                queued = call.next(now)?.map(|attempt| self.enqueue(attempt, &inbox));
             }
             loop {
-                let until = queued.as_ref().map_or(call.wait_until, |queued| queued.until);
-                let arrived = receive_until(until, arriving.recv()).await.flatten();
-                let now = Instant::now();
-                match arrived {
-                    Some(News::Sent) => {
+                let until = queued.as_ref().map_or(call.wait_until, |queued| queued.check_at);
+                match receive_until(until, inbox.receive()).await {
+                    Some(News::Sent(at)) => {
                         queued = None;
-                        call.sent(now);
+                        call.sent(at);
                     }
                     Some(News::Answer(answer)) => {
-                        if let Some(reply) = call.receive(*answer, now)? {
+                        if let Some(reply) = call.receive(answer, Instant::now())? {
                             return Ok(reply);
                         }
                     }
                     Some(News::Lost(id, failure)) => {
                         queued = queued.filter(|queued| queued.id != id);
-                        call.unreachable(id, *failure, now)?;
+                        call.unreachable(id, failure, Instant::now())?;
                     }
                     None => break,
                 }
             }
             let Some(late) = &mut queued else { continue };
             let (now, is_connected) = (Instant::now(), self.is_connected(&late.endpoint));
-            if is_connected && now < late.send_until {
-                late.until = late.send_until;
+            let limit = if is_connected {
+                late.send_until
+            } else {
+                late.connect_until
+            };
+            if now < limit {
+                late.check_at = limit;
             } else if let Some(withdrawn) = queued.take_if(|queued| queued.ticket.take()) {
                 if is_connected {
                     call.stalled(now);
@@ -322,23 +340,24 @@ impl Requests {
         }
     }
 
-    /// Puts an attempt into the send queue of its endpoint. The connection reports on it through `news`.
-    fn enqueue(&self, attempt: Attempt, news: &UnboundedSender<News>) -> Queued {
+    /// Puts an attempt into the send queue of its endpoint. The connection reports on it to `inbox`.
+    fn enqueue(&self, attempt: Attempt, inbox: &Inbox<News>) -> Queued {
         let (id, ticket) = (attempt.id, Ticket::default());
         let message = Message {
             id,
             body: attempt.body,
             expects: Expects::One,
             ticket: ticket.clone(),
-            news: news.clone(),
+            news: inbox.sender(),
         };
         if !self.line(&attempt.endpoint).send(message) {
-            let _ = news.send(News::Lost(id, Failure::Lost(String::new()).into()));
+            inbox.sender().send(News::Lost(id, Failure::Lost(String::new())));
         }
         Queued {
             id,
             endpoint: attempt.endpoint,
-            until: attempt.connect_until,
+            check_at: attempt.connect_until.min(attempt.send_until),
+            connect_until: attempt.connect_until,
             send_until: attempt.send_until,
             ticket,
         }
@@ -349,8 +368,9 @@ impl Requests {
 struct Queued {
     id: u64,
     endpoint: Arc<str>,
-    /// The deadline for establishing a connection. It is extended to `send_until` if the connection is established.
-    until: Instant,
+    /// When the request next checks whether the attempt was sent or has timed out.
+    check_at: Instant,
+    connect_until: Instant,
     send_until: Instant,
     ticket: Ticket,
 }
@@ -568,17 +588,17 @@ mod tests {
     async fn full_send_queue_is_not_a_connection_failure() {
         let (port, endpoint) = listen().await;
         let requests = requests(&[&endpoint], Duration::from_millis(500));
-        let (line, (news, mut arriving)) = (requests.line(&endpoint.into()), unbounded_channel());
+        let (line, mut inbox) = (requests.line(&endpoint.into()), Inbox::new());
         // More data than the kernel buffers for a node that does not read.
         assert!(line.send(Message {
             id: 0,
             body: vec![0; 64 << 20],
             expects: Expects::Nothing,
             ticket: Ticket::default(),
-            news,
+            news: inbox.sender(),
         }));
         let _node = accept(&port).await;
-        assert!(matches!(arriving.recv().await, Some(News::Sent)));
+        assert!(matches!(crate::line::tests::next(&mut inbox).await, News::Sent(_)));
         let error = requests.call(put(&requests)).await.unwrap_err();
         assert_eq!(error.reason(), Some(Reason::Overloaded), "{error}");
     }

@@ -23,6 +23,7 @@ use tokio::time::{sleep_until, Instant};
 use crate::call::{CONNECT, REFUSALS_MAX};
 use crate::client::Client;
 use crate::error::{Error, Reason, Refusal, Result};
+use crate::inbox::{Inbox, Sender};
 use crate::io_thread::{receive_until, task_panicked};
 use crate::line::{Expects, Line, Message, News, Ticket};
 use crate::record::Event;
@@ -172,7 +173,7 @@ impl<'a> IntoFuture for Watching<'a> {
             }
             let arguments = self.arguments();
             self.client
-                .on_io_thread(|client| start_watch(client.0, arguments, self.from, self.cluster_id))
+                .on_io_thread(move |client| start_watch(client.0, arguments, self.from, self.cluster_id))
                 .await
         })
     }
@@ -489,12 +490,12 @@ impl Following {
 
     /// Runs the watch on one node until it fails there.
     async fn follow(&mut self, endpoint: &Arc<str>) -> End {
-        let (news, mut arriving) = unbounded_channel();
+        let mut arriving = Inbox::new();
         let mut node = Node {
             line: self.requests.line(endpoint),
             id: self.requests.session.request_id(),
             control: self.requests.session.request_id(),
-            news,
+            news: arriving.sender(),
             credit: signed(CREDIT.saturating_sub(self.shared.untaken.load(Ordering::Relaxed))),
         };
         self.position.partial.clear();
@@ -506,15 +507,14 @@ impl Following {
             return End::Lost;
         }
         // Wait for the connection.
-        match receive_until(Instant::now() + self.patience, arriving.recv()).await {
-            Some(Some(News::Lost(_, failure))) => {
-                return match *failure {
+        match receive_until(Instant::now() + self.patience, arriving.receive()).await {
+            Some(News::Lost(_, failure)) => {
+                return match failure {
                     Failure::Refused(why) => End::Refused(why),
                     Failure::Lost(_) => End::Lost,
                 }
             }
-            Some(None) => return End::Lost,
-            Some(Some(_)) => self.patience = CONNECT,
+            Some(_) => self.patience = CONNECT,
             // The request is waiting in the send queue.
             None if node.line.is_connected() => {}
             None => {
@@ -532,7 +532,7 @@ impl Following {
         end
     }
 
-    async fn receive_all(&mut self, node: &mut Node, arriving: &mut UnboundedReceiver<News>) -> End {
+    async fn receive_all(&mut self, node: &mut Node, arriving: &mut Inbox<News>) -> End {
         let mut asked_at = Instant::now();
         // When the oldest request without a response was sent.
         let mut silent_since = Some(asked_at);
@@ -546,11 +546,11 @@ impl Following {
                 // After a process pause, check for a pending response before checking the timeout.
                 biased;
                 () = self.changes.closed() => return End::Dropped,
-                arrived = arriving.recv() => {
+                arrived = arriving.receive() => {
                     let answer = match arrived {
-                        Some(News::Answer(answer)) => *answer,
-                        Some(News::Sent) => continue,
-                        Some(News::Lost(..)) | None => return End::Lost,
+                        News::Answer(answer) => answer,
+                        News::Sent(_) => continue,
+                        News::Lost(..) => return End::Lost,
                     };
                     if let Err(end) = self.receive(node, answer).await {
                         return end;
@@ -671,7 +671,7 @@ struct Node {
     line: Line,
     id: u64,
     control: u64,
-    news: UnboundedSender<News>,
+    news: Sender<News>,
     /// The node's remaining credit, in bytes.
     credit: i64,
 }

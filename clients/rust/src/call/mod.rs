@@ -12,7 +12,7 @@
 //! - A request is bound to one cluster and is never retried in another.
 
 use std::borrow::Cow;
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -141,9 +141,10 @@ pub(crate) struct Call<'a> {
     removed: u64,
     attempt: Duration,
     place: usize,
-    /// Maps the ID of each sent attempt to its endpoint index.
-    attempts: HashMap<u64, usize>,
-    unsettled: HashSet<u64>,
+    /// The ID and the endpoint index of each sent attempt.
+    attempts: Vec<(u64, usize)>,
+    /// The IDs of the attempts that may have taken effect.
+    unsettled: Vec<u64>,
     /// The ID of the current attempt, which may not have been sent yet. 0 during a backoff.
     current: u64,
     has_begun: bool,
@@ -197,8 +198,8 @@ impl<'a> Call<'a> {
             removed: 0,
             attempt,
             place: endpoints.place(),
-            attempts: HashMap::new(),
-            unsettled: HashSet::new(),
+            attempts: Vec::new(),
+            unsettled: Vec::new(),
             current: 0,
             has_begun: false,
             has_stalled: false,
@@ -215,7 +216,7 @@ impl<'a> Call<'a> {
 
     /// Returns the attempt to send now, or `None` if the caller should wait until `wait_until`.
     pub fn next(&mut self, now: Instant) -> Result<Option<Attempt>> {
-        if now >= self.wait_until.min(self.deadline) && self.attempts.contains_key(&self.current) {
+        if now >= self.wait_until.min(self.deadline) && self.endpoint_of(self.current).is_some() {
             self.endpoints.silent(self.place);
         }
         if now >= self.deadline {
@@ -259,8 +260,8 @@ impl<'a> Call<'a> {
 
     /// Records that the current attempt was sent.
     pub fn sent(&mut self, now: Instant) {
-        self.attempts.insert(self.current, self.place);
-        self.unsettled.insert(self.current);
+        self.attempts.push((self.current, self.place));
+        self.unsettled.push(self.current);
         self.wait_until = self.deadline.min(now.max(self.patient_until) + self.attempt);
     }
 
@@ -298,7 +299,7 @@ impl<'a> Call<'a> {
 
     /// Processes a response. Returns the reply if it completes the request.
     pub fn receive(&mut self, answer: Answer, now: Instant) -> Result<Option<Reply>> {
-        let Some(place) = self.attempts.get(&answer.id).copied() else {
+        let Some(place) = self.endpoint_of(answer.id) else {
             return Ok(None);
         };
         self.endpoints.reached(place);
@@ -324,6 +325,14 @@ impl<'a> Call<'a> {
         }
         self.refused(answer.id, refusal, now)?;
         Ok(None)
+    }
+
+    /// The index of the endpoint to which attempt `id` was sent.
+    fn endpoint_of(&self, id: u64) -> Option<usize> {
+        self.attempts
+            .iter()
+            .rfind(|(sent, _)| *sent == id)
+            .map(|(_, index)| *index)
     }
 
     /// Counts an authentication failure and returns whether it is final for this endpoint. Fails if no other endpoint
@@ -415,7 +424,7 @@ impl<'a> Call<'a> {
 
     fn refused(&mut self, id: u64, refusal: Refusal, now: Instant) -> Result<()> {
         if refusal.is_rejection() {
-            self.unsettled.remove(&id);
+            self.unsettled.retain(|other| *other != id);
         } else if let ("delete_prefix", Some(removed)) = (self.request.op, refusal.details.as_u64()) {
             if removed > self.removed {
                 self.removed = removed;

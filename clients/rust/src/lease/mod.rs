@@ -116,7 +116,7 @@ impl Client {
                 "invalid lease TTL {ttl:?}: automatic renewal requires at least {TTL_MIN:?}"
             )));
         }
-        self.on_io_thread(|client| async move { client.start_lease(ttl).await })
+        self.on_io_thread(move |client| async move { client.start_lease(ttl).await })
             .await
     }
 

@@ -1,0 +1,108 @@
+//! Decides how long a connection waits for more messages before it sends a frame.
+//!
+//! A few large frames cost a node less CPU time than many small frames, above all for writes, because each batch of
+//! writes is replicated and fsynced. A caller that just got a response is probably about to send again, so a frame
+//! waits while the send queue grows, and until the callers have collected the results of their writes.
+//!
+//! The wait is bounded by one full frame and by `DELAY_MAX`. A sequential caller never waits, because it collects each
+//! result before it sends the next request.
+
+use std::sync::Mutex;
+use std::time::Duration;
+
+use tokio::sync::watch;
+use tokio::task::yield_now;
+use tokio::time::{timeout_at, Instant};
+
+use crate::session::locked;
+use crate::wire::FRAME_REQUESTS;
+
+/// The longest time that a message waits for others to share its frame.
+const DELAY_MAX: Duration = Duration::from_millis(5);
+
+/// Accompanies the result of a write until its caller collects it.
+pub(crate) type Uncollected = watch::Receiver<()>;
+
+/// Counts a client's uncollected results, as the receivers of a channel on which nothing is sent.
+#[derive(Debug, Default)]
+pub(crate) struct Batching(Mutex<watch::Sender<()>>);
+
+impl Batching {
+    pub fn track_result(&self) -> Uncollected {
+        locked(&self.0).subscribe()
+    }
+
+    /// Waits until a frame should be sent. `queue_length` returns the number of queued messages.
+    pub async fn wait(&self, queue_length: impl Fn() -> usize) {
+        let deadline = Instant::now() + DELAY_MAX;
+        let mut queued = usize::MAX;
+        while queued != queue_length() && queue_length() < FRAME_REQUESTS && Instant::now() < deadline {
+            queued = queue_length();
+            let results = locked(&self.0).clone();
+            if timeout_at(deadline, results.closed()).await.is_err() {
+                // Stop counting these results, so that an unpolled future delays only one frame.
+                *locked(&self.0) = watch::Sender::default();
+            }
+            yield_now().await;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use futures_util::future::join;
+    use tokio::time::sleep;
+
+    use super::*;
+
+    /// Measures a wait on the paused clock.
+    async fn delay(batching: &Batching) -> Duration {
+        let started = Instant::now();
+        batching.wait(|| 0).await;
+        started.elapsed()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn frame_waits_until_results_are_collected() {
+        let batching = Batching::default();
+        assert_eq!(delay(&batching).await, Duration::ZERO);
+        let (result, pause) = (batching.track_result(), Duration::from_millis(1));
+        let collect = async {
+            sleep(pause).await;
+            drop(result);
+        };
+        assert_eq!(join(delay(&batching), collect).await.0, pause);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn unpolled_future_delays_only_one_frame() {
+        let batching = Batching::default();
+        let _result = batching.track_result();
+        assert_eq!(delay(&batching).await, DELAY_MAX);
+        assert_eq!(delay(&batching).await, Duration::ZERO);
+    }
+
+    /// Adds a message to the queue per `interval`, and returns the queue's length when the wait is over.
+    async fn batch_size(interval: Duration) -> usize {
+        let (batching, length) = (Batching::default(), Cell::new(0));
+        let produce = async {
+            while length.replace(length.get() + 1) < 2 * FRAME_REQUESTS {
+                tokio::time::advance(interval).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            () = produce => {}
+            () = batching.wait(|| length.get()) => {}
+        }
+        length.get()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn wait_is_bounded_while_the_queue_keeps_growing() {
+        assert_eq!(batch_size(Duration::ZERO).await, FRAME_REQUESTS);
+        assert_eq!(batch_size(DELAY_MAX / 5).await, 6);
+    }
+}
