@@ -1,7 +1,7 @@
 //! The thread on which a client runs its connections, requests, timers, watches and lease renewals.
 //!
-//! The application's runtime may be busy, idle or shut down, its clock may be paused, and it may leave a future unpolled
-//! for any length of time. None of that may fail a request or lose a lease, so the client follows these rules:
+//! The application's runtime may be busy, idle or shut down, its clock may be paused, and it may leave a future
+//! unpolled for any length of time. None of that may fail a request or lose a lease, so the client follows these rules:
 //!
 //! - A future that the application polls only submits work with [`IoThread::run`] and waits on a channel. It uses no
 //!   socket and no timer, and holds no permit, serial or lock.

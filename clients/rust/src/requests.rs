@@ -1,4 +1,4 @@
-//! Request I/O: connection pooling, concurrency limits and cluster discovery. The retry policy is in `call.rs`.
+//! Request I/O: connection pooling, concurrency limits and cluster discovery. The retry policy is in the `call` module.
 //!
 //! Any thread may use `Requests::call`. The other async methods run on the client's I/O thread.
 
