@@ -1,7 +1,6 @@
 """Invalid arguments raise InvalidArgument before anything is sent."""
 
 import pytest
-import zmq
 from fake_node import LOST
 
 from danube_raft import MetaOptions, errors
@@ -93,11 +92,8 @@ def test_silence_from_a_port_that_never_answered_asks_whether_it_is_one_for_clie
 
 
 def test_a_process_without_room_for_a_socket_is_told(monkeypatch, make):
-    def refuse(context, kind):
-        raise zmq.ZMQError(24, "Too many open files")
-
+    monkeypatch.setattr("danube_raft.client.core.link.SOCKETS_MAX", 1)
     with make("127.0.0.1:1") as store:
-        monkeypatch.setattr(zmq.Context, "socket", refuse)
         with pytest.raises(errors.Overloaded, match="Too many open files"):
             store.put("/a", 1)
         with pytest.raises(errors.Overloaded, match="Too many open files"):

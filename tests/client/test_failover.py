@@ -9,6 +9,7 @@ from fake_node import CUT, LOST
 
 from danube_raft import AsyncMetadataStore, MetadataStore, errors
 from danube_raft.client.core import call, endpoints, watch_connection
+from danube_raft.client.core.claim import run_claimed
 from danube_raft.wire import client as wire
 
 TIMEOUT_MS = 10_000
@@ -107,10 +108,14 @@ def test_threads_that_take_turns_do_not_connect_again_for_each_request(node, oth
     with MetadataStore([node.endpoint, other.endpoint], TIMEOUT_MS) as store:
         store.put("/a", 0)
         store._endpoints.leader = 1
+
+        def put_beside_another_request(claim, number):
+            store._pool._admit(claim, 0)
+            store.put("/a", number)
+            store._pool._leave(claim)
+
         for number in range(5):
             store.put("/a", number)
-            store._pool.hold()  # as another thread does for its request
-            store.put("/a", number)
-            store._pool.release()
+            run_claimed(put_beside_another_request, number)
         assert len(other.of("put")) == 5
         assert len(node.connections) + len(other.connections) <= 4

@@ -47,11 +47,10 @@ def held(lock):
     has, over = threading.Event(), threading.Event()
 
     def hold():
-        with lock:
-            has.set()
-            over.wait(LIMIT_S)
+        has.set()
+        over.wait(LIMIT_S)
 
-    thread = threading.Thread(target=hold)
+    thread = threading.Thread(target=lock.run, args=(hold,))
     thread.start()
     assert has.wait(LIMIT_S)
     yield
@@ -94,7 +93,7 @@ def test_what_a_forked_process_has_inherited_says_at_once_that_it_is_the_parents
             lambda: leadership.wait(1_000),
             lambda: next(leadership.changes()),
         ]
-        with held(mirror._contents.lock), held(watch._lock):
+        with held(mirror._contents.lock), held(watch._receiver._lock):
             assert in_child(*steps) == ["before a fork"] * len(steps)
             states = in_child(
                 *[lambda kept=kept: kept.state.value for kept in (mirror, lease, lock, connection)]

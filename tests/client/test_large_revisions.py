@@ -30,21 +30,16 @@ class Turns:
 
         monkeypatch.setattr(Record, "of", staticmethod(counted))
 
-    def __enter__(self):
+    def run(self, function):
+        """As a lock. There is only one thread."""
         self._steps += 1
-        return self
+        return function()
 
-    def __exit__(self, *_):
-        """There is only one thread."""
-
-    def acquire(self, *, blocking):
+    def try_run(self, function, timeout_ms):
         """As a lock."""
-        assert not blocking, "the event loop waits for no reader"
-        self._steps += 1
+        assert not timeout_ms, "the event loop waits for no reader"
+        self.run(function)
         return True
-
-    def release(self):
-        """There is only one thread."""
 
     @asynccontextmanager
     async def counting(self, look=int):

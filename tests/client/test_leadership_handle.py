@@ -206,7 +206,8 @@ def test_closing_the_store_ends_its_handles(node, make):
 def test_a_handle_of_its_own_needs_no_store(node):
     with LeadershipHandle(node.endpoint) as handle:
         reached(handle, is_leader=True)
-    assert not handle._thread.is_alive()
+        thread = handle._poller._thread
+    assert not thread.is_alive()
     with pytest.raises(errors.InvalidArgument):
         LeadershipHandle("nonsense")
 

@@ -402,8 +402,8 @@ def test_a_forked_process_neither_holds_nor_releases(danube_store):
             lock.open,
             danube_store.revision,
         ]
-        with mirror._contents.lock:
-            told = _in_child(
+        told = mirror._contents.lock.run(
+            lambda: _in_child(
                 lambda: (
                     [lock.state, mirror.state, lease.state] == [State.LOST] * 3
                     and all(map(_refused, refused))
@@ -411,6 +411,7 @@ def test_a_forked_process_neither_holds_nor_releases(danube_store):
                 lock.close,
                 danube_store.close,
             )
+        )
         assert told == 0
         assert danube_store.keys("/locks/") == [lock.key]
         assert lock.state is State.CONNECTED

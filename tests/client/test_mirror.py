@@ -112,20 +112,18 @@ class OneThreadLock:
     def __init__(self):
         self._held = False
 
-    def acquire(self, blocking=True):
+    def run(self, function):
         if self._held:
             raise HeldError
         self._held = True
+        try:
+            return function()
+        finally:
+            self._held = False
+
+    def try_run(self, function, timeout_ms):
+        self.run(function)
         return True
-
-    def release(self):
-        self._held = False
-
-    def __enter__(self):
-        self.acquire()
-
-    def __exit__(self, *_):
-        self.release()
 
 
 def test_whoever_reads_in_the_middle_of_a_change_sees_a_whole_revision(monkeypatch):

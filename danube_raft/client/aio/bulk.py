@@ -148,7 +148,17 @@ class AsyncBulk(AsyncRequests):
             if pool.owner.closed:
                 pool.check_usable()
             op, args, _ = request
-            return Call(session, self._endpoints, op, args, now, timeout_ms, consistency, False, cluster_id)
+            return Call(
+                session,
+                self._endpoints,
+                op,
+                args,
+                now,
+                timeout_ms,
+                consistency,
+                cluster_id=cluster_id,
+                claim=line.claim,
+            )
 
         line = Pipeline(new_call, serials, self._timeout_ms, stops_at_error)
         while not line.has_stopped:

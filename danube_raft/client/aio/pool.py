@@ -13,7 +13,6 @@ pool is therefore garbage-collected as soon as the application cannot send anoth
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import threading
 import warnings
 from collections.abc import Awaitable, Callable
@@ -67,7 +66,7 @@ class AsyncPool:
         self.channel = AsyncChannel(keyring)
         self.session = ClientSession()
         self.owner = Owner()
-        self.finding = asyncio.Lock()
+        self._discovery = asyncio.Lock()
         """Held by the request that performs cluster discovery."""
         self._choosing = threading.Lock()
         """Held while a thread binds the client to its event loop."""
@@ -85,14 +84,18 @@ class AsyncPool:
         self._locks = AsyncPermits(LOCKS_MAX)
         self._others = AsyncPermits(OTHERS_MAX)
 
-    async def begin_search(self, timeout_ms: float) -> bool:
-        """Acquire `finding`, which the caller must release. Returns False on timeout."""
-        if not self.finding.locked():
-            return await self.finding.acquire()
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(timeout_ms / 1000):
-                return await self.finding.acquire()
-        return False
+    async def run_discovery(self, discover: Callable[[], Awaitable[None]], timeout_ms: float) -> bool:
+        """Run `discover` while no other task does. Returns False if the wait for another task times out."""
+        try:
+            async with asyncio.timeout(timeout_ms / 1000 if self._discovery.locked() else None):
+                await self._discovery.acquire()
+        except TimeoutError:
+            return False
+        try:
+            await discover()
+        finally:
+            self._discovery.release()
+        return True
 
     def connect(self, endpoint: str) -> Link:
         """Open a link."""

@@ -19,7 +19,7 @@ from danube_raft.client.core import cluster, operation
 from danube_raft.client.core.call import TIMEOUT_MAX_MS, TIMEOUT_MS, Call
 from danube_raft.client.core.endpoints import Endpoints
 from danube_raft.client.core.keyring import Keyring
-from danube_raft.client.core.link import now_ms
+from danube_raft.client.core.link import Connect, now_ms
 from danube_raft.client.core.mirror_state import too_large
 from danube_raft.client.core.operation import Range, Request, ResultPage
 from danube_raft.client.core.watch_connection import WatchConnection
@@ -135,9 +135,8 @@ class AsyncRequests:
         """Determine which cluster to use. Raises ClusterIdMismatch if two clusters have a leader."""
         self._pool.check_usable()
         asked = now_ms()
-        if not await self._pool.begin_search(left_ms):
-            raise NoConnection("timed out fetching the cluster ID; the request was not sent")
-        try:
+
+        async def discover() -> None:
             # All waiting requests share one discovery, because consecutive discoveries would take too long.
             if not self._endpoints.checked and self._searched_at < asked:
                 self._two_clusters = None
@@ -145,12 +144,12 @@ class AsyncRequests:
                     await self._search(asked + left_ms)
                 except ClusterIdMismatch as error:
                     self._two_clusters = error.message
-                finally:
-                    self._searched_at = now_ms()
+                self._searched_at = now_ms()
             if not self._endpoints.checked and self._two_clusters is not None:
                 raise ClusterIdMismatch(self._two_clusters)
-        finally:
-            self._pool.finding.release()
+
+        if not await self._pool.run_discovery(discover, left_ms):
+            raise NoConnection("timed out fetching the cluster ID; the request was not sent")
 
     async def _search(self, deadline: float) -> None:
         until = (now_ms() + deadline) / 2
@@ -252,7 +251,7 @@ class AsyncRequests:
     def _watch(self, options: WatchOptions, from_revision: int | None, cluster_id: int) -> AsyncWatch:
         """Open a watch. `cluster_id` is the cluster that the revision belongs to, or 0 for the current cluster."""
 
-        async def begin(first: int | None) -> WatchConnection:
+        async def begin(connect: Connect, first: int | None) -> WatchConnection:
             of = cluster_id
             if first is None:
                 # Fix the start revision, or a disconnect before the first event could skip events.
@@ -265,7 +264,7 @@ class AsyncRequests:
             protocol = WatchProtocol(
                 session, self._codec, options, first, of or session.cluster_id, now_ms(), places
             )
-            return WatchConnection(self._pool.connect, protocol, self._endpoints)
+            return WatchConnection(connect, protocol, self._endpoints)
 
         return AsyncWatch(self._pool, begin, from_revision)
 

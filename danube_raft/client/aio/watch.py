@@ -14,7 +14,7 @@ from weakref import finalize
 
 from danube_raft.client.aio.channel import set_once
 from danube_raft.client.aio.pool import AsyncPool
-from danube_raft.client.core.link import PAUSE, Owner, Steps, Wait, now_ms, turn
+from danube_raft.client.core.link import PAUSE, Connect, Owner, Steps, Wait, now_ms, turn
 from danube_raft.client.core.watch_connection import WatchConnection
 from danube_raft.client.record import Event
 
@@ -36,7 +36,7 @@ class AsyncWatch:
     def __init__(
         self,
         pool: AsyncPool,
-        begin: Callable[[int | None], Awaitable[WatchConnection]],
+        begin: Callable[[Connect, int | None], Awaitable[WatchConnection]],
         from_revision: int | None,
     ) -> None:
         pool.owner.check_usable()
@@ -136,7 +136,7 @@ class AsyncWatch:
         """Return the connection, starting it if necessary, or None if the watch is closed."""
         if self._connection is None and not self._closed:
             self._pool.check_usable()
-            self._connection = await self._begin(self._from_revision)
+            self._connection = await self._begin(self._pool.connect, self._from_revision)
             finalize(self, _release, self._pool.owner, self._connection).atexit = False
             # Another task may have closed the watch concurrently, and is now waiting for the lock.
             self._connection.closed = self._closed

@@ -20,6 +20,7 @@ from __future__ import annotations
 from typing import Any, NamedTuple
 
 from danube_raft import errors
+from danube_raft.client.core.claim import Claim
 from danube_raft.client.core.endpoints import Endpoints
 from danube_raft.client.core.session import ClientSession
 from danube_raft.net import unresolved
@@ -90,12 +91,13 @@ class Call:
     """One request and its attempts.
 
     With `once`, there is a single attempt, which may take until the deadline. A nonzero `cluster_id` pins the request
-    to that cluster. For `is_quiet`, see `Endpoints.first`.
+    to that cluster. For `is_quiet`, see `Endpoints.first`. With a `claim`, a write uses the claim's reserved serial,
+    and no attempt starts after the claim has become inactive.
     """
 
     __slots__ = (
-        "_args", "_attempt_ms", "_attempts", "_backoff_ms", "_begun", "_consistency", "_current", "_deadline", "_endpoints",
-        "_error", "_has_effect", "_leader", "_once", "_op", "_passed_over", "_patient_until", "_place", "_progress_at",
+        "_args", "_attempt_ms", "_attempts", "_backoff_ms", "_begun", "_claim", "_consistency", "_current", "_deadline",
+        "_endpoints", "_error", "_has_effect", "_leader", "_once", "_op", "_passed_over", "_patient_until", "_place", "_progress_at",
         "_refusal", "_refusals", "_removed", "_serial", "_session", "_started", "_timeout_ms", "_unsettled", "cluster_id",
         "is_write", "node_id", "result", "revision", "wait_until",
     )  # fmt: skip
@@ -112,6 +114,7 @@ class Call:
         once: bool = False,
         cluster_id: int = 0,
         is_quiet: bool = False,
+        claim: Claim | None = None,
     ) -> None:
         wire.check_call(op, args, timeout_ms, consistency)
         self.result: tuple[Any, ...] | None = None
@@ -130,7 +133,8 @@ class Call:
         self._op = op
         self._args = args
         self._consistency = consistency
-        self._serial = session.begin_write() if self.is_write else None
+        self._claim = claim
+        self._serial = session.begin_write(claim) if self.is_write else None
         self._started = self._progress_at = now
         waits_ms = min(args[_WAIT_PLACE], limits.REQUEST_MS) if op == "lock" else 0
         self._timeout_ms = timeout_ms
@@ -165,7 +169,7 @@ class Call:
         self._error: errors.DanubeRaftError | None = None
 
     def close(self) -> int:
-        """Release the call's serial, and return the number of freed write permits. Call once for every write."""
+        """Release the call's serial, and return the number of freed write permits."""
         return 0 if self._serial is None else self._session.end_write(self._serial)
 
     def next(self, now: float) -> Attempt | None:
@@ -176,7 +180,7 @@ class Call:
             raise self._failure()
         if now < self.wait_until:
             return None
-        if self._once and self._begun:
+        if (self._once and self._begun) or (self._claim is not None and not self._claim.is_active):
             raise self._failure()
         self._check_cluster(self.cluster_id)
         if self._current:

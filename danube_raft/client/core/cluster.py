@@ -51,10 +51,14 @@ def decide(session: ClientSession, endpoints: Endpoints, answers: Sequence[PollR
             f"the endpoints belong to different clusters, and each has a leader: {'; '.join(parts)}. Use the endpoints of one "
             "cluster only"
         )
+    if answers:
+        session.use(led[0] if led else session.cluster_id or answers[0].cluster_id)
+        _select_endpoint(session, endpoints, answers)
+    # This comes last, so that the next request repeats a selection that was interrupted.
     endpoints.checked = bool(answers)
-    if not answers:
-        return
-    session.use(led[0] if led else session.cluster_id or answers[0].cluster_id)
+
+
+def _select_endpoint(session: ClientSession, endpoints: Endpoints, answers: Sequence[PollReply]) -> None:
     own = [answer for answer in answers if answer.cluster_id == session.cluster_id]
     if not own:
         return

@@ -30,6 +30,7 @@ import zmq
 from zmq.utils import z85
 
 from danube_raft.client.core.endpoints import QUOTES
+from danube_raft.client.core.shield import run_shielded
 from danube_raft.errors import ConfigInvalid, InvalidArgument
 from danube_raft.wire import credentials
 from danube_raft.wire.credentials import UserKey
@@ -70,7 +71,7 @@ class Keyring:
 
     def __init__(self, key: str | None = None, key_file: str | Path | None = None) -> None:
         self._given = key, key_file
-        held, self._source = find(key, key_file)
+        held, self._source = run_shielded(find, key, key_file)
         self._user = held[0].secret if held else b""
         """The user's secret key. It never changes, because nodes keep sessions per key, so a write that is retried with
         another key could be applied twice."""

@@ -28,9 +28,11 @@ from time import sleep  # the simulator replaces `time` with its own clock
 from typing import Any, NamedTuple, TypeAlias, TypeVar
 
 import zmq
+import zmq.backend
 
 from danube_raft.client.core.keyring import HANDSHAKE_FAILED, CurveKey, Keyring
 from danube_raft.client.core.poller import new_poller
+from danube_raft.client.core.shield import run_shielded
 from danube_raft.errors import InvalidArgument, Overloaded, Rejected
 from danube_raft.net import is_literal, keep_alive, search
 
@@ -122,21 +124,49 @@ def _events(socket: zmq.Socket[bytes]) -> int:
     return int(socket.getsockopt(zmq.EVENTS))
 
 
+class _Socket(zmq.Socket[bytes]):
+    """A socket that is created closed, so that its owner can record it before it holds a descriptor.
+
+    This class bypasses pyzmq's constructor and finalizer, because both discard an interrupt.
+    """
+
+    __del__ = zmq.backend.Socket.close
+
+    def __init__(self) -> None:
+        pass
+
+    def open(self, context: zmq.Context[Any], kind: int) -> None:
+        """Open the socket. Raises Overloaded if the process cannot open another socket."""
+        context._add_socket(self)  # noqa: SLF001 -- `Context.destroy` must find the socket
+        try:
+            zmq.backend.Socket.__init__(self, context, kind)
+        except zmq.ZMQError as error:
+            self.close()
+            raise _no_socket(error) from None
+
+    def close(self, linger: int | None = None) -> None:
+        """Close the socket before the context forgets it, because `term` would wait forever for a forgotten socket."""
+        zmq.backend.Socket.close(self, linger)
+        super().close()
+
+
 def dealer(context: zmq.Context[Any], key: CurveKey | None) -> zmq.Socket[bytes]:
     """Create an unconnected DEALER with the standard client options. Without a key, it is unencrypted.
 
     Raises Overloaded if the process cannot open another socket.
     """
-    try:
-        socket: zmq.Socket[bytes] = context.socket(zmq.DEALER)
-    except zmq.ZMQError as error:
-        raise _no_socket(error) from None
+    socket = _Socket()
+    _open_dealer(socket, context, key)
+    return socket
+
+
+def _open_dealer(socket: _Socket, context: zmq.Context[Any], key: CurveKey | None) -> None:
+    socket.open(context, zmq.DEALER)
     socket.linger = 0
     socket.setsockopt(zmq.IMMEDIATE, 1)
     keep_alive(socket, VANISHED_MS)
     if key is not None:
         socket.curve_serverkey, socket.curve_publickey, socket.curve_secretkey = key
-    return socket
 
 
 def _no_socket(error: zmq.ZMQError | RuntimeError) -> Overloaded:
@@ -149,43 +179,53 @@ def _no_socket(error: zmq.ZMQError | RuntimeError) -> Overloaded:
 class Link:
     """One connection, from the first attempt until it is closed. A host name is first resolved to an address.
 
-    Raises Overloaded if the process cannot open its sockets.
+    Raises Overloaded if the process cannot open its sockets. The link is in `registry` while it may hold a socket.
     """
 
-    def __init__(self, context: zmq.Context[Any], endpoint: str, keyring: Keyring) -> None:
+    def __init__(
+        self, context: zmq.Context[Any], endpoint: str, keyring: Keyring, registry: set[Link] | None = None
+    ) -> None:
         self.endpoint = endpoint
         self._keyring = keyring
         self._key = keyring.key_for(endpoint)
         self._searching = not is_literal(endpoint)
         self._address = endpoint
         """The literal address, or an empty string if name resolution failed."""
-        self.socket = dealer(context, self._key)
+        self.socket = _Socket()
+        self.monitor = _Socket()
+        """Receives the result of name resolution, and then the connection's events."""
+        self._registry = set() if registry is None else registry
+        if registry is not None:
+            registry.add(self)
+        try:
+            self._open(context)
+        except Rejected:
+            self.close()
+            raise
+
+    def _open(self, context: zmq.Context[Any]) -> None:
+        _open_dealer(self.socket, context, self._key)
         self.socket.setsockopt(zmq.RECONNECT_IVL, NEVER_MS)
         self.socket.setsockopt(zmq.CONNECT_TIMEOUT, CONNECT_MAX_MS)
-        try:
-            self.monitor = self._monitored(context)
-        except (zmq.ZMQError, RuntimeError) as error:
-            self.socket.close()
-            raise _no_socket(error) from None
-        except ValueError as error:
-            self.socket.close()
-            raise InvalidArgument(f"endpoint {endpoint!r}: {error}") from None
-        if not self._searching:
-            self._connect()
-
-    def _monitored(self, context: zmq.Context[Any]) -> zmq.Socket[bytes]:
-        """Create the socket that receives the result of name resolution, and then the connection's events."""
+        self.monitor.open(context, zmq.PULL)
         events = f"inproc://link-{next(_numbers)}"
-        monitor: zmq.Socket[bytes] = context.socket(zmq.PULL)
         try:
             self.socket.monitor(events, _LOST)
-            monitor.connect(events)
-            if self._searching:
-                search(context, self.endpoint, monitor)
-        except (zmq.ZMQError, RuntimeError, ValueError):
-            monitor.close()
-            raise
-        return monitor
+            self.monitor.connect(events)
+        except zmq.ZMQError as error:
+            raise _no_socket(error) from None
+        if self._searching:
+            run_shielded(self._start_search, context)
+        else:
+            self._connect()
+
+    def _start_search(self, context: zmq.Context[Any]) -> None:
+        try:
+            search(context, self.endpoint, self.monitor)
+        except (zmq.ZMQError, RuntimeError) as error:
+            raise _no_socket(error) from None
+        except ValueError as error:
+            raise InvalidArgument(f"endpoint {self.endpoint!r}: {error}") from None
 
     def _connect(self) -> None:
         self.socket.ipv6 = self._address.startswith("[")
@@ -264,10 +304,30 @@ class Link:
             return None
 
     def close(self, linger_ms: int = 0) -> None:
-        """Close both sockets. ZeroMQ continues to send the last messages for `linger_ms`."""
-        self.socket.disable_monitor()
+        """Close both sockets. ZeroMQ continues to send the last messages for `linger_ms`. Idempotent."""
+        if not self.socket.closed:
+            self.socket.disable_monitor()
         self.socket.close(linger=linger_ms)
         self.monitor.close(linger=0)
+        self._registry.discard(self)
+
+
+class Connector:
+    """Opens the links of one channel or watch, and can close them even if an interrupt has made their user lose one."""
+
+    def __init__(self, context: zmq.Context[Any], keyring: Keyring) -> None:
+        self._context = context
+        self._keyring = keyring
+        self._links: set[Link] = set()
+
+    def __call__(self, endpoint: str) -> Link:
+        """Open a link."""
+        return Link(self._context, endpoint, self._keyring, self._links)
+
+    def close_links(self) -> None:
+        """Close all links that are open or half open."""
+        for link in list(self._links):
+            link.close()
 
 
 class Wait(NamedTuple):

@@ -21,14 +21,25 @@ mistaken for current ones. This also applies in a forked process, where no task 
 from __future__ import annotations
 
 import os
-import threading
-from collections.abc import AsyncIterator, ItemsView, Iterable, Iterator, Mapping, Sequence, ValuesView
+from collections.abc import (
+    AsyncIterator,
+    Callable,
+    ItemsView,
+    Iterable,
+    Iterator,
+    Mapping,
+    Sequence,
+    ValuesView,
+)
 from dataclasses import replace
+from functools import partial
 from itertools import chain, takewhile
-from weakref import WeakSet
+from typing import Any
+from weakref import ref
 
 from sortedcontainers import SortedList
 
+from danube_raft.client.core.claim_lock import ClaimLock
 from danube_raft.client.core.link import AT_ONCE, BEFORE_A_FORK, turn
 from danube_raft.client.record import DELETE, PUT, Event, Record
 from danube_raft.errors import DanubeRaftError, Rejected, RequestTooLarge
@@ -50,15 +61,13 @@ class Contents:
         """The sorted index of all keys. During an update, some keys may have no record."""
         self.count = 0
         """The number of records."""
-        self.lock = threading.RLock()
-        """Reentrant, because a signal handler may read while the interrupted thread is also reading."""
-        self._change = _Change(self)
+        self.lock = ClaimLock()
         self.revision = 0
         self.size_bytes = 0
         """Approximate memory usage of the records."""
         self.error: DanubeRaftError | None = None
         """The error that stopped the mirror."""
-        _ALL.add(self)
+        _ALL.add(ref(self, _ALL.discard))
 
     async def replace(self, records: Sequence[Record], revision: int) -> list[Event]:
         """Replace the contents with a new listing, and return the differences as events."""
@@ -109,21 +118,33 @@ class Contents:
                 await turn()
         if size > self.max_bytes:
             raise too_large(self.prefix, self.max_bytes)
+
+        def commit() -> None:
+            if self.error is None:
+                self.records.update(changes)
+                self.count += len(new) - len(gone)
+                self.size_bytes, self.revision = size, revision
+
         async for some in _in_parts(new):
-            async with self._change:
-                self.keys.update(some)
-        async with self._change:
-            if self.error is not None:
-                return []
-            self.records.update(changes)
-            self.count += len(new) - len(gone)
-            self.size_bytes, self.revision = size, revision
+            await self._change(partial(self._add_keys, some))
+        await self._change(commit)
+        if self.error is not None:
+            return []
         async for some in _in_parts(gone):
-            async with self._change:
-                for key in some:
-                    self.records.pop(key, None)
-                    self.keys.discard(key)
+            await self._change(partial(self._remove_keys, some))
         return events
+
+    async def _change(self, change: Callable[[], None]) -> None:
+        while not self.lock.try_run(change, 0):
+            await turn()
+
+    def _add_keys(self, keys: list[str]) -> None:
+        self.keys.update(keys)
+
+    def _remove_keys(self, keys: list[str]) -> None:
+        for key in keys:
+            self.records.pop(key, None)
+            self.keys.discard(key)
 
     def end(self, error: DanubeRaftError) -> None:
         """Drop the contents. Every later read raises this error."""
@@ -133,7 +154,7 @@ class Contents:
 
     def leave_to_parent(self) -> None:
         """Stop the mirror in a newly forked process. Another thread of the parent process may have held the lock."""
-        self.lock = threading.RLock()
+        self.lock = ClaimLock()
         self.error = Rejected(BEFORE_A_FORK)
         # Keep the records, because freeing them would copy all the pages shared with the parent process.
         self._inherited = (self.records, self.keys)
@@ -153,26 +174,14 @@ async def _in_parts(keys: list[str]) -> AsyncIterator[list[str]]:
         yield keys[begin : begin + AT_ONCE]
 
 
-class _Change:
-    """Holds the lock for a change."""
-
-    def __init__(self, contents: Contents) -> None:
-        self._contents = contents
-
-    async def __aenter__(self) -> None:
-        while not self._contents.lock.acquire(blocking=False):
-            await turn()
-
-    async def __aexit__(self, *_: object) -> None:
-        self._contents.lock.release()
-
-
-_ALL: WeakSet[Contents] = WeakSet()
+_ALL: set[ref[Contents]] = set()
+"""Not a WeakSet, whose callback is Python code in which an interrupt would be lost."""
 
 
 def _after_fork() -> None:
-    for contents in list(_ALL):
-        contents.leave_to_parent()
+    for reference in list(_ALL):
+        if (contents := reference()) is not None:
+            contents.leave_to_parent()
 
 
 # Windows cannot fork.
@@ -201,9 +210,9 @@ class Mirrored(Mapping[str, Record]):
         return record
 
     def __len__(self) -> int:
-        with self._contents.lock:
-            self._contents.check()
-            return self._contents.count
+        count = self._contents.lock.run(lambda: self._contents.count)
+        self._contents.check()
+        return count
 
     def __iter__(self) -> Iterator[str]:
         return iter(self.copy())
@@ -220,13 +229,15 @@ class Mirrored(Mapping[str, Record]):
         """Return a dict of the records whose keys start with `prefix`, in key order and from a single revision."""
         prefix = key_of(prefix) if isinstance(prefix, bytes) else prefix
         contents = self._contents
-        with contents.lock:
+
+        def snapshot() -> tuple[list[str], Mapping[Any, Record | None]]:
             contents.check()
-            if not begins(contents.prefix, prefix):
-                ordered = list(takewhile(lambda key: begins(key, prefix), contents.keys.irange(prefix)))
-                records = dict(zip(ordered, map(contents.records.get, ordered), strict=True))
-            else:
-                ordered, records = list(contents.keys), contents.records.copy()
+            if begins(contents.prefix, prefix):
+                return list(contents.keys), contents.records.copy()
+            keys = list(takewhile(lambda key: begins(key, prefix), contents.keys.irange(prefix)))
+            return keys, dict(zip(keys, map(contents.records.get, keys), strict=True))
+
+        ordered, records = contents.lock.run(snapshot)
         contents.check()
         # Finish a large copy outside the lock, because the lock blocks updates.
         return {key: record for key in ordered if (record := records.get(key)) is not None}

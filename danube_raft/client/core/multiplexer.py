@@ -192,7 +192,6 @@ class Multiplexer:
             self._land(flight, call.unable(error))
             return
         flight.endpoint = endpoint
-        # In this order, `cancel` works even if Ctrl-C interrupts any of these lines.
         self._by_request[request_id] = flight
         flight.ids.append(request_id)
         flight.queue = self.queues.setdefault(endpoint, {})

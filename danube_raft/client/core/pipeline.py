@@ -19,6 +19,7 @@ from typing import Any, Generic, Protocol, TypeVar
 
 from danube_raft.client.core import comparison, operation
 from danube_raft.client.core.call import RETRYABLE, TOO_FAR_AHEAD, Call
+from danube_raft.client.core.claim import Claim
 from danube_raft.client.core.comparison import RequestSequence
 from danube_raft.client.core.link import now_ms
 from danube_raft.client.core.multiplexer import Flight, Multiplexer
@@ -142,7 +143,7 @@ class Pipeline(Generic[P]):
     """The state of one bulk call. `new_call(request, now, timeout_ms)` creates the call for a request.
 
     The driver calls `advance` while `is_running`. In between it waits for a permit if `is_starved`, and for a flight to land if
-    `must_wait`. It always ends with `cancel`.
+    `must_wait`. A task always ends with `cancel`. A thread needs no cleanup, because its claim ends.
     """
 
     def __init__(
@@ -154,6 +155,8 @@ class Pipeline(Generic[P]):
     ) -> None:
         self.timeout_ms = timeout_ms
         self.permits = permits
+        self.claim: Claim | None = None
+        """Owns the serials while a thread drives the pipeline."""
         self.waiting: deque[Job] = deque()
         """The jobs of the batch that have not started."""
         self.is_starved = False

@@ -4,22 +4,21 @@ from __future__ import annotations
 
 import itertools
 import random
-import threading
 
+from danube_raft.client.core.claim import Claim, new_atomic_section
 from danube_raft.wire import limits
 
 
 class Seen:
     """The cluster that a client uses, and the newest revision that it has seen there.
 
-    Thread-safe and signal-safe. The lock is reentrant, so a signal handler can interrupt the thread that holds it.
-    Python runs handlers only at a call or a loop, so none runs between reading the token and replacing it.
+    Thread-safe and signal-safe.
     """
 
     def __init__(self) -> None:
         self.token: tuple[int, int] | None = None
         """(cluster id, newest revision)"""
-        self._lock = threading.RLock()
+        self._atomic = new_atomic_section()
 
     def observe(self, cluster_id: int, revision: int) -> None:
         """Remember the newest revision. Revisions of another cluster have no meaning here."""
@@ -27,7 +26,7 @@ class Seen:
         if token is not None and (token[0] != cluster_id or token[1] >= revision):
             return
         newer = (cluster_id, revision)
-        with self._lock:
+        with self._atomic:
             token = self.token
             if token is None or (token[0] == cluster_id and token[1] < revision):
                 self.token = newer
@@ -35,7 +34,7 @@ class Seen:
     def use(self, cluster_id: int) -> None:
         """Select a cluster. Switching to a different cluster resets the revision."""
         begun = (cluster_id, 0)
-        with self._lock:
+        with self._atomic:
             token = self.token
             if token is None or token[0] != cluster_id:
                 self.token = begun
@@ -48,6 +47,10 @@ class ClientSession:
     results of serials below it, and reject serials far above it, so a client has `limits.SESSION_SERIALS` write
     permits. Each new write takes one permit. `end_write` frees no permit while an older write is in flight, and
     otherwise frees the permits of all writes that the low-water mark passes.
+
+    A serial is in flight until `end_write`, or until its claim is inactive (`claim.py`). Each update is one atomic
+    statement, so these invariants hold wherever an interrupt lands: no serial is allocated twice, and
+    low_water ≤ every serial in flight < the next serial.
     """
 
     def __init__(
@@ -61,9 +64,9 @@ class ClientSession:
         """The lowest serial in flight; if there is none, the next serial."""
         self._request_ids = itertools.count(1)
         self._next_serial = 1
-        self._ended: set[int] = set()
-        """The completed serials above the low-water mark."""
-        self._lock = threading.RLock()
+        self._in_flight: dict[int, Claim | None] = {}
+        """The claim of each serial in flight. Tasks have no claims, because a cancellation cannot skip their cleanup."""
+        self._atomic = new_atomic_section()
 
     @property
     def token(self) -> tuple[int, int] | None:
@@ -84,12 +87,6 @@ class ClientSession:
         """See `Seen`."""
         self.seen.use(cluster_id)
 
-    def successor(self) -> ClientSession:
-        """A session with a new client id. It continues the request ids, because late replies may still arrive on the same connections."""
-        session = ClientSession(source=self.random, seen=self.seen)
-        session._request_ids = self._request_ids
-        return session
-
     def request_id(self) -> int:
         """A number that no other attempt of this session has."""
         return next(self._request_ids)
@@ -99,27 +96,41 @@ class ClientSession:
         """Whether the session has a free serial for another write."""
         return self._next_serial - self.low_water < limits.SESSION_SERIALS
 
-    def begin_write(self) -> int:
-        """Allocate a serial, which is in flight until `end_write`. Requires `may_write`."""
-        assert self.may_write
-        with self._lock:
-            serial, self._next_serial = self._next_serial, self._next_serial + 1
-            return serial
+    def is_in_window(self, serial: int) -> bool:
+        """Whether nodes accept the serial, given the oldest write that is still in flight."""
+        if self.low_water < serial:
+            self.advance_low_water()
+        return serial - self.low_water < limits.SESSION_SERIALS
+
+    def allocate_serial(self, claim: Claim | None) -> int:
+        """Put the next serial in flight. It must not be sent before `is_in_window` returns True."""
+        with self._atomic:
+            self._in_flight[serial := self._next_serial], self._next_serial = claim, self._next_serial + 1
+        return serial
+
+    def begin_write(self, claim: Claim | None = None) -> int:
+        """Return the serial for a write: the claim's reserved serial, or else a new one, which requires `may_write`."""
+        if claim is None:
+            assert self.may_write
+            return self.allocate_serial(None)
+        serial, claim.serial = claim.serial, 0
+        assert serial
+        return serial
 
     def end_write(self, serial: int) -> int:
-        """Record that the serial will not be sent again. Returns how many permits are free again.
+        """Record that the serial will not be sent again. Idempotent. Returns how many permits are free again."""
+        self._in_flight.pop(serial, None)
+        return self.advance_low_water()
 
-        This takes no lock, because a signal handler may interrupt it and wait for a writing thread. Among concurrent
-        callers, only the thread that removes the lowest serial advances the low-water mark.
-        """
-        freed = 0
-        self._ended.add(serial)
-        while (lowest := self.low_water) in self._ended:
-            try:
-                self._ended.remove(lowest)
-            except KeyError:
-                # Another thread has removed it.
+    def advance_low_water(self) -> int:
+        """Move the low-water mark past the serials that are not in flight, and return the distance."""
+        start = self.low_water
+        while (lowest := self.low_water) < self._next_serial:
+            claim = self._in_flight.get(lowest)
+            if lowest in self._in_flight if claim is None else claim.is_active:
                 break
-            self.low_water = lowest + 1
-            freed += 1
-        return freed
+            self._in_flight.pop(lowest, None)
+            with self._atomic:
+                # Another thread may have advanced the mark since it was read.
+                self.low_water = lowest + 1 if self.low_water == lowest else self.low_water
+        return lowest - start

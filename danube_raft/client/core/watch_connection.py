@@ -85,6 +85,24 @@ class WatchConnection:
             self.revision = events[-1].revision
         return events
 
+    def take_ready(self) -> list[list[Event]]:
+        """Return the next complete revisions without waiting, up to AT_ONCE events. Call only after `changes`.
+
+        This stops before a revision that carries credit, so reading ahead does not let the node send more.
+        """
+        protocol, room = self._protocol, AT_ONCE
+        revisions: list[list[Event]] = []
+        while protocol.ready and not protocol.ready[0].credit and len(protocol.ready[0].raw) <= room:
+            self.revision, raw, _ = protocol.take()
+            revisions.append([Event.of(fields, protocol.codec) for fields in raw])
+            room -= len(raw)
+        return revisions
+
+    def send_due(self) -> bool:
+        """Send the credit and keep-alive requests that are due. Returns False if the connection is lost."""
+        body = self._protocol.due(now_ms()) if self._link is not None and self._protocol.connected else None
+        return body is None or self._link is None or self._link.send(body)
+
     def release(self) -> None:
         """Cancel the watch at its node and close the sockets. No steps may run any more."""
         if self._link is not None:
@@ -92,10 +110,21 @@ class WatchConnection:
             self._link.close(CANCEL_LINGER_MS if sent else 0)
             self._link = None
 
+    def rewind(self, revision: int) -> None:
+        """Resume after `revision` on a new link, because an interrupt has stopped the steps between two yields.
+
+        The caller must close the links.
+        """
+        self._link, self._connecting_until, self._place = None, 0.0, self._endpoints.place
+        self._raw.clear()
+        self._events.clear()
+        self._protocol.rewind(revision)
+        self.revision = revision
+
     # ---------------------------------------------------------------- internals
 
     def _decode(self) -> Steps[None]:
-        """Decode the next batch of the current revision. The events survive cancellation or interruption."""
+        """Decode the next batch of the current revision. The events survive cancellation."""
         if self._decoded >= AT_ONCE:
             self._decoded = 0
             yield PAUSE
@@ -110,7 +139,7 @@ class WatchConnection:
         while not self.closed:
             if protocol.ready:
                 self._raw.extend(protocol.take().raw)
-                self._send_due()
+                self.send_due()
                 return
             if protocol.error is not None:
                 if isinstance(protocol.error, ClusterIdMismatch):
@@ -174,7 +203,7 @@ class WatchConnection:
         lost = link.lost
         yield from self._drain(link)
         now = now_ms()
-        if self._protocol.connected and (lost or self._protocol.silent(now) or not self._send_due()):
+        if self._protocol.connected and (lost or self._protocol.silent(now) or not self.send_due()):
             self._protocol.lost(now)
 
     def _drain(self, link: Link) -> Steps[None]:
@@ -193,10 +222,6 @@ class WatchConnection:
             if not protocol.ready:
                 # The frame may have been one megabyte of a large revision, with more frames already waiting.
                 yield PAUSE
-
-    def _send_due(self) -> bool:
-        body = self._protocol.due(now_ms()) if self._link is not None and self._protocol.connected else None
-        return body is None or self._link is None or self._link.send(body)
 
 
 def _earlier(timer: float, deadline: float | None) -> float:

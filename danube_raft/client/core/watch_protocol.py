@@ -182,6 +182,12 @@ class WatchProtocol:
         self.retry_at = now + self._pause_ms
         self._pause_ms = min(2 * self._pause_ms, RESUME_MAX_MS)
 
+    def rewind(self, revision: int) -> None:
+        """Drop the subscription and all buffered events. The next subscription starts after `revision`."""
+        self.connected = self.served = False
+        self.ready.clear()
+        self.next_revision = revision + 1
+
     def next_timer(self) -> float:
         """The time at which `due` or `silent` may change."""
         return min(self._probe_at, self._silent_at)

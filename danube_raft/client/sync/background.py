@@ -6,7 +6,8 @@ request never returns older data than the application has already read from a mi
 
 The thread starts on first use, and exits when the client is closed. All other requests bypass it.
 
-Callers take no lock, because a signal handler may interrupt a caller anywhere and use the thread itself.
+Callers take no lock, because a signal handler may interrupt a caller anywhere and use the thread itself. They
+start, stop and wake the thread in shielded code (`core/shield.py`), because asyncio is not safe against interrupts.
 
 The thread does not run in a forked process, or during interpreter shutdown, when Python stops threads before it
 collects the remaining objects. If one of those objects closes a lease, the lease is revoked without the thread.
@@ -20,20 +21,24 @@ import asyncio
 import queue
 import sys
 import threading
-from collections.abc import Coroutine
+from collections.abc import Callable, Coroutine
 from contextlib import suppress
-from typing import Any, Generic, TypeVar
+from functools import partial
+from typing import Any, Generic, TypeAlias, TypeVar
 
 from danube_raft.client.aio.store import AsyncMetadataStore
 from danube_raft.client.core.call import TIMEOUT_MAX_MS
 from danube_raft.client.core.callback import callbacks
 from danube_raft.client.core.link import now_ms
 from danube_raft.client.core.session import ClientSession
+from danube_raft.client.core.shield import join_thread, run_or_clean_up, run_shielded
 from danube_raft.client.sync.pool import Pool
 from danube_raft.client.sync.requests import Requests
 from danube_raft.errors import DanubeRaftError, Rejected, Timeout
 
 T = TypeVar("T")
+Work: TypeAlias = Callable[[], Coroutine[Any, Any, T]]
+"""Creates a coroutine. The background thread calls it, so an interrupt cannot leave a coroutine that never runs."""
 
 BUSY_MS = 500
 """Extra time that a caller with a timeout allows for a busy background thread."""
@@ -44,32 +49,37 @@ LAST_MS = 500
 class _Errand(Generic[T]):
     """A job for the background thread. `concurrent.futures.Future` is unsuitable, because it takes a lock."""
 
-    def __init__(self, work: Coroutine[Any, Any, T], under_way: set[_Errand[Any]]) -> None:
-        self.ended: queue.SimpleQueue[asyncio.Task[T] | None] = queue.SimpleQueue()
-        """Receives the completed task, or None if the job was rejected."""
+    def __init__(self, work: Work[T], under_way: set[_Errand[Any]]) -> None:
+        self.ended: queue.SimpleQueue[tuple[Any, BaseException | None]] = queue.SimpleQueue()
+        """Receives the result and the error. The task stays in the background thread, because it has a finalizer."""
         self._work = work
         self._task: asyncio.Task[T] | None = None
+        self._is_cancelled = False
         self._under_way = under_way
-        under_way.add(self)
 
     def begin(self) -> None:
-        """Start the job. Must be called in the background thread."""
-        self._task = asyncio.get_running_loop().create_task(self._work)
-        self._task.add_done_callback(self._end)
+        """Start the job, unless its cancellation has overtaken it. Must be called in the background thread."""
+        if self._is_cancelled:
+            self.end(None)
+        else:
+            self._task = asyncio.get_running_loop().create_task(self._work())
+            self._task.add_done_callback(self.end)
 
     def cancel(self) -> None:
         """Cancel the job. Must be called in the background thread."""
+        self._is_cancelled = True
         if self._task is not None:
             self._task.cancel()
 
-    def refuse(self) -> None:
-        """Reject a job that has not started, because the thread is not running."""
-        self._work.close()
-        self._end(None)
-
-    def _end(self, task: asyncio.Task[T] | None) -> None:
+    def end(self, task: asyncio.Task[T] | None) -> None:
+        """Report the completed task, or None for a job that will not start."""
+        self._task = None
         self._under_way.discard(self)
-        self.ended.put(task)
+        if task is None or task.cancelled():
+            self.ended.put((None, Rejected("the store is closed")))
+        else:
+            error = task.exception()
+            self.ended.put((task.result() if error is None else None, error))
 
 
 class Background:
@@ -102,13 +112,13 @@ class Background:
 
     @staticmethod
     def of(store: Requests) -> Background:
-        """Return the background thread of a client, starting it if necessary."""
+        """Return the background thread of a client, starting it if necessary. The caller must be shielded."""
         pool = store._pool
-        pool.check_usable()
-        with pool.beginning:
+        with pool.lifecycle_lock:
             if pool.background is None:
+                pool.check_usable()
                 pool.background = Background(store)
-                pool.opened(pool.background)
+        pool.opened(pool.background)
         assert isinstance(pool.background, Background)
         return pool.background
 
@@ -125,41 +135,48 @@ class Background:
         if sys.is_finalizing():
             raise Rejected("the Python interpreter is shutting down")
 
-    def run(self, work: Coroutine[Any, Any, T], timeout_ms: int | None = None) -> T:
+    def run(self, work: Work[T], timeout_ms: int | None = None) -> T:
         """Run a coroutine in the thread, and return its result. Interrupting the caller cancels it.
 
         `timeout_ms` is the coroutine's own timeout. If a callback still blocks the thread after it, this raises
         Timeout.
         """
-        if threading.current_thread() is self._thread:
-            work.close()
+        if self._is_current_thread:
             raise Rejected(
                 "this call would deadlock, because listeners run in the background thread: make it from another thread"
             )
-        errand, begun = self._begin(work), now_ms()
+        self.check_usable()
+        errand, begun = _Errand(work, self._errands), now_ms()
         seconds = None if timeout_ms is None else (min(timeout_ms, TIMEOUT_MAX_MS) + BUSY_MS) / 1_000
-        has_ended = False
+
+        def submit_and_wait() -> tuple[T, BaseException | None]:
+            run_shielded(self._submit, errand)
+            return errand.ended.get(timeout=seconds)
+
         try:
-            task = errand.ended.get(timeout=seconds)
-            has_ended = True
+            result, failure = run_or_clean_up(submit_and_wait, partial(self._call_soon, errand.cancel))
         except queue.Empty:
             error = Timeout("timed out because the background thread was busy")
             callbacks(self._loop).explain(error, begun)
             raise error from None
-        finally:
-            if not has_ended:
-                with suppress(RuntimeError):  # the loop is closed
-                    self._loop.call_soon_threadsafe(errand.cancel)
-        if task is None or task.cancelled():
-            raise Rejected("the store is closed")
-        return task.result()
+        if failure is not None:
+            raise failure
+        return result
 
-    def finish(self, work: Coroutine[Any, Any, None], waits: bool = True) -> None:
-        """Run a coroutine that closes an object. If the thread is not running, there is nothing to release."""
+    def finish(self, work: Work[None], waits: bool = True) -> None:
+        """Run a coroutine that closes an object, and do not cancel it if the caller is interrupted.
+
+        If the thread is not running, there is nothing to release.
+        """
+        if not self.usable:
+            return
+        errand = _Errand(work, self._errands)
+        run_shielded(self._submit, errand)
         # The garbage collector may exit a `with` block in the background thread itself.
-        waits = waits and threading.current_thread() is not self._thread
-        with suppress(Rejected):
-            (self.run if waits else self._begin)(work)
+        if waits and not self._is_current_thread:
+            _, failure = errand.ended.get()
+            if failure is not None and not isinstance(failure, Rejected):
+                raise failure
 
     def revoke_last(self, lease: int) -> None:
         """Try briefly to revoke a lease during interpreter shutdown. If that fails, the lease expires."""
@@ -178,24 +195,29 @@ class Background:
         """Close the asyncio client and stop the thread. In a forked process, this does nothing."""
         if self.owner.forked or sys.is_finalizing():
             return
-        self._stopped = True
-        with suppress(RuntimeError):  # the loop is closed
-            self._loop.call_soon_threadsafe(self._stop.set)
-        if threading.current_thread() is not self._thread:
-            self._thread.join()
+        run_shielded(self._request_stop)
+        join_thread(self._thread)
 
-    def _begin(self, work: Coroutine[Any, Any, T]) -> _Errand[T]:
-        errand = _Errand(work, self._errands)
+    @property
+    def _is_current_thread(self) -> bool:
+        return threading.get_ident() == self._thread.ident and not self._loop.is_closed()
+
+    def _request_stop(self) -> None:
+        self._stopped = True
+        self._call_soon(self._stop.set)
+
+    def _submit(self, errand: _Errand[Any]) -> None:
+        self._errands.add(errand)
+        if not self._call_soon(errand.begin):
+            errand.end(None)
+
+    def _call_soon(self, callback: Callable[[], None]) -> bool:
+        """Schedule a callback in the thread. Returns False if its event loop is closed."""
         try:
-            self.check_usable()
-            self._loop.call_soon_threadsafe(errand.begin)
-        except Rejected:
-            errand.refuse()
-            raise
+            self._loop.call_soon_threadsafe(callback)
         except RuntimeError:
-            # The loop was closed a moment ago.
-            errand.refuse()
-        return errand
+            return False
+        return True
 
     def _live(self) -> None:
         with asyncio.Runner(loop_factory=lambda: self._loop) as runner:
@@ -205,7 +227,7 @@ class Background:
                 with suppress(SystemExit):
                     self._loop.run_until_complete(serving)
         for errand in list(self._errands):
-            errand.refuse()
+            errand.end(None)
 
     async def _serve(self) -> None:
         async with self.store:

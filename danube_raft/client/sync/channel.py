@@ -4,12 +4,12 @@ A ZeroMQ socket must not be used by two threads at the same time. A thread there
 the pool (`pool.py`), sends and waits on it, and returns it. This is the fastest path, because there is no background
 thread and no reply is passed between threads.
 
-A channel can be reused after any request, because late replies are recognised by their request ID and dropped.
+A channel can be reused after any request, because late replies are recognised by their request ID and dropped. After
+an interrupt, the state of its links is unknown, so its next user closes them first.
 """
 
 from __future__ import annotations
 
-import queue
 import time
 from collections.abc import Callable, Iterable
 from types import CoroutineType
@@ -18,10 +18,13 @@ from typing import Any, TypeAlias, TypeVar
 import zmq
 
 from danube_raft.client.core.call import Attempt, Call
-from danube_raft.client.core.link import Connect, Link, now_ms, whole_ms
+from danube_raft.client.core.claim_lock import ClaimLock
+from danube_raft.client.core.link import Connector, Link, now_ms, whole_ms
 from danube_raft.client.core.multiplexer import Multiplexer
 from danube_raft.client.core.pipeline import Pipeline
 from danube_raft.client.core.poller import new_poller
+from danube_raft.client.core.shield import run_shielded
+from danube_raft.client.sync.permits import WritePermits
 from danube_raft.errors import DanubeRaftError, InvalidArgument, Rejected
 from danube_raft.wire import codec
 from danube_raft.wire.client import unpack_replies
@@ -53,43 +56,52 @@ def notify(callback: Callable[..., object], *args: Any) -> None:
 class Channel:
     """The connections of one thread, one per endpoint. If `wake` becomes readable, a call is interrupted."""
 
-    def __init__(self, connect: Connect, wake: int | None = None) -> None:
-        self._connect = connect
+    def __init__(self, connector: Connector, wake: int | None = None) -> None:
+        self.lock = ClaimLock()
+        """Held by the thread that uses the channel."""
+        self._connector = connector
         self._wake = wake
-        self._links: dict[str, Link] = {}
-        self.interrupted = False
-        """Whether the last call was interrupted by an external exception such as Ctrl-C, leaving an unknown state."""
-        self._poller = new_poller()
-        if wake is not None:
-            self._poller.register(wake, zmq.POLLIN)
+        self._is_dirty = False
+        """Set during a call, and still set if an interrupt has ended the call."""
+        self._set_links({})
 
-    def run(self, call: Call) -> tuple[Any, ...]:
-        """Drive the call to completion, and return its result or raise its error."""
-        self.interrupted = True
+    def run(self, call: Call, links_kept: int = 1) -> None:
+        """Drive the call to completion, or raise its error. Afterwards, at most `links_kept` connections stay open."""
+        self._begin_use()
         try:
-            result = self._drive(call)
+            self._drive(call)
         except DanubeRaftError:
-            self.interrupted = False
+            self._end_use(links_kept)
             raise
-        self.interrupted = False
-        return result
+        self._end_use(links_kept)
 
-    def run_pipeline(self, pipeline: Pipeline[Permits]) -> None:
+    def run_pipeline(self, pipeline: Pipeline[WritePermits]) -> None:
         """Drive a pipeline until it has results to report."""
-        self.interrupted = True
+        self._begin_use()
         for link in list(self._links.values()):
             if link.lost:
                 self._close(link.endpoint)
         multiplexer = Multiplexer(self.prepare)
-        try:
-            while pipeline.is_running:
-                pipeline.advance(multiplexer)
-                if pipeline.is_starved:
-                    pipeline.waited(multiplexer, pipeline.permits.take(pipeline.timeout_ms))
-                self.exchange(multiplexer, pipeline.must_wait)
-        finally:
-            pipeline.cancel(multiplexer)
-        self.interrupted = False
+        while pipeline.is_running:
+            pipeline.advance(multiplexer)
+            if pipeline.is_starved:
+                pipeline.waited(multiplexer, pipeline.permits.take(pipeline.timeout_ms))
+            self.exchange(multiplexer, pipeline.must_wait)
+        self._end_use(1)
+
+    def _begin_use(self) -> None:
+        if self._is_dirty:
+            self.close()
+        self._is_dirty = True
+
+    def _end_use(self, links_kept: int) -> None:
+        """Keep the connections that were opened or returned a result most recently.
+
+        With a connection to every node, a hundred threads would exhaust the process's file descriptors.
+        """
+        while len(self._links) > links_kept:
+            self._close(next(iter(self._links)))
+        self._is_dirty = False
 
     def prepare(self, endpoint: str) -> None:
         """Open a link to an endpoint, unless there is one."""
@@ -123,11 +135,11 @@ class Channel:
             if multiplexer.receive(link) and lost:
                 inquiry = link.inquiry()
                 self._close(link.endpoint)
-                multiplexer.resume(multiplexer.park(link.endpoint), inquiry() if inquiry else "")
+                multiplexer.resume(multiplexer.park(link.endpoint), run_shielded(inquiry) if inquiry else "")
         multiplexer.expire(now)
         return woken
 
-    def _drive(self, call: Call) -> tuple[Any, ...]:
+    def _drive(self, call: Call) -> None:
         while call.result is None:
             attempt = call.next(now_ms())
             if attempt is not None:
@@ -140,7 +152,6 @@ class Channel:
                 else:
                     self._unreachable(attempt.endpoint, call)
             self._collect(call)
-        return call.result
 
     def _send(self, attempt: Attempt) -> bool:
         """Send a request. Returns False if the connection is refused, or not established in time."""
@@ -153,17 +164,24 @@ class Channel:
 
     def _open(self, endpoint: str) -> Link:
         self._close(endpoint)
-        link = self._links[endpoint] = self._connect(endpoint)
-        self._poller.register(link.socket, zmq.POLLIN)
-        self._poller.register(link.monitor, zmq.POLLIN)
+        link = self._connector(endpoint)
+        self._set_links({**self._links, endpoint: link})
         return link
 
     def _close(self, endpoint: str) -> None:
-        link = self._links.pop(endpoint, None)
+        link = self._links.get(endpoint)
         if link is not None:
-            self._poller.unregister(link.socket)
-            self._poller.unregister(link.monitor)
+            self._set_links({name: each for name, each in self._links.items() if each is not link})
             link.close()
+
+    def _set_links(self, links: dict[str, Link]) -> None:
+        poller = new_poller()
+        if self._wake is not None:
+            poller.register(self._wake, zmq.POLLIN)
+        for link in links.values():
+            poller.register(link.socket, zmq.POLLIN)
+            poller.register(link.monitor, zmq.POLLIN)
+        self._links, self._poller = links, poller
 
     def _collect(self, call: Call) -> None:
         """Wait for replies, at most until the call has something else to do, and pass them to the call."""
@@ -187,7 +205,7 @@ class Channel:
         if link.lost:
             inquiry = link.inquiry()
             self._close(endpoint)
-        call.unreachable(endpoint, now_ms(), inquiry() if inquiry else "")
+        call.unreachable(endpoint, now_ms(), run_shielded(inquiry) if inquiry else "")
 
     def _receive(self, link: Link, call: Call) -> None:
         while call.result is None and (body := link.receive()) is not None:
@@ -200,44 +218,7 @@ class Channel:
             if call.result is not None:
                 self._links[link.endpoint] = self._links.pop(link.endpoint)
 
-    def rest(self, kept: int) -> None:
-        """Close all but `kept` connections, keeping those that were opened or returned a result most recently.
-
-        With a connection to every node, a hundred threads would exhaust the process's file descriptors.
-        """
-        while len(self._links) > kept:
-            self._close(next(iter(self._links)))
-
     def close(self) -> None:
-        """Close all connections. The channel cannot be used any more."""
-        while self._links:
-            self._links.popitem()[1].close()
-
-
-class Permits:
-    """A semaphore that is safe to use from a signal handler."""
-
-    def __init__(self, number: int) -> None:
-        self._free: queue.SimpleQueue[None] = queue.SimpleQueue()
-        self.give(number)
-
-    def take(self, timeout_ms: float) -> bool:
-        """Take a permit. Returns False if none is free in time."""
-        try:
-            self._free.get(timeout=max(0.0, timeout_ms) / 1000)
-        except queue.Empty:
-            return False
-        return True
-
-    def try_take(self) -> bool:
-        """Take a permit if one is free."""
-        try:
-            self._free.get_nowait()
-        except queue.Empty:
-            return False
-        return True
-
-    def give(self, number: int = 1) -> None:
-        """Return permits."""
-        for _ in range(number):
-            self._free.put(None)
+        """Close all connections. A later call opens new ones."""
+        self._set_links({})
+        self._connector.close_links()

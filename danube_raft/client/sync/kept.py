@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable
+from functools import partial
 from types import TracebackType
-from typing import TYPE_CHECKING, Self
-from weakref import finalize
+from typing import TYPE_CHECKING, Self, cast
 
+from danube_raft.client.core.shield import ThreadFinalizer, prepare_cleanup, run_or_clean_up, run_shielded
 from danube_raft.client.state import Listener, State
 from danube_raft.client.sync.requests import Requests
+from danube_raft.client.sync.with_block import enter_block, guarded_exit
 from danube_raft.errors import DanubeRaftError, Rejected
 
 if TYPE_CHECKING:
@@ -30,14 +32,13 @@ class Kept:
     ) -> None:
         if sys.is_finalizing():
             raise Rejected("the Python interpreter is shutting down")
-        from danube_raft.client.sync.background import Background  # noqa: PLC0415 -- most clients need no event loop
-
-        self._background = Background.of(store)
+        store._pool.check_usable()  # noqa: SLF001 -- internal to the client
+        self._background = _background_of(store)
         self._inner = make(self._background.store)
-        self._unheld = finalize(self, _forget, self._background, self._inner)
-        self._unheld.atexit = False
-        if lasts:
-            self._unheld.detach()
+        self._close_soon = partial(self._background.finish, self._inner.aclose, waits=False)
+        self._finalizer = None if lasts else ThreadFinalizer(self, self._close_soon)
+        # Drop the last reference to the asyncio object in a thread, because its tasks have finalizers of their own.
+        ThreadFinalizer(self, partial(id, self._inner))
 
     @property
     def state(self) -> State:
@@ -51,8 +52,8 @@ class Kept:
         regular function that returns quickly, because it blocks all background work, including lease renewals.
         """
         self._background.owner.check_process()
-        self._inner.add_listener(listener)
-        self._unheld.detach()
+        run_shielded(self._inner.add_listener, listener)
+        self._cancel_finalizer()
 
     def open(self) -> Self:
         """Open the object without a `with` block, and return it. Call `close` after use.
@@ -63,28 +64,51 @@ class Kept:
             Timeout: A lock was not acquired within its `wait_ms`.
             Rejected: The object has been opened before.
         """
+        undo = prepare_cleanup(self._close_soon)
         try:
-            self._background.run(self._inner.open())
-            return self  # noqa: TRY300 -- a signal may still arrive here
-        except (Exception, KeyboardInterrupt) as error:
-            # A signal may arrive after the object was opened, and the caller would then never close it.
-            if not isinstance(error, DanubeRaftError):
-                self._background.finish(self._inner.aclose(), waits=False)
+            self._background.run(self._inner.open)
+            return self  # noqa: TRY300 -- a debugger may still interrupt this line
+        except DanubeRaftError:
+            raise
+        except (Exception, KeyboardInterrupt, SystemExit):
+            # An interrupt may arrive after the object was opened, and the caller would then never close it.
+            undo(None)
             raise
 
     def close(self) -> None:
         """Close the object and stop its background work."""
-        self._unheld.detach()
-        self._background.finish(self._inner.aclose())
+        run_or_clean_up(partial(self._background.finish, self._inner.aclose), self._close_soon)
+        self._cancel_finalizer()
 
     def __enter__(self) -> Self:
-        return self.open()
+        block = enter_block(self)
+        try:
+            return self.open()
+        except DanubeRaftError:
+            # If the object was opened before, it belongs to whoever opened it.
+            if block is not None:
+                block.is_entered = False
+            raise
 
+    @guarded_exit
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         self.close()
 
+    def _cancel_finalizer(self) -> None:
+        if self._finalizer is not None:
+            self._finalizer.cancel()
 
-def _forget(background: Background, inner: AsyncKept) -> None:
-    background.finish(inner.aclose(), waits=False)
+
+def _background_of(store: Requests) -> Background:
+    """Return the background thread of a client, starting it if necessary."""
+    background = store._pool.background  # noqa: SLF001 -- internal to the client
+    return run_shielded(_start_background, store) if background is None else cast("Background", background)
+
+
+def _start_background(store: Requests) -> Background:
+    # The import is shielded too, because asyncio cannot be imported again after an interrupt.
+    from danube_raft.client.sync.background import Background  # noqa: PLC0415 -- most clients need no event loop
+
+    return Background.of(store)

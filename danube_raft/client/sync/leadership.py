@@ -1,7 +1,7 @@
 """The synchronous leadership handle, which polls its node in a background thread (see `core/leader_view.py`).
 
 The thread keeps only a weak reference to the handle while it waits, so an unreferenced handle is garbage-collected. Its
-finalizer then stops the thread, as `close` does. This module never waits for a lock, because a signal handler may have
+finalizer then stops the thread, as `close` does. The caller never waits for a lock, because a signal handler may have
 interrupted the thread that holds it.
 """
 
@@ -10,25 +10,27 @@ interrupted the thread that holds it.
 from __future__ import annotations
 
 import contextlib
-import os
 import queue
-import sys
 import threading
 from collections.abc import Generator
+from functools import partial
 from pathlib import Path
 from typing import Self
-from weakref import finalize, ref
+from weakref import ref
 
 import zmq
 
 from danube_raft.client.core.call import Call
 from danube_raft.client.core.keyring import Keyring
 from danube_raft.client.core.leader_view import HOLD_MS, PAUSE_MS, Attachment, Leadership
-from danube_raft.client.core.link import Link, Owner, now_ms, open_context
+from danube_raft.client.core.link import Connector, Owner, now_ms, open_context
 from danube_raft.client.core.poller import new_poller
 from danube_raft.client.core.session import ClientSession
+from danube_raft.client.core.shield import ThreadFinalizer, join_thread, run_or_clean_up, run_shielded
 from danube_raft.client.sync.channel import Channel
 from danube_raft.client.sync.pool import Pool
+from danube_raft.client.sync.wake_pipe import WakePipe
+from danube_raft.client.sync.with_block import enter_block, guarded_exit
 from danube_raft.errors import DanubeRaftError
 
 
@@ -56,20 +58,13 @@ class LeadershipHandle(Attachment):
     ) -> None:
         super().__init__(endpoint, Owner())
         keyring = Keyring(key, key_file) if pool is None else pool.keyring
-        self._pool = pool
         if pool is not None:
             pool.owner.check_usable()
         self._waiting: set[queue.SimpleQueue[None]] = set()
         """One queue for each thread that is waiting for a change."""
-        wake_read, wake_write = os.pipe()
-        self._thread = threading.Thread(
-            target=_attend, args=(ref(self), keyring, wake_read), name="danube-raft-leadership", daemon=True
-        )
-        self._thread.start()
-        self._end = finalize(self, _end, self._owner, wake_write)
-        self._end.atexit = False
-        if pool is not None:
-            pool.opened(self)
+        self._poller = _PollingThread(ref(self), self._owner, keyring, pool)
+        self._finalizer = ThreadFinalizer(self, self._poller.close)
+        run_or_clean_up(partial(run_shielded, self._poller.start), self._poller.close)
 
     def wait(self, timeout_ms: int | None = None, known: Leadership | None = None) -> Leadership | None:
         """Wait for the leadership state to change.
@@ -105,20 +100,14 @@ class LeadershipHandle(Attachment):
 
     def close(self) -> None:
         """Close the handle, from any thread. Pending calls to `wait` return None."""
-        if self._owner.forked:
-            # The thread and its pipe belong to the parent process.
-            return
-        self._closed = True
-        self._tell()
-        self._end()
-        if threading.current_thread() is not self._thread and not sys.is_finalizing():
-            self._thread.join()
-        if self._pool is not None:
-            self._pool.ended(self)
+        self._poller.close()
+        self._finalizer.cancel()
 
     def __enter__(self) -> Self:
+        enter_block(self)
         return self
 
+    @guarded_exit
     def __exit__(self, *_: object) -> None:
         self.close()
 
@@ -127,28 +116,70 @@ class LeadershipHandle(Attachment):
             news.put(None)
 
 
-def _end(owner: Owner, wake: int) -> None:
-    """Stop the thread of a handle, unless it belongs to the parent process."""
-    if not owner.forked:
-        with contextlib.suppress(BrokenPipeError):  # the thread has exited
-            os.write(wake, b"x")
-        os.close(wake)
+class _PollingThread:
+    """The thread of a handle. The pool and the handle's finalizer refer to this object instead of the handle."""
 
+    def __init__(
+        self, held: ref[LeadershipHandle], owner: Owner, keyring: Keyring, pool: Pool | None
+    ) -> None:
+        self._held = held
+        self._owner = owner
+        self._keyring = keyring
+        self._pool = pool
+        self._pipe = WakePipe()
+        self._thread: threading.Thread | None = None
+        self._lock = threading.RLock()
+        """Orders `start` and `_stop`, which run in separate threads if the constructor of the handle is interrupted."""
 
-def _attend(held: ref[LeadershipHandle], keyring: Keyring, wake: int) -> None:
-    """Poll the node until `wake` is readable. An unexpected exception closes the handle, and Python prints it."""
-    context = open_context()
-    channel = Channel(lambda endpoint: Link(context, endpoint, keyring), wake)
-    try:
-        _poll(held, channel, wake)
-    finally:
-        if (handle := held()) is not None:
+    def start(self) -> None:
+        """Start the thread, unless the handle is closed. The caller must be shielded."""
+        with self._lock:
+            if self._owner.closed:
+                return
+            self._pipe.open()
+            thread = threading.Thread(target=self._run, name="danube-raft-leadership", daemon=True)
+            thread.start()
+            self._thread = thread
+            if self._pool is not None:
+                self._pool.opened(self)
+
+    def close(self) -> None:
+        """Close the handle and stop the thread, unless they belong to the parent process."""
+        if not self._owner.forked:
+            run_shielded(self._stop, threading.get_ident())
+
+    def _stop(self, caller_id: int) -> None:
+        with self._lock:
+            self._owner.closed = True
+            thread = self._thread
+        self._close_handle()
+        self._pipe.wake()
+        if thread is None:
+            self._pipe.close()
+        elif thread.ident != caller_id:
+            join_thread(thread)
+            # The destruction of a Thread runs Python code, in which the application's thread would lose an interrupt.
+            self._thread = None
+        if self._pool is not None:
+            self._pool.ended(self)
+
+    def _close_handle(self) -> None:
+        if (handle := self._held()) is not None:
             handle._closed = True
             handle._tell()
-            del handle
-        channel.close()
-        context.term()
-        os.close(wake)
+
+    def _run(self) -> None:
+        """Poll the node until the pipe is readable. An unexpected exception closes the handle, and Python prints it."""
+        wake, context = self._pipe.read_end, open_context()
+        assert wake is not None
+        channel = Channel(Connector(context, self._keyring), wake)
+        try:
+            _poll(self._held, channel, wake)
+        finally:
+            self._close_handle()
+            channel.close()
+            context.term()
+            self._pipe.close()
 
 
 def _poll(held: ref[LeadershipHandle], channel: Channel, wake: int) -> None:

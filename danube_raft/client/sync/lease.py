@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 from danube_raft.client.state import State, reports_loss
 from danube_raft.client.sync.kept import Kept
 from danube_raft.client.sync.requests import Requests
+from danube_raft.client.sync.with_block import guarded_exit
 from danube_raft.client.transaction import Condition
 from danube_raft.errors import LeaseNotFound, Rejected
 
@@ -70,6 +71,7 @@ class Lease(Kept):
             self._background.revoke_last(self.id)
         super().close()
 
+    @guarded_exit
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import TYPE_CHECKING
 
 from danube_raft.client.core.mirror_state import Mirrored
@@ -60,4 +61,4 @@ class Mirror(Kept, Mirrored):
         """
         self._contents.check()
         if self._contents.revision < revision:
-            self._background.run(self._inner.wait(revision, timeout_ms), timeout_ms)
+            self._background.run(partial(self._inner.wait, revision, timeout_ms), timeout_ms)

@@ -1,31 +1,35 @@
 """The channel pool of the synchronous client, which decides which thread may use which connections.
 
-Each request normally takes a whole `Channel`. The pool hands out the most recently used channel, and its queue of
-permits makes one thread's changes visible to the next. Under high concurrency, requests use one `SharedChannel`
-instead.
+Each request normally takes a whole `Channel`, preferably the most recently used one. Under high concurrency, requests
+use one `SharedChannel` instead.
 
-A signal handler or finalizer may interrupt a request anywhere and send a request of its own. It would deadlock on any
-lock that the interrupted request holds, so the pool has no such lock. It counts with operations that are atomic in
-Python, and with `SimpleQueue`, which is reentrant.
+A signal handler or finalizer may interrupt a request anywhere, and send a request of its own or raise an exception. The
+pool therefore has no lock that such a request would wait for, and everything that a request takes belongs to its claim
+(`core/claim.py`). The `finally` blocks here release resources early, but correctness does not depend on them.
 """
 
 from __future__ import annotations
 
+import sys
 import threading
+from collections.abc import Callable
+from contextlib import suppress
 from typing import Any, Protocol
-from weakref import WeakValueDictionary
 
 from danube_raft.client.core.call import TOO_FAR_AHEAD, Call
+from danube_raft.client.core.claim import Claim, run_claimed
+from danube_raft.client.core.claim_lock import ClaimLock, WaitQueue
 from danube_raft.client.core.endpoints import Endpoints
 from danube_raft.client.core.keyring import Keyring
-from danube_raft.client.core.link import Link, Owner, now_ms, open_context
+from danube_raft.client.core.link import Connector, Owner, now_ms, open_context
 from danube_raft.client.core.pipeline import Pipeline
 from danube_raft.client.core.poller import has_greenlets
 from danube_raft.client.core.session import ClientSession
-from danube_raft.client.sync.channel import Channel, Permits
+from danube_raft.client.core.shield import run_or_clean_up, run_shielded
+from danube_raft.client.sync.channel import Channel
+from danube_raft.client.sync.permits import ClaimSemaphore, WritePermits
 from danube_raft.client.sync.shared_channel import SharedChannel
-from danube_raft.errors import Overloaded, Rejected
-from danube_raft.wire import limits
+from danube_raft.errors import Overloaded
 from danube_raft.wire.client import needs_serial
 
 CHANNELS_MAX = 128
@@ -41,7 +45,7 @@ class Closes(Protocol):
     """A watch or handle."""
 
     def close(self) -> None:
-        """Close the watch or handle."""
+        """Close the watch or handle. Idempotent and thread-safe."""
 
 
 class Pool:
@@ -52,37 +56,37 @@ class Pool:
         self.context = open_context()
         self.session = ClientSession()
         self.owner = Owner()
-        self.finding = threading.RLock()
-        """Held during cluster discovery. Reentrant, because a signal handler may send a request."""
-        self._open: WeakValueDictionary[int, Closes] = WeakValueDictionary()
-        """The client's open watches and handles, by `id`. Unreferenced objects are closed when garbage-collected."""
         self.background: Closes | None = None
         """The background thread (`background.py`), which starts on first use."""
-        self.beginning = threading.RLock()
-        """Held while the background thread is being started."""
-        self._idle: list[Channel] = []
-        self._shared: list[SharedChannel] = []
-        """Only the first one is used. Threads that race to open it may add others."""
-        self._requests: list[None] = []
-        """One for each request in flight."""
-        self._busy: list[None] = []
-        """One for each `hold` without a `release`."""
-        self._ending = threading.Lock()
-        """Taken by the thread that closes the context, and never released."""
-        self._room = Permits(CHANNELS_MAX)
-        self.serials = Permits(limits.SESSION_SERIALS)
+        self.lifecycle_lock = threading.RLock()
+        """Held while the background thread starts, the shared channel opens or the context closes. Only shielded code
+        may take it."""
+        self._discovery = ClaimLock()
+        self._open: dict[Closes, bool] = {}
+        """The client's open watches and handles, and whether each uses the context."""
+        self._channels: list[Channel] = []
+        self._idle: dict[Channel, None] = {}
+        """The channels that are probably free, with the most recently used one last. Their locks decide."""
+        self._shared: SharedChannel | None = None
+        self._requests = ClaimSemaphore(CHANNELS_MAX)
+        self._serial_waiters = WaitQueue()
 
-    def begin_search(self, timeout_ms: float) -> bool:
-        """Acquire `finding`, which the caller must release. Returns False on timeout."""
-        return self.finding.acquire(timeout=max(0.0, timeout_ms) / 1000)
+    @property
+    def serials(self) -> WritePermits:
+        """New write permits for a pipeline."""
+        return WritePermits(self.session, self._serial_waiters)
+
+    def run_discovery(self, discover: Callable[[], None], timeout_ms: float) -> bool:
+        """Run `discover` while no other thread does. Returns False if the wait for another thread times out."""
+        return self._discovery.try_run(discover, timeout_ms)
 
     def check_usable(self) -> None:
         """Raise Rejected if the store is closed, or belongs to the parent process."""
         self.owner.check_usable()
 
-    def connect(self, endpoint: str) -> Link:
-        """Open a link."""
-        return Link(self.context, endpoint, self.keyring)
+    def new_connector(self) -> Connector:
+        """Return a connector for one channel or watch."""
+        return Connector(self.context, self.keyring)
 
     def run(
         self,
@@ -95,152 +99,151 @@ class Pool:
         cluster_id: int = 0,
     ) -> Call:
         """Send a request, and return its completed call. Raises the error of a failed request."""
-        # Check first, because after a fork a lock may be held by a thread that does not exist in the child.
+        # Check first, because after a fork a claim may belong to a thread that does not exist in the child.
         self.owner.check_usable()
-        started = now_ms()
-        is_write = needs_serial(op)
-        session, serials = self.session, self.serials
-        if is_write and not serials.take(timeout_ms):
-            raise Overloaded(TOO_FAR_AHEAD)
-        permits = 1
-        try:
-            self._enter(started + timeout_ms - now_ms())
-            try:
-                call = Call(
-                    session, endpoints, op, args, started, timeout_ms, consistency, once, cluster_id,
-                    is_quiet=len(self._busy) == 1 and not self._open and self.background is None,
-                )  # fmt: skip
-                try:
-                    if len(self._requests) >= SHARE_FROM and not once and (shared := self._shared_channel()):
-                        shared.run(call)
-                    else:
-                        self._run_alone(call, endpoints)
-                finally:
-                    permits = call.close()
-            finally:
-                self._leave()
-        finally:
-            if is_write:
-                serials.give(permits)
-        return call
+        return run_claimed(self._run, endpoints, op, args, timeout_ms, consistency, once, cluster_id)
 
-    def run_pipeline(self, pipeline: Pipeline[Permits]) -> None:
+    def _run(
+        self,
+        claim: Claim,
+        endpoints: Endpoints,
+        op: str,
+        args: tuple[Any, ...],
+        timeout_ms: int,
+        consistency: str | None,
+        once: bool,
+        cluster_id: int,
+    ) -> Call:
+        started = now_ms()
+        permits = WritePermits(self.session, self._serial_waiters, claim) if needs_serial(op) else None
+        if permits is not None and not permits.take(timeout_ms):
+            raise Overloaded(TOO_FAR_AHEAD)
+        call = None
+        try:
+            concurrency = self._admit(claim, started + timeout_ms - now_ms())
+            is_quiet = concurrency == 1 and not self._open
+            call = Call(
+                self.session, endpoints, op, args, started, timeout_ms, consistency, once, cluster_id, is_quiet, claim
+            )  # fmt: skip
+            if concurrency >= SHARE_FROM and not once and (shared := self._shared_channel()):
+                shared.run(claim, call)
+                return call
+            channel = self._take_channel(claim)
+            try:
+                # A lightly loaded client sends a lone write to the leader and reads elsewhere, so it needs two connections.
+                channel.run(call, 1 if endpoints.leader is None or concurrency > FEW else 2)
+            finally:
+                self._return_channel(claim, channel)
+            return call
+        finally:
+            if permits is not None:
+                permits.give(0 if call is None else call.close())
+            self._leave(claim)
+
+    def run_pipeline(self, pipeline: Pipeline[WritePermits]) -> None:
         """Drive a pipeline on one channel until it has results to report."""
         self.owner.check_usable()
-        self._enter(pipeline.timeout_ms)
+        run_claimed(self._run_pipeline, pipeline)
+
+    def _run_pipeline(self, claim: Claim, pipeline: Pipeline[WritePermits]) -> None:
+        pipeline.claim = pipeline.permits.claim = claim
         try:
-            channel = self._take()
+            self._admit(claim, pipeline.timeout_ms)
+            channel = self._take_channel(claim)
             try:
                 channel.run_pipeline(pipeline)
             finally:
-                if channel.interrupted:
-                    self._renew_session()
-                self._give(channel, 1)
+                self._return_channel(claim, channel)
         finally:
-            self._leave()
+            self._leave(claim)
 
-    def _renew_session(self) -> None:
-        """Use a new session for later writes, because Ctrl-C can interrupt a pipeline where it loses track of a serial.
+    def _admit(self, claim: Claim, timeout_ms: float) -> int:
+        """Admit a request until `_leave`, and return the number of concurrent requests."""
+        if not self._requests.acquire(claim, timeout_ms):
+            raise Overloaded(
+                f"the request was not sent: this client already has {CHANNELS_MAX} requests in flight"
+            )
+        # If another thread closes the client concurrently, at least one of the two threads sees the other's update.
+        if self.owner.closed:
+            self.owner.check_usable()
+        return len(self._requests.claims)
 
-        That serial would hold back the low-water mark permanently. Requests in flight keep their session and its permits. Python switches
-        threads only at a call or a loop, so a statement that reads or assigns both attributes is atomic.
-        """
-        self.session, self.serials = self.session.successor(), Permits(limits.SESSION_SERIALS)
+    def _leave(self, claim: Claim) -> None:
+        self._requests.release(claim)
+        if self.owner.closed:
+            self._close_if_unused()
+
+    def _take_channel(self, claim: Claim) -> Channel:
+        # A channel whose user was interrupted may be missing from `_idle`.
+        for channel in reversed([*self._channels, *self._idle]):
+            if channel.lock.try_acquire(claim):
+                self._idle.pop(channel, None)
+                return channel
+        channel = Channel(self.new_connector())
+        channel.lock.try_acquire(claim)
+        self._channels.append(channel)
+        return channel
+
+    def _return_channel(self, claim: Claim, channel: Channel) -> None:
+        self._idle[channel] = None
+        channel.lock.release(claim)
 
     def _shared_channel(self) -> SharedChannel | None:
         """The shared channel, if the calling thread may use it."""
         if threading.get_ident() == threading.main_thread().ident or has_greenlets():
             return None
-        if not self._shared:
-            try:
-                self._shared.append(SharedChannel(self.connect))
-            except OSError:
-                return None
-        return None if self._shared[0].is_driven_by_caller else self._shared[0]
+        shared = self._shared or run_shielded(self._open_shared_channel)
+        return None if shared is None or shared.is_driven_by_caller else shared
 
-    def _run_alone(self, call: Call, endpoints: Endpoints) -> None:
-        channel = self._take()
-        try:
-            channel.run(call)
-        finally:
-            # A lightly loaded client sends a lone write to the leader and reads elsewhere, so it needs two connections.
-            self._give(channel, 1 if endpoints.leader is None or len(self._busy) > FEW else 2)
+    def _open_shared_channel(self) -> SharedChannel | None:
+        # The caller may have been interrupted, and the client closed since.
+        with self.lifecycle_lock, suppress(OSError):
+            if self._shared is None and not self.owner.closed:
+                self._shared = SharedChannel(self.new_connector())
+        return self._shared
 
-    def _enter(self, timeout_ms: float) -> None:
-        """Admit a request, until `_leave`. Raises Overloaded if too many others are in flight for all that time."""
-        if not self._room.take(timeout_ms):
-            raise Overloaded(
-                f"the request was not sent: this client already has {CHANNELS_MAX} requests in flight"
-            )
-        try:
-            self.hold()
-        except Rejected:
-            self._room.give()
-            raise
-        self._requests.append(None)
-
-    def _leave(self) -> None:
-        self._requests.pop()
-        self._room.give()
-        self.release()
-
-    def _take(self) -> Channel:
-        try:
-            return self._idle.pop()
-        except IndexError:
-            return Channel(self.connect)
-
-    def _give(self, channel: Channel, links: int) -> None:
-        if channel.interrupted:
-            channel.close()
-        else:
-            channel.rest(links)
-            self._idle.append(channel)
-
-    def hold(self) -> None:
-        """Keep the context open until `release`, for the caller's sockets. Raises Rejected if the client is closed."""
-        self._busy.append(None)
-        # If another thread closes the client concurrently, at least one of the two threads sees the other's update.
-        if self.owner.closed:
-            self.release()
-            self.owner.check_usable()
-
-    def release(self) -> None:
-        """Release one `hold`. The caller's sockets must be closed, or idle in the pool."""
-        self._busy.pop()
-        self._finish()
-
-    def opened(self, what: Closes) -> None:
-        """Record a watch or handle, so that the store closes it."""
-        self._open[id(what)] = what
+    def opened(self, what: Closes, uses_context: bool = False) -> None:
+        """Record a watch or handle, so that the store closes it. With `uses_context`, the context stays open until `ended`."""
+        self._open[what] = uses_context
         if self.owner.closed:
             # Another thread is closing the client, and may have missed this object.
             what.close()
 
     def ended(self, what: Closes) -> None:
         """Forget a watch or handle, which is closed."""
-        self._open.pop(id(what), None)
+        self._open.pop(what, None)
+        if self.owner.closed:
+            self._close_if_unused()
 
     def close(self) -> None:
         """Reject new requests, and close all watches and handles. The last request in flight closes the context.
 
         In a forked process this does nothing, because all resources belong to the parent process.
         """
-        if self.owner.forked:
-            return
+        if not self.owner.forked:
+            run_or_clean_up(self._close, self._close)
+
+    def _close(self) -> None:
         self.owner.closed = True
         # Iterate over a snapshot, because other threads may close these objects concurrently.
-        for held in self._open.valuerefs():
-            if (what := held()) is not None:
-                what.close()
-        self._finish()
+        for what in list(self._open):
+            what.close()
+        self._close_if_unused()
 
-    def _finish(self) -> None:
-        if self.owner.closed and not self._busy and self._ending.acquire(blocking=False):
-            while self._idle:
-                self._idle.pop().close()
-            while self._shared:
-                self._shared.pop().close()
-            # Ctrl-C may have interrupted a request while it opened or closed a socket, and `term` would wait for it
-            # forever.
+    def _close_if_unused(self) -> None:
+        self._requests.prune()
+        if not self._requests.claims and not any(self._open.copy().values()):
+            run_shielded(self._close_context)
+
+    def _close_context(self) -> None:
+        # During interpreter shutdown, the holder of the lock may be a thread that never runs again.
+        if not self.lifecycle_lock.acquire(blocking=not sys.is_finalizing()):
+            return
+        try:
+            while self._channels:
+                self._channels.pop().close()
+            if self._shared is not None:
+                self._shared.close()
             self.context.destroy()
+        finally:
+            self.lifecycle_lock.release()

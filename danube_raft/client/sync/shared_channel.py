@@ -8,20 +8,17 @@ from __future__ import annotations
 
 import os
 import queue
-import threading
 from collections import deque
 from weakref import finalize
 
 from danube_raft.client.core.call import Call
-from danube_raft.client.core.link import Connect, now_ms
+from danube_raft.client.core.claim import Claim
+from danube_raft.client.core.claim_lock import RECHECK_MS
+from danube_raft.client.core.link import Connector, now_ms
 from danube_raft.client.core.multiplexer import Flight, Multiplexer
 from danube_raft.client.sync.channel import Channel
+from danube_raft.client.sync.wake_pipe import WakePipe
 from danube_raft.errors import Uncertain
-
-
-def _close_all(*descriptors: int) -> None:
-    for descriptor in descriptors:
-        os.close(descriptor)
 
 
 class SharedChannel:
@@ -30,17 +27,21 @@ class SharedChannel:
     One waiting thread is the *driver*: it sends and receives for all threads until its own call completes, and then
     wakes a successor, so there is no extra thread to start or stop. The main thread never takes part, because a signal
     handler could block it while it drives. Neither do greenlets, which can be killed at any wait.
+
+    Other threads can still be interrupted, with `PyThreadState_SetAsyncExc`. If the driver is interrupted, the next
+    driver fails the requests in flight as Uncertain and reconnects.
     """
 
-    def __init__(self, connect: Connect) -> None:
-        self._wake, self._bell = os.pipe()
-        """Writing a byte to `_bell` interrupts the driver's poll."""
-        self._close_pipe = finalize(self, _close_all, self._wake, self._bell)
+    def __init__(self, connector: Connector) -> None:
+        self._pipe = WakePipe()
+        """Ends the driver's poll."""
+        self._pipe.open()
+        self._close_pipe = finalize(self, self._pipe.close)
         self._close_pipe.atexit = False
-        self._channel = Channel(connect, self._wake)
+        self._channel = Channel(connector, self._pipe.read_end)
         self._multiplexer = Multiplexer(self._channel.prepare)
-        self._driving = threading.Lock()
-        self._driver: int | None = None
+        self._is_dirty = False
+        """Set while a thread drives, and still set if an exception has stopped that thread."""
         self._is_polling = False
         self._arrivals: deque[Flight] = deque()
         """Flights that the driver has yet to start."""
@@ -50,24 +51,28 @@ class SharedChannel:
     @property
     def is_driven_by_caller(self) -> bool:
         """Whether a finalizer has interrupted the driver. Its request must use another channel."""
-        return self._driver == threading.get_ident()
+        return self._channel.lock.is_held_by_caller
 
-    def run(self, call: Call) -> None:
+    def run(self, claim: Claim, call: Call) -> None:
         """Wait until the call has a result, or raise its error."""
-        flight = Flight(call, self._landed)
-        woken = self._waiters[flight] = queue.SimpleQueue()
+        flight, driver_lock = Flight(call, self._landed), self._channel.lock
+        woken: queue.SimpleQueue[None] = queue.SimpleQueue()
         try:
+            self._waiters[flight] = woken
             self._arrivals.append(flight)
             while flight in self._waiters:
-                if self._driving.acquire(blocking=False):
+                if driver_lock.try_acquire(claim):
                     self._drive(flight)
                 else:
                     self._ring()
-                    woken.get()
+                    try:
+                        woken.get(timeout=RECHECK_MS / 1000)
+                    except queue.Empty:
+                        continue
         finally:
             self._waiters.pop(flight, None)
-            if not self._driving.locked():
-                # Without a driver, the remaining threads would wait forever.
+            driver_lock.release(claim)
+            if not driver_lock.is_held:
                 for successor in self._waiters.copy().values():
                     successor.put(None)
                     break
@@ -75,44 +80,49 @@ class SharedChannel:
             raise flight.error
 
     def _drive(self, own: Flight) -> None:
-        finished = False
-        try:
-            self._driver = threading.get_ident()
-            while own in self._waiters:
-                self._turn(own)
-            finished = True
-        finally:
-            if not finished:
-                self._reset()
-            self._driver, self._is_polling = None, False
-            self._driving.release()
+        if self._is_dirty:
+            self._reset()
+        self._is_dirty = True
+        while own in self._waiters:
+            self._turn(own)
+        self._is_dirty = False
 
     def _turn(self, own: Flight) -> None:
         now = now_ms()
         while self._arrivals:
-            flight = self._arrivals.popleft()
+            # The flight leaves the queue only after it has a number, so `_reset` cannot overlook it.
+            flight = self._arrivals[0]
             if flight in self._waiters:
                 self._multiplexer.start(flight, now)
+            self._arrivals.popleft()
         # A thread first adds its flight and then reads the flag, so either it rings or the driver sees its flight.
         self._is_polling = True
         if self._channel.exchange(self._multiplexer, waits=not self._arrivals and own in self._waiters):
-            os.read(self._wake, 4_096)
+            assert self._pipe.read_end is not None
+            os.read(self._pipe.read_end, 4_096)
         self._is_polling = False
 
     def _reset(self) -> None:
-        """Fail all requests after an exception in the driver, which may have left anything half done."""
+        """Fail the started requests after an exception in the driver, which may have left anything half done."""
         self._multiplexer = Multiplexer(self._channel.prepare)
         for flight in self._waiters.copy():
-            flight.error = Uncertain(
-                "the thread that was sending the request was interrupted; a write may have been applied"
-            )
-            self._landed(flight)
+            if flight.number:
+                flight.error = Uncertain(
+                    "the thread that was sending the request was interrupted; a write may have been applied"
+                )
+                self._landed(flight)
         self._channel.close()
 
     def _ring(self) -> None:
         if self._is_polling:
-            self._is_polling = False
-            os.write(self._bell, b"x")
+            self._is_polling = has_rung = False
+            try:
+                self._pipe.wake_unlocked()
+                has_rung = True
+            finally:
+                if not has_rung:
+                    # An interrupt has kept this thread from ringing, so the next thread must ring.
+                    self._is_polling = True
 
     def _landed(self, flight: Flight) -> None:
         woken = self._waiters.pop(flight, None)

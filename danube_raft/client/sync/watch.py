@@ -3,26 +3,37 @@
 The iterating thread does the I/O. Any thread may call `close`, which writes to a pipe that the waiting thread also
 polls, and closes the sockets once that thread has stopped using them. The sockets are also closed when the watch is
 garbage-collected.
+
+An interrupt loses no event. Whole revisions move from the connection to a buffer in one atomic statement, and events
+leave the buffer in the last statement before they are returned. If an interrupt has left the connection half updated,
+the next read subscribes again after the last buffered revision.
 """
 
 from __future__ import annotations
 
-import os
-import threading
-from collections.abc import Callable
-from typing import Self, TypeVar
-from weakref import finalize
+import math
+import sys
+from collections import deque
+from collections.abc import Callable, Iterator
+from operator import length_hint
+from typing import Self
 
 import zmq
 
-from danube_raft.client.core.link import PAUSE, Link, Steps, Wait, now_ms, whole_ms
+from danube_raft.client.core.claim import Claim, run_claimed
+from danube_raft.client.core.claim_lock import ClaimLock
+from danube_raft.client.core.link import PAUSE, Connect, Connector, Link, Steps, Wait, now_ms, whole_ms
 from danube_raft.client.core.poller import new_poller
+from danube_raft.client.core.shield import ThreadFinalizer, run_shielded
 from danube_raft.client.core.watch_connection import WatchConnection
 from danube_raft.client.record import Event
 from danube_raft.client.sync.pool import Pool
+from danube_raft.client.sync.wake_pipe import WakePipe
+from danube_raft.client.sync.with_block import enter_block, guarded_exit
 from danube_raft.errors import Rejected
 
-T = TypeVar("T")
+KEEP_ALIVE_CHECK_MS = 100
+"""While a slow consumer reads buffered events, the watch checks this often whether a keep-alive request is due."""
 
 
 class Watch:
@@ -42,22 +53,14 @@ class Watch:
     """
 
     def __init__(
-        self, pool: Pool, begin: Callable[[int | None], WatchConnection], from_revision: int | None
+        self, pool: Pool, begin: Callable[[Connect, int | None], WatchConnection], from_revision: int | None
     ) -> None:
-        self._pool = pool
-        self._inside = False
-        self._release_later = False
-        self._lock = threading.RLock()
-        self._closing = threading.Lock()
-        """Taken by the first `close`, and never released."""
-        self._connection = begin(from_revision)
-        wake, self._wake = os.pipe()
-        pool.hold()
-        self._waiter = _Waiter(wake)
-        self._release = finalize(self, _release, pool, self._connection, (wake, self._wake))
-        # At interpreter exit, other threads may still be waiting in their watches.
-        self._release.atexit = False
-        pool.opened(self)
+        connector = pool.new_connector()
+        self._connection = begin(connector, from_revision)
+        self._receiver = _Receiver(pool, self._connection, connector)
+        pool.check_usable()
+        self._finalizer = ThreadFinalizer(self, self._receiver.close)
+        pool.opened(self._receiver, uses_context=True)
 
     # ---------------------------------------------------------------- for the caller
 
@@ -65,10 +68,11 @@ class Watch:
         return self
 
     def __next__(self) -> Event:
-        event = self._run(self._connection.next_event())
-        if event is None:
-            raise StopIteration
-        return event
+        while (unread := self._receiver.next_unread(None, None)) is not None:
+            # Unlike a call of `next`, a `for` statement is not followed by a check for signals.
+            for event in unread:
+                return event
+        raise StopIteration
 
     def changes(self, timeout_ms: int | None = None, up_to: int | None = None) -> list[Event]:
         """Wait for the next revision with matching events, and return all of its events.
@@ -80,12 +84,16 @@ class Watch:
         Returns:
             The events, or an empty list if the wait stopped or the watch is closed.
         """
-        return self._run(self._connection.changes(timeout_ms, up_to))
+        while (unread := self._receiver.next_unread(timeout_ms, up_to)) is not None:
+            # Another reader may have taken the events.
+            if events := [*unread]:
+                return events
+        return []
 
     @property
     def revision(self) -> int:
         """The revision up to which all events have been delivered. A new watch can resume at the next revision."""
-        return self._connection.revision
+        return self._receiver.delivered_revision
 
     @property
     def connected(self) -> bool:
@@ -102,89 +110,157 @@ class Watch:
 
         In a forked process this does nothing, because the watch's resources belong to the parent process.
         """
-        if self._pool.owner.forked or not self._closing.acquire(blocking=False):
-            return
-        self._connection.closed = True
-        os.write(self._wake, b"x")
-        self._pool.ended(self)
-        with self._lock:
-            if self._inside:
-                # A signal handler has interrupted the waiting thread, which is still using the sockets.
-                self._release_later = True
-            else:
-                self._release()
+        self._receiver.close()
+        self._finalizer.cancel()
 
     def __enter__(self) -> Self:
+        enter_block(self)
         return self
 
+    @guarded_exit
     def __exit__(self, *_: object) -> None:
         self.close()
 
-    # ---------------------------------------------------------------- internals
 
-    def _run(self, steps: Steps[T]) -> T:
+class _Buffer:
+    """The events of consecutive revisions, which readers take without a lock. `position` is the revision before them."""
+
+    def __init__(self, revisions: list[list[Event]], position: int) -> None:
+        self._unread = [iter(deque(events)) for events in revisions]
+        self._positions = [position, *[events[0].revision for events in revisions]]
+        self._index = 0
+        """All revisions before this index have been read."""
+
+    def first_unread(self) -> Iterator[Event] | None:
+        """Return the unread events of the first revision that has any."""
+        index = self._index
+        while index < len(self._unread):
+            if length_hint(self._unread[index]):
+                return self._unread[index]
+            index = self._index = index + 1
+        return None
+
+    @property
+    def position(self) -> int | None:
+        """The last revision that has been read completely, or None if the buffer is empty."""
+        return None if self.first_unread() is None else self._positions[self._index]
+
+
+class _Receiver:
+    """The part of a watch that its pool and its finalizer refer to: the connection, and the buffered events."""
+
+    def __init__(self, pool: Pool, connection: WatchConnection, connector: Connector) -> None:
+        self._buffer = _Buffer([], connection.revision)
+        self._position = connection.revision
+        """All events up to this revision have entered the buffer."""
+        self._keep_alive_at = 0.0
+        self._pool = pool
+        self._connection = connection
+        self._connector = connector
+        self._is_dirty = False
+        """Set while the connection's steps run, and still set if an exception has stopped them."""
+        self._lock = ClaimLock()
+        """Held by the thread that uses the connection."""
+        self._pipe = WakePipe()
+        """Becomes readable when the watch is closed. The first read opens it."""
+        self._poller: tuple[Link | None, int, zmq.Poller] | None = None
+        """The link and flags of the last wait, and their poller."""
+
+    @property
+    def delivered_revision(self) -> int:
+        """See `Watch.revision`."""
+        buffer, position = self._buffer, self._position
+        unfinished = buffer.position
+        return position if unfinished is None else unfinished
+
+    def next_unread(self, timeout_ms: int | None, up_to: int | None) -> Iterator[Event] | None:
+        """Return the unread events of the next revision, or None if the wait ends without events."""
         # After a fork, the lock may be held by a thread that does not exist in the child.
         self._pool.owner.check_process()
-        with self._lock:
-            if self._inside:
-                raise Rejected("a signal handler cannot read the watch that it has interrupted")
-            self._inside = True
-            try:
-                return self._waiter.run(steps)
-            finally:
-                self._inside = False
-                if self._release_later:
-                    self._release()
+        if self._lock.is_held_by_caller:
+            raise Rejected("a signal handler cannot read the watch that it has interrupted")
+        if self._connection.closed:
+            return None
+        unread = self._buffer.first_unread() if now_ms() < self._keep_alive_at else None
+        return unread or run_claimed(self._receive, timeout_ms, up_to)
 
+    def close(self) -> None:
+        """See `Watch.close`."""
+        if not self._pool.owner.forked:
+            run_shielded(
+                run_claimed, self._close, not self._lock.is_held_by_caller and not sys.is_finalizing()
+            )
 
-def _release(pool: Pool, connection: WatchConnection, pipe: tuple[int, int]) -> None:
-    """Close the sockets and the pipe of a watch, unless they belong to the parent process."""
-    if pool.owner.forked:
-        return
-    connection.release()
-    for end in pipe:
-        os.close(end)
-    pool.release()
+    def _close(self, claim: Claim, can_wait: bool) -> None:
+        self._connection.closed = True
+        self._pipe.wake()
+        # If a signal handler has interrupted the reader, the reader closes the watch again when it continues.
+        if not self._lock.acquire(claim, math.inf if can_wait else 0):
+            return
+        if not self._is_dirty:
+            self._is_dirty = True
+            self._connection.release()
+        self._connector.close_links()
+        self._pipe.close()
+        self._lock.release(claim)
+        self._pool.ended(self)
 
+    def _receive(self, claim: Claim, timeout_ms: int | None, up_to: int | None) -> Iterator[Event] | None:
+        try:
+            self._lock.acquire(claim, math.inf)
+            if self._pipe.read_end is None:
+                run_shielded(self._pipe.open)
+            if self._connection.closed:
+                return None
+            if self._buffer.first_unread() is None:
+                self._refill(timeout_ms, up_to)
+            elif not self._is_dirty:
+                self._is_dirty = True
+                self._connection.send_due()
+                self._is_dirty = False
+            self._keep_alive_at = now_ms() + KEEP_ALIVE_CHECK_MS
+            return self._buffer.first_unread()
+        finally:
+            self._lock.release(claim)
+            if self._connection.closed:
+                self.close()
 
-class _Waiter:
-    """Drives steps and waits in the calling thread. Once `wake` is readable, it never waits again."""
+    def _refill(self, timeout_ms: int | None, up_to: int | None) -> None:
+        connection = self._connection
+        if self._is_dirty:
+            self._connector.close_links()
+            connection.rewind(self._position)
+        self._is_dirty = True
+        events = self._run_steps(connection.changes(timeout_ms, up_to))
+        buffer = _Buffer([events, *connection.take_ready()] if events else [], self._position)
+        self._buffer, self._position, self._is_dirty = buffer, connection.revision, False
 
-    def __init__(self, wake: int) -> None:
-        self._wake = wake
-        self._poller = self._new_poller(None, 0)
-        self._link: Link | None = None
-        self._flags = 0
-
-    def run(self, steps: Steps[T]) -> T:
-        """Run the steps to completion, and return their result or raise their error."""
+    def _run_steps(self, steps: Steps[list[Event]]) -> list[Event]:
         try:
             step = next(steps)
             while True:
-                if isinstance(step, Wait):
+                if not isinstance(step, Wait):
+                    step = steps.send(run_shielded(step))
+                    continue
+                # Threads are scheduled preemptively, so there is no need to pause.
+                if step is not PAUSE:
+                    # The steps may be abandoned at a yield, so an interrupt during the wait keeps the connection.
+                    self._position, self._is_dirty = self._connection.revision, False
                     self._wait(step)
-                    step = next(steps)
-                else:
-                    step = steps.send(step())
+                    self._is_dirty = True
+                step = next(steps)
         except StopIteration as end:
-            result: T = end.value
-            return result
+            events: list[Event] = end.value
+            return events
         finally:
             steps.close()
 
     def _wait(self, wait: Wait) -> None:
-        if wait is PAUSE:
-            # Threads are scheduled preemptively, so there is no need to yield.
-            return
-        if wait.link is not self._link or wait.flags != self._flags:
-            self._poller = self._new_poller(wait.link, wait.flags)
-            self._link, self._flags = wait.link, wait.flags
-        self._poller.poll(whole_ms(wait.until - now_ms()))
-
-    def _new_poller(self, link: Link | None, flags: int) -> zmq.Poller:
-        poller = new_poller()
-        poller.register(self._wake, zmq.POLLIN)
-        if link is not None:
-            poller.register(link.monitor, zmq.POLLIN)
-            poller.register(link.socket, flags)
-        return poller
+        if self._poller is None or self._poller[:2] != (wait.link, wait.flags):
+            poller = new_poller()
+            poller.register(self._pipe.read_end, zmq.POLLIN)
+            if wait.link is not None:
+                poller.register(wait.link.monitor, zmq.POLLIN)
+                poller.register(wait.link.socket, wait.flags)
+            self._poller = (wait.link, wait.flags, poller)
+        self._poller[2].poll(whole_ms(wait.until - now_ms()))

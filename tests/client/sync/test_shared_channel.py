@@ -118,10 +118,10 @@ def test_requests_fail_over_together(node, other, threads, patient):
 def test_the_last_request_of_a_closed_store_releases_the_channel(node, threads, patient):
     store = MetadataStore(node.endpoint, timeout_ms=60_000)
     puts = [held_put(node, store, threads, key) for key in ("/a", "/b")]
-    (shared,) = store._pool._shared
-    pipe = os.fstat(shared._wake)
+    shared = store._pool._shared
+    pipe = os.fstat(shared._pipe.read_end)
     store.close()
-    assert os.fstat(shared._wake).st_ino == pipe.st_ino
+    assert os.fstat(shared._pipe.read_end).st_ino == pipe.st_ino
     node.release()
     assert [put.result(LIMIT_S).version for put in puts] == [1, 1]
     assert store._pool.context.closed

@@ -36,6 +36,9 @@ def interrupted(work, handler, every=1, where=""):
         # A `with` is traced once more where its block ends. Python calls no handler between that and the release of a lock.
         if where not in path or linecache.getline(path, line).lstrip().startswith("with "):
             return look
+        # After the outermost return, the result belongs to the caller.
+        if event == "return" and frame.f_back.f_code is run.__code__:
+            return look
         count += 1
         if count % every == 0:
             handler()
@@ -148,7 +151,7 @@ def test_a_watch_may_end_while_the_store_closes_all(node):
         if watches:
             watches.pop().close()
 
-    interrupted(store.close, handler, where="weakref")
+    interrupted(store.close, handler, where="/sync/pool.py")
     assert store._pool.context.closed
 
 
@@ -177,7 +180,7 @@ def test_a_request_that_ctrl_c_has_ended_does_no_harm(node):
 @pytest.mark.filterwarnings("ignore:coroutine:RuntimeWarning")
 def test_a_lock_that_ctrl_c_has_kept_from_the_program_is_released(danube_store):
     """The background thread had it already, or got it later, and kept it as long as the program ran."""
-    for at in itertools.count(1, 4):
+    for at in itertools.count(1):
         lines = itertools.count(1)
 
         def handler(lines=lines, at=at):

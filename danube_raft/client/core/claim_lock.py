@@ -1,0 +1,116 @@
+"""A mutex that is owned by a claim (`claim.py`), so that an interrupt cannot leave it locked.
+
+A release is idempotent, and only speeds up the next acquisition: a lock whose claim is inactive is free. An interrupt
+can also skip a wake-up, so a waiting thread rechecks its condition every RECHECK_MS.
+
+A signal handler may interrupt any of these methods and call them itself, so none of them holds an internal lock.
+"""
+
+from __future__ import annotations
+
+import math
+import threading
+from collections.abc import Callable, Iterator
+from functools import partial
+from typing import TypeVar
+
+from danube_raft.client.core.claim import Claim, new_atomic_section, run_claimed
+from danube_raft.client.core.link import now_ms
+
+T = TypeVar("T")
+
+RECHECK_MS = 100
+
+
+class WaitQueue:
+    """The threads that wait for one resource, in arrival order. Each one wakes the next when it stops waiting."""
+
+    def __init__(self) -> None:
+        self._wakers: dict[Claim, Iterator[threading.Lock]] = {}
+        """Each iterator yields the lock on which its thread sleeps, so that only one thread releases that lock."""
+
+    def wait(self, claim: Claim, condition: Callable[[], bool], timeout_ms: float) -> bool:
+        """Wait until `condition` returns True. Returns False on timeout."""
+        until = now_ms() + timeout_ms
+        try:
+            while True:
+                sleeping = threading.Lock()
+                sleeping.acquire()
+                self._wakers[claim] = iter([sleeping])
+                if condition():
+                    return True
+                left_ms = until - now_ms()
+                if left_ms <= 0:
+                    return False
+                sleeping.acquire(timeout=min(left_ms, RECHECK_MS) / 1000)
+        finally:
+            self._wakers.pop(claim, None)
+            self.wake_first()
+
+    def wake_first(self) -> None:
+        """Make the first waiting thread recheck its condition."""
+        if not self._wakers:
+            return
+        for claim, waker in self._wakers.copy().items():
+            if claim.is_active:
+                for sleeping in waker:
+                    sleeping.release()
+                return
+            self._wakers.pop(claim, None)
+
+
+class ClaimLock:
+    """A mutex. After an interrupt, the next holder may find the protected state half updated."""
+
+    def __init__(self) -> None:
+        self._holder: Claim | None = None
+        self._atomic = new_atomic_section()
+        self._waiting = WaitQueue()
+
+    @property
+    def is_held(self) -> bool:
+        """Whether an active claim holds the lock."""
+        holder = self._holder
+        return holder is not None and holder.is_active
+
+    @property
+    def is_held_by_caller(self) -> bool:
+        """Whether the calling thread holds the lock, as it does in a signal handler that has interrupted the holder."""
+        holder = self._holder
+        return holder is not None and holder.thread_id == threading.get_ident() and holder.is_active
+
+    def try_acquire(self, claim: Claim) -> bool:
+        """Acquire the lock if no active claim holds it."""
+        holder = self._holder
+        if holder is not None and holder.is_active:
+            return False
+        with self._atomic:
+            self._holder = claim if self._holder is holder or self._holder is None else self._holder
+        return self._holder is claim
+
+    def acquire(self, claim: Claim, timeout_ms: float) -> bool:
+        """Acquire the lock. Returns False on timeout."""
+        return self.try_acquire(claim) or self._waiting.wait(
+            claim, partial(self.try_acquire, claim), timeout_ms
+        )
+
+    def release(self, claim: Claim) -> None:
+        """Release the lock, if the claim holds it."""
+        if self._holder is claim:
+            self._holder = None
+            self._waiting.wake_first()
+
+    def run(self, function: Callable[[], T]) -> T:
+        """Call a function while holding the lock. Reentrant, because a signal handler cannot wait for its own thread."""
+        results: list[T] = run_claimed(self._run, function, math.inf)
+        return results[0]
+
+    def try_run(self, function: Callable[[], object], timeout_ms: float) -> bool:
+        """Like `run`, but returns whether the lock was acquired in time."""
+        return bool(run_claimed(self._run, function, timeout_ms))
+
+    def _run(self, claim: Claim, function: Callable[[], T], timeout_ms: float) -> list[T]:
+        try:
+            return [function()] if self.is_held_by_caller or self.acquire(claim, timeout_ms) else []
+        finally:
+            self.release(claim)

@@ -1,0 +1,125 @@
+"""Runs work that must not stop halfway in a short-lived thread, because Python runs signal handlers in the main thread.
+
+Opening a pipe, starting a thread and terminating a ZeroMQ context each take several steps, and an interrupt
+(`claim.py`) between two steps would lose the resource. The standard library also catches OSError in many places, and
+would swallow the TimeoutError of an alarm. A thread costs about 0.1 ms, so requests use claims instead.
+
+The threads are started with `_thread.start_new_thread`, which is a single step, unlike `threading.Thread.start`. Code
+in them must not call `threading.current_thread`, which would register a dummy thread permanently.
+"""
+
+from __future__ import annotations
+
+import _thread
+import atexit
+import queue
+import sys
+import threading
+import time
+import weakref
+from collections.abc import Callable
+from functools import partial
+from itertools import starmap
+from typing import Any, TypeVar
+
+T = TypeVar("T")
+
+JOIN_POLL_S = 0.000_5
+
+_shielded_threads: set[int] = set()
+_finalizers: dict[ThreadFinalizer, weakref.ref[Any]] = {}
+"""Keeps the weak references alive. It is cleared at exit, when threads can no longer start."""
+atexit.register(_finalizers.clear)
+
+
+def run_shielded(function: Callable[..., T], *args: Any) -> T:
+    """Return `function(*args)`. If the caller is interrupted, the function runs either completely or not at all.
+
+    If no thread can start, the function runs in the calling thread.
+    """
+    if threading.get_ident() in _shielded_threads or sys.is_finalizing():
+        return function(*args)
+    outcomes: queue.SimpleQueue[tuple[Any, BaseException | None]] = queue.SimpleQueue()
+    try:
+        _thread.start_new_thread(_run, (_report, (function, args, outcomes)))
+    except RuntimeError as failure:
+        if failure.__traceback__ is not None and failure.__traceback__.tb_next is not None:
+            # The exception comes from a Python function, which is a signal handler.
+            raise
+    else:
+        result: T
+        result, error = outcomes.get()
+        if error is not None:
+            raise error
+        return result
+    return function(*args)
+
+
+def _run(function: Callable[..., object], args: tuple[Any, ...]) -> None:
+    _shielded_threads.add(threading.get_ident())
+    try:
+        function(*args)
+    finally:
+        _shielded_threads.discard(threading.get_ident())
+
+
+def _report(function: Callable[..., object], args: tuple[Any, ...], outcomes: queue.SimpleQueue[Any]) -> None:
+    try:
+        outcomes.put((function(*args), None))
+    except Exception as error:  # noqa: BLE001 -- the caller raises it
+        outcomes.put((None, error))
+
+
+def prepare_cleanup(function: Callable[..., object], *args: Any) -> Callable[[object], object]:
+    """Return a trigger, whose first call starts `function(*args)` in a thread. The trigger ignores its argument.
+
+    The trigger executes no Python code. As the first call of an `except` or `finally` block, or as the callback of a weak
+    reference, it therefore takes effect before any signal handler can run.
+    """
+    return partial(next, starmap(_thread.start_new_thread, [(_run, (function, args))]))
+
+
+def run_or_clean_up(function: Callable[[], T], cleanup: Callable[[], object]) -> T:
+    """Return `function()`. If it raises any exception, start `cleanup` in a thread."""
+    trigger, has_returned = prepare_cleanup(cleanup), False
+    try:
+        result = function()
+        has_returned = True
+    finally:
+        if not has_returned:
+            trigger(None)
+    return result
+
+
+class ThreadFinalizer:
+    """Like `weakref.finalize`, but runs the function in a thread, because Python discards an interrupt in a finalizer."""
+
+    def __init__(self, target: object, function: Callable[[], object]) -> None:
+        self._function = function
+        if not sys.is_finalizing():
+            _finalizers[self] = weakref.ref(target, prepare_cleanup(self._finalize))
+
+    @property
+    def is_pending(self) -> bool:
+        """Whether the target is alive, and the finalizer has not been cancelled."""
+        reference = _finalizers.get(self)
+        return reference is not None and reference() is not None
+
+    def cancel(self) -> None:
+        """Do nothing when the target is garbage-collected."""
+        _finalizers.pop(self, None)
+
+    def _finalize(self) -> None:
+        self.cancel()
+        self._function()
+
+
+def join_thread(thread: threading.Thread) -> None:
+    """Wait until a thread has exited, unless it is the calling thread. An interrupt can corrupt `Thread.join`."""
+    if thread.ident != threading.get_ident() and not sys.is_finalizing():
+        run_shielded(_wait_for_exit, thread)
+
+
+def _wait_for_exit(thread: threading.Thread) -> None:
+    while thread.is_alive():
+        time.sleep(JOIN_POLL_S)

@@ -1,0 +1,94 @@
+"""The request and write permits of the synchronous client.
+
+They are owned by claims (`core/claim.py`), and derived from the claims that are active. There is no counter that an
+interrupt could leave wrong.
+"""
+
+from __future__ import annotations
+
+import itertools
+from functools import partial
+
+from danube_raft.client.core.claim import Claim
+from danube_raft.client.core.claim_lock import WaitQueue
+from danube_raft.client.core.session import ClientSession
+
+PRUNE_INTERVAL = 64
+"""A semaphore looks for inactive claims after this many concurrent acquisitions, even if it has free permits."""
+
+
+class ClaimSemaphore:
+    """A fair semaphore: the first `limit` active claims hold its permits."""
+
+    def __init__(self, limit: int) -> None:
+        self.claims: dict[Claim, None] = {}
+        """The holders, followed by the waiters."""
+        self._limit = limit
+        self._acquisitions = itertools.count(1)
+        self._waiting = WaitQueue()
+
+    def acquire(self, claim: Claim, timeout_ms: float) -> bool:
+        """Take a permit. Returns False on timeout. Call `release` in both cases."""
+        self.claims[claim] = None
+        if len(self.claims) > 1 and not next(self._acquisitions) % PRUNE_INTERVAL:
+            self.prune()
+        return len(self.claims) <= self._limit or self._waiting.wait(
+            claim, partial(self._has_permit, claim), timeout_ms
+        )
+
+    def release(self, claim: Claim) -> None:
+        """Return the claim's permit, or leave the queue."""
+        self.claims.pop(claim, None)
+        self._waiting.wake_first()
+
+    def prune(self) -> None:
+        """Remove the inactive claims."""
+        for claim in list(self.claims):
+            if not claim.is_active:
+                self.claims.pop(claim, None)
+
+    def _has_permit(self, claim: Claim) -> bool:
+        if claim not in list(self.claims)[: self._limit]:
+            self.prune()
+        return claim in list(self.claims)[: self._limit]
+
+
+class WritePermits:
+    """Admits the writes of one request or pipeline to the session's serial window (see `ClientSession`).
+
+    A permit is the serial itself, which is reserved in `Claim.serial` until the write starts.
+    """
+
+    __slots__ = ("_session", "_waiting", "claim")
+
+    def __init__(self, session: ClientSession, waiting: WaitQueue, claim: Claim | None = None) -> None:
+        self.claim = claim
+        """The owner of the serials. Without a claim, they are never reclaimed."""
+        self._session = session
+        self._waiting = waiting
+
+    def try_take(self) -> bool:
+        """Reserve a serial if the window has room."""
+        return (self._session.may_write or self._session.advance_low_water() > 0) and self.take(0)
+
+    def take(self, timeout_ms: float) -> bool:
+        """Reserve the next serial, and wait until it is in the window. Returns False on timeout."""
+        session, claim = self._session, self.claim
+        serial = session.allocate_serial(claim)
+        if session.is_in_window(serial) or (
+            claim is not None and self._waiting.wait(claim, partial(session.is_in_window, serial), timeout_ms)
+        ):
+            if claim is not None:
+                claim.serial = serial
+            return True
+        session.end_write(serial)
+        return False
+
+    def give(self, number: int = 1) -> None:
+        """Release a serial that no write has used, and wake a waiting write if `number` permits have become free."""
+        claim = self.claim
+        if claim is not None and claim.serial:
+            serial, claim.serial = claim.serial, 0
+            number = self._session.end_write(serial)
+        if number:
+            self._waiting.wake_first()

@@ -1,0 +1,69 @@
+"""Closes a watch, handle, mirror, lease or lock when an interrupt prevents its `with` block from closing it.
+
+Python may run a signal handler at the start of `__exit__`, before any of its code. A distributed lock would then be
+renewed for as long as the process lives, and the application might have no reference through which to close it.
+
+A `with` statement looks up `__exit__` before it calls `__enter__`, and holds the result on the interpreter's stack until
+it ends. No traceback refers to that stack. Each lookup therefore returns a new object, whose destruction reveals the
+end of the statement.
+"""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Callable
+from functools import partial
+from typing import Any, TypeVar, cast
+
+from danube_raft.client.core.shield import ThreadFinalizer
+
+F = TypeVar("F", bound=Callable[..., None])
+
+
+class WithBlock:
+    """One lookup of `__exit__`, which is a `with` statement if `__enter__` follows."""
+
+    def __init__(self, close: Callable[[], None]) -> None:
+        self.is_entered = False
+        self.finalizer: ThreadFinalizer | None = None
+        self._close = close
+
+    def close_if_entered(self) -> None:
+        """Close the object, unless the lookup had another purpose, as with `hasattr`."""
+        if self.is_entered:
+            self._close()
+
+
+def enter_block(manager: object) -> WithBlock | None:
+    """Call this first in `__enter__`. Returns the block, or None if no `with` statement has called `__enter__`."""
+    block: WithBlock | None = vars(manager).pop("_with_block", lambda: None)()
+    if block is None or block.finalizer is None or not block.finalizer.is_pending:
+        return None
+    block.is_entered = True
+    return block
+
+
+def guarded_exit(method: F) -> F:
+    """Decorate `__exit__`, so that `close` runs in a thread if an entered block ends before `__exit__` has returned."""
+    return cast("F", _GuardedExit(method))
+
+
+class _GuardedExit:
+    def __init__(self, method: Callable[..., None]) -> None:
+        self._method = method
+
+    def __get__(self, manager: Any, _: type | None = None) -> Callable[..., None]:
+        if manager is None:
+            return self._method
+        block = WithBlock(manager.close)
+        # Python would release a bound method before calling it, but keeps a partial until the call returns.
+        bound_exit = partial(self._exit, manager, block)
+        block.finalizer = ThreadFinalizer(bound_exit, block.close_if_entered)
+        vars(manager)["_with_block"] = weakref.ref(block)
+        return bound_exit
+
+    def _exit(self, manager: object, block: WithBlock, *exception: object) -> None:
+        self._method(manager, *exception)
+        assert block.finalizer is not None
+        block.finalizer.cancel()
+        block.finalizer = None

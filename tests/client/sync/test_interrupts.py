@@ -1,0 +1,315 @@
+"""An exception from a signal handler may land anywhere in the synchronous client, and twice in a row.
+
+Each test interrupts one operation at every call and return in turn, and keeps all tracebacks. The client has a single
+request permit and two serials, so a lost permit or serial makes the next request fail.
+"""
+
+import gc
+import threading
+import traceback
+from contextlib import suppress
+
+import pytest
+from fake_node import LIMIT_S, refuse
+from interrupts import count_resources, every_interrupt, no_resources_lost
+from real_node import until
+
+from danube_raft import Key, MetadataStore, State, errors, when
+from danube_raft.client.core import call, endpoints
+from danube_raft.client.sync import pool
+from danube_raft.wire import client as wire
+from danube_raft.wire import limits
+
+TIMEOUT_MS = 30_000
+
+
+@pytest.fixture(params=["once", "twice"])
+def interrupts(request):
+    return every_interrupt(twice=request.param == "twice")
+
+
+@pytest.fixture(autouse=True)
+def scarce_permits(impatient, monkeypatch):
+    monkeypatch.setattr(pool, "CHANNELS_MAX", 1)
+    monkeypatch.setattr(limits, "SESSION_SERIALS", 2)
+    monkeypatch.setattr(call, "ATTEMPT_MS", TIMEOUT_MS)
+    monkeypatch.setattr(endpoints, "RETRY_MIN_MS", 0)
+
+
+@pytest.fixture
+def client(node):
+    with no_resources_lost(), MetadataStore(node.endpoint, TIMEOUT_MS) as store:
+        store.put("/check", 0)
+        yield store
+    check_serials(node)
+
+
+@pytest.fixture
+def real_client(danube_node):
+    with MetadataStore(danube_node.endpoint, TIMEOUT_MS) as store:
+        store.put("/check", 0)
+        yield store
+
+
+def check_serials(node):
+    """A serial identifies one write, and was never below the low-water mark when it was sent."""
+    writes = {}
+    for request in node.of("put"):
+        assert 0 <= request[wire.SERIAL] - request[wire.LOW_WATER] < limits.SESSION_SERIALS
+        identity = request[wire.CLIENT_ID], request[wire.SERIAL]
+        assert writes.setdefault(identity, request[wire.ARGS :]) == request[wire.ARGS :]
+
+
+def check_usable(store, interrupt):
+    """The next requests succeed, and the client has lost no serial, channel or socket."""
+    written = store.put("/check", interrupt.number)
+    record = store.get("/check")
+    assert (record.value, record.mod_revision) == (interrupt.number, written.revision), interrupt
+    session = store._pool.session
+    assert session.low_water == session._next_serial, interrupt
+    assert len(store._pool._channels) == 1, interrupt
+
+
+def count_sockets(store):
+    return sum(not socket.closed for socket in list(store._pool.context._sockets))
+
+
+REQUESTS = {
+    "get": lambda store, _: store.get("/check"),
+    "put": lambda store, number: store.put("/a", number),
+    "range": lambda store, _: store.range("/", None),
+    "put_many": lambda store, number: store.put_many({"/a": number, "/b": number, "/c": number}),
+    "get_many": lambda store, _: list(store.get_many(["/a", "/b"])),
+}
+
+
+@pytest.mark.parametrize("name", REQUESTS)
+def test_request_loses_nothing(client, interrupts, name):
+    for interrupt in interrupts:
+        interrupt.run(REQUESTS[name], client, interrupt.number)
+        check_usable(client, interrupt)
+        assert count_sockets(client) == 2, interrupt
+
+
+@pytest.mark.parametrize("is_bulk", [False, True], ids=["txn", "txn_many"])
+def test_transaction_is_applied_at_most_once(real_client, interrupts, is_bulk):
+    for interrupt in interrupts:
+        key = Key(f"/t/{interrupt.number}")
+        txn = when(Key("/never").has(version=0)).then(key.put(1))
+        interrupt.run(*((real_client.txn_many, [txn]) if is_bulk else (real_client.txn, txn)))
+        check_usable(real_client, interrupt)
+    assert {record.version for record in real_client.get_prefix("/t/")} == {1}
+
+
+def test_rejected_write_loses_nothing(node, client, interrupts):
+    def put():
+        with suppress(errors.LeaseNotFound):
+            client.put("/a", 1, lease=9)
+
+    answer = node._answer
+    node._answer = lambda connection, request: (
+        refuse(errors.LeaseNotFound("gone")) if "/a" in request else answer(connection, request)
+    )
+    for interrupt in interrupts:
+        interrupt.run(put)
+        check_usable(client, interrupt)
+
+
+def test_first_request_and_discovery_lose_nothing(node, interrupts, threads):
+    # The first endpoint is a host name, which a thread resolves.
+    named = node.endpoint.replace("127.0.0.1", "localhost")
+    threads.submit(int).result()
+    with no_resources_lost():
+        for interrupt in interrupts:
+            with MetadataStore([named, node.endpoint], TIMEOUT_MS) as store:
+                interrupt.run(store.put, "/a", 1)
+                # A reentrant lock would admit the interrupted thread.
+                threads.submit(check_usable, store, interrupt).result(TIMEOUT_MS / 1000)
+                assert store._pool.session.cluster_id == node.cluster_id
+                assert count_sockets(store) <= 4, interrupt
+
+
+def test_failover_loses_nothing(node, other, interrupts):
+    with no_resources_lost(), MetadataStore([node.endpoint, other.endpoint], TIMEOUT_MS) as store:
+        store.put("/check", 0)
+        store._endpoints.leader = None
+        node.down()
+        for interrupt in interrupts:
+            store._endpoints.place = 0
+            store._endpoints.reached(0)
+            interrupt.run(store.put, "/a", interrupt.number)
+            check_usable(store, interrupt)
+            assert count_sockets(store) == 2, interrupt
+    node.up()
+    check_serials(other)
+
+
+def test_close_completes_once_it_has_started(node, interrupts):
+    with no_resources_lost():
+        for interrupt in interrupts:
+            store = MetadataStore(node.endpoint, TIMEOUT_MS)
+            opened = [store.mirror("/").open(), store.watch("/"), store.leadership()]
+            opened[1].changes(0)
+            interrupt.run(store.close)
+            # A `close` that has started completes in the background.
+            if not store._pool.owner.closed:
+                store.close()
+            until(lambda store=store: store._pool.context.closed, f"the close after {interrupt}")
+
+
+def test_watch_delivers_each_event_once(real_client, interrupts):
+    expected, received = [], []
+
+    def read():
+        nonlocal received
+        for event in watch:
+            received += [event]
+            if event.key == "/w/b":
+                break
+
+    with real_client.watch("/w/") as watch:
+        for interrupt in interrupts:
+            outcome = real_client.txn(when().then(Key("/w/a").put(1), Key("/w/b").put(1)))
+            expected += [("/w/a", outcome.revision), ("/w/b", outcome.revision)]
+            interrupt.exclude_return_of(type(watch).__next__)
+            interrupt.run(read)
+            if len(received) < len(expected):
+                assert watch.revision < outcome.revision, interrupt
+                received += watch.changes(TIMEOUT_MS)
+            assert [(event.key, event.revision) for event in received] == expected, interrupt
+            assert count_sockets(real_client) == 4, interrupt
+
+
+def test_mirror_keeps_updating_after_interrupted_reads(real_client, interrupts):
+    def read():
+        assert len(mirror) == len(mirror.copy("/check")) == 1
+        with suppress(errors.Timeout):
+            mirror.wait(mirror.revision + 1, 0)
+
+    with real_client.mirror("/") as mirror:
+        for interrupt in interrupts:
+            interrupt.run(read)
+            mirror.wait(real_client.put("/check", interrupt.number).revision, TIMEOUT_MS)
+            assert mirror["/check"].value == interrupt.number
+
+
+def use_watch(store):
+    with store.watch("/check", from_revision=1) as watch:
+        watch.changes(0)
+
+
+def use_mirror(store):
+    with store.mirror("/check") as mirror:
+        mirror.wait(mirror.revision)
+        assert len(mirror) == len(mirror.copy("/check"))
+
+
+@pytest.mark.parametrize("use", [use_watch, use_mirror])
+def test_with_block_releases_its_object(client, interrupts, use):
+    use(client)
+    with no_resources_lost():
+        for interrupt in interrupts:
+            interrupt.run(use, client)
+            check_usable(client, interrupt)
+
+
+def test_leadership_handle_stops_with_its_block_or_its_last_reference(client, interrupts):
+    def use():
+        nonlocal is_entered
+        with client.leadership() as handle:
+            is_entered = True
+            handle.wait(0)
+
+    with no_resources_lost():
+        for interrupt in interrupts:
+            is_entered = False
+            interrupt.run(use)
+            if not is_entered:
+                # The handle may have started. Its traceback is then the only reference to it.
+                for error in interrupt.raised:
+                    traceback.clear_frames(error.__traceback__)
+                    error.__traceback__ = None
+        gc.collect()
+
+
+LOCKS = {
+    "lease": lambda store: store.lease(600_000),
+    "lock": lambda store: store.lock("/held", ttl_ms=600_000),
+    "election": lambda store: store.election("/held").campaign("me", ttl_ms=600_000),
+}
+
+
+@pytest.mark.parametrize("name", LOCKS)
+def test_with_block_releases_its_lease(real_client, interrupts, name):
+    def hold():
+        with LOCKS[name](real_client) as lease:
+            granted[:] = [lease]
+
+    for interrupt in interrupts:
+        granted = []
+        interrupt.run(hold)
+        until(lambda: not real_client.keys("/held/"), f"the release after {interrupt}")
+        for lease in granted:
+            until(lambda lease=lease: lease.state is State.LOST, f"the revocation after {interrupt}")
+
+
+def test_start_of_the_background_thread_loses_nothing(node, interrupts):
+    with no_resources_lost():
+        for interrupt in interrupts:
+            with MetadataStore(node.endpoint, TIMEOUT_MS) as store:
+                interrupt.run(store.connection)
+                with store.mirror("/") as mirror:
+                    assert mirror.state is State.CONNECTED
+
+
+def test_looking_up_exit_does_not_close_a_held_lock(real_client):
+    with real_client.lock("/held") as lock:
+        assert hasattr(lock, "__exit__")
+        with pytest.raises(errors.Rejected, match="opened before"), lock:
+            pass
+        threads = count_resources()[1]
+        gc.collect()
+        until(lambda: count_resources()[1] <= threads, "the end of the finalizers")
+        assert real_client.keys("/held/") == [lock.key]
+        lock.check()
+
+
+@pytest.fixture
+def shared_client(node, monkeypatch):
+    monkeypatch.setattr(pool, "SHARE_FROM", 1)
+    monkeypatch.setattr(pool, "CHANNELS_MAX", 4)
+    monkeypatch.setattr(limits, "SESSION_SERIALS", 4)
+    with MetadataStore(node.endpoint, TIMEOUT_MS) as store:
+        yield store
+    check_serials(node)
+
+
+def test_shared_channel_survives_interrupts_of_any_thread(node, shared_client, interrupts, threads):
+    """The interrupted thread is the driver or a follower, depending on the other writers."""
+    is_done = threading.Event()
+
+    def write(name):
+        acknowledged = uncertain = 0
+        while not is_done.is_set():
+            try:
+                version = shared_client.put(name, acknowledged + uncertain).version
+            except errors.Uncertain:
+                uncertain += 1
+            else:
+                acknowledged += 1
+                assert acknowledged <= version <= acknowledged + uncertain
+
+    def interrupt_writes():
+        for interrupt in interrupts:
+            with suppress(errors.Uncertain):
+                interrupt.run(shared_client.put, "/a", interrupt.number)
+
+    writers = [threads.submit(write, f"/{number}") for number in range(5)]
+    try:
+        threads.submit(interrupt_writes).result(10 * LIMIT_S)
+    finally:
+        is_done.set()
+    for writer in writers:
+        writer.result(LIMIT_S)
+    threads.submit(shared_client.put, "/check", 1).result(LIMIT_S)
+    assert node.requests[-1][wire.SERIAL] == node.requests[-1][wire.LOW_WATER]
