@@ -87,8 +87,8 @@ impl Builder {
     ///
     /// # Errors
     /// Returns [`Reason::InvalidArgument`] if an endpoint is not of the form `host:port`, the timeout is zero, the
-    /// access key is unreadable or malformed, or the key file is accessible to all users. Returns [`Error::Fatal`] if the
-    /// process cannot start another thread or open another file descriptor.
+    /// access key is unreadable or malformed, or the key file is accessible to all users. Returns [`Error::Fatal`] if
+    /// the process cannot start another thread or open another file descriptor.
     pub fn build(self) -> Result<Client> {
         if self.timeout.is_zero() {
             return Err(Error::invalid("the timeout must be positive"));
