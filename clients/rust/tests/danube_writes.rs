@@ -20,6 +20,7 @@ use tokio::time::{sleep, timeout};
 const SEAL: &str = "/danube/storage/topics/default/t/state";
 const MARKER: &str = "/cluster/unassigned/default/t";
 const CURSOR: &str = "/topics/default/t/subscriptions/s/cursor";
+const MODE: &str = "/cluster/brokers/1/state";
 const ASSIGNMENT: &str = "/cluster/brokers/1/default/t";
 
 #[tokio::test]
@@ -31,7 +32,7 @@ async fn unrepeatable_writes_outlast_an_outage() {
     cluster.nodes[0].kill();
 
     let segment = "/danube/storage/topics/default/t/segments/cur";
-    let keys = [SEAL, segment, MARKER, CURSOR, "/cluster/brokers/1/state"];
+    let keys = [SEAL, segment, MARKER, MODE];
     let clone = broker.clone();
     let writes = tokio::spawn(async move {
         let puts = join_all(keys.map(|key| clone.put(key, 1)));
@@ -46,6 +47,8 @@ async fn unrepeatable_writes_outlast_an_outage() {
     for result in join_all(repeated.map(|key| broker.put(key, 1))).await {
         result.unwrap_err();
     }
+    // The subscription continues to deliver messages.
+    timeout(LIMIT, broker.put(CURSOR, 1)).await.unwrap().unwrap();
     assert!(!writes.is_finished());
 
     cluster.nodes[0].restart();
@@ -54,7 +57,7 @@ async fn unrepeatable_writes_outlast_an_outage() {
     }
     broker.put("/last", 1).await.unwrap();
     let client = cluster.client();
-    for key in keys.into_iter().chain([cancelled]) {
+    for key in keys.into_iter().chain([cancelled, CURSOR]) {
         assert_eq!(client.get(key).await.unwrap().unwrap().version, 1, "{key}");
     }
     for key in repeated.into_iter().chain([ASSIGNMENT]) {
@@ -85,12 +88,12 @@ async fn write_with_a_lost_response_is_not_applied_again() {
 async fn delayed_write_yields_only_to_other_clients() {
     let cluster = start_node().await;
     let (broker, client) = (Broker::start(&cluster).await, cluster.client());
-    broker.put(CURSOR, 1).await.unwrap();
+    broker.put(MODE, 1).await.unwrap();
     broker.put(ASSIGNMENT, 1).await.unwrap();
     broker.set_link(Link::Partitioned);
     let clone = broker.clone();
     let writes = tokio::spawn(async move {
-        let puts = join_all([(CURSOR, 2), (SEAL, 1), (SEAL, 2), (SEAL, 3)].map(|(key, value)| clone.put(key, value)));
+        let puts = join_all([(MODE, 2), (SEAL, 1), (SEAL, 2), (SEAL, 3)].map(|(key, value)| clone.put(key, value)));
         let (puts, delete) = tokio::join!(puts, clone.store.delete(ASSIGNMENT));
         puts.into_iter()
             .chain([delete])
@@ -98,7 +101,11 @@ async fn delayed_write_yields_only_to_other_clients() {
             .collect::<Vec<_>>()
     });
     broker.outlast_request_timeout().await;
+    for cursor in [1, 2] {
+        broker.put(CURSOR, cursor).await.unwrap();
+    }
     client.put(CURSOR, "9").await.unwrap();
+    client.put(MODE, "9").await.unwrap();
     client.put(ASSIGNMENT, "9").await.unwrap();
 
     broker.set_link(Link::Connected);
@@ -106,11 +113,12 @@ async fn delayed_write_yields_only_to_other_clients() {
         timeout(LIMIT, writes).await.unwrap().unwrap(),
         [false, true, true, true, false]
     );
-    for (key, value) in [(CURSOR, 9), (ASSIGNMENT, 9), (SEAL, 3)] {
+    broker.put("/last", 1).await.unwrap();
+    for (key, value) in [(CURSOR, 9), (MODE, 9), (ASSIGNMENT, 9), (SEAL, 3)] {
         assert_eq!(value_of(&client, key).await, Some(json!(value)), "{key}");
     }
     // The broker has seen the newer value by now.
-    broker.put(CURSOR, 10).await.unwrap();
+    broker.put(MODE, 10).await.unwrap();
 }
 
 #[tokio::test]

@@ -32,6 +32,7 @@ const MIRROR_WAIT: Duration = Duration::from_secs(5);
 ///
 /// - Reads are served from memory. They reflect this broker's completed writes and all events delivered to its watches.
 /// - A write that Danube does not repeat waits for as long as the nodes are down, and continues if its caller is cancelled.
+/// - During an outage, the put of a subscription's cursor returns early and completes later, so that message delivery continues.
 /// - No write is applied twice. A write that was delayed fails if another client has changed its key in the meantime.
 /// - After a gap, a watch yields an error that contains "lagged" and continues with new events.
 /// - A broker's registration is retried for as long as the nodes are down, so an outage does not drain the broker.
@@ -130,10 +131,14 @@ impl Store {
     ///
     /// Danube sends most writes once, from an event handler or in the middle of a sequence, and an error leaves that work half done. The
     /// exceptions are the periodic reports, and the marker of a new topic, which is the first write of its request.
+    ///
+    /// A subscription delivers no messages while it saves its cursor. A lost cursor only causes redelivery, so that write is deferred.
     fn outage_policy(&self, key: &str) -> OnOutage {
         let creates_topic = key.starts_with(UNASSIGNED) && !self.assignments.moves_topic(key);
         if creates_topic || key.starts_with(LOAD_REPORTS) || key == LEADER {
             OnOutage::Fail
+        } else if key.starts_with("/topics/") && key.contains("/subscriptions/") && key.ends_with("/cursor") {
+            OnOutage::Defer
         } else {
             OnOutage::Wait
         }

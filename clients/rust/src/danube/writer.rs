@@ -22,7 +22,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{timeout, Instant};
 
 use super::history::History;
@@ -50,6 +50,8 @@ const RECENT: Duration = Duration::from_secs(2);
 pub(super) enum OnOutage {
     /// The write is retried until the nodes return, even if its caller is cancelled.
     Wait,
+    /// The write is retried as with `Wait`, but its caller continues without the result.
+    Defer,
     /// The write fails after the client's timeout.
     Fail,
 }
@@ -69,6 +71,12 @@ pub(super) struct Completion {
     pub revision: u64,
 }
 
+/// What the caller of a deferred write gets: no error, and no revision to wait for.
+const DEFERRED: Completion = Completion {
+    is_applied: true,
+    revision: 0,
+};
+
 type Responder = oneshot::Sender<Result<Completion>>;
 
 /// A put, or a delete if there is no value.
@@ -86,7 +94,7 @@ struct KeyWrite {
 impl KeyWrite {
     fn can_be_batched(&self) -> bool {
         let bytes = 3 * self.key.len() + self.value.as_ref().map_or(0, Vec::len);
-        self.on_outage == OnOutage::Wait && bytes <= BATCHED_WRITE_BYTES
+        self.on_outage != OnOutage::Fail && bytes <= BATCHED_WRITE_BYTES
     }
 
     fn step(&self) -> Step {
@@ -108,6 +116,7 @@ pub(super) struct Writer {
     queue: mpsc::Sender<QueuedWrite>,
     mirror: Mirror,
     history: Arc<History>,
+    is_in_outage: watch::Receiver<bool>,
     /// The limit for a write with [`OnOutage::Fail`]: one request timeout in the queue, and one for its own transaction.
     time_limit: Duration,
 }
@@ -115,13 +124,15 @@ pub(super) struct Writer {
 impl Writer {
     pub fn start(client: &Client, mirror: &Mirror, history: &Arc<History>) -> Writer {
         let (queue, writes) = mpsc::channel(QUEUE_MAX);
+        let (outage_sender, is_in_outage) = watch::channel(false);
         let task = WriterTask {
             client: client.clone(),
             mirror: mirror.clone(),
             history: history.clone(),
             serial: 0,
             receipt_revision: 0,
-            failed_at: None,
+            outage_ended_at: None,
+            is_in_outage: outage_sender,
             own_writes: HashMap::new(),
         };
         tokio::spawn(async move {
@@ -137,6 +148,7 @@ impl Writer {
             queue,
             mirror: mirror.clone(),
             history: history.clone(),
+            is_in_outage,
             time_limit: 2 * client.0.timeout,
         }
     }
@@ -170,14 +182,20 @@ impl Writer {
         let completion = self.history.unless_stopped(async {
             // If the task has exited, the responder is dropped.
             let _ = self.queue.send(write(responder)).await;
-            response.await.unwrap_or_else(|_| {
+            let mut is_in_outage = self.is_in_outage.clone();
+            let response = tokio::select! {
+                biased;
+                response = response => response,
+                Ok(_) = is_in_outage.wait_for(|value| *value), if on_outage == OnOutage::Defer => return Ok(DEFERRED),
+            };
+            response.unwrap_or_else(|_| {
                 self.history.ensure_running()?;
                 let text = "the metadata writer stopped because its Tokio runtime was shut down";
                 Err(Error::Fatal(text.to_owned()))
             })
         });
         match on_outage {
-            OnOutage::Wait => completion.await,
+            OnOutage::Wait | OnOutage::Defer => completion.await,
             OnOutage::Fail => timeout(self.time_limit, completion).await.unwrap_or_else(|_| {
                 let limit_ms = self.time_limit.as_millis();
                 Err(Error::Uncertain(format!(
@@ -204,8 +222,9 @@ struct WriterTask {
     serial: u64,
     /// The `mod_revision` of the receipt, or 0 before the first transaction is applied.
     receipt_revision: u64,
-    /// When the last attempt failed.
-    failed_at: Option<Instant>,
+    /// Whether the last attempt failed because the nodes were unavailable.
+    is_in_outage: watch::Sender<bool>,
+    outage_ended_at: Option<Instant>,
     /// The writes that a queued write may not have seen in the mirror. They are no conflict, because they are older.
     own_writes: HashMap<String, OwnWrite>,
 }
@@ -303,7 +322,7 @@ impl WriterTask {
     /// Returns the write if it should be retried. `current` is the key's record at `revision`.
     fn resolve_conflict(&self, mut write: KeyWrite, current: Option<Record>, revision: u64) -> Option<KeyWrite> {
         let mod_revision = current.as_ref().map_or(0, |record| record.mod_revision);
-        let is_delayed = write.started_at.elapsed() > RECENT || self.failed_at > Some(write.started_at);
+        let is_delayed = write.started_at.elapsed() > RECENT || self.outage_ended_at > Some(write.started_at);
         if mod_revision == write.mod_revision || !is_delayed {
             (write.mod_revision, write.seen_revision) = (mod_revision, revision);
             return Some(write);
@@ -332,10 +351,15 @@ impl WriterTask {
                 .otherwise(reads.iter().cloned());
             let mirrored = self.mirror.revision();
             let should_retry = |error: &Error| {
-                self.failed_at = is_outage(error).then(Instant::now).or(self.failed_at);
-                is_outage(error) && on_outage == OnOutage::Wait
+                if is_outage(error) {
+                    self.is_in_outage.send_replace(true);
+                }
+                is_outage(error) && on_outage != OnOutage::Fail
             };
             let outcome = retry("write metadata", should_retry, || self.client.transact(&transaction)).await?;
+            if self.is_in_outage.send_replace(false) {
+                self.outage_ended_at = Some(Instant::now());
+            }
 
             let mut outputs = outcome.outputs.into_iter();
             let (serial, revision) = match outputs.next() {
