@@ -4,7 +4,6 @@ By default, each call and return in the client is interrupted once for each plac
 interrupts starts only at a call. `INTERRUPT_ALL=1` interrupts every event, including those in loops and in libraries.
 """
 
-import dis
 import gc
 import inspect
 import itertools
@@ -27,6 +26,11 @@ SECOND_WITHIN = 40
 
 class Alarm(TimeoutError, RuntimeError):
     """The interrupt that the `except` clauses of a library are most likely to catch by mistake."""
+
+
+def is_building_traceback(frame):
+    """Whether Cython code of pyzmq is propagating an exception. It then discards a second one."""
+    return "/cython/" in frame.f_code.co_filename
 
 
 class Interrupt:
@@ -70,11 +74,11 @@ class Interrupt:
     def _count(self, frame, event, argument):
         if frame.f_code is Interrupt.run.__code__ or (event == "return" and frame.f_code in self._excluded):
             return
-        # Python finalizes an abandoned generator without a check for signals, but reports it to the profiler.
+        # The profiler also sees the finalization of a generator, in which no signal handler runs.
         if event in ("call", "return") and frame.f_code.co_flags & inspect.CO_GENERATOR:
-            instruction = dis.opname[frame.f_code.co_code[frame.f_lasti]]
-            if instruction in ("YIELD_VALUE", "RETURN_GENERATOR"):
-                return
+            return
+        if self.raised and is_building_traceback(frame):
+            return
         index = next(self._events)
         if self.raised:
             if index < self._gap:

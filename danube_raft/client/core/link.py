@@ -51,6 +51,9 @@ NEVER_MS = 2**31 - 1
 _LOST = HANDSHAKE_FAILED | zmq.EVENT_DISCONNECTED | zmq.EVENT_CONNECT_RETRIED
 # ZeroMQ announces a retry after every failed attempt, so EVENT_CONNECT_RETRIED means that the connection was refused.
 
+_POLLIN = int(zmq.POLLIN)
+"""A plain integer, because operations on pyzmq's flags are slow."""
+
 _numbers = itertools.count()
 """Each link has an inproc address for its events."""
 
@@ -255,12 +258,9 @@ class Link:
 
     def inquiry(self) -> Inquiry | None:
         """If the handshake failed, return a function that diagnoses it. Call once, before `close`."""
-        if self._searching:
+        if self._searching or not _events(self.monitor) & _POLLIN:
             return None
-        try:
-            event, value = _EVENT.unpack(self.monitor.recv_multipart(zmq.NOBLOCK)[0])
-        except zmq.Again:
-            return None
+        event, value = _EVENT.unpack(self.monitor.recv_multipart(zmq.NOBLOCK)[0])
         if not event & HANDSHAKE_FAILED:
             return None
         status = value if event == zmq.EVENT_HANDSHAKE_FAILED_AUTH else 0
@@ -296,8 +296,13 @@ class Link:
             return False
         return True
 
-    def receive(self) -> bytes | None:
-        """The next body that has arrived, or None."""
+    def receive(self, is_readable: bool = False) -> bytes | None:
+        """The next body that has arrived, or None. `is_readable` means that a poll has just reported a message.
+
+        This avoids `zmq.Again`, because pyzmq for Python 3.12 and later discards an interrupt while it raises an error.
+        """
+        if not is_readable and not _events(self.socket) & _POLLIN:
+            return None
         try:
             return self.socket.recv(zmq.NOBLOCK)
         except zmq.Again:

@@ -195,7 +195,7 @@ class Channel:
         for link in list(self._links.values()):
             # Replies that arrived before the connection was lost still count.
             if link.socket in happened or link.monitor in happened:
-                self._receive(link, call)
+                self._receive(link, call, link.socket in happened)
             if link.monitor in happened:
                 self._unreachable(link.endpoint, call)
 
@@ -207,8 +207,9 @@ class Channel:
             self._close(endpoint)
         call.unreachable(endpoint, now_ms(), run_shielded(inquiry) if inquiry else "")
 
-    def _receive(self, link: Link, call: Call) -> None:
-        while call.result is None and (body := link.receive()) is not None:
+    def _receive(self, link: Link, call: Call, is_readable: bool) -> None:
+        while call.result is None and (body := link.receive(is_readable)) is not None:
+            is_readable = False
             try:
                 for reply in unpack_replies(body):
                     call.receive(reply, now_ms())

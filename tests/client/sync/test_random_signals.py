@@ -8,10 +8,11 @@ import gc
 import os
 import random
 import signal
+import traceback
 from collections import Counter
 
 import pytest
-from interrupts import Alarm, count_resources
+from interrupts import Alarm, count_resources, is_building_traceback
 from real_node import until
 
 from danube_raft import Key, MetadataStore, when
@@ -32,6 +33,8 @@ class Timer:
         self._remaining = 0
 
     def handle(self, _, frame):
+        if is_building_traceback(frame):
+            return
         # In `run` itself, the operation has not started or is over.
         if self._remaining and frame.f_code not in (Timer.run.__code__, Timer.handle.__code__):
             self._remaining -= 1
@@ -53,7 +56,8 @@ class Timer:
             self._remaining = 0
             signal.setitimer(signal.ITIMER_REAL, 0)
             gc.enable()
-        assert caught is (self.raised[-1] if len(self.raised) > before else None)
+        last = self.raised[-1] if len(self.raised) > before else None
+        assert caught is last, "".join(traceback.format_exception(last))
         return caught is None
 
 
