@@ -41,6 +41,7 @@ pub struct Group {
     pub learners: Vec<(u64, String)>,
     /// The fence's term, and the time of its last heartbeat.
     fence: Option<(u64, Instant)>,
+    pub fence_count: usize,
     /// The number of random writes and leader changes that remain.
     pub changes_left: usize,
     /// The number of fences before which the leader commits a write that the learner does not receive in that term.
@@ -161,6 +162,7 @@ impl Group {
             self.hidden_writes -= 1;
             self.commit(|state, rng| state.put("/topics/default/last", json!(rng.u64(..))));
         }
+        self.fence_count += usize::from(self.fence.is_none());
         self.fence = Some((term, Instant::now()));
         json!("Success")
     }
@@ -336,6 +338,7 @@ impl Brokers {
             sent: Vec::new(),
             learners: Vec::new(),
             fence: None,
+            fence_count: 0,
             changes_left: 0,
             hidden_writes: 0,
             is_silent: false,

@@ -19,6 +19,7 @@ use danube_raft_client::Client;
 use serde_json::{json, Value};
 use tempfile::TempDir;
 use tokio::io::{AsyncBufReadExt as _, BufReader, Lines};
+use tokio::net::TcpListener;
 use tokio::process::{Child, ChildStdout, Command};
 use tokio::time::{sleep, timeout};
 use tonic::transport::{Certificate, Identity};
@@ -31,6 +32,7 @@ const LIMIT: Duration = Duration::from_secs(120);
 const PROMPT: &str = "Stop all brokers now";
 const STALE: &str = "may lack the brokers' last changes";
 const FOREIGN: &str = "already holds other Danube metadata";
+const RUNNING: &str = "accepts connections";
 const COUNTER: &str = "/schemas/_global/next_schema_id";
 
 struct Run {
@@ -163,6 +165,13 @@ impl Migration {
         }
     }
 
+    /// Stops the brokers, and waits until the tool has marked the file as final.
+    async fn stop_until_final(&mut self) {
+        self.brokers.stop_all();
+        let read = || std::fs::read_to_string(self.file()).unwrap();
+        support::until(LIMIT, || read().contains("\"is_final\": true")).await;
+    }
+
     async fn assert_migrated(&self, store: &Client) {
         let expected = self.brokers.group().state().migrated();
         assert_eq!(contents(store).await, expected);
@@ -263,8 +272,8 @@ async fn copy_is_not_imported_after_the_fence_has_lapsed() {
     migration.brokers.group().elect();
     run.assert_fails(STALE).await;
     migration
-        .run(&[("--allow-stale", "")])
-        .assert_fails("is outdated")
+        .run(&[("--allow-stale", ""), ("--timeout", "1")])
+        .assert_fails(RUNNING)
         .await;
 
     // The tool is killed at the prompt.
@@ -294,13 +303,7 @@ async fn import_resumes_from_the_file_after_the_destination_fails() {
     let mut run = migration.run_to_prompt().await;
     assert_eq!(migration.file().metadata().unwrap().permissions().mode() & 0o777, 0o600);
     cluster.nodes[0].kill();
-    migration.brokers.stop_all();
-    let is_final = || {
-        std::fs::read_to_string(migration.file())
-            .unwrap()
-            .contains("\"is_final\": true")
-    };
-    support::until(LIMIT, is_final).await;
+    migration.stop_until_final().await;
     run.child.kill().await.unwrap();
     migration
         .run(&[("--timeout", "1")])
@@ -324,6 +327,58 @@ async fn import_resumes_from_the_file_after_the_destination_fails() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn file_of_another_danube_cluster_is_rejected() {
+    let cluster = Cluster::start(1);
+    let mut rehearsal = Migration::small(&cluster);
+    let run = rehearsal.run_to_prompt().await;
+    rehearsal.complete(run).await;
+    let mut urls: Vec<_> = rehearsal.options["--brokers"].split(',').collect();
+    urls.reverse();
+    let reordered = [("--brokers", &*urls.join(",")), ("--allow-stale", "")];
+    rehearsal.run(&reordered).finish().await.unwrap();
+
+    let store = cluster.client();
+    store.delete_prefix("/").await.unwrap();
+    let revision = store.revision().await.unwrap();
+    let production = Migration::small(&cluster);
+    std::fs::copy(rehearsal.file(), production.file()).unwrap();
+    let mut run = production.run(&[("--allow-stale", "")]);
+    run.assert_fails("was copied from other brokers").await;
+    assert_eq!(store.revision().await.unwrap(), revision);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn restarted_broker_makes_a_final_copy_stale() {
+    let mut cluster = Cluster::start(1);
+    let mut migration = Migration::small(&cluster);
+    let mut run = migration.run_to_prompt().await;
+    cluster.nodes[0].kill();
+    migration.stop_until_final().await;
+    migration.brokers.restart(0);
+    cluster.nodes[0].restart();
+    // The other brokers may be unable to restart, so the remedy must not discard the only copy.
+    run.assert_fails("Otherwise keep the file").await;
+
+    // A proxy in front of the stopped broker accepts and closes each connection.
+    migration.brokers.stop(0);
+    let proxy = TcpListener::bind(&migration.brokers.addresses[0]).await.unwrap();
+    tokio::spawn(async move { while proxy.accept().await.is_ok() {} });
+    migration.run(&[]).assert_fails(STALE).await;
+    migration.run(&[("--allow-stale", "")]).finish().await.unwrap();
+    migration.assert_migrated(&cluster.client()).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn busy_brokers_are_fenced_at_most_three_times() {
+    let cluster = Cluster::start(1);
+    let migration = Migration::small(&cluster);
+    migration.brokers.group().hidden_writes = 4;
+    let mut run = migration.run(&[]);
+    run.assert_fails_before_prompt("stop the producers and consumers").await;
+    assert!(migration.brokers.group().fence_count <= 3);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn unusable_destination_fails_before_the_prompt() {
     let cluster = Cluster::start(1);
     let store = cluster.client();
@@ -335,16 +390,16 @@ async fn unusable_destination_fails_before_the_prompt() {
         .await;
     store.put("/cluster/MY_CLUSTER", "null").await.unwrap();
     migration.run(&[]).assert_fails_before_prompt(FOREIGN).await;
-    assert_eq!(migration.brokers.group().learners, []);
-
-    store.delete_prefix("/").await.unwrap();
-    store.put("/danube/storage/b", "null").await.unwrap();
-    migration.run(&[]).assert_fails_before_prompt(FOREIGN).await;
     store.delete_prefix("/").await.unwrap();
     migration
         .run(&[("--file", "missing/copy.json")])
         .assert_fails_before_prompt("failed to write")
         .await;
+    assert_eq!(migration.brokers.group().learners, []);
+
+    store.put("/danube/storage/b", "null").await.unwrap();
+    migration.run(&[]).assert_fails_before_prompt(FOREIGN).await;
+    store.delete_prefix("/").await.unwrap();
     std::fs::write(migration.file(), "notes").unwrap();
     migration.run(&[]).assert_fails_before_prompt("is not a copy").await;
     std::fs::remove_file(migration.file()).unwrap();
@@ -357,6 +412,7 @@ async fn unusable_destination_fails_before_the_prompt() {
             .run(&[])
             .assert_fails_before_prompt("does not accept the metadata")
             .await;
+        assert_eq!(oversized.brokers.group().fence_count, 0);
     }
 
     store.put("/other/application", "1").await.unwrap();

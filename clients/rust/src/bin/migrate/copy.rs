@@ -1,21 +1,23 @@
 //! The copy of the metadata, and the file that holds it. After the brokers have stopped, it may be the only copy.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io::{ErrorKind, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result};
 use serde::{Deserialize, Serialize};
 
 use crate::wire::Record;
 
-#[derive(Clone, Serialize, Deserialize)]
+#[derive(Clone, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct MetadataCopy {
     /// Whether the fence held until all brokers had stopped, so that the copy includes their last change.
     pub is_final: bool,
+    /// The URLs in `--brokers`, which identify the Danube cluster.
+    pub admin_urls: BTreeSet<String>,
     /// The Raft address of each voter.
     pub brokers: BTreeMap<u64, String>,
     /// The JSON text of each key.
@@ -26,20 +28,15 @@ pub struct MetadataCopy {
 
 impl MetadataCopy {
     /// Omits registrations, which have a TTL, and cursors, because a restarted broker numbers messages from 0.
-    pub fn new(
-        brokers: BTreeMap<u64, String>,
-        records: BTreeMap<String, Record>,
-        counters: BTreeMap<String, u64>,
-    ) -> MetadataCopy {
+    pub fn new(records: BTreeMap<String, Record>, counters: BTreeMap<String, u64>) -> MetadataCopy {
         let values = records
             .into_iter()
             .filter(|(key, record)| record.ttl_ms.is_none() && !is_cursor(key))
             .map(|(key, record)| (key, record.value.to_string()));
         MetadataCopy {
-            is_final: false,
-            brokers,
             values: values.collect(),
             counters,
+            ..MetadataCopy::default()
         }
     }
 
@@ -55,19 +52,17 @@ impl MetadataCopy {
         Ok(Some(copy))
     }
 
+    /// Fails if [`MetadataCopy::save`] could not create the file.
+    pub fn check_writable(path: &Path) -> Result<()> {
+        let result = create_temporary(path).and_then(|(_, temporary)| fs::remove_file(temporary));
+        result.with_context(|| format!("failed to write {}", path.display()))
+    }
+
     /// Replaces the file atomically and durably. Only its owner can read it, because it holds Danube's permissions.
     pub fn save(&self, path: &Path) -> Result<()> {
         let write = || -> std::io::Result<()> {
             let path = std::path::absolute(path)?;
-            let mut temporary = path.clone().into_os_string();
-            temporary.push(".partial");
-            let mut options = File::options();
-            let mut file = options
-                .write(true)
-                .create(true)
-                .truncate(true)
-                .mode(0o600)
-                .open(&temporary)?;
+            let (mut file, temporary) = create_temporary(&path)?;
             file.write_all(&serde_json::to_vec_pretty(self)?)?;
             file.sync_all()?;
             fs::rename(temporary, &path)?;
@@ -75,6 +70,14 @@ impl MetadataCopy {
         };
         write().with_context(|| format!("failed to write {}", path.display()))
     }
+}
+
+fn create_temporary(path: &Path) -> std::io::Result<(File, PathBuf)> {
+    let mut temporary = path.as_os_str().to_owned();
+    temporary.push(".partial");
+    let mut options = File::options();
+    options.write(true).create(true).truncate(true).mode(0o600);
+    Ok((options.open(&temporary)?, temporary.into()))
 }
 
 fn is_cursor(key: &str) -> bool {

@@ -33,8 +33,7 @@ pub struct Destination {
 impl Destination {
     /// Checks that the nodes respond, hold no Danube metadata, and permit writes to it.
     pub async fn check_empty(&self) -> Result<()> {
-        let empty = MetadataCopy::new(BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
-        self.plan(&empty).await?;
+        self.plan(&MetadataCopy::default()).await?;
         let steps = DANUBE_PREFIXES.map(|prefix| Step::put(&format!("{prefix}key"), ""));
         self.dry_run(steps).await
     }

@@ -21,7 +21,6 @@ use danube_core::raft_proto::{Empty, RaftReply, RaftRequest};
 use futures_util::future::try_join_all;
 use serde::de::DeserializeOwned;
 use serde_json::json;
-use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout, Instant};
 use tonic::transport::Channel;
@@ -30,7 +29,7 @@ use tonic::{Response, Status};
 use crate::copy::MetadataCopy;
 use crate::learner::Learner;
 use crate::replica::Replica;
-use crate::transport::{status_error, Credentials};
+use crate::transport::{status_error, wait_for_disconnect, Credentials};
 use crate::wire::{AppendResponse, LeaderId, LogId, Membership, Vote, VoteResponse};
 
 /// A broker neither starts an election nor grants a vote for this long after a heartbeat. Danube has no setting for it.
@@ -39,7 +38,9 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(100);
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The maximum wait for entries that were in flight when the fence was raised.
 const IN_FLIGHT_TIMEOUT: Duration = Duration::from_millis(500);
-const MAX_ATTEMPTS: usize = 10;
+/// Each attempt blocks the brokers' writes for about 5 s. A broker renews its registration about every 10 s, and may
+/// lose it after two failed renewals. After three, it stays unregistered for many seconds.
+const MAX_ATTEMPTS: usize = 3;
 
 pub struct Fence {
     vote: Vote,
@@ -54,7 +55,10 @@ impl Fence {
         limit: Duration,
     ) -> Result<(Fence, MetadataCopy)> {
         let (node_id, mut vote) = (learner.id, Vote::default());
-        for _ in 0..MAX_ATTEMPTS {
+        for attempt in 0..MAX_ATTEMPTS {
+            if attempt > 0 {
+                println!("The metadata changed during the copy. Retrying after the brokers' next election.");
+            }
             let read_leader = |replica: &Replica| {
                 let membership = replica.membership();
                 let is_ready = replica.is_caught_up && replica.vote > vote && membership.nodes.contains_key(&node_id);
@@ -77,12 +81,16 @@ impl Fence {
                     (replica.last_log_id() >= newest && *replica.membership() == membership).then(|| replica.state())
                 };
                 if let Ok((records, counters)) = learner.wait_for(IN_FLIGHT_TIMEOUT, read_state).await {
-                    return Ok((Fence { vote, voters }, MetadataCopy::new(addresses, records, counters)));
+                    let mut copy = MetadataCopy::new(records, counters);
+                    copy.brokers = addresses;
+                    return Ok((Fence { vote, voters }, copy));
                 }
             }
-            println!("The metadata changed during the copy. Retrying after the brokers' next election.");
         }
-        bail!("the metadata changed during each of {MAX_ATTEMPTS} copies: stop the producers and consumers")
+        bail!(
+            "the metadata changed during each of {MAX_ATTEMPTS} copies: stop the producers and consumers, and \
+             run the command again after a minute"
+        )
     }
 
     /// Renews the fence until all voters have stopped. Fails if they may have elected a leader before that.
@@ -197,13 +205,6 @@ impl Voter {
         };
         ensure!(is_accepted, "broker {} has started or joined an election", self.id);
         Ok(true)
-    }
-}
-
-/// Waits until the peer closes or rejects an idle connection. A process exit does that, but a partition does not.
-async fn wait_for_disconnect(address: &str) {
-    if let Ok(mut connection) = TcpStream::connect(address).await {
-        let _ = tokio::io::copy(&mut connection, &mut tokio::io::sink()).await;
     }
 }
 

@@ -19,15 +19,14 @@ use anyhow::{bail, ensure, Context as _, Result};
 use clap::Parser;
 use danube_raft_client::{Client, Consistency};
 use futures_util::future::join_all;
-use tokio::net::TcpStream;
 use tokio::task::spawn_blocking;
-use tokio::time::timeout;
 
 use crate::copy::MetadataCopy;
 use crate::destination::Destination;
 use crate::fence::Fence;
 use crate::learner::Learner;
-use crate::transport::{CredentialOptions, Credentials};
+use crate::replica::Replica;
+use crate::transport::{is_port_open, CredentialOptions, Credentials};
 
 /// The address of a stopped container may drop connection attempts instead of rejecting them.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -99,6 +98,8 @@ async fn migrate(options: &Options) -> Result<()> {
     let imported = destination.import(&copy).await;
     imported
         .with_context(|| format!("failed to import {file} (keep the file, and run the command again to resume)"))?;
+    // A service manager may have restarted a broker during the import.
+    check_stopped(&copy, options).await?;
     println!(
         "Imported and verified {} key(s) and {} counter(s). Start the patched brokers.",
         copy.values.len(),
@@ -110,17 +111,23 @@ async fn migrate(options: &Options) -> Result<()> {
 /// Copies the metadata to the file, and returns the copy when the brokers have stopped.
 async fn export(options: &Options, destination: &Destination, limit: Duration) -> Result<MetadataCopy> {
     let credentials = Credentials::load(&options.credentials)?;
+    MetadataCopy::check_writable(&options.file)?;
     destination.check_empty().await?;
     let mut learner = Learner::join(&options.brokers, &options.listen, &credentials, limit).await?;
     println!("Joined the brokers as learner {}. Do not stop them yet.", learner.id);
+    // This check precedes the fence, because brokers that resume after a long fence delete stored messages.
+    let read_state = |replica: &Replica| replica.is_caught_up.then(|| replica.state());
+    let (records, counters) = learner.wait_for(limit, read_state).await?;
+    destination.check_import(&MetadataCopy::new(records, counters)).await?;
+
     let (fence, mut copy) = Fence::raise(&mut learner, &credentials, limit).await?;
     let holding = tokio::spawn(fence.hold());
-
-    destination.check_import(&copy).await?;
+    copy.admin_urls.extend(options.brokers.iter().cloned());
     save(&copy, &options.file).await?;
     let file = options.file.display();
     if !holding.is_finished() {
         println!("The metadata is read-only, and saved in {file}. Stop all brokers now.");
+        println!("Do not interrupt this tool: brokers that resume after a pause can delete their stored messages.");
     }
     if let Err(error) = holding.await? {
         bail!("{error:#}, so {}", stale_copy(&options.file));
@@ -135,27 +142,43 @@ async fn save(copy: &MetadataCopy, path: &Path) -> Result<()> {
     spawn_blocking(move || copy.save(&path)).await?
 }
 
-/// Fails if the brokers may have changed the metadata since the copy was taken.
+/// Fails if the file is not the final copy of these brokers' metadata.
 async fn check_resumable(copy: &MetadataCopy, options: &Options) -> Result<()> {
-    let probes = copy.brokers.iter().map(async |(id, address)| {
-        let connection = timeout(PROBE_TIMEOUT, TcpStream::connect(address)).await;
-        ensure!(
-            !matches!(connection, Ok(Ok(_))),
-            "broker {id} runs the embedded store at {address}, so the copy in {} is outdated: move the file away and \
-             run the command again",
-            options.file.display()
-        );
-        Ok(())
-    });
-    join_all(probes).await.into_iter().collect::<Result<()>>()?;
+    // A file from a rehearsal would otherwise be imported in place of the metadata of brokers that still run.
+    ensure!(
+        copy.admin_urls == options.brokers.iter().cloned().collect(),
+        "{} was copied from other brokers ({}): choose another --file, or pass those URLs in --brokers",
+        options.file.display(),
+        Vec::from_iter(copy.admin_urls.clone()).join(",")
+    );
+    check_stopped(copy, options).await?;
     ensure!(copy.is_final || options.allow_stale, stale_copy(&options.file));
     Ok(())
+}
+
+/// Fails if a broker runs the embedded store, and records in the file that the copy is not final.
+async fn check_stopped(copy: &MetadataCopy, options: &Options) -> Result<()> {
+    let limit = PROBE_TIMEOUT.min(Duration::from_secs(options.timeout));
+    let probe = async |(id, address): (&u64, &String)| {
+        let is_open = is_port_open(address, limit).await;
+        is_open.then(|| format!("the Raft port of broker {id} accepts connections at {address}"))
+    };
+    let probes = join_all(copy.brokers.iter().map(probe)).await;
+    let Some(cause) = probes.into_iter().flatten().next() else {
+        return Ok(());
+    };
+    if copy.is_final {
+        let mut copy = copy.clone();
+        copy.is_final = false;
+        save(&copy, &options.file).await?;
+    }
+    bail!("{cause}, so {}", stale_copy(&options.file))
 }
 
 fn stale_copy(path: &Path) -> String {
     format!(
         "the copy in {} may lack the brokers' last changes. If all brokers still run, move the file away and run the \
-         command again. Otherwise stop them, and add --allow-stale to import the copy anyway",
+         command again. Otherwise keep the file, stop all brokers, and add --allow-stale to import the copy anyway",
         path.display()
     )
 }

@@ -92,11 +92,10 @@ impl Replica {
 fn apply(command: Command, records: &mut BTreeMap<String, Record>, counters: &mut BTreeMap<String, u64>) {
     match command {
         Command::Put { key, value } => {
-            records.insert(key, Record { value, ttl_ms: None });
+            records.insert(key, Record::new(value, None));
         }
         Command::PutWithTTL { key, value, ttl_ms } => {
-            let ttl_ms = Some(ttl_ms);
-            records.insert(key, Record { value, ttl_ms });
+            records.insert(key, Record::new(value, Some(ttl_ms)));
         }
         Command::Delete { key } => {
             records.remove(&key);
@@ -110,7 +109,7 @@ fn apply(command: Command, records: &mut BTreeMap<String, Record>, counters: &mu
             ttl_ms,
         } => {
             if records.get(&key).map(|record| &record.value) == expected.as_ref() {
-                records.insert(key, Record { value, ttl_ms });
+                records.insert(key, Record::new(value, ttl_ms));
             }
         }
         Command::AllocateMonotonicId { counter_key } => *counters.entry(counter_key).or_default() += 1,

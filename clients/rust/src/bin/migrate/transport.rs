@@ -1,8 +1,11 @@
 //! gRPC connections to and from the brokers. Their Raft ports use mutual TLS, and their admin ports a bearer token.
 
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use anyhow::{anyhow, Context as _, Result};
+use tokio::net::TcpStream;
+use tokio::time::timeout;
 use tonic::metadata::AsciiMetadataValue;
 use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint, Identity, Server, ServerTlsConfig};
 use tonic::{Request, Status};
@@ -83,6 +86,25 @@ impl Credentials {
         let server = Server::builder().tls_config(tls);
         server.context("invalid TLS certificate or key")
     }
+}
+
+/// Waits until the peer closes or rejects an idle connection. A process exit does that, but a partition does not.
+pub async fn wait_for_disconnect(address: &str) {
+    if let Ok(connection) = TcpStream::connect(address).await {
+        wait_for_close(connection).await;
+    }
+}
+
+/// Whether the peer accepts a connection and keeps it open. A proxy in front of a stopped broker accepts and closes it.
+pub async fn is_port_open(address: &str, limit: Duration) -> bool {
+    match timeout(limit, TcpStream::connect(address)).await {
+        Ok(Ok(connection)) => timeout(limit, wait_for_close(connection)).await.is_err(),
+        _ => false,
+    }
+}
+
+async fn wait_for_close(mut connection: TcpStream) {
+    let _ = tokio::io::copy(&mut connection, &mut tokio::io::sink()).await;
 }
 
 /// Reduces a gRPC status to its root cause, because tonic repeats the message at each layer.

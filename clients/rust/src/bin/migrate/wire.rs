@@ -120,10 +120,27 @@ pub struct StoredMembership {
     pub membership: Membership,
 }
 
-#[derive(Clone, Deserialize)]
+#[derive(Clone, Default, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Record {
     pub value: Value,
     pub ttl_ms: Option<u64>,
+    #[serde(rename = "version")]
+    _version: IgnoredAny,
+    #[serde(rename = "mod_revision")]
+    _mod_revision: IgnoredAny,
+    #[serde(rename = "created_at_ms")]
+    _created_at_ms: IgnoredAny,
+}
+
+impl Record {
+    pub fn new(value: Value, ttl_ms: Option<u64>) -> Record {
+        Record {
+            value,
+            ttl_ms,
+            ..Record::default()
+        }
+    }
 }
 
 #[derive(Default, Deserialize)]
@@ -137,4 +154,19 @@ pub struct Snapshot {
     _ttl_entries: IgnoredAny,
     #[serde(rename = "global_revision")]
     _global_revision: IgnoredAny,
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{from_value, json};
+
+    use super::Record;
+
+    #[test]
+    fn record_with_an_unknown_field_is_rejected() {
+        let mut record = json!({"value": 1, "version": 1, "mod_revision": 1, "ttl_ms": null, "created_at_ms": 0});
+        assert!(from_value::<Record>(record.clone()).is_ok());
+        record["is_deleted"] = json!(true);
+        assert!(from_value::<Record>(record).is_err());
+    }
 }
