@@ -32,8 +32,12 @@ impl Batching {
         locked(&self.0).subscribe()
     }
 
-    /// Waits until a frame should be sent. `queue_length` returns the number of queued messages.
+    /// Waits until a frame should be sent. `queue_length` returns the number of messages behind the first.
     pub async fn wait(&self, queue_length: impl Fn() -> usize) {
+        if queue_length() == 0 && locked(&self.0).is_closed() {
+            // The caller is probably sequential, and a yield costs a system call.
+            return;
+        }
         let deadline = Instant::now() + DELAY_MAX;
         let mut queued = usize::MAX;
         while queued != queue_length() && queue_length() < FRAME_REQUESTS && Instant::now() < deadline {
@@ -53,6 +57,7 @@ mod tests {
     use std::cell::Cell;
 
     use futures_util::future::join;
+    use futures_util::FutureExt as _;
     use tokio::time::sleep;
 
     use super::*;
@@ -62,6 +67,13 @@ mod tests {
         let started = Instant::now();
         batching.wait(|| 0).await;
         started.elapsed()
+    }
+
+    #[tokio::test]
+    async fn single_message_is_sent_without_yielding() {
+        let batching = Batching::default();
+        assert_eq!(batching.wait(|| 0).now_or_never(), Some(()));
+        assert_eq!(batching.wait(|| 1).now_or_never(), None);
     }
 
     #[tokio::test(start_paused = true)]

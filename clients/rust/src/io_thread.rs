@@ -13,17 +13,23 @@
 //! The `danube` module is an application of the client. Its own tasks run on the broker's runtime.
 
 use std::future::Future;
+use std::time::Duration;
 
 use tokio::sync::mpsc::{unbounded_channel, UnboundedReceiver, UnboundedSender};
 use tokio::sync::oneshot;
 use tokio::task::yield_now;
-use tokio::time::{sleep_until, Instant};
+use tokio::time::{sleep_until, timeout, Instant};
 
+use crate::call::CONNECT;
 use crate::error::{Error, Result};
 
 /// How often a task yields to the connections before it times out. In each iteration a connection decodes up to a
 /// megabyte, so this covers the receive buffer of a socket.
 const DRAIN_YIELDS: usize = 16;
+
+/// Tokio makes a system call for each timer that becomes the earliest of its runtime. While jobs arrive, a timer of this
+/// length stays ahead of the timer that each request sets for the connect timeout.
+const EARLIEST_TIMER: Duration = CONNECT.checked_div(2).unwrap();
 
 /// A function that spawns a task. The task's future is large, so it is cheaper to create on the thread than to send.
 type Job = Box<dyn FnOnce() + Send>;
@@ -78,6 +84,12 @@ impl IoThread {
 async fn dispatch(mut queue: UnboundedReceiver<Job>) {
     while let Some(job) = queue.recv().await {
         job();
+        let spawn_jobs = async {
+            while let Some(job) = queue.recv().await {
+                job();
+            }
+        };
+        let _ = timeout(EARLIEST_TIMER, spawn_jobs).await;
     }
 }
 
@@ -110,10 +122,8 @@ pub(crate) mod tests {
     use std::cell::RefCell;
     use std::future::pending;
     use std::sync::mpsc::{channel, RecvTimeoutError, Sender};
-    use std::time::Duration;
 
     use futures_util::FutureExt as _;
-    use tokio::time::timeout;
 
     use super::*;
     use crate::watch::tests::FakeNode;
