@@ -11,7 +11,6 @@ use rmpv::Value;
 use crate::call::{Reply, Request};
 use crate::endpoints::Endpoints;
 use crate::error::{Error, Reason, Result};
-use crate::io_thread::IoThread;
 use crate::key::{Keyring, Secret, Source};
 use crate::record::{LeaseInfo, Listing, Record, Swapped, Written};
 use crate::requests::{read_nothing, Requests};
@@ -83,12 +82,11 @@ impl Builder {
         self
     }
 
-    /// Validates the settings and starts the client's I/O thread. No connection is opened until the first request.
+    /// Validates the settings and creates the client. The first request starts the I/O thread and opens a connection.
     ///
     /// # Errors
     /// Returns [`Reason::InvalidArgument`] if an endpoint is not of the form `host:port`, the timeout is zero, the
-    /// access key is unreadable or malformed, or the key file is accessible to all users. Returns [`Error::Fatal`] if
-    /// the process cannot start another thread or open another file descriptor.
+    /// access key is unreadable or malformed, or the key file is accessible to all users.
     pub fn build(self) -> Result<Client> {
         if self.timeout.is_zero() {
             return Err(Error::invalid("the timeout must be positive"));
@@ -96,7 +94,6 @@ impl Builder {
         let keyring = Keyring::new(self.key)?;
         let endpoints = Endpoints::parse(&self.endpoints)?;
         Ok(Client(Arc::new(Requests::new(
-            IoThread::start()?,
             endpoints,
             keyring,
             self.timeout,

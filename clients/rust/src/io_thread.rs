@@ -13,6 +13,7 @@
 //! The `danube` module is an application of the client. Its own tasks run on the broker's runtime.
 
 use std::future::Future;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use tokio::sync::mpsc::{unbounded_channel, UnboundedReceiver, UnboundedSender};
@@ -21,7 +22,7 @@ use tokio::task::yield_now;
 use tokio::time::{sleep_until, timeout, Instant};
 
 use crate::call::CONNECT;
-use crate::error::{Error, Result};
+use crate::error::{Error, Reason, Result};
 
 /// How often a task yields to the connections before it times out. In each iteration a connection decodes up to a
 /// megabyte, so this covers the receive buffer of a socket.
@@ -35,47 +36,69 @@ const EARLIEST_TIMER: Duration = CONNECT.checked_div(2).unwrap();
 type Job = Box<dyn FnOnce() + Send>;
 
 /// A handle to a client's I/O thread.
-#[derive(Clone, Debug)]
-pub(crate) struct IoThread(UnboundedSender<Job>);
+///
+/// The first job starts the thread, so that a program can create a client and then fork to become a daemon.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct IoThread(Arc<OnceLock<UnboundedSender<Job>>>);
 
 impl IoThread {
-    pub fn start() -> Result<IoThread> {
-        let (jobs, queue) = unbounded_channel();
-        let (report, started) = std::sync::mpsc::channel();
-        // The thread creates its own runtime, because dropping a runtime in the caller's async context would panic.
-        let main = move || match tokio::runtime::Builder::new_current_thread().enable_all().build() {
-            Ok(runtime) => {
-                let _ = report.send(Ok(()));
-                let _ = runtime.block_on(runtime.spawn(dispatch(queue)));
-            }
-            Err(error) => drop(report.send(Err(error))),
-        };
-        std::thread::Builder::new()
-            .name("danube-raft-io".to_owned())
-            .spawn(main)
-            .and_then(|_| started.recv().map_err(std::io::Error::other)?)
-            .map_err(|error| Error::Fatal(format!("cannot start the client's I/O thread: {error}")))?;
-        Ok(IoThread(jobs))
-    }
-
     /// Runs the future of `work` on the thread, starting at the first poll. Dropping the returned future cancels it.
     pub async fn run<T, F>(&self, work: impl FnOnce() -> F + Send + 'static) -> Result<T>
     where
         T: Send + 'static,
         F: Future<Output = Result<T>> + Send + 'static,
     {
-        let (mut caller, outcome) = oneshot::channel();
-        let _ = self.0.send(Box::new(move || {
-            tokio::spawn(async move {
-                tokio::select! {
-                    biased;
-                    () = caller.closed() => {}
-                    result = work() => drop(caller.send(result)),
-                }
-            });
-        }));
+        self.spawn(|mut caller| async move {
+            tokio::select! {
+                biased;
+                () = caller.closed() => {}
+                result = work() => drop(caller.send(result)),
+            }
+        })
+        .await
+    }
+
+    /// Like `run`, but the task is not cancelled. It sends its result on a channel, which closes if the caller is gone.
+    pub async fn spawn<T, F>(&self, task: impl FnOnce(oneshot::Sender<Result<T>>) -> F + Send + 'static) -> Result<T>
+    where
+        T: Send + 'static,
+        F: Future<Output = ()> + Send + 'static,
+    {
+        let (caller, outcome) = oneshot::channel();
+        let _ = self.jobs()?.send(Box::new(move || drop(tokio::spawn(task(caller)))));
         outcome.await.unwrap_or_else(|_| Err(task_panicked("request")))
     }
+
+    /// Returns the job queue, and starts the thread if necessary.
+    fn jobs(&self) -> Result<&UnboundedSender<Job>> {
+        if let Some(jobs) = self.0.get() {
+            return Ok(jobs);
+        }
+        let jobs = start_thread().map_err(|error| {
+            let text = format!("cannot start the client's I/O thread: {error}; the request was not sent");
+            Error::Rejected(Reason::NoConnection, text)
+        })?;
+        // If two callers race, the queue of the loser is dropped here, and its thread exits.
+        Ok(self.0.get_or_init(|| jobs))
+    }
+}
+
+/// Starts a thread that runs jobs until the returned queue is dropped.
+fn start_thread() -> std::io::Result<UnboundedSender<Job>> {
+    let (jobs, queue) = unbounded_channel();
+    let (report, started) = std::sync::mpsc::channel();
+    // The thread creates its own runtime, because dropping a runtime in the caller's async context would panic.
+    let main = move || match tokio::runtime::Builder::new_current_thread().enable_all().build() {
+        Ok(runtime) => {
+            let _ = report.send(Ok(jobs));
+            let _ = runtime.block_on(runtime.spawn(dispatch(queue)));
+        }
+        Err(error) => drop(report.send(Err(error))),
+    };
+    std::thread::Builder::new()
+        .name("danube-raft-io".to_owned())
+        .spawn(main)?;
+    started.recv().map_err(std::io::Error::other)?
 }
 
 /// Spawns the submitted jobs in order.
@@ -138,14 +161,35 @@ pub(crate) mod tests {
             report.send(()).unwrap();
             let _ = resumed.recv();
         };
-        client.0.io_thread.0.send(Box::new(block)).unwrap();
+        client.0.io_thread.jobs().unwrap().send(Box::new(block)).unwrap();
         paused.recv_timeout(LIMIT).unwrap();
         guard
     }
 
+    #[test]
+    fn unused_client_has_no_thread() {
+        let store = Client::builder("127.0.0.1:1").key_file("").build().unwrap();
+        assert!(store.0.io_thread.0.get().is_none());
+    }
+
+    #[test]
+    fn concurrent_first_jobs_run_on_one_thread() {
+        let (io_thread, barrier) = (IoThread::default(), std::sync::Barrier::new(4));
+        let run_job = || {
+            let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+            barrier.wait();
+            runtime.block_on(io_thread.run(|| async { Ok(std::thread::current().id()) }))
+        };
+        let ids = std::thread::scope(|scope| {
+            let callers = [(); 4].map(|()| scope.spawn(run_job));
+            callers.map(|caller| caller.join().unwrap().unwrap())
+        });
+        assert_eq!(ids, [ids[0]; 4]);
+    }
+
     #[tokio::test]
     async fn dropping_the_future_cancels_the_job() {
-        let io_thread = IoThread::start().unwrap();
+        let io_thread = IoThread::default();
         let ((report, started), (alive, dropped)) = (oneshot::channel(), oneshot::channel::<()>());
         let mut job = Box::pin(io_thread.run(|| async move {
             let _alive = alive;
@@ -160,7 +204,7 @@ pub(crate) mod tests {
 
     #[tokio::test]
     async fn panic_fails_only_its_own_job() {
-        let io_thread = IoThread::start().unwrap();
+        let io_thread = IoThread::default();
         let failed = io_thread.run::<(), _>(|| async { panic!("injected") }).await;
         assert_eq!(failed, Err(task_panicked("request")));
         assert_eq!(io_thread.run(|| async { Ok(1) }).await, Ok(1));

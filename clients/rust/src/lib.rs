@@ -26,7 +26,8 @@
 //!
 //! Each client has its own I/O thread, which runs its requests, watches and lease renewals. A request starts when its
 //! future is first polled, and then completes even if the application's runtime is busy or the future is not polled
-//! again. Dropping the future cancels the request. The client logs through the `tracing` crate.
+//! again. Dropping the future cancels the request. The client logs through the `tracing` crate, to the global
+//! subscriber.
 //!
 //! # Cargo features
 //!

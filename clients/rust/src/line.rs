@@ -311,7 +311,7 @@ pub(crate) mod tests {
 
     fn open(endpoint: &str) -> Line {
         let keyring = Arc::new(Keyring::new(Source::Nothing).unwrap());
-        Line::open(endpoint.into(), keyring, Arc::default(), IoThread::start().unwrap())
+        Line::open(endpoint.into(), keyring, Arc::default(), IoThread::default())
     }
 
     fn message(id: u64, size: usize, inbox: &Inbox<News>) -> Message {

@@ -89,15 +89,9 @@ impl fmt::Debug for Requests {
 }
 
 impl Requests {
-    pub fn new(
-        io_thread: IoThread,
-        endpoints: Endpoints,
-        keyring: Keyring,
-        timeout: Duration,
-        consistency: &'static str,
-    ) -> Requests {
+    pub fn new(endpoints: Endpoints, keyring: Keyring, timeout: Duration, consistency: &'static str) -> Requests {
         Requests {
-            io_thread,
+            io_thread: IoThread::default(),
             session: Session::new(),
             endpoints,
             timeout: timeout.min(TIMEOUT_MAX),
@@ -420,13 +414,7 @@ mod tests {
     fn requests(names: &[&str], timeout: Duration) -> Arc<Requests> {
         let endpoints = Endpoints::parse(&names.join(",")).unwrap();
         let keyring = Keyring::new(Source::Nothing).unwrap();
-        Arc::new(Requests::new(
-            IoThread::start().unwrap(),
-            endpoints,
-            keyring,
-            timeout,
-            "session",
-        ))
+        Arc::new(Requests::new(endpoints, keyring, timeout, "session"))
     }
 
     fn put(requests: &Requests) -> Request {

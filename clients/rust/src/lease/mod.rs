@@ -108,6 +108,8 @@ struct Renewal {
 impl Client {
     /// Grants a lease and renews it in the background until it is released, dropped or lost.
     ///
+    /// If the future is dropped after its first poll, the grant still completes, and the lease is then revoked.
+    ///
     /// # Errors
     /// Returns [`Reason::InvalidArgument`] if `ttl` is less than 100 ms, or another [`Error`] if the request fails.
     pub async fn lease(&self, ttl: Duration) -> Result<Lease> {
@@ -116,15 +118,20 @@ impl Client {
                 "invalid lease TTL {ttl:?}: automatic renewal requires at least {TTL_MIN:?}"
             )));
         }
-        self.on_io_thread(move |client| async move { client.start_lease(ttl).await })
-            .await
+        // The grant outlives a dropped future, because only its response has the ID that the revocation needs.
+        let client = self.clone();
+        let start = move |caller| async move {
+            let lease = client.start_lease(ttl, &caller).await;
+            drop(caller.send(lease));
+        };
+        self.0.io_thread.spawn(start).await
     }
 
-    /// Grants a lease and spawns the task that renews it.
-    async fn start_lease(&self, ttl: Duration) -> Result<Lease> {
+    /// Grants a lease for `caller` and spawns the task that renews it.
+    async fn start_lease(&self, ttl: Duration, caller: &oneshot::Sender<Result<Lease>>) -> Result<Lease> {
         let mut began = now();
         let mut granted = self.grant(ttl).await?;
-        while now().saturating_sub(began) > ttl / RENEWALS {
+        while now().saturating_sub(began) > ttl / RENEWALS && !caller.is_closed() {
             // The grant was slow, so the lease may be new or about to expire. Renew it to get a known start time.
             began = now();
             match self.keep_alive(granted, self.0.timeout).await {
@@ -353,12 +360,17 @@ async fn renew(held: &Held) {
 #[cfg(test)]
 pub(crate) mod tests {
     use std::cell::Cell;
+    use std::future::IntoFuture as _;
     use std::task::Context;
+
+    use futures_util::FutureExt as _;
 
     use super::*;
     use crate::watch::tests::{put, FakeNode};
 
     const ID: u64 = 7;
+    /// No renewal is due during a test.
+    const LONG_TTL: Duration = Duration::from_secs(3600);
     const LIMIT: Duration = Duration::from_secs(10);
 
     async fn lease(node: &mut FakeNode, ttl: Duration) -> Lease {
@@ -448,6 +460,34 @@ pub(crate) mod tests {
         releasing.await.unwrap().unwrap();
         let again = timeout(Duration::from_millis(200), node.next()).await;
         assert!(again.is_err(), "{again:?}");
+    }
+
+    #[tokio::test]
+    async fn lease_is_revoked_if_its_future_is_dropped_during_the_grant() {
+        let mut node = FakeNode::start().await;
+        let store = node.client();
+        let mut granting = Box::pin(store.lease(LONG_TTL));
+        assert!((&mut granting).now_or_never().is_none());
+        let grant = node.asked("lease_grant").await;
+        drop(granting);
+        node.answer(grant.id, vec![ID.into()]).await;
+        assert_eq!(node.asked("lease_revoke").await.arguments, [ID.into()]);
+    }
+
+    #[tokio::test]
+    async fn acquired_lock_is_released_if_its_future_is_dropped() {
+        let mut node = FakeNode::start().await;
+        let store = node.client();
+        let mut locking = store.lock("/l").ttl(LONG_TTL).into_future();
+        assert!((&mut locking).now_or_never().is_none());
+        let grant = node.asked("lease_grant").await;
+        node.answer(grant.id, vec![ID.into()]).await;
+        let lock = node.asked("lock").await;
+        node.answer(lock.id, vec![4.into(), 0.into()]).await;
+        // The holder reads its key once it has acquired the lock.
+        node.asked("range").await;
+        drop(locking);
+        assert_eq!(node.asked("lease_revoke").await.arguments, [ID.into()]);
     }
 
     #[tokio::test]

@@ -171,7 +171,9 @@ pub struct Mirror {
 impl fmt::Debug for Mirror {
     /// Prints only a summary, because applications log structs that contain a mirror.
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(formatter, "Mirror({:?})", *self.shown.borrow())
+        // Release the lock first, because a formatter that blocks would block the I/O thread.
+        let view = self.shown.borrow().clone();
+        write!(formatter, "Mirror({view:?})")
     }
 }
 

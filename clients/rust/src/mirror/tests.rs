@@ -110,7 +110,7 @@ fn a_mirror_without_its_task_does_not_pretend_to_follow() {
     let mut mirror = Mirror {
         shown,
         hurry: Arc::default(),
-        io_thread: IoThread::start().unwrap(),
+        io_thread: IoThread::default(),
     };
     assert_eq!(mirror.count(), Ok(0));
     drop(task);
@@ -119,4 +119,26 @@ fn a_mirror_without_its_task_does_not_pretend_to_follow() {
     let runtime = tokio::runtime::Runtime::new().unwrap();
     assert!(runtime.block_on(mirror.wait(5)).is_err());
     assert!(runtime.block_on(mirror.changed()).is_err());
+}
+
+/// The application's writer can block, for example on a full pipe.
+#[test]
+fn printing_a_mirror_does_not_block_the_io_thread() {
+    struct Output<'a>(&'a watch::Sender<View>);
+
+    impl fmt::Write for Output<'_> {
+        fn write_str(&mut self, _: &str) -> fmt::Result {
+            let (view, (report, updated)) = (self.0.clone(), std::sync::mpsc::channel());
+            std::thread::spawn(move || report.send(view.send_replace(View::default())).is_ok());
+            updated.recv_timeout(LIMIT).map(drop).map_err(|_| fmt::Error)
+        }
+    }
+
+    let (view, shown) = watch::channel(View::default());
+    let mirror = Mirror {
+        shown,
+        hurry: Arc::default(),
+        io_thread: IoThread::default(),
+    };
+    fmt::write(&mut Output(&view), format_args!("{mirror:?}")).expect("an update was blocked");
 }
