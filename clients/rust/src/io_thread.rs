@@ -10,7 +10,7 @@
 //!
 //! The thread exits when the last [`IoThread`] handle is dropped. A task that must finish first holds a handle.
 //!
-//! The `danube` module is an application of the client. Its own tasks run on the broker's runtime.
+//! The `danube` module is an application of the client. Its own tasks, except the election, run on the broker's runtime.
 
 use std::future::Future;
 use std::sync::{Arc, OnceLock};

@@ -7,19 +7,14 @@ mod support;
 use std::io::{BufRead as _, BufReader, Read as _};
 use std::process::{Command, Stdio};
 
-use danube_core::metadata::{MetaOptions, MetadataStore as _, WatchEvent, WatchStream};
+use danube_core::metadata::{MetaOptions, MetadataStore as _, WatchEvent};
 use danube_raft_client::danube::{Leadership, Store, STALE_BROKER_EXIT_CODE};
 use danube_raft_client::Client;
-use danube_support::{start_node, value_of, Broker, Link, LIMIT};
+use danube_support::{assert_stopped, next_event, start_node, value_of, Broker, Link, ASSIGNMENT, ASSIGNMENTS, LIMIT};
 use futures_util::future::join_all;
-use futures_util::StreamExt as _;
 use serde_json::{json, Value};
 use support::{danube_raft, until, Cluster};
 use tokio::time::timeout;
-
-const ASSIGNMENTS: &str = "/cluster/brokers/1";
-const ASSIGNMENT: &str = "/cluster/brokers/1/default/t";
-const MARKER: &str = "/cluster/unassigned/default/t";
 
 fn run(cluster: &Cluster, command: &str) {
     let command = command.replace("ENDPOINTS", &cluster.endpoints());
@@ -34,31 +29,6 @@ fn edit_data(cluster: &mut Cluster, script: &str) {
     assert!(status.unwrap().success());
 }
 
-async fn next_event(events: &mut WatchStream) -> WatchEvent {
-    timeout(LIMIT, events.next()).await.unwrap().unwrap().unwrap()
-}
-
-/// Asserts that a stopped broker gets no further event, and can neither read nor write.
-async fn assert_stopped(broker: &Broker, mut events: WatchStream, evidence: &str) {
-    while let Some(event) = timeout(LIMIT, events.next()).await.unwrap() {
-        assert!(event.is_err(), "{event:?}");
-    }
-    let message = broker.wait_for_stop().await;
-    assert!(message.contains(evidence), "{message}");
-    let store = &broker.store;
-    let errors = [
-        broker.put("/stale/put", 1).await.err(),
-        store.put_with_ttl("/stale/ttl", json!(1), LIMIT).await.err(),
-        store.delete(ASSIGNMENT).await.err(),
-        store.allocate_monotonic_id("stale").await.err(),
-        store.get(ASSIGNMENT, MetaOptions::None).await.err(),
-        store.watch("/").await.err(),
-    ];
-    assert!(errors
-        .iter()
-        .all(|error| error.as_ref().unwrap().to_string().contains(evidence)));
-}
-
 /// Replaces the history while one broker is connected and another is partitioned with a write in flight.
 async fn assert_brokers_stop(mut cluster: Cluster, replace: impl FnOnce(&mut Cluster), evidence: &str) {
     let (connected, partitioned) = (Broker::start(&cluster).await, Broker::start(&cluster).await);
@@ -66,7 +36,7 @@ async fn assert_brokers_stop(mut cluster: Cluster, replace: impl FnOnce(&mut Clu
     until(LIMIT, || leadership.is_leader()).await;
     connected.put(ASSIGNMENT, Value::Null).await.unwrap();
     partitioned.put("/cluster/brokers/2/state", "active").await.unwrap();
-    let watches = join_all([&connected, &partitioned].map(|broker| watch_assignments(&broker.store))).await;
+    let watches = join_all([&connected, &partitioned].map(|broker| broker.watch(ASSIGNMENTS))).await;
     let old_revision = cluster.client().revision().await.unwrap();
     partitioned.set_link(Link::Partitioned);
     let writer = partitioned.clone();
@@ -89,18 +59,6 @@ async fn assert_brokers_stop(mut cluster: Cluster, replace: impl FnOnce(&mut Clu
     until(LIMIT, || !leadership.is_leader()).await;
     assert_eq!(client.count("/stale/").await.unwrap(), 0);
     assert_eq!(successor.stop_message(), None);
-}
-
-/// Retries, because the request timeout of a test broker is short.
-async fn watch_assignments(store: &Store) -> WatchStream {
-    let attempts = async {
-        loop {
-            if let Ok(events) = store.watch(ASSIGNMENTS).await {
-                return events;
-            }
-        }
-    };
-    timeout(LIMIT, attempts).await.unwrap()
 }
 
 #[tokio::test]
@@ -145,7 +103,7 @@ async fn reverted_data_directory_stops_brokers() {
 async fn new_cluster_with_other_access_keys_stops_brokers() {
     let mut cluster = start_node().await;
     let broker = Broker::start(&cluster).await;
-    let events = watch_assignments(&broker.store).await;
+    let events = broker.watch(ASSIGNMENTS).await;
     edit_data(&mut cluster, "rm -r 0");
     run(&cluster, "key new");
     let key_file = cluster.directory.path().join("cluster.key");
@@ -162,7 +120,7 @@ async fn restore_of_keys_stops_a_broker_before_it_deletes_a_topic() {
         broker.register(1, LIMIT).await;
         run(&cluster, "snapshot save backup.snap --endpoints ENDPOINTS");
         broker.put(ASSIGNMENT, Value::Null).await.unwrap();
-        let events = watch_assignments(&broker.store).await;
+        let events = broker.watch(ASSIGNMENTS).await;
         // The restore would fail if the broker wrote its receipt at the same time.
         broker.set_link(Link::Partitioned);
         run(
@@ -180,7 +138,7 @@ async fn assignment_deleted_by_any_broker_version_is_delivered() {
     let (owner, other) = (Broker::start(&cluster).await, Broker::start(&cluster).await);
     let legacy = cluster.client();
     owner.register(1, LIMIT).await;
-    let mut events = watch_assignments(&owner.store).await;
+    let mut events = owner.watch(ASSIGNMENTS).await;
     for is_legacy in [false, true] {
         other.put(ASSIGNMENT, Value::Null).await.unwrap();
         assert!(matches!(next_event(&mut events).await, WatchEvent::Put { .. }));
@@ -193,28 +151,6 @@ async fn assignment_deleted_by_any_broker_version_is_delivered() {
         assert!(matches!(next_event(&mut events).await, WatchEvent::Delete { .. }));
     }
     assert_eq!(owner.stop_message(), None);
-}
-
-#[tokio::test]
-async fn late_unload_event_is_not_delivered_as_a_deletion() {
-    let cluster = start_node().await;
-    let (owner, leader) = (Broker::start(&cluster).await, Broker::start(&cluster).await);
-    leader.put("/topics/default/t/delivery", "Reliable").await.unwrap();
-    leader.put(ASSIGNMENT, Value::Null).await.unwrap();
-    let revision = leader.store.mirror().revision();
-    owner.store.mirror().wait_for(revision, LIMIT).await.unwrap();
-    let mut events = watch_assignments(&owner.store).await;
-    let marker = json!({"reason": "unload", "from_broker": 1, "ready": false});
-    leader.put(MARKER, marker).await.unwrap();
-    leader.store.delete(ASSIGNMENT).await.unwrap();
-    // The owner's registration expires, so the leader moves the topic without it.
-    leader.store.delete(MARKER).await.unwrap();
-    owner.put("/cluster/brokers/1/state", "active").await.unwrap();
-    let event = next_event(&mut events).await;
-    assert!(
-        matches!(&event, WatchEvent::Put { key, .. } if key.ends_with(b"/state")),
-        "{event}"
-    );
 }
 
 #[tokio::test]

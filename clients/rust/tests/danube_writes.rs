@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use danube_core::metadata::MetadataStore as _;
 use danube_raft_client::Kind;
-use danube_support::{start_node, value_of, Broker, Link, LIMIT, REQUEST_TIMEOUT};
+use danube_support::{start_node, value_of, Broker, Link, ASSIGNMENT, LIMIT, REQUEST_TIMEOUT};
 use futures_util::future::join_all;
 use futures_util::FutureExt as _;
 use serde_json::json;
@@ -21,7 +21,6 @@ const SEAL: &str = "/danube/storage/topics/default/t/state";
 const MARKER: &str = "/cluster/unassigned/default/t";
 const CURSOR: &str = "/topics/default/t/subscriptions/s/cursor";
 const MODE: &str = "/cluster/brokers/1/state";
-const ASSIGNMENT: &str = "/cluster/brokers/1/default/t";
 
 #[tokio::test]
 async fn unrepeatable_writes_outlast_an_outage() {

@@ -30,7 +30,7 @@ use crate::transaction::{Condition, Step};
 /// Followed by `/NAMESPACE/TOPIC`.
 pub(super) const UNASSIGNED: &str = "/cluster/unassigned";
 /// Followed by `BROKER/NAMESPACE/TOPIC` for an assignment, and by `BROKER/state` for the broker's mode.
-pub(super) const BROKERS: &str = "/cluster/brokers/";
+const BROKERS: &str = "/cluster/brokers/";
 /// Followed by `/BROKER`.
 pub(super) const REGISTER: &str = "/cluster/register";
 /// The interval at which the leading broker repeats events.
@@ -46,7 +46,7 @@ pub(super) struct Assignments {
     registration_ttl: Mutex<Duration>,
     /// The marker that a watch delivered last. Danube handles one event at a time.
     offer: Mutex<Option<Offer>>,
-    /// The registration whose expiry a watch delivered last.
+    /// The registration whose expiry a watch delivered last, until a watch delivers its return.
     expired: Mutex<String>,
 }
 
@@ -75,6 +75,11 @@ pub(super) fn assignment_of(key: &str) -> Option<(&str, &str)> {
     let rest = key.strip_prefix(BROKERS)?;
     let (broker, topic) = rest.split_at(rest.find('/')?);
     topic[1..].contains('/').then_some((broker, topic))
+}
+
+/// Whether the prefix is `/cluster/brokers/BROKER`, which that broker watches to load and drop its topics.
+pub(super) fn is_broker_prefix(prefix: &str) -> bool {
+    prefix.strip_prefix(BROKERS).is_some_and(|broker| !broker.is_empty())
 }
 
 /// Return the broker ID, if the key is a broker's registration.
@@ -126,6 +131,10 @@ impl Assignments {
                         is_taken: false,
                     });
                 }
+                let mut expired = locked(&self.expired);
+                if expired.as_bytes() == key {
+                    expired.clear();
+                }
             }
             WatchEvent::Delete { key, .. } => {
                 let key = String::from_utf8_lossy(key);
@@ -162,10 +171,11 @@ impl Assignments {
     /// Return the transaction that replaces a delete, if the leader takes a topic away from the broker whose expiry was delivered last.
     ///
     /// Danube writes the marker after the delete. If the leader died in between, the topic would have neither a broker nor a marker.
+    /// The old broker also recognizes the failover by this transaction. Danube completes a failover even if that broker has registered
+    /// again or the leadership is lost, so neither is checked.
     pub fn unassign(&self, key: &str) -> Option<ConditionalWrite> {
         let (broker, topic) = assignment_of(key)?;
-        let registration = format!("{REGISTER}/{broker}");
-        let is_failover = self.leads() && *locked(&self.expired) == registration && !self.exists(&registration);
+        let is_failover = registered_broker(&locked(&self.expired)) == Some(broker);
         is_failover.then(|| ConditionalWrite {
             conditions: vec![Condition::exists(key)],
             steps: vec![Step::delete(key), Step::put(&format!("{UNASSIGNED}{topic}"), "null")],
@@ -184,6 +194,12 @@ impl Assignments {
     pub fn moves_topic(&self, key: &str) -> bool {
         key.strip_prefix(UNASSIGNED)
             .is_some_and(|topic| matches!(self.mirror.first(&format!("/topics{topic}/")), Ok(Some(_))))
+    }
+
+    /// Whether the topic has a broker, or is marked as needing one.
+    pub fn is_placed(&self, topic: &str) -> bool {
+        let is_assignment = |record: &Arc<Record>| assignment_of(&record.key).is_some_and(|(_, other)| other == topic);
+        self.exists(&format!("{UNASSIGNED}{topic}")) || self.below(BROKERS).iter().any(is_assignment)
     }
 
     /// The events that a watch of the prefix repeats while this broker leads. Only the watches of Danube's load manager have any.

@@ -3,17 +3,17 @@
 //! The watch restarts after a gap, and the mirror has caught up with every event that it delivers.
 //!
 //! The delete of an assignment is dangerous: unless the topic has an unload marker, Danube responds by deleting the topic's messages and
-//! cursors. That event is therefore delivered only if a broker made the delete, in the history that this broker has written to.
+//! cursors. That event is therefore delivered only if a broker made the delete, in the history that this broker has written to, and the
+//! topic has not moved on without this broker. Otherwise the broker is stopped, because it cannot drop a topic in any other way.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 
 use danube_core::metadata::{MetadataError, WatchEvent};
-use tokio::time::sleep;
 
-use super::assignment::{assignment_of, is_unload_marker, BROKERS, UNASSIGNED};
-use super::outage::{retry, RETRY_DELAY};
+use super::assignment::{assignment_of, is_broker_prefix, is_unload_marker, UNASSIGNED};
+use super::outage::{is_outage, retry};
 use super::receipt::{has_legacy_broker, RECEIPTS};
-use super::store::{signed, Store};
+use super::store::{failed, signed, Store};
 use crate::error::{Error, Reason, Result};
 use crate::record::{Event, Kind, Record};
 use crate::watch::Watch;
@@ -24,20 +24,36 @@ pub(super) struct Events {
     watch: Watch,
     /// The undelivered events, each with whether its revision contains a receipt.
     pending: VecDeque<(Event, bool)>,
+    /// The `create_revision` of each of the broker's assignments, as of the last delivered event. Empty unless this is its own watch.
+    assignments: BTreeMap<String, u64>,
 }
 
 impl Events {
+    /// Waits for as long as the nodes are down, because a broker that fails to open its watch runs on and never loads a topic.
     pub async fn open(store: &Store, prefix: &str) -> Result<Events> {
-        let mut request = store.client().watch(prefix);
-        let has_assignments = prefix.starts_with(BROKERS) || BROKERS.starts_with(prefix);
-        if has_assignments && !RECEIPTS.starts_with(prefix) {
-            request = request.and(RECEIPTS);
-        }
+        retry(&format!("watch {prefix}"), is_outage, || {
+            Events::try_open(store, prefix)
+        })
+        .await
+    }
+
+    async fn try_open(store: &Store, prefix: &str) -> Result<Events> {
+        let (client, mut assignments) = (store.client(), BTreeMap::new());
+        let watch = if is_broker_prefix(prefix) {
+            let watch = client.watch(prefix).and(RECEIPTS).await?;
+            let records = client.range(prefix).at(watch.revision()).await?.records.into_iter();
+            let records = records.filter(|record| assignment_of(&record.key).is_some());
+            assignments.extend(records.map(|record| (record.key, record.create_revision)));
+            watch
+        } else {
+            client.watch(prefix).await?
+        };
         Ok(Events {
-            watch: request.await?,
             store: store.clone(),
             prefix: prefix.to_owned(),
+            watch,
             pending: VecDeque::new(),
+            assignments,
         })
     }
 
@@ -72,19 +88,24 @@ impl Events {
         }
     }
 
-    async fn should_deliver(&self, event: &Event, has_receipt: bool) -> bool {
+    async fn should_deliver(&mut self, event: &Event, has_receipt: bool) -> bool {
         let record = &event.record;
-        let Some((_, topic)) = assignment_of(&record.key).filter(|_| event.kind == Kind::Delete) else {
+        let Some((_, topic)) = assignment_of(&record.key).filter(|_| is_broker_prefix(&self.prefix)) else {
             return true;
         };
+        if event.kind == Kind::Put {
+            self.assignments.insert(record.key.clone(), record.create_revision);
+            return true;
+        }
+        self.assignments.remove(&record.key);
         let (history, purpose) = (self.store.history(), format!("verify the delete of {}", record.key));
         let is_running = |_: &Error| history.ensure_running().is_ok();
-        let is_safe = || self.is_safe_unassignment(record, topic, has_receipt);
-        retry(&purpose, is_running, is_safe).await.unwrap_or(false)
+        let verify = || self.verify_unassignment(record, topic, has_receipt);
+        retry(&purpose, is_running, verify).await.is_ok()
     }
 
-    /// Whether Danube can handle the delete of an assignment. Stops the broker if the delete is evidence of a changed history.
-    async fn is_safe_unassignment(&self, deleted: &Record, topic: &str, has_receipt: bool) -> Result<bool> {
+    /// Stops the broker unless Danube can handle the delete of an assignment.
+    async fn verify_unassignment(&self, deleted: &Record, topic: &str, has_receipt: bool) -> Result<()> {
         let (history, mirror) = (self.store.history(), self.store.mirror());
         history.verify().await?;
         mirror.wait(deleted.mod_revision).await?;
@@ -93,31 +114,42 @@ impl Events {
             let evidence = format!("a client other than a broker, such as `danube-raft restore`, deleted {key}");
             return Err(history.report_change(&evidence));
         }
-        let marker_key = format!("{UNASSIGNED}{topic}");
-        let was_unload = match self.store.client().get(&marker_key).at(deleted.mod_revision).await {
-            Err(Error::Rejected(Reason::Compacted, _)) => false,
-            marker => is_unload_marker(marker?.as_ref()),
-        };
-        // Danube reads the marker only when it handles the event. Without the marker, it would mistake the unload for a deletion.
-        if was_unload && !is_unload_marker(mirror.get(&marker_key)?.as_deref()) {
-            tracing::error!(
-                "topic {topic} moved to another broker before this broker unloaded it; restart this broker"
-            );
-            return Ok(false);
+        if self.has_topic_moved(topic, deleted.mod_revision).await? {
+            let cause = format!("topic {topic} has moved while this broker was unresponsive or partitioned");
+            return Err(history.report_lost_topic(&cause));
         }
-        Ok(true)
+        Ok(())
+    }
+
+    /// Whether Danube would mistake the delete of an assignment at `revision` for the deletion of a topic that still exists.
+    async fn has_topic_moved(&self, topic: &str, revision: u64) -> Result<bool> {
+        let marker_key = format!("{UNASSIGNED}{topic}");
+        let marker_at_delete = self.store.client().get(&marker_key).at(revision).await;
+        // Danube reads the marker only when it handles the event.
+        let is_unloading = is_unload_marker(self.store.mirror().get(&marker_key)?.as_deref());
+        Ok(match marker_at_delete {
+            Err(Error::Rejected(Reason::Compacted, _)) => !is_unloading && self.store.assignments().is_placed(topic),
+            // A failover deletes the assignment and writes the marker in one transaction.
+            Ok(Some(marker)) if marker.mod_revision == revision => true,
+            marker => is_unload_marker(marker?.as_ref()) && !is_unloading,
+        })
     }
 
     /// Replaces the watch, and returns the error that makes the broker reload its state.
     async fn restart(&mut self, cause: &str) -> MetadataError {
         tracing::warn!("restarting the watch on {:?}: {cause}", self.prefix);
-        *self = loop {
-            match Events::open(&self.store, &self.prefix).await {
-                Ok(events) => break events,
-                Err(error) => tracing::warn!("failed to restart the watch on {:?}, retrying: {error}", self.prefix),
-            }
-            sleep(RETRY_DELAY).await;
+        let purpose = format!("restart the watch on {}", self.prefix);
+        let events = match retry(&purpose, |_| true, || Events::try_open(&self.store, &self.prefix)).await {
+            Ok(events) => events,
+            Err(error) => return failed(error),
         };
+        // Danube does not reload its assignments, so it would keep serving a topic that it has lost.
+        let mut known = std::mem::replace(self, events).assignments;
+        known.retain(|key, revision| self.assignments.get(key) != Some(revision));
+        if let Some((_, topic)) = known.keys().find_map(|key| assignment_of(key)) {
+            let cause = format!("it lost topic {topic} during a gap in its watch ({cause})");
+            return failed(self.store.history().report_lost_topic(&cause));
+        }
         // The new watch starts before the broker reloads its state, so no change is missed.
         self.store.wait_for_mirror(self.watch.revision()).await;
         // Danube's brokers match the word "lagged".

@@ -10,7 +10,9 @@
 //! | `danube-raft restore` of an assignment      | a delete event without a receipt          | the event is withheld              |
 //! | a new cluster with other access keys        | all nodes reject the broker's access key  | the nodes reject every request     |
 //!
-//! An outage, a failover or a compaction produces none of this evidence.
+//! An outage, a change of the Raft leader or a compaction produces none of this evidence.
+//!
+//! A broker whose topics have failed over is stopped in the same way. See `events.rs`.
 
 use std::fmt;
 use std::future::{pending, Future};
@@ -27,6 +29,9 @@ use crate::session::locked;
 
 /// The exit code of a broker that was stopped by [`super::Store::open`]. It is `EX_DATAERR` in `sysexits.h`.
 pub const STALE_BROKER_EXIT_CODE: i32 = 65;
+
+const RESTORE_SECTION: &str = "Restore the metadata";
+const FAILOVER_SECTION: &str = "Restart a broker after a failover";
 
 pub(super) type StopHandler = Box<dyn FnOnce(Error) + Send>;
 
@@ -69,12 +74,18 @@ impl History {
 
     /// Stops the broker because of a change of the history, and returns the error for the current operation.
     pub fn report_change(&self, evidence: &str) -> Error {
-        self.stop(&format!("the history of the metadata store has changed: {evidence}"))
+        let cause = format!("the history of the metadata store has changed: {evidence}");
+        self.stop(&cause, RESTORE_SECTION)
     }
 
-    fn stop(&self, cause: &str) -> Error {
+    /// Stops the broker because it has loaded a topic that it no longer owns, and returns the error for the current operation.
+    pub fn report_lost_topic(&self, cause: &str) -> Error {
+        self.stop(cause, FAILOVER_SECTION)
+    }
+
+    fn stop(&self, cause: &str, guide_section: &str) -> Error {
         let error = Error::Fatal(format!(
-            "stopping the broker, because {cause}. Before you restart it, read \"Restore the metadata\" in danube-raft's \
+            "stopping the broker, because {cause}. Before you restart it, read \"{guide_section}\" in danube-raft's \
              docs/guides/danube.md"
         ));
         let _ = self.stop_error.set(error.clone());
@@ -144,7 +155,8 @@ impl History {
                 self.report_change(&format!("cluster {new} has replaced cluster {}", session.cluster_id()));
             }
             error = rejection => {
-                self.stop(&format!("it can no longer read the metadata store, which may have been replaced: {error}"));
+                let cause = format!("it can no longer read the metadata store, which may have been replaced: {error}");
+                self.stop(&cause, RESTORE_SECTION);
             }
         }
     }

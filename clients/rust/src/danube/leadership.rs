@@ -1,10 +1,13 @@
 //! Leader election among brokers, built on a lock in the store.
+//!
+//! The client's I/O thread renews a lock whatever the application does, but a broker whose runtime is blocked assigns no topics. The
+//! campaign therefore runs on the I/O thread too, and only while it receives heartbeats from a task on the broker's runtime.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use tokio::sync::oneshot;
-use tokio::time::sleep;
+use tokio::sync::{oneshot, Notify};
+use tokio::time::{sleep, timeout};
 
 use super::Store;
 use crate::lease::{holder_of, Lock};
@@ -17,6 +20,9 @@ const ELECTION: &str = "/danube-raft/brokers/leader";
 /// If the leader crashes, another broker is elected after this time.
 const TTL: Duration = Duration::from_secs(10);
 const AGAIN: Duration = Duration::from_secs(1);
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
+/// A broker leaves the election after this time without a heartbeat, so that failover takes no longer than after a crash.
+const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(7);
 
 /// A broker's candidacy in the leader election. It replaces the leadership handle of Danube's embedded store.
 ///
@@ -36,7 +42,8 @@ struct Candidate {
 }
 
 impl Leadership {
-    /// Joins the election. The broker remains a candidate until all clones are dropped.
+    /// Joins the election. The broker remains a candidate until all clones are dropped, except while the current Tokio
+    /// runtime has been blocked for more than 7 s.
     ///
     /// While this broker is the leader, the store's watches on `/cluster/unassigned` and `/cluster/register` repeat
     /// unhandled events every second: topics that have no broker, and expired brokers that still have topics.
@@ -44,14 +51,17 @@ impl Leadership {
     pub fn join(store: &Store, broker_id: u64) -> Leadership {
         let (runs, has_left) = oneshot::channel();
         let lock = Arc::new(Mutex::new(None));
-        let campaign = campaign(store.clone(), broker_id, lock.clone());
-        let (history, held) = (store.history().clone(), lock.clone());
+        let (candidate, held) = (store.clone(), lock.clone());
         tokio::spawn(async move {
+            let (client, history) = (candidate.client().clone(), candidate.history().clone());
+            let heartbeats = Arc::new(Notify::new());
+            let campaign = campaign_while_responsive(candidate, broker_id, held, heartbeats.clone());
             tokio::select! {
                 biased;
-                _ = history.stopped() => drop(locked(&held).take()),
+                _ = history.stopped() => {}
                 _ = has_left => {}
-                () = campaign => {}
+                _ = client.on_io_thread(|_| campaign) => {}
+                () = send_heartbeats(&heartbeats) => {}
             }
         });
         Leadership(Arc::new(Candidate {
@@ -93,7 +103,39 @@ impl Leadership {
     }
 }
 
-async fn campaign(store: Store, broker_id: u64, held: Arc<Mutex<Option<Lock>>>) {
+async fn send_heartbeats(heartbeats: &Notify) {
+    loop {
+        heartbeats.notify_one();
+        sleep(HEARTBEAT_INTERVAL).await;
+    }
+}
+
+async fn campaign_while_responsive(
+    store: Store,
+    broker_id: u64,
+    held: Arc<Mutex<Option<Lock>>>,
+    heartbeats: Arc<Notify>,
+) -> crate::Result<()> {
+    loop {
+        heartbeats.notified().await;
+        let silence = async { while timeout(HEARTBEAT_TIMEOUT, heartbeats.notified()).await.is_ok() {} };
+        tokio::select! {
+            () = campaign(&store, broker_id, &held) => {}
+            () = silence => tracing::warn!("broker {broker_id} leaves the election until its blocked Tokio runtime resumes"),
+        }
+    }
+}
+
+/// Releases the lock when it is dropped, so that a cancelled campaign leaves no lock behind.
+struct LockGuard<'a>(&'a Mutex<Option<Lock>>);
+
+impl Drop for LockGuard<'_> {
+    fn drop(&mut self) {
+        locked(self.0).take();
+    }
+}
+
+async fn campaign(store: &Store, broker_id: u64, held: &Mutex<Option<Lock>>) {
     loop {
         match store
             .client()
@@ -105,11 +147,11 @@ async fn campaign(store: Store, broker_id: u64, held: Arc<Mutex<Option<Lock>>>) 
             Ok(lock) => {
                 tracing::info!("broker {broker_id} is now the leader");
                 let lost = lock.when_lost();
-                *locked(&held) = Some(lock);
+                *locked(held) = Some(lock);
+                let _guard = LockGuard(held);
                 let _leading = store.assignments().lead();
                 let reason = lost.await;
                 tracing::warn!("broker {broker_id} is no longer the leader: {reason}");
-                locked(&held).take();
             }
             Err(error) => tracing::warn!("broker {broker_id} failed to join the election, retrying: {error}"),
         }

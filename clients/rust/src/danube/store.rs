@@ -34,10 +34,11 @@ const MIRROR_WAIT: Duration = Duration::from_secs(5);
 /// - A write that Danube does not repeat waits for as long as the nodes are down, and continues if its caller is cancelled.
 /// - During an outage, the put of a subscription's cursor returns early and completes later, so that message delivery continues.
 /// - No write is applied twice. A write that was delayed fails if another client has changed its key in the meantime.
+/// - Opening a watch waits for as long as the nodes are down.
 /// - After a gap, a watch yields an error that contains "lagged" and continues with new events.
 /// - A broker's registration is retried for as long as the nodes are down, so an outage does not drain the broker.
 /// - Assigning a topic and deleting its key in `/cluster/unassigned` is one transaction, so no topic gets two brokers.
-/// - The broker stops if the store's history changes. See [`Store::open`].
+/// - The broker stops if the store's history changes, or if its topics have failed over. See [`Store::open`].
 #[derive(Clone, Debug)]
 pub struct Store {
     client: Client,
@@ -55,9 +56,9 @@ impl Store {
     /// From then on, `client` and its clones never switch to another cluster.
     ///
     /// # Process exit
-    /// If the store is later restored or replaced, or rejects the access key, the broker's topics may no longer match the metadata. The
-    /// store then logs the cause and **exits the process** with [`super::STALE_BROKER_EXIT_CODE`]. To shut down in another way, use
-    /// [`Store::open_with_stop_handler`].
+    /// If the store is later restored or replaced, rejects the access key, or has moved the broker's topics while it was unresponsive, the
+    /// broker's topics may no longer match the metadata. The store then logs the cause and **exits the process** with
+    /// [`super::STALE_BROKER_EXIT_CODE`]. To shut down in another way, use [`Store::open_with_stop_handler`].
     ///
     /// # Errors
     /// Returns an error if the nodes reject the request, for example because authentication fails, or if the endpoints
@@ -170,7 +171,7 @@ impl Store {
     }
 }
 
-fn failed(error: Error) -> MetadataError {
+pub(super) fn failed(error: Error) -> MetadataError {
     match error {
         Error::Rejected(Reason::InvalidArgument | Reason::KeyEmpty, message) => {
             MetadataError::InvalidArguments(message)

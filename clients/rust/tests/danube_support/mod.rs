@@ -4,16 +4,20 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use danube_core::metadata::{MetaOptions, MetadataStore as _, Result};
+use danube_core::metadata::{MetaOptions, MetadataStore as _, Result, WatchEvent, WatchStream};
 use danube_raft_client::danube::Store;
 use danube_raft_client::Client;
-use serde_json::Value;
+use futures_util::StreamExt as _;
+use serde_json::{json, Value};
 use tokio::io::{copy, sink, AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
+use tokio::time::timeout;
 
 use crate::support::{until, Cluster};
 
+pub const ASSIGNMENTS: &str = "/cluster/brokers/1";
+pub const ASSIGNMENT: &str = "/cluster/brokers/1/default/t";
 pub const LIMIT: Duration = Duration::from_secs(60);
 /// The request timeout of a broker's client.
 pub const REQUEST_TIMEOUT: Duration = Duration::from_millis(500);
@@ -115,6 +119,10 @@ impl Broker {
         self.store.put_with_ttl(&key, Value::Null, ttl).await.unwrap();
     }
 
+    pub async fn watch(&self, prefix: &str) -> WatchStream {
+        timeout(LIMIT, self.store.watch(prefix)).await.unwrap().unwrap()
+    }
+
     /// Returns after the client has given up on every request that is in flight now. The link must be down.
     pub async fn outlast_request_timeout(&self) {
         for _ in 0..2 {
@@ -135,4 +143,29 @@ impl Broker {
 pub async fn value_of(client: &Client, key: &str) -> Option<Value> {
     let record = client.get(key).await.unwrap()?;
     Some(serde_json::from_slice(&record.value).unwrap())
+}
+
+pub async fn next_event(events: &mut WatchStream) -> WatchEvent {
+    timeout(LIMIT, events.next()).await.unwrap().unwrap().unwrap()
+}
+
+/// Asserts that a stopped broker gets no further event, and can neither read nor write.
+pub async fn assert_stopped(broker: &Broker, mut events: WatchStream, evidence: &str) {
+    while let Some(event) = timeout(LIMIT, events.next()).await.unwrap() {
+        assert!(event.is_err(), "{event:?}");
+    }
+    let message = broker.wait_for_stop().await;
+    assert!(message.contains(evidence), "{message}");
+    let store = &broker.store;
+    let errors = [
+        broker.put("/stale/put", 1).await.err(),
+        store.put_with_ttl("/stale/ttl", json!(1), LIMIT).await.err(),
+        store.delete(ASSIGNMENT).await.err(),
+        store.allocate_monotonic_id("stale").await.err(),
+        store.get(ASSIGNMENT, MetaOptions::None).await.err(),
+        store.watch("/").await.err(),
+    ];
+    assert!(errors
+        .iter()
+        .all(|error| error.as_ref().unwrap().to_string().contains(evidence)));
 }

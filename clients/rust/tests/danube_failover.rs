@@ -1,0 +1,178 @@
+//! A broker that has been unresponsive gives up its leadership, and stops before it deletes a topic that has failed over.
+#![cfg(feature = "danube")]
+
+mod danube_support;
+mod support;
+
+use danube_core::metadata::{MetadataStore as _, WatchEvent};
+use danube_raft_client::danube::{Leadership, Store};
+use danube_support::{assert_stopped, next_event, start_node, value_of, Broker, Link, ASSIGNMENT, ASSIGNMENTS, LIMIT};
+use futures_util::StreamExt as _;
+use serde_json::{json, Value};
+use support::{eventually, until, Cluster};
+use tokio::runtime::{Builder, Runtime};
+use tokio::time::timeout;
+
+const MARKER: &str = "/cluster/unassigned/default/t";
+const REGISTRATION: &str = "/cluster/register/1";
+const NEW_ASSIGNMENT: &str = "/cluster/brokers/2/default/t";
+
+/// Starts broker 1, which has the topic, and another broker that acts as the load manager.
+async fn start_brokers(cluster: &Cluster) -> (Broker, Broker) {
+    let (owner, leader) = (Broker::start(cluster).await, Broker::start(cluster).await);
+    owner.register(1, LIMIT).await;
+    owner.put("/topics/default/t/delivery", "Reliable").await.unwrap();
+    owner.put(ASSIGNMENT, Value::Null).await.unwrap();
+    leader.put("/cluster/brokers/2/state", "active").await.unwrap();
+    (owner, leader)
+}
+
+/// Deletes the assignment until that succeeds, because a failover fails after the short request timeout of a test broker.
+async fn unassign(leader: &Broker) {
+    eventually(async || leader.store.delete(ASSIGNMENT).await.is_ok(), |is_ok| *is_ok).await;
+}
+
+#[tokio::test]
+async fn failover_stops_only_the_old_owner() {
+    let cluster = start_node().await;
+    for has_registered_again in [false, true] {
+        let (owner, leader) = start_brokers(&cluster).await;
+        let (events, mut registrations) = (owner.watch(ASSIGNMENTS).await, leader.watch("/cluster/register").await);
+        let mut all_assignments = leader.watch("/cluster/brokers/").await;
+        cluster.client().delete(REGISTRATION).await.unwrap();
+        next_event(&mut registrations).await;
+        if has_registered_again {
+            owner.register(1, LIMIT).await;
+            leader.put("/later", 1).await.unwrap();
+        }
+        unassign(&leader).await;
+
+        assert_stopped(&owner, events, "topic /default/t has moved").await;
+        assert_eq!(value_of(&cluster.client(), MARKER).await, Some(Value::Null));
+        let event = next_event(&mut all_assignments).await;
+        assert!(matches!(event, WatchEvent::Delete { .. }), "{event}");
+        assert_eq!(leader.stop_message(), None);
+    }
+}
+
+#[tokio::test]
+async fn expiry_without_a_failover_does_not_stop_a_broker() {
+    let cluster = start_node().await;
+    let (owner, leader) = start_brokers(&cluster).await;
+    let (mut events, mut registrations) = (owner.watch(ASSIGNMENTS).await, leader.watch("/cluster/register").await);
+    cluster.client().delete(REGISTRATION).await.unwrap();
+    owner.register(1, LIMIT).await;
+    for _ in 0..2 {
+        next_event(&mut registrations).await;
+    }
+    // A user deletes the topic, and its revision is compacted before the owner handles the event.
+    unassign(&leader).await;
+    owner.put("/later", 1).await.unwrap();
+    let client = cluster.client();
+    client.compact(client.revision().await.unwrap()).await.unwrap();
+
+    assert!(matches!(next_event(&mut events).await, WatchEvent::Delete { .. }));
+    assert_eq!((owner.stop_message(), value_of(&client, MARKER).await), (None, None));
+}
+
+#[tokio::test]
+async fn compacted_failover_stops_the_old_owner() {
+    let cluster = start_node().await;
+    let client = cluster.client();
+    // A paused broker finds the event in its socket. A partitioned broker never receives it.
+    for link in [Link::Connected, Link::Partitioned] {
+        let (owner, leader) = start_brokers(&cluster).await;
+        let events = owner.watch(ASSIGNMENTS).await;
+        owner.set_link(link);
+        leader.store.delete(ASSIGNMENT).await.unwrap();
+        leader.put(NEW_ASSIGNMENT, Value::Null).await.unwrap();
+        leader.put("/later", 1).await.unwrap();
+        client.compact(client.revision().await.unwrap()).await.unwrap();
+        owner.set_link(Link::Connected);
+        assert_stopped(&owner, events, "topic /default/t").await;
+    }
+}
+
+#[tokio::test]
+async fn gap_without_a_lost_assignment_does_not_stop_a_broker() {
+    let cluster = start_node().await;
+    let (client, (owner, leader)) = (cluster.client(), start_brokers(&cluster).await);
+    let mut events = owner.watch(ASSIGNMENTS).await;
+    let deleted = "/cluster/brokers/1/default/deleted";
+    leader.put(deleted, Value::Null).await.unwrap();
+    leader.store.delete(deleted).await.unwrap();
+    for _ in 0..2 {
+        next_event(&mut events).await;
+    }
+    owner.set_link(Link::Partitioned);
+    owner.outlast_request_timeout().await;
+    for _ in 0..2 {
+        leader.put("/cluster/brokers/1/state", "active").await.unwrap();
+        leader.put("/later", 1).await.unwrap();
+    }
+    client.compact(client.revision().await.unwrap()).await.unwrap();
+    owner.set_link(Link::Connected);
+
+    let gap = timeout(LIMIT, events.next()).await;
+    assert!(gap.unwrap().unwrap().unwrap_err().to_string().contains("lagged"));
+    assert_eq!(owner.stop_message(), None);
+}
+
+#[tokio::test]
+async fn late_unload_event_stops_the_old_owner() {
+    let cluster = start_node().await;
+    let (owner, leader) = start_brokers(&cluster).await;
+    let events = owner.watch(ASSIGNMENTS).await;
+    let marker = json!({"reason": "unload", "from_broker": 1, "ready": false});
+    leader.put(MARKER, marker).await.unwrap();
+    leader.store.delete(ASSIGNMENT).await.unwrap();
+    // The owner's registration expires, so the leader moves the topic without it.
+    leader.store.delete(MARKER).await.unwrap();
+    owner.put("/later", 1).await.unwrap();
+    assert_stopped(&owner, events, "topic /default/t has moved").await;
+}
+
+#[tokio::test]
+async fn watch_that_is_opened_during_an_outage_waits() {
+    let cluster = start_node().await;
+    let broker = Broker::start(&cluster).await;
+    broker.set_link(Link::Partitioned);
+    let (mut events, ()) = tokio::join!(broker.watch(ASSIGNMENTS), async {
+        broker.outlast_request_timeout().await;
+        broker.set_link(Link::Connected);
+    });
+    broker.put(ASSIGNMENT, Value::Null).await.unwrap();
+    assert!(matches!(next_event(&mut events).await, WatchEvent::Put { .. }));
+}
+
+#[test]
+fn blocked_runtime_leaves_the_election_until_it_resumes() {
+    // Such a runtime runs its tasks only during `block_on`.
+    let new_runtime = || Builder::new_current_thread().enable_all().build().unwrap();
+    let (blocked, healthy) = (new_runtime(), new_runtime());
+    let cluster = Cluster::start(1);
+    let join = |runtime: &Runtime, broker_id| {
+        runtime.block_on(async {
+            let store = Store::open(&cluster.client()).await.unwrap();
+            let leadership = Leadership::join(&store, broker_id);
+            let is_queued = || {
+                let waiters = store.mirror().range("/danube-raft/brokers/leader/").unwrap();
+                waiters
+                    .iter()
+                    .any(|waiter| waiter.value == broker_id.to_string().as_bytes())
+            };
+            until(LIMIT, is_queued).await;
+            leadership
+        })
+    };
+    // The first broker holds the lock, and the second is next in the queue.
+    let brokers = [join(&blocked, 1), join(&blocked, 2)];
+    let successor = join(&healthy, 3);
+    healthy.block_on(until(LIMIT, || successor.is_leader()));
+    assert!(!brokers.iter().any(Leadership::is_leader));
+
+    // A runtime that has shut down leaves the election too.
+    drop(healthy);
+    blocked.block_on(until(LIMIT, || brokers.iter().any(Leadership::is_leader)));
+    assert!(!successor.is_leader());
+}
