@@ -46,6 +46,8 @@ async fn failover_stops_only_the_old_owner() {
             leader.put("/later", 1).await.unwrap();
         }
         unassign(&leader).await;
+        // The owner must not get a later event either.
+        leader.put("/cluster/brokers/1/state", "active").await.unwrap();
 
         assert_stopped(&owner, events, "topic /default/t has moved").await;
         assert_eq!(value_of(&cluster.client(), MARKER).await, Some(Value::Null));

@@ -31,10 +31,8 @@ pub(super) struct Events {
 impl Events {
     /// Waits for as long as the nodes are down, because a broker that fails to open its watch runs on and never loads a topic.
     pub async fn open(store: &Store, prefix: &str) -> Result<Events> {
-        retry(&format!("watch {prefix}"), is_outage, || {
-            Events::try_open(store, prefix)
-        })
-        .await
+        let purpose = format!("watch {prefix}");
+        retry(&purpose, is_outage, || Events::try_open(store, prefix)).await
     }
 
     async fn try_open(store: &Store, prefix: &str) -> Result<Events> {
@@ -57,15 +55,14 @@ impl Events {
         })
     }
 
-    /// Returns the next event, or the error that reports a gap.
+    /// Returns the next event, or the error that reports a gap or a stop of the broker.
     pub async fn next(&mut self) -> std::result::Result<WatchEvent, MetadataError> {
         loop {
-            while let Some((event, has_receipt)) = self.pending.pop_front() {
-                if self.should_deliver(&event, has_receipt).await {
-                    // The broker may read related keys when it handles the event.
-                    self.store.wait_for_mirror(event.record.mod_revision).await;
-                    return Ok(event.into());
-                }
+            if let Some((event, has_receipt)) = self.pending.pop_front() {
+                self.track_assignment(&event, has_receipt).await.map_err(failed)?;
+                // The broker may read related keys when it handles the event.
+                self.store.wait_for_mirror(event.record.mod_revision).await;
+                return Ok(event.into());
             }
             match self.watch.changes().await {
                 Some(Ok(events)) => self.enqueue(events),
@@ -88,20 +85,21 @@ impl Events {
         }
     }
 
-    async fn should_deliver(&mut self, event: &Event, has_receipt: bool) -> bool {
+    /// Applies an event to the known assignments. Fails only if the broker has been stopped.
+    async fn track_assignment(&mut self, event: &Event, has_receipt: bool) -> Result<()> {
         let record = &event.record;
         let Some((_, topic)) = assignment_of(&record.key).filter(|_| is_broker_prefix(&self.prefix)) else {
-            return true;
+            return Ok(());
         };
         if event.kind == Kind::Put {
             self.assignments.insert(record.key.clone(), record.create_revision);
-            return true;
+            return Ok(());
         }
         self.assignments.remove(&record.key);
         let (history, purpose) = (self.store.history(), format!("verify the delete of {}", record.key));
         let is_running = |_: &Error| history.ensure_running().is_ok();
         let verify = || self.verify_unassignment(record, topic, has_receipt);
-        retry(&purpose, is_running, verify).await.is_ok()
+        retry(&purpose, is_running, verify).await
     }
 
     /// Stops the broker unless Danube can handle the delete of an assignment.
