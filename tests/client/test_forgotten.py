@@ -127,3 +127,51 @@ def test_what_was_opened_for_its_effect_stays_without_a_holder(danube_node, shor
         store.put("/a", 1)
         until(lambda: seen, "the change")
         assert states == []
+
+
+def background_threads():
+    return {thread for thread in threading.enumerate() if thread.name == "danube-raft-background"}
+
+
+def wait_for_exit(threads):
+    until(
+        lambda: gc.collect() >= 0 and not threads & background_threads(), "the exit of the background thread"
+    )
+
+
+@pytest.mark.filterwarnings("ignore::ResourceWarning")
+def test_dropped_client_stops_its_background_thread(danube_node, short_collections):
+    descriptors, others = open_files(), background_threads()
+    store = MetadataStore(danube_node.endpoint)
+    with store.lock("/locks/a"), store.mirror("/a", on_change=len):
+        store.put("/a", 1)
+    store.mirror("/a").open()
+    threads = background_threads() - others
+    assert threads
+    del store
+    wait_for_exit(threads)
+    until(lambda: gc.collect() >= 0 and open_files() <= descriptors, "that all sockets are closed")
+
+
+@pytest.mark.filterwarnings("ignore::ResourceWarning")
+def test_open_lock_and_mirror_outlive_their_dropped_client(danube_node, danube_store, short_collections):
+    seen, others = [], background_threads()
+
+    def open_and_drop(create):
+        opened = create(MetadataStore(danube_node.endpoint)).open()
+        return opened._background
+
+    backgrounds = [
+        open_and_drop(lambda store: store.lock("/locks/a", ttl_ms=6_000)),
+        open_and_drop(lambda store: store.mirror("/a", on_change=seen.extend)),
+    ]
+    try:
+        gc.collect()
+        (key,) = danube_store.keys("/locks/")
+        until(partial(renewed, danube_store, int(key.rpartition("/")[2]), [6_000]), "a renewal")
+        danube_store.put("/a", 1)
+        until(lambda: seen, "the change")
+        assert len(background_threads() - others) == 2
+    finally:
+        for background in backgrounds:
+            background.close()

@@ -171,6 +171,8 @@ class AsyncLease(AsyncKept):
                 self._revoke_after(0)
         if self._tasks:
             await asyncio.wait(self._tasks)
+            # Release the tasks in this thread. Their finalizers would discard an interrupt of a synchronous caller.
+            self._tasks = [task for task in self._tasks if not task.done()]
 
     async def __aenter__(self) -> Self:
         await self.open()
@@ -414,6 +416,7 @@ class AsyncLock(AsyncLease):
                 raise Rejected(f"the lock {self._name} was closed before it was acquired") from None
             finally:
                 queued.discard(self.aclose)
+                self._wait = None
             stack.pop_all()
         self._look()
         self._tasks.append(asyncio.create_task(self._guard(self._watch), name="danube-raft-lock"))

@@ -13,11 +13,14 @@ from __future__ import annotations
 
 import sys
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, nullcontext
+from itertools import chain, islice
 from typing import Any, TypeVar
 
 T = TypeVar("T")
+
+_HAS_GIL = getattr(sys, "_is_gil_enabled", lambda: True)()
 
 
 class Claim:
@@ -57,5 +60,10 @@ def new_atomic_section() -> AbstractContextManager[object]:
     Python switches threads and runs signal handlers only at a call or a loop. Such a block therefore needs a lock only
     in a build without the GIL.
     """
-    has_gil = getattr(sys, "_is_gil_enabled", lambda: True)()
-    return nullcontext() if has_gil else threading.RLock()
+    return nullcontext() if _HAS_GIL else threading.RLock()
+
+
+def list_first(claims: Iterable[Claim], count: int) -> list[Claim]:
+    """Return the first keys of a dict that other threads modify. With the GIL, the other keys are not copied."""
+    # `chain` creates the dict's iterator only inside `list`, where Python does not switch threads.
+    return list(islice(chain(claims), count)) if _HAS_GIL else list(claims)[:count]

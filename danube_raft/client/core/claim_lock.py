@@ -1,7 +1,7 @@
 """A mutex that is owned by a claim (`claim.py`), so that an interrupt cannot leave it locked.
 
 A release is idempotent, and only speeds up the next acquisition: a lock whose claim is inactive is free. An interrupt
-can also skip a wake-up, so a waiting thread rechecks its condition every RECHECK_MS.
+can also skip a wake-up, so a waiting thread rechecks its condition periodically.
 
 A signal handler may interrupt any of these methods and call them itself, so none of them holds an internal lock.
 """
@@ -14,12 +14,13 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from typing import TypeVar
 
-from danube_raft.client.core.claim import Claim, new_atomic_section, run_claimed
+from danube_raft.client.core.claim import Claim, list_first, new_atomic_section, run_claimed
 from danube_raft.client.core.link import now_ms
 
 T = TypeVar("T")
 
 RECHECK_MS = 100
+"""The recheck interval. Each thread in a `WaitQueue` adds 1 ms, which limits the queue to 1,000 rechecks per second."""
 
 
 class WaitQueue:
@@ -42,18 +43,17 @@ class WaitQueue:
                 left_ms = until - now_ms()
                 if left_ms <= 0:
                     return False
-                sleeping.acquire(timeout=min(left_ms, RECHECK_MS) / 1000)
+                sleeping.acquire(timeout=min(left_ms, RECHECK_MS + len(self._wakers)) / 1000)
         finally:
             self._wakers.pop(claim, None)
             self.wake_first()
 
     def wake_first(self) -> None:
         """Make the first waiting thread recheck its condition."""
-        if not self._wakers:
-            return
-        for claim, waker in self._wakers.copy().items():
+        while self._wakers and (first := list_first(self._wakers, 1)):
+            claim = first[0]
             if claim.is_active:
-                for sleeping in waker:
+                for sleeping in self._wakers.get(claim, ()):
                     sleeping.release()
                 return
             self._wakers.pop(claim, None)

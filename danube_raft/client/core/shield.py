@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import _thread
 import atexit
+import contextvars
 import queue
 import sys
 import threading
@@ -22,9 +23,12 @@ from functools import partial
 from itertools import starmap
 from typing import Any, TypeVar
 
+from danube_raft.client.core.poller import has_greenlets
+
 T = TypeVar("T")
 
-JOIN_POLL_S = 0.000_5
+JOIN_POLL_MIN_S = 0.000_2
+JOIN_POLL_MAX_S = 0.02
 
 _shielded_threads: set[int] = set()
 _finalizers: dict[ThreadFinalizer, weakref.ref[Any]] = {}
@@ -32,19 +36,27 @@ _finalizers: dict[ThreadFinalizer, weakref.ref[Any]] = {}
 atexit.register(_finalizers.clear)
 
 
+def can_wait() -> bool:
+    """Whether the caller may wait for another thread.
+
+    Other threads stop during interpreter shutdown. gevent's hub runs signal handlers and finalizers, and cannot block.
+    """
+    hub = sys.modules.get("gevent.hub") if has_greenlets() else None
+    return not sys.is_finalizing() and not (hub is not None and isinstance(hub.getcurrent(), hub.Hub))
+
+
 def run_shielded(function: Callable[..., T], *args: Any) -> T:
     """Return `function(*args)`. If the caller is interrupted, the function runs either completely or not at all.
 
-    If no thread can start, the function runs in the calling thread.
+    The function sees the caller's context variables. If no thread can run it, it runs in the calling thread.
     """
-    if threading.get_ident() in _shielded_threads or sys.is_finalizing():
+    if threading.get_ident() in _shielded_threads or not can_wait():
         return function(*args)
     outcomes: queue.SimpleQueue[tuple[Any, BaseException | None]] = queue.SimpleQueue()
     try:
-        _thread.start_new_thread(_run, (_report, (function, args, outcomes)))
+        _thread.start_new_thread(_run, (contextvars.copy_context().run, (_report, function, args, outcomes)))
     except RuntimeError as failure:
-        if failure.__traceback__ is not None and failure.__traceback__.tb_next is not None:
-            # The exception comes from a Python function, which is a signal handler.
+        if _is_interrupt(failure):
             raise
     else:
         result: T
@@ -53,6 +65,11 @@ def run_shielded(function: Callable[..., T], *args: Any) -> T:
             raise error
         return result
     return function(*args)
+
+
+def _is_interrupt(error: RuntimeError) -> bool:
+    """Whether an error from starting a thread comes from Python code, which can only be a signal handler."""
+    return error.__traceback__ is not None and error.__traceback__.tb_next is not None
 
 
 def _run(function: Callable[..., object], args: tuple[Any, ...]) -> None:
@@ -70,13 +87,20 @@ def _report(function: Callable[..., object], args: tuple[Any, ...], outcomes: qu
         outcomes.put((None, error))
 
 
-def prepare_cleanup(function: Callable[..., object], *args: Any) -> Callable[[object], object]:
-    """Return a trigger, whose first call starts `function(*args)` in a thread. The trigger ignores its argument.
+def prepare_cleanup(function: Callable[[], object]) -> Callable[[object], object]:
+    """Return a trigger, whose first call starts `function` in a thread. The trigger ignores its argument.
 
     The trigger executes no Python code. As the first call of an `except` or `finally` block, or as the callback of a weak
     reference, it therefore takes effect before any signal handler can run.
     """
-    return partial(next, starmap(_thread.start_new_thread, [(_run, (function, args))]))
+    return partial(next, starmap(_thread.start_new_thread, [(_run, (function, ()))]))
+
+
+def clean_up_without_thread(failure: RuntimeError, cleanup: Callable[[], object]) -> None:
+    """Handle the exception of a trigger: run `cleanup` in the calling thread if no thread could start."""
+    if _is_interrupt(failure):
+        raise failure
+    cleanup()
 
 
 def run_or_clean_up(function: Callable[[], T], cleanup: Callable[[], object]) -> T:
@@ -87,7 +111,10 @@ def run_or_clean_up(function: Callable[[], T], cleanup: Callable[[], object]) ->
         has_returned = True
     finally:
         if not has_returned:
-            trigger(None)
+            try:
+                trigger(None)
+            except RuntimeError as failure:
+                clean_up_without_thread(failure, cleanup)
     return result
 
 
@@ -114,12 +141,19 @@ class ThreadFinalizer:
         self._function()
 
 
+def release_in_thread(owner: object, part: object) -> None:
+    """Keep `part` alive as long as `owner`, and then drop it in a thread, because its finalizers run Python code."""
+    ThreadFinalizer(owner, partial(id, part))
+
+
 def join_thread(thread: threading.Thread) -> None:
     """Wait until a thread has exited, unless it is the calling thread. An interrupt can corrupt `Thread.join`."""
-    if thread.ident != threading.get_ident() and not sys.is_finalizing():
+    if thread.ident != threading.get_ident() and can_wait():
         run_shielded(_wait_for_exit, thread)
 
 
 def _wait_for_exit(thread: threading.Thread) -> None:
+    pause_s = JOIN_POLL_MIN_S
     while thread.is_alive():
-        time.sleep(JOIN_POLL_S)
+        time.sleep(pause_s)
+        pause_s = min(1.5 * pause_s, JOIN_POLL_MAX_S)

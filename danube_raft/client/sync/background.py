@@ -4,7 +4,8 @@ Background work is implemented once, for asyncio. This thread therefore runs an 
 has the same settings and access keys. The two clients share their endpoints and their newest seen revision, so a
 request never returns older data than the application has already read from a mirror.
 
-The thread starts on first use, and exits when the client is closed. All other requests bypass it.
+The thread starts on first use, and all other requests bypass it. It exits when the client is closed, or when its asyncio
+client is garbage-collected. Only the synchronous client and its connections, mirrors, leases and locks refer to that client.
 
 Callers take no lock, because a signal handler may interrupt a caller anywhere and use the thread itself. They
 start, stop and wake the thread in shielded code (`core/shield.py`), because asyncio is not safe against interrupts.
@@ -21,6 +22,7 @@ import asyncio
 import queue
 import sys
 import threading
+import weakref
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from functools import partial
@@ -31,7 +33,13 @@ from danube_raft.client.core.call import TIMEOUT_MAX_MS
 from danube_raft.client.core.callback import callbacks
 from danube_raft.client.core.link import now_ms
 from danube_raft.client.core.session import ClientSession
-from danube_raft.client.core.shield import join_thread, run_or_clean_up, run_shielded
+from danube_raft.client.core.shield import (
+    ThreadFinalizer,
+    can_wait,
+    join_thread,
+    run_or_clean_up,
+    run_shielded,
+)
 from danube_raft.client.sync.pool import Pool
 from danube_raft.client.sync.requests import Requests
 from danube_raft.errors import DanubeRaftError, Rejected, Timeout
@@ -87,12 +95,13 @@ class Background:
 
     def __init__(self, store: Requests) -> None:
         pool = store._pool
-        self.store = AsyncMetadataStore(
+        async_store = AsyncMetadataStore(
             store._endpoints.names, store._timeout_ms, store._consistency, store._codec, key_file=""
         )
-        self.store._endpoints = store._endpoints
-        self.store._pool.channel.keyring = pool.keyring
-        self.store._pool.session = ClientSession(seen=pool.session.seen)
+        self._endpoints = async_store._endpoints = store._endpoints
+        self._pool = async_store._pool
+        self._pool.channel.keyring = pool.keyring
+        self._pool.session = ClientSession(seen=pool.session.seen)
         self.owner = pool.owner
         self._errands: set[_Errand[Any]] = set()
         """The unfinished jobs."""
@@ -109,6 +118,8 @@ class Background:
             # The process has too many threads, or is shutting down.
             self._loop.close()
             raise Rejected(f"cannot start the thread for mirrors, leases and locks: {error}") from None
+        pool.background_store, self._store = async_store, weakref.ref(async_store)
+        self._finalizer = ThreadFinalizer(async_store, self.close)
 
     @staticmethod
     def of(store: Requests) -> Background:
@@ -121,6 +132,14 @@ class Background:
         pool.opened(pool.background)
         assert isinstance(pool.background, Background)
         return pool.background
+
+    @property
+    def store(self) -> AsyncMetadataStore:
+        """The asyncio client. Raises Rejected in a finalizer that is collected together with the client."""
+        store = self._store()
+        if store is None:
+            raise Rejected("the store is closed")
+        return store
 
     @property
     def usable(self) -> bool:
@@ -173,7 +192,7 @@ class Background:
         errand = _Errand(work, self._errands)
         run_shielded(self._submit, errand)
         # The garbage collector may exit a `with` block in the background thread itself.
-        if waits and not self._is_current_thread:
+        if waits and can_wait() and not self._is_current_thread:
             _, failure = errand.ended.get()
             if failure is not None and not isinstance(failure, Rejected):
                 raise failure
@@ -184,11 +203,11 @@ class Background:
         left_ms = int(self._last_at - now_ms())
         if left_ms < 1:
             return
-        pool = Pool(self.store._pool.channel.keyring)
-        pool.session = self.store._pool.session
+        pool = Pool(self._pool.channel.keyring)
+        pool.session = self._pool.session
         # If a node does not respond, pyzmq may import a module to build its error, which fails during shutdown.
         with suppress(DanubeRaftError, ImportError):
-            pool.run(self.store._endpoints, "lease_revoke", (lease,), left_ms)
+            pool.run(self._endpoints, "lease_revoke", (lease,), left_ms)
         pool.close()
 
     def close(self) -> None:
@@ -204,6 +223,7 @@ class Background:
 
     def _request_stop(self) -> None:
         self._stopped = True
+        self._finalizer.cancel()
         self._call_soon(self._stop.set)
 
     def _submit(self, errand: _Errand[Any]) -> None:
@@ -230,5 +250,7 @@ class Background:
             errand.end(None)
 
     async def _serve(self) -> None:
-        async with self.store:
+        try:
             await self._stop.wait()
+        finally:
+            await self._pool.aclose()

@@ -8,7 +8,13 @@ from functools import partial
 from types import TracebackType
 from typing import TYPE_CHECKING, Self, cast
 
-from danube_raft.client.core.shield import ThreadFinalizer, prepare_cleanup, run_or_clean_up, run_shielded
+from danube_raft.client.core.shield import (
+    ThreadFinalizer,
+    clean_up_without_thread,
+    prepare_cleanup,
+    run_or_clean_up,
+    run_shielded,
+)
 from danube_raft.client.state import Listener, State
 from danube_raft.client.sync.requests import Requests
 from danube_raft.client.sync.with_block import enter_block, guarded_exit
@@ -37,8 +43,6 @@ class Kept:
         self._inner = make(self._background.store)
         self._close_soon = partial(self._background.finish, self._inner.aclose, waits=False)
         self._finalizer = None if lasts else ThreadFinalizer(self, self._close_soon)
-        # Drop the last reference to the asyncio object in a thread, because its tasks have finalizers of their own.
-        ThreadFinalizer(self, partial(id, self._inner))
 
     @property
     def state(self) -> State:
@@ -72,7 +76,10 @@ class Kept:
             raise
         except (Exception, KeyboardInterrupt, SystemExit):
             # An interrupt may arrive after the object was opened, and the caller would then never close it.
-            undo(None)
+            try:
+                undo(None)
+            except RuntimeError as failure:
+                clean_up_without_thread(failure, self._close_soon)
             raise
 
     def close(self) -> None:

@@ -7,6 +7,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from danube_raft.client.core.mirror_state import Mirrored
+from danube_raft.client.core.shield import release_in_thread
 from danube_raft.client.record import Event
 from danube_raft.client.sync.kept import Kept
 from danube_raft.client.sync.requests import Requests
@@ -20,6 +21,7 @@ class Connection(Kept):
 
     def __init__(self, store: Requests) -> None:
         super().__init__(store, lambda background: background.connection(), lasts=False)
+        release_in_thread(self, self._inner)
 
 
 class Mirror(Kept, Mirrored):
@@ -51,6 +53,7 @@ class Mirror(Kept, Mirrored):
             lambda background: background.mirror(prefix, on_change=on_change, max_bytes=max_bytes),
             lasts=on_change is not None,
         )
+        release_in_thread(self, self._inner)
         Mirrored.__init__(self, self._inner.contents)
 
     def wait(self, revision: int, timeout_ms: int = 5_000) -> None:

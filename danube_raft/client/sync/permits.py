@@ -9,7 +9,7 @@ from __future__ import annotations
 import itertools
 from functools import partial
 
-from danube_raft.client.core.claim import Claim
+from danube_raft.client.core.claim import Claim, list_first
 from danube_raft.client.core.claim_lock import WaitQueue
 from danube_raft.client.core.session import ClientSession
 
@@ -42,15 +42,15 @@ class ClaimSemaphore:
         self._waiting.wake_first()
 
     def prune(self) -> None:
-        """Remove the inactive claims."""
-        for claim in list(self.claims):
-            if not claim.is_active:
+        """Remove inactive claims until every holder of a permit is active."""
+        while inactive := [claim for claim in list_first(self.claims, self._limit) if not claim.is_active]:
+            for claim in inactive:
                 self.claims.pop(claim, None)
 
     def _has_permit(self, claim: Claim) -> bool:
-        if claim not in list(self.claims)[: self._limit]:
+        if claim not in list_first(self.claims, self._limit):
             self.prune()
-        return claim in list(self.claims)[: self._limit]
+        return claim in list_first(self.claims, self._limit)
 
 
 class WritePermits:

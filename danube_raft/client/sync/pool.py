@@ -58,6 +58,8 @@ class Pool:
         self.owner = Owner()
         self.background: Closes | None = None
         """The background thread (`background.py`), which starts on first use."""
+        self.background_store: object = None
+        """Keeps the asyncio client of the background thread alive, and with it the thread."""
         self.lifecycle_lock = threading.RLock()
         """Held while the background thread starts, the shared channel opens or the context closes. Only shielded code
         may take it."""

@@ -12,7 +12,6 @@ the next read subscribes again after the last buffered revision.
 from __future__ import annotations
 
 import math
-import sys
 from collections import deque
 from collections.abc import Callable, Iterator
 from operator import length_hint
@@ -24,7 +23,7 @@ from danube_raft.client.core.claim import Claim, run_claimed
 from danube_raft.client.core.claim_lock import ClaimLock
 from danube_raft.client.core.link import PAUSE, Connect, Connector, Link, Steps, Wait, now_ms, whole_ms
 from danube_raft.client.core.poller import new_poller
-from danube_raft.client.core.shield import ThreadFinalizer, run_shielded
+from danube_raft.client.core.shield import ThreadFinalizer, can_wait, run_shielded
 from danube_raft.client.core.watch_connection import WatchConnection
 from danube_raft.client.record import Event
 from danube_raft.client.sync.pool import Pool
@@ -187,15 +186,13 @@ class _Receiver:
     def close(self) -> None:
         """See `Watch.close`."""
         if not self._pool.owner.forked:
-            run_shielded(
-                run_claimed, self._close, not self._lock.is_held_by_caller and not sys.is_finalizing()
-            )
+            run_shielded(run_claimed, self._close, not self._lock.is_held_by_caller and can_wait())
 
-    def _close(self, claim: Claim, can_wait: bool) -> None:
+    def _close(self, claim: Claim, waits: bool) -> None:
         self._connection.closed = True
         self._pipe.wake()
         # If a signal handler has interrupted the reader, the reader closes the watch again when it continues.
-        if not self._lock.acquire(claim, math.inf if can_wait else 0):
+        if not self._lock.acquire(claim, math.inf if waits else 0):
             return
         if not self._is_dirty:
             self._is_dirty = True

@@ -4,32 +4,41 @@ Python may run a signal handler at the start of `__exit__`, before any of its co
 renewed for as long as the process lives, and the application might have no reference through which to close it.
 
 A `with` statement looks up `__exit__` before it calls `__enter__`, and holds the result on the interpreter's stack until
-it ends. No traceback refers to that stack. Each lookup therefore returns a new object, whose destruction reveals the
-end of the statement.
+it ends. No traceback refers to that stack. The statement's lookup therefore returns a new object, whose destruction
+reveals the end of the statement. Any other lookup returns an ordinary method, because an application or a debugger may
+drop that result while the lock is in use.
 """
 
 from __future__ import annotations
 
+import opcode
+import sys
+import threading
 import weakref
 from collections.abc import Callable
 from functools import partial
+from types import FrameType, MethodType
 from typing import Any, TypeVar, cast
 
 from danube_raft.client.core.shield import ThreadFinalizer
 
 F = TypeVar("F", bound=Callable[..., None])
 
+_WITH_OPCODE = opcode.opmap.get("LOAD_SPECIAL", opcode.opmap.get("BEFORE_WITH"))
+"""The instruction with which a `with` statement looks up `__exit__`. Python 3.14 has replaced BEFORE_WITH."""
+
 
 class WithBlock:
-    """One lookup of `__exit__`, which is a `with` statement if `__enter__` follows."""
+    """One execution of a `with` statement."""
 
     def __init__(self, close: Callable[[], None]) -> None:
         self.is_entered = False
+        self.thread_id = threading.get_ident()
         self.finalizer: ThreadFinalizer | None = None
         self._close = close
 
     def close_if_entered(self) -> None:
-        """Close the object, unless the lookup had another purpose, as with `hasattr`."""
+        """Close the object, unless the statement has not entered it."""
         if self.is_entered:
             self._close()
 
@@ -37,7 +46,10 @@ class WithBlock:
 def enter_block(manager: object) -> WithBlock | None:
     """Call this first in `__enter__`. Returns the block, or None if no `with` statement has called `__enter__`."""
     block: WithBlock | None = vars(manager).pop("_with_block", lambda: None)()
-    if block is None or block.finalizer is None or not block.finalizer.is_pending:
+    # Another thread may be starting a `with` statement on the same object.
+    if block is None or block.thread_id != threading.get_ident():
+        return None
+    if block.finalizer is None or not block.finalizer.is_pending:
         return None
     block.is_entered = True
     return block
@@ -48,6 +60,10 @@ def guarded_exit(method: F) -> F:
     return cast("F", _GuardedExit(method))
 
 
+def _is_at_with_statement(frame: FrameType | None) -> bool:
+    return frame is not None and frame.f_code.co_code[frame.f_lasti] == _WITH_OPCODE
+
+
 class _GuardedExit:
     def __init__(self, method: Callable[..., None]) -> None:
         self._method = method
@@ -55,6 +71,8 @@ class _GuardedExit:
     def __get__(self, manager: Any, _: type | None = None) -> Callable[..., None]:
         if manager is None:
             return self._method
+        if not _is_at_with_statement(sys._getframe().f_back):  # noqa: SLF001 -- a documented function
+            return MethodType(self._method, manager)
         block = WithBlock(manager.close)
         # Python would release a bound method before calling it, but keeps a partial until the call returns.
         bound_exit = partial(self._exit, manager, block)

@@ -35,3 +35,27 @@ with MetadataStore(sys.argv[1]) as store, store.mirror("/a") as mirror, store.wa
 def test_a_greenlet_that_waits_stops_no_other(danube_node, begin):
     done = ran(sys.executable, "-c", begin + PROGRAM, danube_node.endpoint)
     assert (done.stdout, done.stderr) == ("1 True 1\nconnected True\n", "")
+
+
+CLOSE_IN_HUB = """
+import sys
+import gevent
+
+store = MetadataStore(sys.argv[1])
+lock, watch, leadership = store.lock("/held").open(), store.watch("/a"), store.leadership()
+with MetadataStore(sys.argv[1]) as observer:
+    for each in lock, leadership, watch:
+        gevent.get_hub().loop.run_callback(each.close)
+    assert list(watch) == []
+    while observer.keys("/held/"):
+        pass
+    gevent.get_hub().loop.run_callback(store.close)
+    while not store._pool.context.closed:
+        observer.get("/a")
+"""
+
+
+@pytest.mark.process
+def test_close_works_in_the_hub_that_runs_signal_handlers(danube_node):
+    done = ran(sys.executable, "-c", PATCH + IMPORT + CLOSE_IN_HUB, danube_node.endpoint)
+    assert (done.returncode, done.stderr) == (0, "")

@@ -5,18 +5,21 @@ request permit and two serials, so a lost permit or serial makes the next reques
 """
 
 import gc
+import sys
 import threading
 import traceback
 from contextlib import suppress
 
 import pytest
 from fake_node import LIMIT_S, refuse
-from interrupts import count_resources, every_interrupt, no_resources_lost
+from interrupts import Alarm, every_interrupt, no_resources_lost
 from real_node import until
 
 from danube_raft import Key, MetadataStore, State, errors, when
-from danube_raft.client.core import call, endpoints
+from danube_raft.client.core import call, endpoints, shield
 from danube_raft.client.sync import pool
+from danube_raft.client.sync.lease import Lock
+from danube_raft.client.sync.permits import ClaimSemaphore
 from danube_raft.wire import client as wire
 from danube_raft.wire import limits
 
@@ -262,14 +265,82 @@ def test_start_of_the_background_thread_loses_nothing(node, interrupts):
                     assert mirror.state is State.CONNECTED
 
 
-def test_looking_up_exit_does_not_close_a_held_lock(real_client):
+@pytest.fixture
+def inline_finalizers(monkeypatch):
+    """Run each `ThreadFinalizer` immediately, so that a test can check that it has closed nothing."""
+    monkeypatch.setattr(shield, "prepare_cleanup", lambda function: lambda _: function())
+
+
+def test_dropping_a_reference_to_exit_keeps_the_lock(real_client, inline_finalizers):
+    lock = real_client.lock("/held")
+    references = [lock.__exit__]
+    lock.__enter__()
+    references.clear()
+    assert real_client.keys("/held/") == [lock.key]
+    lock.__exit__(None, None, None)
+    assert real_client.keys("/held/") == []
+
+
+def test_rejected_with_block_of_another_thread_keeps_the_lock(real_client, threads, inline_finalizers):
+    has_looked_up, is_held = threading.Event(), threading.Event()
+
+    class RacingLock(Lock):
+        def __enter__(self):
+            if threading.current_thread() is threading.main_thread():
+                self.rival = threads.submit(self.hold)
+                assert has_looked_up.wait(LIMIT_S)
+            else:
+                has_looked_up.set()
+                assert is_held.wait(LIMIT_S)
+            return super().__enter__()
+
+        def hold(self):
+            with pytest.raises(errors.Rejected, match="opened before"), self:
+                pass
+
+    with RacingLock(real_client, "/held", 600_000, None, None) as lock:
+        is_held.set()
+        lock.rival.result(LIMIT_S)
+        assert real_client.keys("/held/") == [lock.key]
+
+
+def test_interrupt_at_the_thread_limit_is_raised_unchanged(real_client):
+    def interrupt_wait(_frame, event, function):
+        if event == "c_call" and function.__qualname__ == "SimpleQueue.get":
+            raise Alarm
+
+    with real_client.lock("/held"):
+        waiter = real_client.lock("/held")
+        # No thread can start with a stack that exceeds the address space.
+        stack_size = threading.stack_size(1 << 60)
+        try:
+            sys.setprofile(interrupt_wait)
+            with pytest.raises(Alarm):
+                waiter.open()
+        finally:
+            sys.setprofile(None)
+            threading.stack_size(stack_size)
+        until(lambda: waiter._inner._closed, "the close of the interrupted lock")
+
+
+def test_permit_check_does_not_visit_the_waiters():
+    visits = []
+
+    class ActiveClaim:
+        is_active = property(lambda self: visits.append(self) or True)
+
+    semaphore = ClaimSemaphore(4)
+    semaphore.claims.update({ActiveClaim(): None for _ in range(1_000)})
+    assert not semaphore.acquire(ActiveClaim(), 0)
+    assert len(visits) == 4
+
+
+def test_looking_up_exit_does_not_close_a_held_lock(real_client, inline_finalizers):
     with real_client.lock("/held") as lock:
         assert hasattr(lock, "__exit__")
         with pytest.raises(errors.Rejected, match="opened before"), lock:
             pass
-        threads = count_resources()[1]
         gc.collect()
-        until(lambda: count_resources()[1] <= threads, "the end of the finalizers")
         assert real_client.keys("/held/") == [lock.key]
         lock.check()
 

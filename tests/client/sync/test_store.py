@@ -1,5 +1,6 @@
 """Both stores against a scripted node: operations, outcomes, threads and closing."""
 
+import contextvars
 import os
 import signal
 import threading
@@ -344,3 +345,10 @@ def test_more_threads_than_channels_wait_their_turn(node, monkeypatch, threads):
 def test_the_attempt_timeout_is_what_the_contract_says(monkeypatch):
     monkeypatch.undo()
     assert (call.ATTEMPT_MS, call.TIMEOUT_MS) == (1_000, 5_000)
+
+
+def test_callback_sees_the_context_variables_of_the_opener(danube_store):
+    tenant, seen = contextvars.ContextVar("tenant", default=None), []
+    tenant.set("a")
+    with danube_store.mirror("/a", on_change=lambda _: seen.append(tenant.get())):
+        assert seen == ["a"]
