@@ -455,6 +455,21 @@ async fn unusable_brokers_fail_before_the_prompt() {
     migration.run(&[]).assert_fails_before_prompt("only one voter").await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn malformed_addresses_exit_with_code_2() {
+    let cluster = Cluster::start(1);
+    let migration = Migration::small(&cluster);
+    for option in [
+        ("--brokers", "127.0.0.1:1"),
+        ("--endpoints", "http://127.0.0.1:1"),
+        ("--listen", "127.0.0.1"),
+        ("--listen", "0.0.0.0:0"),
+    ] {
+        let status = timeout(LIMIT, migration.run(&[option]).child.wait()).await;
+        assert_eq!(status.unwrap().unwrap().code(), Some(2), "{option:?}");
+    }
+}
+
 /// Generates a self-signed certificate for 127.0.0.1. Returns `None` if openssl is not installed.
 fn generate_certificate(directory: &Path) -> Option<(Certificate, Identity)> {
     let arguments = "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout key.pem -out cert.pem \

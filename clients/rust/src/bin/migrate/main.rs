@@ -11,6 +11,7 @@ mod replica;
 mod transport;
 mod wire;
 
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
@@ -39,16 +40,16 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 ///
 /// The exit code is 0 if danube-raft holds the verified copy, 2 for invalid arguments, and otherwise 1.
 #[derive(Parser)]
-#[command(name = "danube-raft-migrate", verbatim_doc_comment)]
+#[command(name = "danube-raft-migrate", version, verbatim_doc_comment)]
 struct Options {
     /// The admin URLs of the brokers, separated by commas, such as `http://broker1:50051`
-    #[arg(long, value_name = "URLS", value_delimiter = ',', required = true)]
+    #[arg(long, value_name = "URLS", value_delimiter = ',', required = true, value_parser = parse_url)]
     brokers: Vec<String>,
     /// An address of this host that the brokers can connect to. Port 0 selects a free port
-    #[arg(long, value_name = "HOST:PORT")]
+    #[arg(long, value_name = "HOST:PORT", value_parser = parse_listen)]
     listen: String,
     /// The danube-raft nodes, as HOST:PORT separated by commas
-    #[arg(long)]
+    #[arg(long, value_parser = parse_endpoints)]
     endpoints: String,
     /// The file for the copy of the metadata
     #[arg(long)]
@@ -65,6 +66,27 @@ struct Options {
     allow_stale: bool,
     #[command(flatten)]
     credentials: CredentialOptions,
+}
+
+fn parse_url(text: &str) -> Result<String> {
+    let has_scheme = text.starts_with("http://") || text.starts_with("https://");
+    ensure!(has_scheme, "the URL must start with http:// or https://");
+    Ok(text.to_owned())
+}
+
+fn parse_listen(text: &str) -> Result<String> {
+    let port = text.rsplit_once(':').map(|(_, port)| port.parse::<u16>());
+    ensure!(matches!(port, Some(Ok(_))), "expected HOST:PORT");
+    let is_wildcard = text
+        .parse()
+        .is_ok_and(|address: SocketAddr| address.ip().is_unspecified());
+    ensure!(!is_wildcard, "the brokers cannot connect to a wildcard address");
+    Ok(text.to_owned())
+}
+
+fn parse_endpoints(text: &str) -> Result<String> {
+    Client::builder(text).key_file("").build()?;
+    Ok(text.to_owned())
 }
 
 #[tokio::main]
@@ -101,7 +123,8 @@ async fn migrate(options: &Options) -> Result<()> {
     // A service manager may have restarted a broker during the import.
     check_stopped(&copy, options).await?;
     println!(
-        "Imported and verified {} key(s) and {} counter(s). Start the patched brokers.",
+        "Imported and verified {} key(s) and {} counter(s). Reset the brokers' message storage before you start the \
+         patched brokers, or consumers may receive old messages instead of new ones: see docs/guides/danube-migration.md.",
         copy.values.len(),
         copy.counters.len()
     );
@@ -112,6 +135,7 @@ async fn migrate(options: &Options) -> Result<()> {
 async fn export(options: &Options, destination: &Destination, limit: Duration) -> Result<MetadataCopy> {
     let credentials = Credentials::load(&options.credentials)?;
     MetadataCopy::check_writable(&options.file)?;
+    println!("Checking the danube-raft nodes at {}.", options.endpoints);
     destination.check_empty().await?;
     let mut learner = Learner::join(&options.brokers, &options.listen, &credentials, limit).await?;
     println!("Joined the brokers as learner {}. Do not stop them yet.", learner.id);
