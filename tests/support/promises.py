@@ -9,6 +9,20 @@ import re
 _BOUNDS = {"lowest value": -1, "highest value": 1}
 """Widening a range is not a breaking change. The number is the direction in which the bound widens it."""
 
+RECORDED_BY_MISTAKE = {
+    f"{name}.atexit"
+    for name in (
+        "AsyncLeadershipHandle",
+        "Connection",
+        "LeadershipHandle",
+        "Lease",
+        "Lock",
+        "Mirror",
+        "Watch",
+    )
+}
+"""The fixtures of 0.2.0 and 0.3.0 list these names, but `atexit` was an attribute of each object's private finalizer."""
+
 
 def breaks(release, promised, now):
     """One sentence for each guarantee of this release that is violated."""
@@ -20,7 +34,7 @@ def _broken(release, promised, now):
     for name, facts in promised.items():
         owner = _owner(name)
         if name not in now:
-            if owner == name or owner not in promised or owner in now:
+            if name not in RECORDED_BY_MISTAKE and (owner == name or owner not in promised or owner in now):
                 yield f"`{name}` worked in {release}, and is gone"
             continue
         if now[name].get("required") and not facts.get("required"):

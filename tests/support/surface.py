@@ -119,6 +119,7 @@ def _set_attributes(value):
                 if (
                     isinstance(node, ast.Attribute)
                     and isinstance(node.ctx, ast.Store)
+                    and ast.unparse(node.value) == "self"
                     and node.attr[0] != "_"
                 ):
                     yield node.attr
