@@ -92,7 +92,7 @@ class Kept:
         try:
             return self.open()
         except DanubeRaftError:
-            # If the object was opened before, it belongs to whoever opened it.
+            # If the object was opened before, it belongs to the caller that opened it.
             if block is not None:
                 block.is_entered = False
             raise
