@@ -1,9 +1,10 @@
 """Options that several commands share, and the construction of the client from them.
 
 `--endpoints`, `--key-file`, `--output` and `--timeout` are accepted before or after the command: `danube-raft --output
-json get k` equals `danube-raft get k --output json`. The order of precedence is the option after the command, the option
-before it, the environment variable, and the default. Only the options before the command read the environment, because
-a variable would otherwise override an explicit option. Without `--key-file`, the client looks for an access key itself.
+json get k` equals `danube-raft get k --output json`. The order of precedence is the option after the command, the
+option before it, the environment variable, and the default. Only the options before the command read the environment,
+because a variable would otherwise override an explicit option. Without `--key-file`, the client looks for an access key
+itself.
 
 A command decorated with `with_settings` has these options and receives the merged `Settings` as its first argument.
 A command decorated with `with_node_settings` has `--config`, `--set` and flags for the settings of a node.
@@ -68,9 +69,7 @@ EndpointsOption = Annotated[
 ]
 KeyFileOption = Annotated[
     str | None,
-    plain_option(
-        "FILE", "File that contains your access key, or '' to use none. [default: ~/.config/danube-raft/key]"
-    ),
+    plain_option("FILE", "File that contains your access key, or '' to use none. [default: ~/.config/danube-raft/key]"),
 ]
 OutputOption = Annotated[str | None, plain_option("simple|table|json", "Output format.", "--output", "-o")]
 TimeoutOption = Annotated[str | None, timeout_option(TIMEOUT)]
@@ -158,9 +157,7 @@ SETTINGS = {
 ConfigOption = Annotated[list[str] | None, plain_option("FILE", "YAML configuration file of the node.")]
 SetOption = Annotated[
     list[str] | None,
-    plain_option(
-        "NAME=VALUE", "Specify a node setting, such as slow_request_ms=2s. Can be repeated.", "--set"
-    ),
+    plain_option("NAME=VALUE", "Specify a node setting, such as slow_request_ms=2s. Can be repeated.", "--set"),
 ]
 
 _SECRET = re.compile(r"danube-(cluster|user):[\w-]{20}")
@@ -242,14 +239,10 @@ class Settings:
         """Open an asyncio client with raw values. Requires a running event loop."""
         from danube_raft.client.aio.store import AsyncMetadataStore
 
-        return AsyncMetadataStore(
-            self.endpoints, timeout_ms=self.timeout_ms, raw=True, key_file=self.key_file
-        )
+        return AsyncMetadataStore(self.endpoints, timeout_ms=self.timeout_ms, raw=True, key_file=self.key_file)
 
 
-def with_settings(
-    *names: str, timeout: str = TIMEOUT
-) -> Callable[[Callable[..., None]], Callable[..., None]]:
+def with_settings(*names: str, timeout: str = TIMEOUT) -> Callable[[Callable[..., None]], Callable[..., None]]:
     """Add the shared options `names` (by default all) to a command, which receives them merged as its first argument.
 
     `timeout` is the default of --timeout. The callback of a command group can be decorated too. If a subcommand is
@@ -268,9 +261,7 @@ def with_settings(
         def run(ctx: typer.Context, **options: Any) -> None:
             root = ctx.find_root()
             after = {name: options.pop(name) for name in names}
-            root.obj = root.obj._replace(
-                **{name: value for name, value in after.items() if value is not None}
-            )
+            root.obj = root.obj._replace(**{name: value for name, value in after.items() if value is not None})
             if ctx.invoked_subcommand is None:
                 command(_checked(root.obj, timeout), **options)
 
@@ -301,9 +292,7 @@ def _setting(name: str) -> Any:
     return Annotated[kind | None, setting_option(name)]
 
 
-def _with_options(
-    run: Callable[..., None], command: Callable[..., None], added: dict[str, Any]
-) -> Callable[..., None]:
+def _with_options(run: Callable[..., None], command: Callable[..., None], added: dict[str, Any]) -> Callable[..., None]:
     """Set the signature of `run`: the context, the arguments of `command` except the first, and the `added` options."""
     # Typer reads the options of a command from its signature.
     declared = signature(command, eval_str=True)
@@ -311,10 +300,7 @@ def _with_options(
     parameters = [
         first.replace(name="ctx", annotation=typer.Context),
         *own,
-        *(
-            Parameter(name, Parameter.KEYWORD_ONLY, default=None, annotation=kind)
-            for name, kind in added.items()
-        ),
+        *(Parameter(name, Parameter.KEYWORD_ONLY, default=None, annotation=kind) for name, kind in added.items()),
     ]
     run.__signature__ = declared.replace(parameters=parameters)  # type: ignore[attr-defined]
     # Typer reads `__annotations__` first. String annotations would be compiled twice more at every start.
@@ -347,13 +333,9 @@ def _warn_of_misspelt_variables() -> None:
 
     Dissimilar names are not reported, because other software may define variables with the same prefix.
     """
-    usual = {
-        f"DANUBE_RAFT_{name}" for name in ("ENDPOINTS", "KEY", "KEY_FILE", "OUTPUT", "PROGRESS", "TIMEOUT")
-    }
+    usual = {f"DANUBE_RAFT_{name}" for name in ("ENDPOINTS", "KEY", "KEY_FILE", "OUTPUT", "PROGRESS", "TIMEOUT")}
     others = {
-        name: value
-        for name, value in os.environ.items()
-        if name.startswith("DANUBE_RAFT_") and name not in usual
+        name: value for name, value in os.environ.items() if name.startswith("DANUBE_RAFT_") and name not in usual
     }
     if others:
         from danube_raft.config import unread_variables
@@ -371,9 +353,7 @@ def duration_ms(name: str, text: str) -> int:
     except (ValueError, OverflowError):
         value = 0
     if value < 1:
-        raise typer.BadParameter(
-            f"{name} {text!r}: expected a positive duration such as 500ms, 32s, 5m or 10"
-        )
+        raise typer.BadParameter(f"{name} {text!r}: expected a positive duration such as 500ms, 32s, 5m or 10")
     return value
 
 

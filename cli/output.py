@@ -1,7 +1,7 @@
 """Prints results in the three output formats: `simple` for people and pipes, `table` for people, `json` for scripts.
 
-JSON output is one line, or one line per event for a stream. A stored value appears in it as JSON if it is valid JSON, as
-a string if it is other UTF-8 text, and otherwise as {"base64": …}. Only results go to stdout.
+JSON output is one line, or one line per event for a stream. A stored value appears in it as JSON if it is valid JSON,
+as a string if it is other UTF-8 text, and otherwise as {"base64": …}. Only results go to stdout.
 """
 
 from __future__ import annotations
@@ -158,9 +158,7 @@ def json_text(value: Any) -> str:
     return text
 
 
-def show(
-    how: Format, value: Any, header: Sequence[str], rows: Sequence[Sequence[Any]], lines: Iterable[str]
-) -> None:
+def show(how: Format, value: Any, header: Sequence[str], rows: Sequence[Sequence[Any]], lines: Iterable[str]) -> None:
     """Print a result in the chosen format: `value` as JSON, `rows` as a table, or plain `lines`."""
     if how is Format.JSON:
         show_json(value)
@@ -181,9 +179,7 @@ def heading(names: Iterable[str]) -> list[str]:
 
 def show_fields(fields: dict[str, Any], how: Format) -> None:
     """Print names with their values: as one object, as a table of two columns, or one per line."""
-    rows = [
-        (name, ",".join(value) if isinstance(value, list) else str(value)) for name, value in fields.items()
-    ]
+    rows = [(name, ",".join(value) if isinstance(value, list) else str(value)) for name, value in fields.items()]
     show(how, fields, ("FIELD", "VALUE"), rows, (f"{name}: {printable(value)}" for name, value in rows))
 
 
@@ -197,8 +193,7 @@ def table_lines(header: Sequence[str], rows: Sequence[Sequence[Any]]) -> list[st
     cells = [[printable(str(cell)) if cell is not None else "" for cell in row] for row in rows]
     rows = [list(header), *cells]
     widths = [
-        max(len(row[at]) for row in rows if at < len(row) - 1 or len(row) == len(header))
-        for at in range(len(header))
+        max(len(row[at]) for row in rows if at < len(row) - 1 or len(row) == len(header)) for at in range(len(header))
     ]
     return ["  ".join(map(str.ljust, row, widths)).rstrip() for row in rows]
 
@@ -261,9 +256,7 @@ def show_records(records: Iterable[Record], how: Format) -> None:
     if how is Format.JSON:
         show_json_list(map(plain_record, records))
     elif how is Format.TABLE:
-        rows = [
-            (shown_key(r.key), text_value(r.raw), r.version, r.mod_revision, r.lease or "") for r in records
-        ]
+        rows = [(shown_key(r.key), text_value(r.raw), r.version, r.mod_revision, r.lease or "") for r in records]
         for text in table_lines(("KEY", "VALUE", "VERSION", "REVISION", "LEASE"), rows):
             line(text)
     else:

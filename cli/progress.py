@@ -25,9 +25,12 @@ CLEAR = "\r\x1b[K"
 
 def is_wanted() -> bool:
     """Whether progress output is enabled. It can be disabled for cron jobs, whose output triggers mail."""
-    return sys.stderr is not None and os.environ.get("DANUBE_RAFT_PROGRESS", "").strip(
-        " '\""
-    ).lower() not in ("off", "0", "no", "false")
+    return sys.stderr is not None and os.environ.get("DANUBE_RAFT_PROGRESS", "").strip(" '\"").lower() not in (
+        "off",
+        "0",
+        "no",
+        "false",
+    )
 
 
 class ProgressBar:
@@ -37,9 +40,7 @@ class ProgressBar:
     DanubeRaftError that it raises.
     """
 
-    def __init__(
-        self, doing: str, total: int = 0, unit: str = "", count: Callable[[], int] | None = None
-    ) -> None:
+    def __init__(self, doing: str, total: int = 0, unit: str = "", count: Callable[[], int] | None = None) -> None:
         self.doing, self.total, self.unit = doing, total, unit
         self.done = 0
         self._count = count
@@ -94,8 +95,7 @@ class ProgressBar:
             parts.append(f"{int(100 * share)} %,")
         if self.unit and (done or total):
             amounts = [
-                f"{amount / (1 << 20):,.1f}" if self.unit == "MiB" else f"{amount:,}"
-                for amount in (done, total)
+                f"{amount / (1 << 20):,.1f}" if self.unit == "MiB" else f"{amount:,}" for amount in (done, total)
             ]
             parts.append(f"{' of '.join(amounts) if total else amounts[0]} {self.unit},")
         return " ".join([*parts, f"{seconds:.0f} s"])

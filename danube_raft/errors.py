@@ -328,7 +328,10 @@ class Incomplete(Uncertain):
     attempted: int
     """The number of input items that were attempted."""
     failures: list[tuple[int, Any, DanubeRaftError]]
-    """The `(index, item, error)` of each failed item, in input order. An item that was in flight fails as `Uncertain`."""
+    """The `(index, item, error)` of each failed item, in input order.
+
+    An item that was in flight fails as `Uncertain`.
+    """
     results: list[tuple[int, Any, Any]]
     """The `(index, item, result)` of each applied item that the call had yet to report to `on_result`, in input order."""
     unsent: list[Any]

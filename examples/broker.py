@@ -48,9 +48,7 @@ class Broker:
             lease = await stack.enter_async_context(self.store.lease(self.ttl_ms))
             await self.store.put(f"/brokers/{self.name}", "serving", lease=lease)
             prefixes = ("/brokers/", "/topics/", "/load/", "/policies/")
-            brokers, topics, *_ = [
-                await stack.enter_async_context(self.store.mirror(prefix)) for prefix in prefixes
-            ]
+            brokers, topics, *_ = [await stack.enter_async_context(self.store.mirror(prefix)) for prefix in prefixes]
             async with asyncio.TaskGroup() as tasks:
                 tasks.create_task(self.report_load())
                 tasks.create_task(self.save_cursors(topics))
@@ -84,10 +82,7 @@ class Broker:
         orphans = [key for key in topics if key.split("/")[2] not in living]
         for start in range(0, len(orphans), MOVED):
             heir = random.choice(living)
-            moves = [
-                (Key(key), Key(f"/topics/{heir}/{key.split('/')[3]}"))
-                for key in orphans[start : start + MOVED]
-            ]
+            moves = [(Key(key), Key(f"/topics/{heir}/{key.split('/')[3]}")) for key in orphans[start : start + MOVED]]
             await self.store.txn(
                 when(lead.fence, Key(f"/brokers/{heir}").exists(), *(old.exists() for old, _ in moves)).then(
                     *(old.delete() for old, _ in moves), *(new.put("moved") for _, new in moves)

@@ -39,9 +39,7 @@ def main() -> None:
     protoc = shutil.which("protoc")
     if protoc is None:
         if os.environ.get("CI") == "true":
-            sys.exit(
-                "error: cannot compile the .proto files: protoc is not installed, and CI=true requires it"
-            )
+            sys.exit("error: cannot compile the .proto files: protoc is not installed, and CI=true requires it")
         print("skipped: compiling the .proto files, because protoc is not installed", file=sys.stderr)  # noqa: T201 -- a script reports to its user
         return
     compiled = compile_sources(protoc)

@@ -42,9 +42,7 @@ def derive(name: str) -> str:
     text = (CLIENT / "aio" / f"{name}.py").read_text()
     for pattern, replacement in RULES:
         text = re.sub(pattern, replacement, text)
-    text = re.sub(
-        r'\A""".*?"""\n', DOCSTRING.format(what=TWINS[name], name=name), text, count=1, flags=re.DOTALL
-    )
+    text = re.sub(r'\A""".*?"""\n', DOCSTRING.format(what=TWINS[name], name=name), text, count=1, flags=re.DOTALL)
     for command in (("check", "--fix", "--exit-zero", "--quiet"), ("format",)):
         ruff = (
             sys.executable,

@@ -75,9 +75,7 @@ def left_out():
 
 def printed(*command, **variables):
     """The standard output of a command that succeeds."""
-    done = subprocess.run(
-        command, env=variables or None, capture_output=True, text=True, timeout=STEP_S, check=True
-    )
+    done = subprocess.run(command, env=variables or None, capture_output=True, text=True, timeout=STEP_S, check=True)
     return done.stdout
 
 

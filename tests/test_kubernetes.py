@@ -88,9 +88,7 @@ def test_the_recovery_pod_has_the_user_settings_and_volume_of_the_first_pod(obje
     for field in ("image", "securityContext", "resources"):
         assert container[field] == node[field]
     settings = [each for each in node["env"] if "value" in each]
-    assert container["env"] == [
-        each | {"value": each["value"].replace("$(POD)", "danube-raft-0")} for each in settings
-    ]
+    assert container["env"] == [each | {"value": each["value"].replace("$(POD)", "danube-raft-0")} for each in settings]
     assert container["volumeMounts"] == [*node["volumeMounts"], {"name": "tmp", "mountPath": "/tmp"}]
     (claim,) = [each["metadata"]["name"] for each in objects["StatefulSet"]["volumeClaimTemplates"]]
     data = {"name": claim, "persistentVolumeClaim": {"claimName": f"{claim}-danube-raft-0"}}

@@ -111,9 +111,7 @@ def test_imports_go_one_way(path):
         assert module.split(".")[0] != "pickle", f"{path}:{line} nothing is ever unpickled"
 
 
-@pytest.mark.parametrize(
-    "path", sorted(ROOT.glob("danube_raft/node/**/*.py")), ids=lambda p: str(p.relative_to(ROOT))
-)
+@pytest.mark.parametrize("path", sorted(ROOT.glob("danube_raft/node/**/*.py")), ids=lambda p: str(p.relative_to(ROOT)))
 def test_rooms_do_not_import_one_another(path):
     name = str(path.relative_to(ROOT / "danube_raft"))
     own = name.split("/")[1]
@@ -147,9 +145,7 @@ def test_client_packages_import_only_lower_ones(package, forbidden):
     prefixes = tuple(f"danube_raft.client.{name}" for name in forbidden)
     paths = sorted(ROOT.glob(f"danube_raft/client/{package}/*.py"))
     assert paths
-    assert [
-        (path.name, name) for path in paths for name in _imported(path) if name.startswith(prefixes)
-    ] == []
+    assert [(path.name, name) for path in paths for name in _imported(path) if name.startswith(prefixes)] == []
 
 
 def test_no_imports_go_in_a_circle():
@@ -159,9 +155,7 @@ def test_no_imports_go_in_a_circle():
 
 def test_no_two_classes_have_one_name():
     """A reader who meets a name knows what it stands for."""
-    names = Counter(
-        node.name for path in SOURCES for node in parsed(path).body if isinstance(node, ast.ClassDef)
-    )
+    names = Counter(node.name for path in SOURCES for node in parsed(path).body if isinstance(node, ast.ClassDef))
     assert [name for name, count in names.items() if count > 1 and name[0] != "_"] == []
 
 
@@ -173,11 +167,7 @@ def test_files_and_functions_stay_readable(path):
     assert text.count("\n") <= limit, f"{path} has {text.count(chr(10))} lines: it wants to be two ideas"
     assert path.stem not in BANNED_FILE_NAMES, f"{path}: name the noun"
     for node in ast.walk(parsed(path)):
-        if (
-            isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)
-            and node.end_lineno is not None
-            and not test
-        ):
+        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef) and node.end_lineno is not None and not test:
             size = node.end_lineno - node.lineno + 1
             assert size <= FUNCTION_LINES_MAX, f"{path}:{node.lineno} {node.name} has {size} lines"
 
@@ -188,9 +178,7 @@ def test_modules_say_what_they_are_and_leave_nothing_unfinished(path):
     tree = parsed(path)
     if text.strip():
         assert ast.get_docstring(tree), f"{path} has no docstring"
-    unfinished = re.search(
-        r"\b(TO" + r"DO|FIX" + r"ME|XX" + r"X|HA" + r"CK|NotImplemented" + r"Error)\b", text
-    )
+    unfinished = re.search(r"\b(TO" + r"DO|FIX" + r"ME|XX" + r"X|HA" + r"CK|NotImplemented" + r"Error)\b", text)
     assert not unfinished, f"{path} has {unfinished and unfinished[0]}"
 
 
@@ -223,9 +211,7 @@ def test_no_bare_or_broad_except(path):
 def test_storage_code_never_mistakes_an_error_for_a_missing_file():
     """Since Python 3.14, these methods of `Path` return False for every error. Use `storage.files.file_type`."""
     # ownership.py ignores such errors on purpose.
-    paths = [
-        path for path in SOURCES if _area(path) in ("storage", "offline") and path.name != "ownership.py"
-    ]
+    paths = [path for path in SOURCES if _area(path) in ("storage", "offline") and path.name != "ownership.py"]
     assert [
         f"{path.name}:{node.lineno}"
         for path in paths

@@ -93,9 +93,7 @@ def installed(checkout, wheels):
 
 
 def test_every_way_gives_the_same_package(checkout, wheels, installed):
-    modules = {
-        f"danube_raft/{path.relative_to(ROOT / 'danube_raft')}" for path in ROOT.glob("danube_raft/**/*.py")
-    }
+    modules = {f"danube_raft/{path.relative_to(ROOT / 'danube_raft')}" for path in ROOT.glob("danube_raft/**/*.py")}
     modules |= {f"danube_raft_cli/{path.relative_to(ROOT / 'cli')}" for path in ROOT.glob("cli/**/*.py")}
     for kind in ("html", "css", "js"):
         modules |= {f"danube_raft_cli/ui/{path.name}" for path in ROOT.glob(f"cli/ui/*.{kind}")}
@@ -138,9 +136,7 @@ def test_everything_runs_outside_the_checkout(installed, tmp_path):
     def python(*arguments, **variables):
         return run(sys.executable, *arguments, cwd=tmp_path, **here, **variables)
 
-    origin = python(
-        "-c", "import danube_raft, danube_raft_cli as cli; print(danube_raft.__file__, cli.__file__)"
-    )
+    origin = python("-c", "import danube_raft, danube_raft_cli as cli; print(danube_raft.__file__, cli.__file__)")
     assert all(Path(path).is_relative_to(installed) for path in origin.split())
     version = python("-m", "danube_raft", "--version")
     assert version.startswith("danube-raft 0.")
@@ -162,9 +158,7 @@ def test_everything_runs_outside_the_checkout(installed, tmp_path):
             run(*shlex.split(next_step.partition(": ")[2]), cwd=tmp_path, **here)
             assert python("-m", "danube_raft", "get", "/topics/orders") == '{"partitions":3}\n'
             program = "import danube_raft; print(danube_raft.MetadataStore().status()['version'])"
-            assert (
-                python("-c", program.replace("()", f"('127.0.0.1:{port}')", 1)) == version.split()[1] + "\n"
-            )
+            assert python("-c", program.replace("()", f"('127.0.0.1:{port}')", 1)) == version.split()[1] + "\n"
         finally:
             cluster.terminate()
             cluster.wait(STEP_S)

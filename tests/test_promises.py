@@ -1,6 +1,7 @@
 """What worked in a release still works: names, arguments, options, settings, routes, metrics and both protocols.
 
-If a test here fails, give back what is gone, beside the new way. The list of a release is `surface.json` in its recording.
+If a test here fails, give back what is gone, beside the new way. The list of a release is `surface.json` in its
+recording.
 """
 
 import json

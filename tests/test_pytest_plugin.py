@@ -46,7 +46,8 @@ def test_each_test_has_a_store_of_its_own(tmp_path):
     """As in somebody else's project: nothing is imported or configured for it, and the environment is for another node."""
     (tmp_path / "test_program.py").write_text(PROGRAM)
     done = subprocess.run(
-        # pytest rewrites the assertions of every package that has a plug-in, unless it is installed as in this checkout. So does `-p`.
+        # pytest rewrites the assertions of every package that has a plug-in, unless it is installed as in this
+        # checkout. So does `-p`.
         [
             sys.executable,
             "-B",

@@ -1,16 +1,18 @@
 """Checks the documentation: its commands and programs run against real nodes, and its tables match the code.
 
-Words after the language of a code block specify how it runs. Readers do not see them. They can also be in an HTML comment before the block.
+Words after the language of a code block specify how it runs. Readers do not see them. They can also be in an HTML
+comment before the block.
 
     ```sh not run: REASON              the block needs something that a test lacks
     ```sh stays                        it runs until the next such block or the end of the page, while the other blocks run
     ```sh stopped node                 the node of host1 is stopped during the block, and must become ready afterwards
 
-Every other shell block must exit with code 0. The Python blocks of a page form one program, whose output must equal the comments after
-its `print(…)` calls.
+Every other shell block must exit with code 0. The Python blocks of a page form one program, whose output must equal the
+comments after its `print(…)` calls.
 
-The README and the tutorial start their own clusters. The other pages share a cluster that is built from the YAML file and the systemd
-unit in docs/guides/deployment.md. Each host is a separate loopback address, so the nodes use the default ports.
+The README and the tutorial start their own clusters. The other pages share a cluster that is built from the YAML file
+and the systemd unit in docs/guides/deployment.md. Each host is a separate loopback address, so the nodes use the
+default ports.
 """
 
 import itertools
@@ -122,9 +124,7 @@ class Shell:
     def staying(self, block, guard):
         """From its first line of output until Ctrl-C, which has to end it well."""
         command = shlex.split(self.real(block.code), comments=True)
-        process = subprocess.Popen(
-            command, stdout=subprocess.PIPE, cwd=self.directory, env=self.environment, text=True
-        )
+        process = subprocess.Popen(command, stdout=subprocess.PIPE, cwd=self.directory, env=self.environment, text=True)
         guard.watch(process.pid)
         try:
             assert process.stdout.readline(), f"{block.where} ended"
@@ -200,9 +200,7 @@ def run_python(page, shell):
     program = "".join(block.code for block in python)
     if program:
         printed = shell.run(f"Python of {page.name}", sys.executable, "-c", shell.real(program))
-        assert printed.splitlines() == re.findall(r"^ *print\(.*\)  # (.*)$", program, re.MULTILINE), (
-            page.name
-        )
+        assert printed.splitlines() == re.findall(r"^ *print\(.*\)  # (.*)$", program, re.MULTILINE), page.name
 
 
 def is_left_out(block):
@@ -278,9 +276,7 @@ def test_links_lead_somewhere(page):
         assert target.exists(), link
         if anchor:
             titles = re.findall(r"^#+ (.*)$", target.read_text(), re.MULTILINE)
-            assert anchor in [re.sub(r"[^\w -]", "", title.lower()).replace(" ", "-") for title in titles], (
-                link
-            )
+            assert anchor in [re.sub(r"[^\w -]", "", title.lower()).replace(" ", "-") for title in titles], link
 
 
 # ---------------------------------------------------------------- tables
@@ -289,13 +285,9 @@ def test_links_lead_somewhere(page):
 def rows(page, header):
     """The cells of all tables on a page whose header begins like this."""
     text = (ROOT / "docs" / page).read_text()
-    tables = re.findall(
-        rf"^\| {re.escape(header)} \|.*\n\|[-|]+\n((?:\|.*\n)+)", text, re.MULTILINE | re.IGNORECASE
-    )
+    tables = re.findall(rf"^\| {re.escape(header)} \|.*\n\|[-|]+\n((?:\|.*\n)+)", text, re.MULTILINE | re.IGNORECASE)
     assert tables, f"{page} has no table {header!r}"
-    return [
-        [cell.strip() for cell in row.strip("|").split("|")] for table in tables for row in table.splitlines()
-    ]
+    return [[cell.strip() for cell in row.strip("|").split("|")] for table in tables for row in table.splitlines()]
 
 
 def operations_table():

@@ -73,11 +73,11 @@ def bench(
 ) -> None:
     """Measure the server capacity of a cluster.
 
-    The load generator encodes its requests in advance and batches those of many clients. An application that uses a client
-    library achieves less, so do not compare these figures with a benchmark of another store's client.
+    The load generator encodes its requests in advance and batches those of many clients. An application that uses a
+    client library achieves less, so do not compare these figures with a benchmark of another store's client.
 
-    Writes keys below /danube-raft-bench/ and deletes them at the end. Exit code 1 if a request failed or a watcher missed
-    an event.
+    Writes keys below /danube-raft-bench/ and deletes them at the end. Exit code 1 if a request failed or a watcher
+    missed an event.
 
     On a shared machine, compare the CPU time per operation, which is more stable than throughput. The CPU time of the
     nodes is reported only if all members run on this machine.
@@ -119,7 +119,10 @@ def bench(
 
 
 def _places(store: MetadataStore, given: str, at: At) -> tuple[Sequence[str], str | None]:
-    """Return the target endpoints and the leader's endpoint (None if unknown). Raises NoLeader if no node has a leader."""
+    """Return the target endpoints and the leader's endpoint (None if unknown).
+
+    Raises NoLeader if no node has a leader.
+    """
     from danube_raft.client.core.endpoints import Endpoints
     from danube_raft.errors import DanubeRaftError, NoLeader
 
@@ -156,7 +159,10 @@ def _draws(clients: int, total: int, keys: int) -> list[list[int]]:
 
 
 def _value(size: int) -> bytes:
-    """A value of `size` bytes. It is JSON unless it is empty, because other clients may read or watch all keys during the run."""
+    """A value of `size` bytes.
+
+    It is JSON unless it is empty, because other clients may read or watch all keys during the run.
+    """
     return b'"%b"' % (b"v" * (size - 2)) if size >= 2 else b"0" * size
 
 

@@ -1,7 +1,8 @@
 """The load generator of `danube-raft bench`: a closed loop in one process.
 
-Every client has exactly one request in flight. The clients share the connections, and the connections are spread over the
-endpoints. When several responses arrive on a connection, the next requests of their clients are sent in one message.
+Every client has exactly one request in flight. The clients share the connections, and the connections are spread over
+the endpoints. When several responses arrive on a connection, the next requests of their clients are sent in one
+message.
 
 The generator often shares CPUs with the nodes that it measures, so requests must be cheap to produce. They are encoded
 before the run starts, except for one number that serves as request ID, serial and low_water.
@@ -52,7 +53,10 @@ def key_name(path: str, number: int) -> str:
 
 
 class Work(NamedTuple):
-    """The parts of the requests: head, number, the client's middle, tail. A write has the number twice more before the tail."""
+    """The parts of the requests: head, number, the client's middle, tail.
+
+    A write has the number twice more before the tail.
+    """
 
     head: bytes
     middles: list[bytes]
@@ -111,7 +115,10 @@ class Watchers:
         return self.credit(watch) if self._credit[watch] >= CREDIT_BYTES // 4 else b""
 
     def credit(self, watch: int) -> bytes:
-        """The request that returns the credit that a watch has used. It also keeps the watch alive, even with 0 bytes."""
+        """The request that returns the credit that a watch has used.
+
+        It also keeps the watch alive, even with 0 bytes.
+        """
         credit, self._credit[watch] = self._credit[watch], 0
         return wire.pack_request("watch_credit", 0, watch, credit)
 
@@ -181,9 +188,7 @@ class Load:
             while not answered:
                 if not socket.poll(whole_ms(deadline - time.monotonic() * 1000)):
                     raise Timeout(f"no response within {timeout_ms} ms")
-                answered = any(
-                    reply[wire.R_REQUEST_ID] == number for reply in wire.unpack_replies(socket.recv())
-                )
+                answered = any(reply[wire.R_REQUEST_ID] == number for reply in wire.unpack_replies(socket.recv()))
 
     def watch(self, prefixes: Sequence[str]) -> Watchers:
         """Open a watch for each prefix, from the next revision on. Raises Timeout if one is not open in time."""
@@ -257,9 +262,7 @@ class Load:
         """
         first = self._first_number(len(draws), max(map(len, draws)))
         run = Run(work, draws, first)
-        with ProgressBar(
-            "running", sum(map(len, draws)), "requests", lambda: len(run.latencies) + run.refused
-        ):
+        with ProgressBar("running", sum(map(len, draws)), "requests", lambda: len(run.latencies) + run.refused):
             return self._run(run, draws)
 
     def _run(self, run: Run, draws: list[list[int]]) -> Measured:
@@ -371,9 +374,7 @@ class Run:
     def check_lost(self, now: float, timeout_s: float) -> None:
         """Raise Timeout if a request has had no response for `timeout_s`."""
         late = [
-            client
-            for client, number in enumerate(self._waiting)
-            if number and now - self._started[client] > timeout_s
+            client for client, number in enumerate(self._waiting) if number and now - self._started[client] > timeout_s
         ]
         if late:
             raise Timeout(

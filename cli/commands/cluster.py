@@ -36,9 +36,7 @@ def start(
         int | None,
         plain_option("N", f"Number of nodes. [default: {NODES}]", min=1, max=NODES_MAX),
     ] = None,
-    data_dir: Annotated[
-        str, plain_option("DIR", "Directory for the data and the log files of all nodes.")
-    ] = DATA_DIR,
+    data_dir: Annotated[str, plain_option("DIR", "Directory for the data and the log files of all nodes.")] = DATA_DIR,
     base_port: Annotated[
         int | None,
         plain_option(
@@ -121,9 +119,7 @@ def _attend(selector: selectors.BaseSelector, members: list[LocalNode], data_dir
                     print(f"In another terminal: {_first_step(members[0])}", file=sys.stderr, flush=True)
                     if members[0].config.etcd_listen:
                         ports = ",".join(member.config.etcd_listen for member in members)
-                        print(
-                            f"Or with etcdctl: export ETCDCTL_ENDPOINTS={ports}", file=sys.stderr, flush=True
-                        )
+                        print(f"Or with etcdctl: export ETCDCTL_ENDPOINTS={ports}", file=sys.stderr, flush=True)
             else:
                 selector.unregister(key.fileobj)
                 alive -= 1

@@ -20,9 +20,7 @@ def compact(
     settings: Settings,
     revision: Annotated[
         int | None,
-        typer.Argument(
-            metavar="[REVISION]", min=1, help="Oldest revision to keep. [default: the current revision]"
-        ),
+        typer.Argument(metavar="[REVISION]", min=1, help="Oldest revision to keep. [default: the current revision]"),
     ] = None,
 ) -> None:
     """Drop the history before a revision to free space.

@@ -1,12 +1,12 @@
 """`danube-raft digest`: check that all nodes have the same state.
 
 Every node hashes its state at the same log index and reports the hash. The command waits for the reports and compares
-each hash with the hash of the majority of voters. The exit code is 1 if hashes differ or a report is missing. A diverged
-node discards its state, restarts, and loads a snapshot from the leader.
+each hash with the hash of the majority of voters. The exit code is 1 if hashes differ or a report is missing. A
+diverged node discards its state, restarts, and loads a snapshot from the leader.
 
-A node skips a digest while it is still hashing for an earlier digest, or is catching up, and it does not report the skip. The command
-therefore requests another digest when reports stop arriving, with exponential backoff. It keeps polling the earlier digests too, because
-a missing node may only be slow.
+A node skips a digest while it is still hashing for an earlier digest, or is catching up, and it does not report the
+skip. The command therefore requests another digest when reports stop arriving, with exponential backoff. It keeps
+polling the earlier digests too, because a missing node may only be slow.
 """
 
 from __future__ import annotations
@@ -52,9 +52,7 @@ def digest(
     rows, agree = _judged(members, digests[index])
     cells = [list(row.values()) for row in rows]
     lines = [" ".join(str(value) for value in row if value) for row in cells]
-    lines.append(
-        f"index {index}: " + ("all states agree" if agree else "states differ, or hashes are missing")
-    )
+    lines.append(f"index {index}: " + ("all states agree" if agree else "states differ, or hashes are missing"))
     header = ("NODE ID", "CLIENT ADDR", "SHA256", "VERDICT")
     show(settings.format(), {"index": index, "agree": agree, "nodes": rows}, header, cells, lines)
     if not agree:
@@ -94,7 +92,10 @@ def collect_reports(store: MetadataStore, members: Members, deadline: float) -> 
 
 
 def _start(store: MetadataStore, deadline: float) -> int:
-    """Request a digest and return its index. Nodes of release 0.2.0 and older reject the request while they are hashing."""
+    """Request a digest and return its index.
+
+    Nodes of release 0.2.0 and older reject the request while they are hashing.
+    """
     from danube_raft.errors import Overloaded
 
     while True:
@@ -131,7 +132,5 @@ def _judged(members: Members, reports: dict[int, Report]) -> tuple[list[dict[str
         else:
             judged = "agrees" if verdict.settled else "no majority"
         sha256 = None if report is None else report.sha256.hex()
-        rows.append(
-            {"node_id": node_id, "client_addr": member["client_addr"], "sha256": sha256, "verdict": judged}
-        )
+        rows.append({"node_id": node_id, "client_addr": member["client_addr"], "sha256": sha256, "verdict": judged})
     return rows, verdict.settled and not verdict.differ and reports.keys() >= members.keys()

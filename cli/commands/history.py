@@ -50,7 +50,8 @@ def history(
       danube-raft history /config/limits
       danube-raft history /topics/ --prefix --deletes --summary
 
-    Changes are listed oldest first, including deletes. To undo the change at revision N, run `danube-raft restore` with revision N-1.
+    Changes are listed oldest first, including deletes. To undo the change at revision N, run `danube-raft restore` with
+    revision N-1.
     """
     how = settings.format()
     compacted: list[int] = []

@@ -58,9 +58,7 @@ def show(
     file: Annotated[Path | None, file_argument("A key file. [default: your access key file]")] = None,
     zmq: Annotated[
         bool,
-        typer.Option(
-            "--zmq", help="Print the CURVE keys for a plain ZeroMQ client, including the secret key."
-        ),
+        typer.Option("--zmq", help="Print the CURVE keys for a plain ZeroMQ client, including the secret key."),
     ] = False,
 ) -> None:
     """Show the type and the public keys of a key file.
@@ -81,9 +79,7 @@ def _of_nodes(file: Path) -> dict[str, Any]:
     return {
         "file": str(file),
         "for": "the nodes of a cluster",
-        "client_port": [
-            credentials.public(credentials.derive(each.secret, credentials.CLIENT_PORT)) for each in held
-        ],
+        "client_port": [credentials.public(credentials.derive(each.secret, credentials.CLIENT_PORT)) for each in held],
         "admin": [_z85(each.admin) for each in held],
     }
 
@@ -116,13 +112,9 @@ def add_next(file: ClusterFile) -> None:
 
     held = read_file(file, ClusterKey)
     if len(held) > 1:
-        raise ConfigInvalid(
-            f"{file} already contains a new cluster key: continue with `danube-raft key switch`"
-        )
+        raise ConfigInvalid(f"{file} already contains a new cluster key: continue with `danube-raft key switch`")
     rewrite(file, [*held, ClusterKey(secrets.token_bytes(32), held[0].admin)])
-    line(
-        f"added a new cluster key to {file}. {RESTART}. Then run `danube-raft key refresh` on every access key file"
-    )
+    line(f"added a new cluster key to {file}. {RESTART}. Then run `danube-raft key refresh` on every access key file")
 
 
 @app.command()
@@ -221,9 +213,7 @@ def write_new(files: Mapping[str, Sequence[ClusterKey | UserKey]]) -> None:
 
     for name in files:
         if os.path.lexists(name):
-            raise ConfigInvalid(
-                f"{name} already exists and may be the only copy of a secret: move it away first"
-            )
+            raise ConfigInvalid(f"{name} already exists and may be the only copy of a secret: move it away first")
     for name, held in files.items():
         path = Path(name)
         path.touch(0o600, exist_ok=False)

@@ -1,7 +1,7 @@
 """The retained changes of a key or a prefix, for `danube-raft history` and the web UI.
 
-The history is read through a watch that starts at the oldest retained revision and stops at the revision that was current when
-the read started. A watch is the only read that returns deletes.
+The history is read through a watch that starts at the oldest retained revision and stops at the revision that was
+current when the read started. A watch is the only read that returns deletes.
 """
 
 from __future__ import annotations
@@ -34,9 +34,9 @@ def changes(
 ) -> Iterator[Event]:
     """Yield the retained changes of `key` from revision `since` on, oldest first, including deletes.
 
-    With `prefix`, yields the changes of every key that starts with `key`. Raises Compacted if a compaction overtakes the read
-    after the first event, and Timeout if no node serves the watch. If compacted changes are missing from the result,
-    `on_compacted` finally receives their newest revision.
+    With `prefix`, yields the changes of every key that starts with `key`. Raises Compacted if a compaction overtakes
+    the read after the first event, and Timeout if no node serves the watch. If compacted changes are missing from the
+    result, `on_compacted` finally receives their newest revision.
     """
     from danube_raft.errors import Compacted, Timeout
 
@@ -44,9 +44,7 @@ def changes(
     first, has_started = max(since, compaction_revision(store) + 1), False
     while first <= last:
         try:
-            with store.watch(
-                key, from_revision=first, keys_only=keys_only, puts=puts, exact=not prefix
-            ) as watch:
+            with store.watch(key, from_revision=first, keys_only=keys_only, puts=puts, exact=not prefix) as watch:
                 while (reached := watch.revision) < last:
                     for event in watch.changes(STALLED_MS, up_to=last):
                         if event.revision <= last:

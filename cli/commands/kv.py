@@ -136,9 +136,7 @@ def get(
     key: KeyOrPrefix,
     prefix: PrefixOption = False,
     keys_only: KeysOnlyOption = False,
-    count: Annotated[
-        bool, typer.Option("--count", help="With --prefix, print only the number of keys.")
-    ] = False,
+    count: Annotated[bool, typer.Option("--count", help="With --prefix, print only the number of keys.")] = False,
     limit: Annotated[int | None, count_option("With --prefix, print at most N records.")] = None,
     revision: Annotated[int | None, count_option("Read the state as of revision N.")] = None,
     consistency: ConsistencyOption = None,
@@ -149,9 +147,7 @@ def get(
     Exit code 3 if the key does not exist.
     """
     if raw and (prefix or keys_only):
-        raise typer.BadParameter(
-            "--raw prints a single value and cannot be used with --prefix or --keys-only"
-        )
+        raise typer.BadParameter("--raw prints a single value and cannot be used with --prefix or --keys-only")
     if (limit is not None or count) and not prefix:
         raise typer.BadParameter(f"{'--count' if count else '--limit'} works only with --prefix")
     how = settings.format()
@@ -161,9 +157,7 @@ def get(
             show_result(how, {"count": number}, str(number))
             return
         if prefix:
-            pages = store.pages(
-                key, page_size=limit, revision=revision, keys_only=keys_only, consistency=consistency
-            )
+            pages = store.pages(key, page_size=limit, revision=revision, keys_only=keys_only, consistency=consistency)
             show_records(islice(chain.from_iterable(pages), limit), how)
             return
         record = store.get(key, revision=revision, consistency=consistency)
@@ -239,9 +233,7 @@ def put(
         ),
     ] = None,
     prev: Annotated[bool, typer.Option("--prev", help="Also print the previous value.")] = False,
-    raw: Annotated[
-        bool, typer.Option("--raw", help="Store the bytes of VALUE unchanged instead of as JSON.")
-    ] = False,
+    raw: Annotated[bool, typer.Option("--raw", help="Store the bytes of VALUE unchanged instead of as JSON.")] = False,
 ) -> None:
     """Store a value under a key.
 
@@ -323,16 +315,10 @@ def cas(
             help=f"Omit EXPECTED with --absent or --revision. Each value is {VALUE_HELP}",
         ),
     ],
-    absent: Annotated[
-        bool, typer.Option("--absent", help="Store NEW only if the key does not exist.")
-    ] = False,
-    revision: Annotated[
-        int | None, count_option("Store NEW only if the key was last changed at revision N.")
-    ] = None,
+    absent: Annotated[bool, typer.Option("--absent", help="Store NEW only if the key does not exist.")] = False,
+    revision: Annotated[int | None, count_option("Store NEW only if the key was last changed at revision N.")] = None,
     ttl: Annotated[str | None, time_option("Delete the key after this time.")] = None,
-    raw: Annotated[
-        bool, typer.Option("--raw", help="Treat EXPECTED and NEW as bytes instead of JSON.")
-    ] = False,
+    raw: Annotated[bool, typer.Option("--raw", help="Treat EXPECTED and NEW as bytes instead of JSON.")] = False,
 ) -> None:
     """Compare and swap the value of a key.
 
@@ -386,9 +372,7 @@ def next_id(
     settings: Settings,
     counter: Annotated[
         str,
-        typer.Argument(
-            metavar="COUNTER", help="Name of the counter. A new counter starts at 1.", parser=unicode_of
-        ),
+        typer.Argument(metavar="COUNTER", help="Name of the counter. A new counter starts at 1.", parser=unicode_of),
     ],
     count: Annotated[int, count_option("Allocate N consecutive IDs.")] = 1,
 ) -> None:

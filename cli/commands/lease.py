@@ -29,9 +29,7 @@ app = command_group(
 RENEWALS = 3
 """Number of renewals per TTL."""
 
-LeaseArgument = Annotated[
-    int, typer.Argument(metavar="LEASE", min=1, help="Lease ID, as printed by `lease grant`.")
-]
+LeaseArgument = Annotated[int, typer.Argument(metavar="LEASE", min=1, help="Lease ID, as printed by `lease grant`.")]
 
 
 @app.command()
@@ -40,15 +38,11 @@ def grant(
     settings: Settings,
     ttl: Annotated[
         str,
-        typer.Argument(
-            metavar="TTL", help="Time to live, such as 500ms, 32s or 5m. A bare number means seconds."
-        ),
+        typer.Argument(metavar="TTL", help="Time to live, such as 500ms, 32s or 5m. A bare number means seconds."),
     ],
     lease: Annotated[
         int | None,
-        plain_option(
-            "LEASE", "Use this lease ID. [default: the next unused ID]", "--id", min=1, show_default=False
-        ),
+        plain_option("LEASE", "Use this lease ID. [default: the next unused ID]", "--id", min=1, show_default=False),
     ] = None,
 ) -> None:
     """Grant a lease and print its ID.
@@ -126,9 +120,6 @@ def list_leases(settings: Settings) -> None:
 
 
 def _show_leases(leases: list[LeaseInfo], settings: Settings, as_json: object) -> None:
-    rows = [
-        (each.lease, f"{each.ttl_ms / 1_000:g} s", f"{each.left_ms / 1_000:g} s", each.keys)
-        for each in leases
-    ]
+    rows = [(each.lease, f"{each.ttl_ms / 1_000:g} s", f"{each.left_ms / 1_000:g} s", each.keys) for each in leases]
     lines = [f"{lease}\tleft: {left} of {ttl}\tkeys: {keys}" for lease, ttl, left, keys in rows]
     show(settings.format(), as_json, ("LEASE", "TTL", "LEFT", "KEYS"), rows, lines)

@@ -38,9 +38,7 @@ TtlOption = Annotated[
 ]
 WaitOption = Annotated[
     str | None,
-    time_option(
-        "Maximum time to wait for the lock, or 0 to fail immediately if it is held. [default: unlimited]"
-    ),
+    time_option("Maximum time to wait for the lock, or 0 to fail immediately if it is held. [default: unlimited]"),
 ]
 WhoOption = Annotated[
     bool, plain_option(None, "Show the current holder and exit. Exit code 3 if there is no holder.", "--who")
@@ -69,8 +67,8 @@ def lock(
     Exits with the exit code of the command. If the lock is lost, the command receives SIGTERM, and SIGKILL a third of
     --ttl later.
 
-    In the command's environment, DANUBE_RAFT_LOCK_KEY is the holder's key, and DANUBE_RAFT_LOCK_TOKEN is a fencing token:
-    the create_revision of that key. A transaction that compares the token has no effect once the lock is lost.
+    In the command's environment, DANUBE_RAFT_LOCK_KEY is the holder's key, and DANUBE_RAFT_LOCK_TOKEN is a fencing
+    token: the create_revision of that key. A transaction that compares the token has no effect once the lock is lost.
     """
     _take_or_show(settings, name, command, ttl, wait, who, break_, None)
 

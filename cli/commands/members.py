@@ -1,7 +1,7 @@
 """`danube-raft members`: list the members of the cluster and change the membership.
 
-The leader handles these requests, whichever node receives them. A change lasts until the affected node has caught up, so
-the commands report their progress on stderr. An interrupted command resumes the change when it is run again.
+The leader handles these requests, whichever node receives them. A change lasts until the affected node has caught up,
+so the commands report their progress on stderr. An interrupted command resumes the change when it is run again.
 """
 
 from __future__ import annotations
@@ -43,9 +43,7 @@ _COLUMNS: Final = (
 VERSIONS_MS = 1_000
 """Time to wait for the versions, which must be queried from each node."""
 
-NodeArgument = Annotated[
-    str, typer.Argument(metavar="NODE", help="Raft address (HOST:PORT) or node ID of the member.")
-]
+NodeArgument = Annotated[str, typer.Argument(metavar="NODE", help="Raft address (HOST:PORT) or node ID of the member.")]
 ForceOption = Annotated[
     bool,
     typer.Option(
@@ -59,9 +57,7 @@ ForceOption = Annotated[
 @with_settings()
 def members(
     settings: Settings,
-    history: Annotated[
-        bool, typer.Option("--history", help="List recent membership changes instead.")
-    ] = False,
+    history: Annotated[bool, typer.Option("--history", help="List recent membership changes instead.")] = False,
 ) -> None:
     """List or change the members of the cluster.
 
@@ -220,9 +216,7 @@ def _show_members(store: MetadataStore, settings: Settings) -> None:
 
 def _versions(rows: list[MemberStatus], settings: Settings) -> dict[str, str]:
     """Return the version of each responding node, by client address."""
-    addresses = [
-        row["client_addr"] for row in rows if row["client_addr"] and row.get("reachable") is not False
-    ]
+    addresses = [row["client_addr"] for row in rows if row["client_addr"] and row.get("reachable") is not False]
     if not addresses:
         return {}
     hasty = replace(settings, timeout_ms=min(settings.timeout_ms, VERSIONS_MS))
@@ -245,10 +239,7 @@ def _show_history(store: MetadataStore, settings: Settings) -> None:
         [change._asdict() for change in changes],
         ("TIME", "ACTION", "RAFT ADDR", "NODE ID", "REASON"),
         rows,
-        (
-            printable(f"{when} {action} {address} (node {node}): {why}")
-            for when, action, address, node, why in rows
-        ),
+        (printable(f"{when} {action} {address} (node {node}): {why}") for when, action, address, node, why in rows),
     )
 
 

@@ -56,8 +56,8 @@ def start(given: Mapping[str, Any]) -> None:
     """Start a node and run it in the foreground.
 
     Ctrl-C or SIGTERM stops the node. Every setting can be specified in the configuration file (data_dir), in an
-    environment variable (DANUBE_RAFT_DATA_DIR) or with --set (--set data_dir=DIR). Common settings also have a dedicated
-    flag. The command line overrides environment variables, which override the file.
+    environment variable (DANUBE_RAFT_DATA_DIR) or with --set (--set data_dir=DIR). Common settings also have a
+    dedicated flag. The command line overrides environment variables, which override the file.
     """
     settings = _settings_of_node(given)
     from danube_raft.node.start import run
@@ -204,9 +204,7 @@ def _recover(node: Config, left: Left | None, yes: str | None) -> None:
     finally:
         directory.release()
     assert new is not None, "a recovered directory has an identity"
-    line(
-        f"{directory.path} now holds node {new.node_id}, the only member of the new cluster {new.cluster_id}"
-    )
+    line(f"{directory.path} now holds node {new.node_id}, the only member of the new cluster {new.cluster_id}")
     if (directory.path / "set-aside").exists():
         line(f"the old files are in {directory.path / 'set-aside'}")
     if (directory.path / "identity.json").stat().st_uid == ROOT:
@@ -244,9 +242,7 @@ def _confirm(node_id: int, typed: str | None) -> None:
         line(f"To start a new cluster from this state, type the node ID, {node_id}:")
         typed = sys.stdin.readline()
     if typed.strip() != str(node_id):
-        raise typer.BadParameter(
-            f"{printable(typed.strip())!r} is not the ID of this node: nothing was changed"
-        )
+        raise typer.BadParameter(f"{printable(typed.strip())!r} is not the ID of this node: nothing was changed")
 
 
 def ask_all(store: MetadataStore, endpoints: Sequence[str]) -> Iterator[list[EndpointStatus]]:

@@ -1,6 +1,7 @@
 """`danube-raft role …` and `danube-raft auth …`: roles with their permissions, and whether the etcd port requires credentials.
 
-These are the roles and the switch of `etcdctl role` and `etcdctl auth`, so either tool may change what the other has created.
+These are the roles and the switch of `etcdctl role` and `etcdctl auth`, so either tool may change what the other has
+created.
 """
 
 from __future__ import annotations

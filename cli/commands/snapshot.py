@@ -52,8 +52,8 @@ def save(
       danube-raft snapshot save - | gzip > backup.snap.gz
 
     The snapshot contains every write that was acknowledged before the command started. The command tries the endpoints
-    in order, and verifies the snapshot before it replaces an existing file. The last 32 bytes of the file are the SHA-256
-    of the preceding bytes. This checksum is also printed.
+    in order, and verifies the snapshot before it replaces an existing file. The last 32 bytes of the file are the
+    SHA-256 of the preceding bytes. This checksum is also printed.
 
     Output to a pipe or a device starts only after the snapshot is complete and verified. Until then, the snapshot is
     stored in $TMPDIR.
@@ -105,7 +105,8 @@ def status(settings: Settings, file: SavedFile) -> None:
     Reads snapshots of danube-raft and of etcd, also from a gzip file or a zip file with one entry. Exit code 11 if the
     file is corrupt.
 
-    `time` is the time of the snapshot's last entry. If the snapshot does not record it, `not_before` may show a lower bound.
+    `time` is the time of the snapshot's last entry. If the snapshot does not record it, `not_before` may show a lower
+    bound.
     """
     from danube_raft.offline.saved_snapshot import load_any
 

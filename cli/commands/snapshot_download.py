@@ -1,7 +1,7 @@
 """`danube-raft snapshot save`: fetch a snapshot from a running node, chunk by chunk, into a file.
 
-All chunks come from one node. The command first sends that node a linearizable read. Once the read returns, the node has
-applied every write that was acknowledged before the command started, so the snapshot contains those writes.
+All chunks come from one node. The command first sends that node a linearizable read. Once the read returns, the node
+has applied every write that was acknowledged before the command started, so the snapshot contains those writes.
 
 The command writes to a temporary file in the target directory, fsyncs it and verifies all checksums. Only then does it
 rename the file, which replaces any existing file.
@@ -63,9 +63,7 @@ def save(store: MetadataStore, file: Path, wait_ms: int, progress: ProgressBar |
         if meta is not None:
             return meta
         found = store.snapshot_take(index)[1]
-    raise Timeout(
-        f"the node replaced its snapshot during each of {REPLACED_MAX} download attempts: try again"
-    )
+    raise Timeout(f"the node replaced its snapshot during each of {REPLACED_MAX} download attempts: try again")
 
 
 def _fetch(store: MetadataStore, found: SavedMeta, file: Path, progress: ProgressBar) -> SnapshotMeta | None:

@@ -72,9 +72,7 @@ def _output(file: Path) -> IO[bytes] | None:
         stream = os.fdopen(os.open(file, os.O_WRONLY), "wb")
     if stream.isatty():
         stream.close()
-        raise typer.BadParameter(
-            "cannot write a snapshot to a terminal: specify a file, or redirect the output"
-        )
+        raise typer.BadParameter("cannot write a snapshot to a terminal: specify a file, or redirect the output")
     return stream
 
 

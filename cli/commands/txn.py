@@ -181,9 +181,7 @@ def _step(item: Item) -> Step[Any]:
         return Nested(_txn(item[transactions.TXN], f"in {transactions.TXN}"))
     name = next((name for name in transactions.STEPS if name in item), None)
     if name is None:
-        raise typer.BadParameter(
-            f"expected a step: one of {', '.join((*transactions.STEPS, transactions.TXN))}"
-        )
+        raise typer.BadParameter(f"expected a step: one of {', '.join((*transactions.STEPS, transactions.TXN))}")
     _, *declared = transactions.STEPS[name].arguments
     others = {key: value for key, value in item.items() if key != name}
     unknown = others.keys() - {argument.name for argument in declared}
@@ -261,7 +259,5 @@ def _result(name: str, key: str, result: tuple[Any, ...]) -> tuple[Item, list[tu
     plain = {"removed": first}
     if others and others[0] is not None:
         previous = others[0]
-        plain["previous"] = (
-            list(map(plain_record, previous)) if isinstance(previous, tuple) else plain_record(previous)
-        )
+        plain["previous"] = list(map(plain_record, previous)) if isinstance(previous, tuple) else plain_record(previous)
     return plain, [(key, f"{first} removed")]

@@ -4,7 +4,8 @@ A user is a name with paths and roles. It may have a password, and an access key
 broker or a host. A generated access key is written to a file that only its owner can read. The nodes receive only the
 public key, so the file is the only copy of the secret.
 
-A password is read from a prompt or from standard input. It is never an argument, because all users of a host can read command lines.
+A password is read from a prompt or from standard input. It is never an argument, because all users of a host can read
+command lines.
 """
 
 from __future__ import annotations
@@ -52,9 +53,7 @@ Read = Annotated[
 ]
 Write = Annotated[
     list[str] | None,
-    typer.Option(
-        "--write", metavar="PATH", help="Grant read and write access to a path, specified as for --read."
-    ),
+    typer.Option("--write", metavar="PATH", help="Grant read and write access to a path, specified as for --read."),
 ]
 Admin = Annotated[
     bool, typer.Option("--admin", help="Grant all permissions, including user and membership management.")
@@ -236,9 +235,7 @@ def revoke_role(settings: Settings, name: Name, role: Role) -> None:
 
 @app.command("set")
 @with_settings()
-def set_rights(
-    settings: Settings, name: Name, read: Read = None, write: Write = None, admin: Admin = False
-) -> None:
+def set_rights(settings: Settings, name: Name, read: Read = None, write: Write = None, admin: Admin = False) -> None:
     """Replace the path permissions of a user.
 
     The user's access keys, password and roles are not changed.
@@ -306,13 +303,11 @@ def enable_copies(settings: Settings) -> None:
     line(f"user copies are enabled; copies created: {count}")
 
 
-def _add_key(
-    settings: Settings, name: str, holder: str, path: str, begin: Callable[[MetadataStore], None]
-) -> None:
+def _add_key(settings: Settings, name: str, holder: str, path: str, begin: Callable[[MetadataStore], None]) -> None:
     """Generate an access key, write it to a file, and register its public key. `begin` runs before the registration.
 
-    The file is written first, so that the cluster never accepts an access key whose secret is lost. It is deleted if the
-    cluster rejects the request.
+    The file is written first, so that the cluster never accepts an access key whose secret is lost. It is deleted if
+    the cluster rejects the request.
     """
     from danube_raft.client.core.keyring import find
     from danube_raft.errors import ConfigInvalid, Rejected
@@ -338,9 +333,7 @@ def _add_key(
         Path(path).unlink()
         raise
     whose = f"user {name}" if holder == name else f"user {name} for {holder}"
-    line(
-        f"{path} is the key of {whose}: give the file to its owner, who sets DANUBE_RAFT_KEY_FILE to its path"
-    )
+    line(f"{path} is the key of {whose}: give the file to its owner, who sets DANUBE_RAFT_KEY_FILE to its path")
 
 
 def _users_to_change(store: MetadataStore) -> dict[str, Any]:

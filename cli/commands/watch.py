@@ -1,8 +1,8 @@
 """`danube-raft watch`: print changes as they happen, or run a command for each, until Ctrl-C or --count.
 
-A command receives the event as JSON on stdin, and its type, key and revision in environment variables. The next event is
-handled after the command exits. If the command fails, the watch stops with an error that gives the revision to resume
-from, so that no change is silently missed.
+A command receives the event as JSON on stdin, and its type, key and revision in environment variables. The next event
+is handled after the command exits. If the command fails, the watch stops with an error that gives the revision to
+resume from, so that no change is silently missed.
 """
 
 from __future__ import annotations
@@ -42,9 +42,7 @@ def watch(
     keys_only: KeysOnlyOption = False,
     latest: Annotated[
         bool,
-        typer.Option(
-            "--latest", help="If changes arrive too fast, report only the latest change of each key."
-        ),
+        typer.Option("--latest", help="If changes arrive too fast, report only the latest change of each key."),
     ] = False,
     count: Annotated[int | None, count_option("Exit after N changes.")] = None,
     command: Annotated[
@@ -70,9 +68,7 @@ def watch(
     try:
         with (
             settings.store() as store,
-            store.watch(
-                key, from_revision=from_revision, prev=prev, keys_only=keys_only, latest=latest
-            ) as events,
+            store.watch(key, from_revision=from_revision, prev=prev, keys_only=keys_only, latest=latest) as events,
         ):
             for event in events:
                 if not prefix and event.key != key:

@@ -1,8 +1,9 @@
 """The `doctor` checks for availability: which nodes serve clients, and whether the cluster has a quorum.
 
-- Only the leader observes the Raft links. Its report outweighs a failed connection from this host, which shows only that the
-  advertised client address does not work from here.
-- A node opens its client port after it has joined a cluster. A refused connection therefore does not show that the node is stopped.
+- Only the leader observes the Raft links. Its report outweighs a failed connection from this host, which shows only
+  that the advertised client address does not work from here.
+- A node opens its client port after it has joined a cluster. A refused connection therefore does not show that the node
+  is stopped.
 - No survey can show that a node is lost permanently, so none of these checks advises `node recover` or the
   removal of a member.
 """
@@ -49,14 +50,10 @@ def _is_down(node: SeenNode) -> bool:
 
 def _silent(node: SeenNode, survey: Survey) -> Remark:
     if node.member.get("node_id") in find_conflicts(survey):
-        return Remark(
-            PROBLEM, f"{node.name} is not responding", "leave it stopped until you have chosen a history"
-        )
+        return Remark(PROBLEM, f"{node.name} is not responding", "leave it stopped until you have chosen a history")
     is_in_contact = node.member.get("reachable")
     if not node.silence:
-        return Remark(
-            PROBLEM, f"{node.name} is not serving: {node.error}", _CHECK_ADVERTISED if is_in_contact else ""
-        )
+        return Remark(PROBLEM, f"{node.name} is not serving: {node.error}", _CHECK_ADVERTISED if is_in_contact else "")
     why, step = _SILENCES[node.silence]
     if is_in_contact:
         why = f"it participates in Raft, but {_ADDRESS_FAULTS[node.silence]}"
@@ -70,9 +67,7 @@ def _silent(node: SeenNode, survey: Survey) -> Remark:
         step = "start the node if it is stopped; its log shows why it exited or is restarting"
     elif node.raft_port == HANGS:
         why = "its Raft port is open, but its client port refuses connections"
-        step = (
-            f"it may be starting or waiting for its seed nodes: {_READY}. If it is ready, {_CHECK_ADVERTISED}"
-        )
+        step = f"it may be starting or waiting for its seed nodes: {_READY}. If it is ready, {_CHECK_ADVERTISED}"
     return Remark(PROBLEM, f"{node.name} is not responding: {why}", step)
 
 
@@ -131,9 +126,7 @@ def _unready(node: SeenNode, survey: Survey) -> Iterator[Remark]:
 def nodes(survey: Survey) -> list[Remark]:
     """Check that all nodes respond and are ready. The findings use the same wording as /ready."""
     found = [
-        each
-        for node in survey.nodes
-        for each in (_unready(node, survey) if node.status else [_silent(node, survey)])
+        each for node in survey.nodes for each in (_unready(node, survey) if node.status else [_silent(node, survey)])
     ]
     count, leader = len(survey.nodes), survey.leader
     led = "" if leader is None else f"; {leader.name} is the leader in term {leader.status['term']}"

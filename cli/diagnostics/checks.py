@@ -68,9 +68,7 @@ def learners(survey: Survey) -> list[Remark]:
     found = []
     for node in survey.nodes:
         if node.member.get("kind") == "learner":
-            changed_ms = [
-                change.wall_ms for change in survey.history if change.node_id == node.member["node_id"]
-            ]
+            changed_ms = [change.wall_ms for change in survey.history if change.node_id == node.member["node_id"]]
             age_ms = time.time() * 1_000 - changed_ms[-1] if changed_ms else None
             since = "" if age_ms is None else f" for {shown_time(age_ms)}"
             address = node.member["raft_addr"]
@@ -85,9 +83,7 @@ def learners(survey: Survey) -> list[Remark]:
 def lag(survey: Survey) -> list[Remark]:
     """Report running nodes that lag in replicating or applying the log."""
     found = []
-    known = [
-        (node, behind) for node in survey.answering if (behind := node.member.get("lag_entries")) is not None
-    ]
+    known = [(node, behind) for node in survey.answering if (behind := node.member.get("lag_entries")) is not None]
     for node, entries in known:
         unapplied = node.status.get("commit_index", 0) - node.status.get("applied_index", 0)
         if entries > LAG_ENTRIES:
@@ -111,11 +107,7 @@ def _mean(rows: Sequence[Sequence[float]]) -> tuple[float, float] | None:
     """Return the recent mean and maximum duration, or None without samples. Rows end with count, sum and maximum."""
     measured = [row for row in rows if row[-3]]
     now = [row for row in measured if row[0] <= NOW_MS] or measured[-1:]
-    return (
-        (sum(row[-2] for row in now) / sum(row[-3] for row in now), max(row[-1] for row in now))
-        if now
-        else None
-    )
+    return (sum(row[-2] for row in now) / sum(row[-3] for row in now), max(row[-1] for row in now)) if now else None
 
 
 def disk(survey: Survey) -> list[Remark]:
@@ -126,23 +118,15 @@ def disk(survey: Survey) -> list[Remark]:
         waits_ms, took = node.diagnostics["sync_waits_ms"], _mean(node.diagnostics["syncs"])
         if waits_ms > HANGS_MS:
             found.append(
-                Remark(
-                    PROBLEM, f"an fsync on {node.name} is still pending after {shown_time(waits_ms)}", step
-                )
+                Remark(PROBLEM, f"an fsync on {node.name} is still pending after {shown_time(waits_ms)}", step)
             )
         elif took is not None:
             means.append(took[0])
             level = _level(took[0], SYNC_MS)
             if level != OK or took[1] > HANGS_MS:
-                text = (
-                    f"fsync on {node.name} takes {shown_time(took[0])} on average (max {shown_time(took[1])})"
-                )
+                text = f"fsync on {node.name} takes {shown_time(took[0])} on average (max {shown_time(took[1])})"
                 found.append(Remark(WARNING if level == OK else level, text, step))
-    fine = (
-        f"mean fsync latency is {shown_time(max(means))} on the slowest node"
-        if means
-        else "no fsync measured yet"
-    )
+    fine = f"mean fsync latency is {shown_time(max(means))} on the slowest node" if means else "no fsync measured yet"
     return or_else(found, fine) if _diagnosed(survey) else []
 
 
@@ -173,9 +157,7 @@ def writes(survey: Survey) -> list[Remark]:
             rate += 1_000 * rows[-1][1] / max(1, rows[-2][0] - rows[-1][0])
         took = _mean([row for row in rows if row[0] <= NOW_MS])
         if took is not None and (level := _level(took[0], WRITE_MS)) != OK:
-            text = (
-                f"a write on {node.name} takes {shown_time(took[0])} on average (max {shown_time(took[1])})"
-            )
+            text = f"a write on {node.name} takes {shown_time(took[0])} on average (max {shown_time(took[1])})"
             found.append(
                 Remark(
                     level,
@@ -184,9 +166,7 @@ def writes(survey: Survey) -> list[Remark]:
                 )
             )
     return (
-        or_else(found, f"{rate:,.0f} requests/s; `danube-raft top` lists them by client")
-        if _diagnosed(survey)
-        else []
+        or_else(found, f"{rate:,.0f} requests/s; `danube-raft top` lists them by client") if _diagnosed(survey) else []
     )
 
 
@@ -229,9 +209,7 @@ def memory(survey: Survey) -> list[Remark]:
                     "give its host or container more memory",
                 )
             )
-    return (
-        or_else(found, f"each node has at least {shown_bytes(min(available))} available") if available else []
-    )
+    return or_else(found, f"each node has at least {shown_bytes(min(available))} available") if available else []
 
 
 def descriptors(survey: Survey) -> list[Remark]:
@@ -254,9 +232,7 @@ def descriptors(survey: Survey) -> list[Remark]:
 
 def clocks(survey: Survey) -> list[Remark]:
     """Check clock skew between the nodes. Correctness does not depend on their wall clocks."""
-    known = sorted(
-        [(node.clock_ms, node.answer_ms, node.name) for node in survey.nodes if node.clock_ms is not None]
-    )
+    known = sorted([(node.clock_ms, node.answer_ms, node.name) for node in survey.nodes if node.clock_ms is not None])
     if len(known) < 2:
         return []
     (behind, first_ms, first), (ahead, last_ms, last) = known[0], known[-1]
@@ -301,13 +277,9 @@ def elections(survey: Survey) -> list[Remark]:
     if not recent:
         return [Remark(OK, f"no elections in the last {shown_time(RECENT_MS)}")] if _diagnosed(survey) else []
     newest = recent[0]
-    before = max(
-        (line.term for line in recent if line.event == "elected" and line.term < newest.term), default=0
-    )
+    before = max((line.term for line in recent if line.event == "elected" and line.term < newest.term), default=0)
     losses = (
-        line
-        for line in recent
-        if line.event == "lost" and line.term >= before and line.age_ms - newest.age_ms < NOW_MS
+        line for line in recent if line.event == "lost" and line.term >= before and line.age_ms - newest.age_ms < NOW_MS
     )
     cause = next(losses, newest)
     count = sum(line.event == "elected" for line in recent)
@@ -402,9 +374,7 @@ def backups(survey: Survey) -> list[Remark]:
                 "if this persists, check that backup_dir is responsive",
             )
         ]
-    return or_else(
-        found, f"the latest backup is {shown_time(min(made)[0])} old ({shown_bytes(min(made)[1])})"
-    )
+    return or_else(found, f"the latest backup is {shown_time(min(made)[0])} old ({shown_bytes(min(made)[1])})")
 
 
 def alarms(survey: Survey) -> list[Remark]:
@@ -467,7 +437,5 @@ CHECKS: tuple[Callable[[Survey], list[Remark]], ...] = (
 
 def run_all(survey: Survey) -> list[Result]:
     """Run every check that the survey has data for. Results are sorted by severity, with quorum loss first."""
-    found = [
-        Result(check.__name__.replace("_", " "), *verdict) for check in CHECKS for verdict in check(survey)
-    ]
+    found = [Result(check.__name__.replace("_", " "), *verdict) for check in CHECKS for verdict in check(survey)]
     return sorted(found, key=lambda result: LEVELS.index(result.level))

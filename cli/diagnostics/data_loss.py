@@ -46,9 +46,7 @@ def find_conflicts(survey: Survey) -> dict[int, tuple[str, int]]:
 def _conflict_remarks(survey: Survey) -> list[Remark]:
     conflicts = find_conflicts(survey)
     voters = {node.member["node_id"] for node in survey.nodes if node.member.get("kind") == "voter"}
-    choice = (
-        _CHOOSE_WITH_QUORUM if len(voters - conflicts.keys()) > len(voters) // 2 else _CHOOSE_WITHOUT_QUORUM
-    )
+    choice = _CHOOSE_WITH_QUORUM if len(voters - conflicts.keys()) > len(voters) // 2 else _CHOOSE_WITHOUT_QUORUM
     return [
         Remark(
             PROBLEM,

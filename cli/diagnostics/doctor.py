@@ -29,8 +29,7 @@ def doctor(settings: Settings) -> None:
     results = run_all(survey)
     lines = (
         printable(
-            f"{level.upper() if level == PROBLEM else level:8} {check:12} {text}"
-            + (f" -> {step}" if step else "")
+            f"{level.upper() if level == PROBLEM else level:8} {check:12} {text}" + (f" -> {step}" if step else "")
         )
         for check, level, text, step in results
     )

@@ -26,7 +26,10 @@ def _renamed(text: str, node: SeenNode, survey: Survey) -> str:
 
 
 def election_lines(survey: Survey) -> list[ElectionLine]:
-    """One line per election, newest first. Uses the winner's record, or else the record of the first node that noticed the election."""
+    """One line per election, newest first.
+
+    Uses the winner's record, or else the record of the first node that noticed the election.
+    """
     found: dict[tuple[int, str, str], tuple[bool, ElectionLine]] = {}
     for node in survey.nodes:
         for age_ms, term, event, text in node.diagnostics.get("elections", ()):

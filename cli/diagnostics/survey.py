@@ -78,9 +78,7 @@ class Survey:
     @property
     def leader(self) -> SeenNode | None:
         """The responding leader. If several nodes claim leadership, the node with the highest term."""
-        return max(
-            (node for node in self.nodes if node.leads), key=lambda node: node.status["term"], default=None
-        )
+        return max((node for node in self.nodes if node.leads), key=lambda node: node.status["term"], default=None)
 
     @property
     def leader_name(self) -> str:
@@ -88,15 +86,11 @@ class Survey:
         if self.leader is not None:
             return self.leader.name
         followers = [node.status for node in self.answering if node.status.get("leader_id")]
-        return (
-            self.name_of(max(followers, key=lambda status: status["term"])["leader_id"]) if followers else ""
-        )
+        return self.name_of(max(followers, key=lambda status: status["term"])["leader_id"]) if followers else ""
 
     def name_of(self, node_id: int) -> str:
         """Return a member's client address, or "node ID" if the member is unknown."""
-        return next(
-            (node.name for node in self.nodes if node.member.get("node_id") == node_id), f"node {node_id}"
-        )
+        return next((node.name for node in self.nodes if node.member.get("node_id") == node_id), f"node {node_id}")
 
 
 def at_once(ask: Callable[[T], R], items: Iterable[T]) -> list[R]:
@@ -154,9 +148,7 @@ class Surveyor:
         if not self._members:
             return Survey(list(asked.values()))
         by_id = {node.status["node_id"]: node for node in asked.values() if node.status}
-        asked = self._ask_all(
-            [row["client_addr"] for row in self._members if row["node_id"] not in by_id], asked
-        )
+        asked = self._ask_all([row["client_addr"] for row in self._members if row["node_id"] not in by_id], asked)
         by_id |= {node.status["node_id"]: node for node in asked.values() if node.status}
         if any(row["reachable"] and row["node_id"] not in by_id for row in self._members):
             # The member may have exited just before the survey. The leader has had the time of our timeout to notice.
@@ -174,9 +166,7 @@ class Surveyor:
         if self._wants_diagnostics:
             at_once(_probe_other_port, nodes)
         listed = {node.endpoint for node in nodes}
-        survey = Survey(
-            nodes + [node for node in asked.values() if node.is_foreign and node.endpoint not in listed]
-        )
+        survey = Survey(nodes + [node for node in asked.values() if node.is_foreign and node.endpoint not in listed])
         if survey.leader is not None and any(row["kind"] == "learner" for row in self._members):
             with suppress(DanubeRaftError):
                 survey.history = self._store.member_history()

@@ -59,9 +59,7 @@ class Order(StrEnum):
 
 def _weight(row: dict[str, Any], order: Order) -> tuple[float, float, int]:
     size = row["received_bytes_per_s"] + row["sent_bytes_per_s"]
-    first = (
-        size if order is Order.BYTES else row["watches"] if order is Order.WATCHES else row[f"{order}_per_s"]
-    )
+    first = size if order is Order.BYTES else row["watches"] if order is Order.WATCHES else row[f"{order}_per_s"]
     return first, size, row["watches"]
 
 
@@ -76,7 +74,8 @@ def gather(store: MetadataStore, survey: Survey, order: Order = Order.REQUESTS) 
             if node.status and "version" not in node.status:
                 return DanubeRaftError(f"{node.name} runs 0.1.0, which does not report its load: upgrade it")
             if node.status and "counters" not in node.status:
-                # Only admins receive the counters. The web UI polls, and each rejected request would count as an error on the node.
+                # Only admins receive the counters. The web UI polls, and each rejected request would count as an error
+                # on the node.
                 return PermissionDenied("cannot read the load: this requires the access key of an admin")
             return store.usage(node.endpoint) if node.status else NoConnection(node.error)
         except DanubeRaftError as error:
@@ -98,9 +97,7 @@ def gather(store: MetadataStore, survey: Survey, order: Order = Order.REQUESTS) 
         for row in answer["clients"]
     ]
     prefixes = [
-        ({"prefix": row["prefix"]}, _rates(row, answer), None)
-        for answer in told.values()
-        for row in answer["prefixes"]
+        ({"prefix": row["prefix"]}, _rates(row, answer), None) for answer in told.values() for row in answer["prefixes"]
     ]
     return {
         "window_ms": max(answer["window_ms"] for answer in told.values()),
@@ -144,8 +141,7 @@ def _client(row: Mapping[str, Any]) -> str:
 
 def _figures(row: dict[str, Any]) -> list[str]:
     counts = [
-        f"{rate:,.{0 if rate >= 10 or not rate else 1}f}"
-        for rate in (row[f"{name}_per_s"] for name in RATES[:3])
+        f"{rate:,.{0 if rate >= 10 or not rate else 1}f}" for rate in (row[f"{name}_per_s"] for name in RATES[:3])
     ]
     return [*counts, *(shown_bytes(row[f"{name}_per_s"]) for name in RATES[3:]), f"{row['watches']:,}"]
 
@@ -216,12 +212,7 @@ def top(
             if not is_live:
                 break
             width, height = shutil.get_terminal_size()
-            line(
-                HOME
-                + "\n".join(
-                    cut_to(width, text) for text in lines_of(load, limit or max(1, (height - 8) // 3))
-                )
-            )
+            line(HOME + "\n".join(cut_to(width, text) for text in lines_of(load, limit or max(1, (height - 8) // 3))))
             survey = surveyor.take()
         if how is Format.JSON:
             show_json(load | {table: load[table][:limit] for table in ("clients", "prefixes", "slowest")})

@@ -1,1 +1,4 @@
-"""`danube-raft import`: loads keys from a dump (`dump_format.py`) or from a running etcd (`live_import.py`). Start reading at `command.py`."""
+"""`danube-raft import`: loads keys from a dump (`dump_format.py`) or from a running etcd (`live_import.py`).
+
+Start reading at `command.py`.
+"""

@@ -49,14 +49,10 @@ def import_(
             "--from-etcd",
         ),
     ] = None,
-    follow: Annotated[
-        bool, typer.Option("--follow", help="Keep copying changes from that etcd until Ctrl-C.")
-    ] = False,
+    follow: Annotated[bool, typer.Option("--follow", help="Keep copying changes from that etcd until Ctrl-C.")] = False,
     lease_ttl: Annotated[
         str | None,
-        time_option(
-            "Also import keys that had a lease, and expire them after this time. [default: skip them]"
-        ),
+        time_option("Also import keys that had a lease, and expire them after this time. [default: skip them]"),
     ] = None,
     empty_values: Annotated[
         bool, typer.Option("--empty-values", help="Accept a file in which no key has a value.")
@@ -126,9 +122,7 @@ def _copy(settings: Settings, addresses: str, follow: bool) -> NoReturn:
 
 def _report(found: Export, written: int, how: Format) -> None:
     """Print how many keys were imported and which were skipped."""
-    refused = {
-        key if isinstance(key, str) else shown_key(key): reason for key, reason in found.refused.items()
-    }
+    refused = {key if isinstance(key, str) else shown_key(key): reason for key, reason in found.refused.items()}
     shown = {
         "imported": written + len(found.counters),
         "without_lease_ttl": len(found.entries) - written,
@@ -176,9 +170,7 @@ def _write(store: MetadataStore, entries: list[KeyChange], ttl_ms: int, progress
         for lease in {change.lease for change in batch if change.lease and change.lease not in leases}:
             leases[lease] = store.lease_grant(ttl_ms)
         steps = [
-            Key(key_of(key)).delete()
-            if value is None
-            else Key(key_of(key)).put(value, lease=leases.get(lease, 0))
+            Key(key_of(key)).delete() if value is None else Key(key_of(key)).put(value, lease=leases.get(lease, 0))
             for key, value, lease, *_ in batch
         ]
         store.txn(when().then(*steps))

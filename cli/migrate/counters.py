@@ -1,6 +1,7 @@
 """Advances counters for `import` and `restore`.
 
-Only `allocate_id` writes a counter, so a counter is advanced by allocating the IDs that it lacks. It can never move back.
+Only `allocate_id` writes a counter, so a counter is advanced by allocating the IDs that it lacks. It can never move
+back.
 """
 
 from __future__ import annotations
@@ -8,7 +9,10 @@ from __future__ import annotations
 from ..options import Settings
 
 COUNTER_MAX = 1 << 40
-"""The highest value to advance to. A request allocates at most a million IDs, so the largest possible value would take weeks."""
+"""The highest value to advance to.
+
+A request allocates at most a million IDs, so the largest possible value would take weeks.
+"""
 REQUESTS_IN_FLIGHT = 500
 
 

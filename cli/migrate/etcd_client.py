@@ -1,7 +1,7 @@
 """A client for any call of the etcd API, with failover and login.
 
-It uses gRPC if the `etcd` extra is installed and the server speaks it, and the JSON gateway otherwise. Calls are retried, so they must be
-idempotent. Threads may share a client.
+It uses gRPC if the `etcd` extra is installed and the server speaks it, and the JSON gateway otherwise. Calls are
+retried, so they must be idempotent. Threads may share a client.
 
 Certificates and credentials come from etcdctl's environment variables: ETCDCTL_CACERT, ETCDCTL_CERT, ETCDCTL_KEY,
 ETCDCTL_USER and ETCDCTL_PASSWORD.
@@ -78,7 +78,10 @@ class EtcdClient:
                     raise
 
     def stream(self, method: EtcdMethod, request: Message, opened: Opened) -> Generator[Message]:
-        """Yield the responses to a request. It uses the server, transport and token of the last `call`, and is not retried."""
+        """Yield the responses to a request.
+
+        It uses the server, transport and token of the last `call`, and is not retried.
+        """
         at = self._current
         transport = self._grpc.get(at) or Gateway(self.servers[at], self._timeout_s)
         return transport.exchange(method, request, self._token or "", opened)

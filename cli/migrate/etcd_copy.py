@@ -1,6 +1,7 @@
 """Maintains the copy of etcd's keys in this cluster: writes them, deletes stale keys, and verifies the result.
 
-The copy overwrites any key that etcd has. It deletes a key that etcd lacks only if an import wrote it last (see `import_record.py`).
+The copy overwrites any key that etcd has. It deletes a key that etcd lacks only if an import wrote it last (see
+`import_record.py`).
 """
 
 from __future__ import annotations
@@ -35,9 +36,7 @@ _RECORDS = RECORDS.encode()
 class Copy:
     """The state of one import run."""
 
-    def __init__(
-        self, source: EtcdSource, store: MetadataStore, leases: LeaseCopy, progress: ProgressBar
-    ) -> None:
+    def __init__(self, source: EtcdSource, store: MetadataStore, leases: LeaseCopy, progress: ProgressBar) -> None:
         self._source = source
         self._store = store
         self._progress = progress
@@ -55,7 +54,10 @@ class Copy:
         """The revision of this cluster before the last `read_all`."""
 
     def read_all(self, revision: int) -> None:
-        """Copy the keys that existed at this revision of etcd, and delete stale keys. The changes after the revision must follow."""
+        """Copy the keys that existed at this revision of etcd, and delete stale keys.
+
+        The changes after the revision must follow.
+        """
         self._started_at = self._store.revision(consistency="linearizable")
         self.keys, self.refused, self.leases.has_lost = set(), {}, False
         self._progress.begin("copying", unit="leases")

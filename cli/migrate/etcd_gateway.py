@@ -72,7 +72,9 @@ class Gateway:
 
     def _explained(self, text: str, status: int) -> str:
         if "CommonName" in text:
-            return f"the JSON gateway of {self._server} rejects client certificates because etcd has users; {NEEDS_GRPC}"
+            return (
+                f"the JSON gateway of {self._server} rejects client certificates because etcd has users; {NEEDS_GRPC}"
+            )
         if "HTTPS" in text and not self._server.tls:
             return f"{self._server} uses TLS; set ETCDCTL_CACERT"
         if status == HTTPStatus.NOT_FOUND:

@@ -1,6 +1,7 @@
 """Calls to etcd over gRPC, on blocking sockets. Importing this module requires the `etcd` extra.
 
-A connection carries one call at a time, so threads share nothing but the list of idle connections. Responses may have any size.
+A connection carries one call at a time, so threads share nothing but the list of idle connections. Responses may have
+any size.
 """
 
 from __future__ import annotations

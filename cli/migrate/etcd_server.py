@@ -1,7 +1,7 @@
 """The address of an etcd server, TLS, and the errors that both transports of the import share.
 
-A transport exchanges messages as dictionaries in the form of etcd's JSON gateway. Fields with default values are absent. In a response, an
-integer may be a string and bytes may be base64, so read them with `int` and `binary`.
+A transport exchanges messages as dictionaries in the form of etcd's JSON gateway. Fields with default values are
+absent. In a response, an integer may be a string and bytes may be base64, so read them with `int` and `binary`.
 """
 
 from __future__ import annotations
@@ -84,7 +84,10 @@ class Server(NamedTuple):
 
 
 def server_at(address: str, variables: Mapping[str, str]) -> Server:
-    """Parse `HOST:PORT` or a URL. Without a scheme, etcdctl's certificate variables turn TLS on. Raises typer.BadParameter."""
+    """Parse `HOST:PORT` or a URL. Without a scheme, etcdctl's certificate variables turn TLS on.
+
+    Raises typer.BadParameter.
+    """
     has_files = variables.get("ETCDCTL_CACERT") or variables.get("ETCDCTL_CERT")
     url = address if "://" in address else f"{'https' if has_files else 'http'}://{address}"
     wrong = typer.BadParameter(f"--from-etcd {address!r}: expected HOST:PORT or https://HOST:PORT")
@@ -93,12 +96,7 @@ def server_at(address: str, variables: Mapping[str, str]) -> Server:
         port = parts.port or PORT
     except ValueError:
         raise wrong from None
-    if (
-        parts.scheme not in ("http", "https")
-        or not parts.hostname
-        or parts.path.strip("/")
-        or re.search(r"\s", url)
-    ):
+    if parts.scheme not in ("http", "https") or not parts.hostname or parts.path.strip("/") or re.search(r"\s", url):
         raise wrong
     return Server(parts.hostname, port, _tls(variables) if parts.scheme == "https" else None)
 

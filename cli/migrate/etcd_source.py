@@ -89,9 +89,7 @@ class EtcdSource(EtcdClient):
                     raise EtcdFailed("the changes that the import needs were compacted", COMPACTED)
                 if message.get("canceled"):
                     raise EtcdFailed(message.get("cancel_reason", "the watch was canceled"), UNAVAILABLE)
-                changes += (
-                    _change(each["kv"], each.get("type") == "DELETE") for each in message.get("events", ())
-                )
+                changes += (_change(each["kv"], each.get("type") == "DELETE") for each in message.get("events", ()))
                 if changes and not message.get("fragment"):
                     yield EtcdEvents(changes[-1].mod_revision, changes)
                     changes = []

@@ -1,13 +1,14 @@
 """Tracks the keys that an import from etcd has written, so that a later run can delete keys that etcd no longer has.
 
-A key belongs to the import if its `mod_revision` is the revision of one of the import's transactions. So a key that a client has created or
-changed in this cluster never does. The revisions are stored as ranges in one JSON record per etcd cluster.
+A key belongs to the import if its `mod_revision` is the revision of one of the import's transactions. So a key that a
+client has created or changed in this cluster never does. The revisions are stored as ranges in one JSON record per etcd
+cluster.
 
-Each transaction of the import also writes the record. Its value lists the earlier revisions and its own `mod_revision` is the latest, so
-the record is exact wherever the import is interrupted.
+Each transaction of the import also writes the record. Its value lists the earlier revisions and its own `mod_revision`
+is the latest, so the record is exact wherever the import is interrupted.
 
-etcd derives its cluster id from its configuration, so unrelated clusters can share an id. A record is therefore used only if it also
-names one of the addresses, and if etcd's revision has not decreased.
+etcd derives its cluster id from its configuration, so unrelated clusters can share an id. A record is therefore used
+only if it also names one of the addresses, and if etcd's revision has not decreased.
 """
 
 from __future__ import annotations
@@ -29,7 +30,10 @@ if TYPE_CHECKING:
 
 RECORDS = "/danube-raft/imports/"
 STORED_RANGES = 1_000
-"""Each write of another client splits a range. Beyond this limit the oldest ranges are not stored, and a later run keeps their keys."""
+"""Each write of another client splits a range.
+
+Beyond this limit the oldest ranges are not stored, and a later run keeps their keys.
+"""
 
 
 class ImportRecord:
@@ -55,9 +59,7 @@ class ImportRecord:
             return
         with suppress(ValueError, KeyError, TypeError):
             stored = json.loads(record.raw or b"")
-            is_same_etcd = (
-                self._servers & set(stored["servers"]) and stored["etcd_revision"] <= self._etcd_revision
-            )
+            is_same_etcd = self._servers & set(stored["servers"]) and stored["etcd_revision"] <= self._etcd_revision
             # A record that was exported from another cluster lists the revisions of that cluster.
             if is_same_etcd and stored["cluster_id"] == self._cluster_id:
                 self._servers.update(stored["servers"])

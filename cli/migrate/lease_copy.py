@@ -1,7 +1,7 @@
 """Copies etcd's leases into this cluster with the same IDs and TTLs, so that their owners can keep using them.
 
-A thread renews them for as long as the import runs, independently of how long etcd or a write takes. A lease that etcd no longer has is
-revoked, because its owner could otherwise renew it here and assume that it still holds its locks.
+A thread renews them for as long as the import runs, independently of how long etcd or a write takes. A lease that etcd
+no longer has is revoked, because its owner could otherwise renew it here and assume that it still holds its locks.
 """
 
 from __future__ import annotations

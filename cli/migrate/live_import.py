@@ -1,8 +1,9 @@
 """`danube-raft import --from-etcd`: copies a running etcd, and with `--follow` also its later changes.
 
-Clients keep writing while the keys are listed, so the pages show different revisions. A watch starts before the first page, and its changes
-are applied in order after the last page. A compaction therefore affects the import only if the watch is interrupted or falls behind. All
-keys are then read again. No watch shows users and roles, so they are copied after the keys, and again when `--follow` stops.
+Clients keep writing while the keys are listed, so the pages show different revisions. A watch starts before the first
+page, and its changes are applied in order after the last page. A compaction therefore affects the import only if the
+watch is interrupted or falls behind. All keys are then read again. No watch shows users and roles, so they are copied
+after the keys, and again when `--follow` stops.
 
 The import reports success only after it has verified that no copied key or lease has changed in this cluster.
 """
@@ -71,7 +72,10 @@ class WatchThread:
         Thread(target=self._receive, args=(source, first), daemon=True).start()
 
     def take(self, timeout_s: float) -> EtcdEvents | None:
-        """Remove all buffered changes; None: there were none in time. Raises EtcdFailed after the last change of a failed watch."""
+        """Remove all buffered changes; None: there were none in time.
+
+        Raises EtcdFailed after the last change of a failed watch.
+        """
         with self._changed:
             self._changed.wait_for(lambda: self._buffer or self._failure, timeout_s)
             if not self._buffer:
@@ -149,9 +153,7 @@ class Follower:
                     "kept; running the import again would overwrite them"
                 )
             if copy.leases.has_lost:
-                warn(
-                    "copied leases expired in this cluster before the import could renew them; copying all keys again"
-                )
+                warn("copied leases expired in this cluster before the import could renew them; copying all keys again")
 
     def catch_up(self, at_least_s: float) -> bool:
         """Apply all changes up to now, and keep applying changes for this long. Returns False if a lease was lost."""
@@ -166,7 +168,8 @@ class Follower:
                 self._must_read = False
             self._apply(self._source.revision(), time.monotonic() + at_least_s)
         except (EtcdFailed, DanubeRaftError) as error:
-            # A new watch delivers the changes again that were taken but not applied. A failed write may or may not be applied.
+            # A new watch delivers the changes again that were taken but not applied. A failed write may or may not be
+            # applied.
             self.close()
             self._must_read |= not isinstance(error, EtcdFailed) or error.code == COMPACTED
             raise

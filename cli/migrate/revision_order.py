@@ -1,10 +1,12 @@
 """The order and the transactions in which an import writes keys.
 
-Locks and elections rank their keys by `create_revision`, queues and read-write locks by `mod_revision`. Keys that are written in one
-transaction share a revision, so two waiters would both hold their lock. One transaction per key would be too slow for a large store.
+Locks and elections rank their keys by `create_revision`, queues and read-write locks by `mod_revision`. Keys that are
+written in one transaction share a revision, so two waiters would both hold their lock. One transaction per key would be
+too slow for a large store.
 
-So only *ranked* keys keep their order: keys with a lease, and the items of etcd's queue recipe, which are named after a time in
-nanoseconds. Keys of one lease have one owner, and may share a revision. All other keys fill up the transactions.
+So only *ranked* keys keep their order: keys with a lease, and the items of etcd's queue recipe, which are named after a
+time in nanoseconds. Keys of one lease have one owner, and may share a revision. All other keys fill up the
+transactions.
 """
 
 from __future__ import annotations
@@ -23,7 +25,10 @@ _QUEUE_ITEM = re.compile(rb"/[12][0-9]{18}\Z")
 
 
 class KeyChange(NamedTuple):
-    """A put, or a delete if `value` is None. `lease` is 0 if the key has none. The revisions are those of the source."""
+    """A put, or a delete if `value` is None.
+
+    `lease` is 0 if the key has none. The revisions are those of the source.
+    """
 
     key: bytes
     value: bytes | None
@@ -49,8 +54,8 @@ def rank(change: KeyChange) -> tuple[str, int] | None:
 def replay(ranked: Iterable[KeyChange]) -> list[KeyChange]:
     """The changes that recreate these keys in the order of both their revisions.
 
-    An existing key would keep its `create_revision`, so all keys are deleted first. The newest go first, so that no waiter is ever at the
-    head of its queue.
+    An existing key would keep its `create_revision`, so all keys are deleted first. The newest go first, so that no
+    waiter is ever at the head of its queue.
     """
     keys = sorted(ranked, key=attrgetter("create_revision"))
     puts = [key._replace(mod_revision=key.create_revision) for key in keys]
@@ -62,7 +67,10 @@ def replay(ranked: Iterable[KeyChange]) -> list[KeyChange]:
 
 
 def batches(changes: Iterable[KeyChange], steps: int = MAX_STEPS) -> Iterator[list[KeyChange]]:
-    """Split changes into transactions, in order. Of consecutive puts of a key in one transaction, only the last is kept."""
+    """Split changes into transactions, in order.
+
+    Of consecutive puts of a key in one transaction, only the last is kept.
+    """
     batch: dict[bytes, KeyChange] = {}
     size, batch_rank = 0, None
     for change in changes:

@@ -1,8 +1,9 @@
 """The users and roles that `import --from-etcd` copies.
 
 - etcd's API reveals no password hashes, so copied users have no password.
-- A user or role that differs from etcd's is changed only if this run wrote it and nothing else has changed it since. Any other is kept and
-  reported. A kept role is not granted to any user, because its permissions differ from those in etcd.
+- A user or role that differs from etcd's is changed only if this run wrote it and nothing else has changed it since.
+  Any other is kept and reported. A kept role is not granted to any user, because its permissions differ from those in
+  etcd.
 - Authentication is never enabled here, because no user could log in.
 - A failure does not fail the import of the keys. It is reported.
 """
@@ -106,8 +107,7 @@ class UserCopy:
             raise PermissionDenied("adding them to this cluster requires admin permission; use admin.key")
         roles_here = {
             name: frozenset(
-                Permission(bytes_of(each["key"]), bytes_of(each["end"] or ""), each["access"])
-                for each in found
+                Permission(bytes_of(each["key"]), bytes_of(each["end"] or ""), each["access"]) for each in found
             )
             for name, found in store.roles().items()
         }
@@ -119,9 +119,7 @@ class UserCopy:
             # A user who already has the kept role keeps it.
             wanted[name] |= granted & users_here.get(name, frozenset())
             if withheld := ", ".join(sorted(granted - wanted[name])):
-                self._not_copied[f"roles of user {name}"] = (
-                    f"{withheld} would grant different permissions than in etcd"
-                )
+                self._not_copied[f"roles of user {name}"] = f"{withheld} would grant different permissions than in etcd"
         copied_users = self._copy("user", wanted, users_here, self._written_users, self._change_user)
         here = store.users()
         return {
@@ -138,7 +136,10 @@ class UserCopy:
         written: dict[str, frozenset[T]],
         change: Callable[[str, frozenset[T] | None, frozenset[T]], None],
     ) -> list[str]:
-        """Make the users or the roles here equal to etcd's where that is allowed. Returns the names that are equal now."""
+        """Make the users or the roles here equal to etcd's where that is allowed.
+
+        Returns the names that are equal now.
+        """
         equal = []
         for name in sorted(wanted.keys() | written.keys()):
             old, new = here.get(name), wanted.get(name, frozenset())
@@ -146,9 +147,7 @@ class UserCopy:
                 continue
             if old != new:
                 if old not in (None, written.get(name)):
-                    self._not_copied[f"{kind} {name}"] = (
-                        "it exists here and differs from etcd's, so it was kept"
-                    )
+                    self._not_copied[f"{kind} {name}"] = "it exists here and differs from etcd's, so it was kept"
                     continue
                 try:
                     change(name, old, new)

@@ -1,12 +1,12 @@
 """A local copy of the revision that is being restored, so that an interrupted restore can be run again.
 
-The writes of a restore push old revisions out of the history, possibly including the revision that it restores. The keys
-are therefore saved before the first write, and the file is deleted when the restore is complete. The file is read only if the
-revision is compacted.
+The writes of a restore push old revisions out of the history, possibly including the revision that it restores. The
+keys are therefore saved before the first write, and the file is deleted when the restore is complete. The file is read
+only if the revision is compacted.
 
-Format: a MessagePack stream of `Version` tuples, then the SHA-256 of `_COMPLETE` and that stream. Only the owner can read
-the file. A legacy checkpoint, which release 0.3.0 wrote, has the SHA-256 of the stream alone. Its values are correct, but it
-may lack keys, because that release read revisions in the gap of an imported history.
+Format: a MessagePack stream of `Version` tuples, then the SHA-256 of `_COMPLETE` and that stream. Only the owner can
+read the file. A legacy checkpoint, which release 0.3.0 wrote, has the SHA-256 of the stream alone. Its values are
+correct, but it may lack keys, because that release read revisions in the gap of an imported history.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """The cluster's side of a restore: reads the keys below the prefix, and writes the plan.
 
-Each key is written by its own transaction, which compares the key's `mod_revision` with the previewed one. A key that a client has
-changed since the preview is therefore left alone. The transactions are pipelined.
+Each key is written by its own transaction, which compares the key's `mod_revision` with the previewed one. A key that a
+client has changed since the preview is therefore left alone. The transactions are pipelined.
 
 Every change of the plan ends up in the `Tally`: as done, as a conflict, as rejected, or as unconfirmed.
 """
@@ -152,7 +152,10 @@ def write(scope: Scope, plan: Plan, result: Tally, report: Callable[[int], None]
 
 
 def _groups(changes: list[KeyRestore]) -> Iterator[list[KeyRestore]]:
-    """Split the changes into groups that may be applied in any order. The items of a queue come last, in their original order."""
+    """Split the changes into groups that may be applied in any order.
+
+    The items of a queue come last, in their original order.
+    """
     unordered, queued = [], []
     for change in changes:
         if change.wanted is not None and is_queue_item(change.key):

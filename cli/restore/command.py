@@ -1,4 +1,7 @@
-"""The options of `danube-raft restore`. The rest of the package is imported when the command runs, so that `--help` stays fast."""
+"""The options of `danube-raft restore`.
+
+The rest of the package is imported when the command runs, so that `--help` stays fast.
+"""
 
 from __future__ import annotations
 
@@ -13,9 +16,7 @@ from .past_state import BackupOption, RevisionOption
 @with_settings(timeout="30s")
 def restore(
     settings: Settings,
-    prefix: Annotated[
-        str, typer.Argument(metavar="PREFIX", help="Restore the keys with this prefix.", parser=key_of)
-    ],
+    prefix: Annotated[str, typer.Argument(metavar="PREFIX", help="Restore the keys with this prefix.", parser=key_of)],
     revision: RevisionOption = None,
     backup: BackupOption = None,
     exact: Annotated[bool, plain_option(None, "Treat PREFIX as a single key.", "--exact")] = False,
@@ -24,9 +25,7 @@ def restore(
     ] = False,
     include_leased: Annotated[
         bool,
-        plain_option(
-            None, "Also change or delete keys that another live lease or TTL holds now.", "--include-leased"
-        ),
+        plain_option(None, "Also change or delete keys that another live lease or TTL holds now.", "--include-leased"),
     ] = False,
     dry_run: Annotated[bool, plain_option(None, "List every change and write nothing.", "--dry-run")] = False,
     yes: Annotated[bool, plain_option(None, "Do not ask for confirmation.", "--yes", "-y")] = False,
@@ -39,8 +38,8 @@ def restore(
       danube-raft restore /topics/ --from backup.snap --only-missing
 
     Works on a running cluster. Shows a preview and asks for confirmation. Keys created since that revision are deleted,
-    unless you pass --only-missing. The changes are ordinary writes, one for each key. If the command is interrupted, run
-    it again.
+    unless you pass --only-missing. The changes are ordinary writes, one for each key. If the command is interrupted,
+    run it again.
 
     Skips users, locks, keys whose lease has expired, keys that another live lease holds now, and counters that would
     move back. The preview lists them, and warns if the restore cannot be undone. Exit code 1 if you decline, or if a

@@ -52,15 +52,14 @@ def explained_revision(revision: int | None) -> Iterator[None]:
             FAILED,
         )
     except FutureRevision as error:
-        raise typer.BadParameter(
-            f"--revision {revision}: the cluster is at revision {error.details}"
-        ) from None
+        raise typer.BadParameter(f"--revision {revision}: the cluster is at revision {error.details}") from None
 
 
 class Backup:
     """A verified backup file, read at its last revision or at an earlier revision that it retains.
 
-    Raises typer.BadParameter if the file is missing or lacks the revision, and the errors of `load_any` if it is corrupt.
+    Raises typer.BadParameter if the file is missing or lacks the revision, and the errors of `load_any` if it is
+    corrupt.
     """
 
     def __init__(self, file: Path, revision: int | None) -> None:

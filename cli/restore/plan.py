@@ -7,8 +7,8 @@ Rules:
 - A key that had a lease is restored only under that same lease, while the lease is alive.
 - A key that another live lease holds now is neither changed nor deleted, unless the operator requests it. The client
   with that lease relies on the key, for example to be the leader or a member of a group.
-- Lock keys and users are never written. Restoring a lock key would queue a waiter that no client waits for, and deleting one would
-  release a lock that a client still holds.
+- Lock keys and users are never written. Restoring a lock key would queue a waiter that no client waits for, and
+  deleting one would release a lock that a client still holds.
 """
 
 from __future__ import annotations
@@ -78,11 +78,7 @@ class KeyRestore(NamedTuple):
     @property
     def keeps_lease(self) -> bool:
         """Whether the key has a lease now, and has the same lease afterwards."""
-        return (
-            self.wanted is not None
-            and self.current is not None
-            and self.wanted.lease == self.current.lease != 0
-        )
+        return self.wanted is not None and self.current is not None and self.wanted.lease == self.current.lease != 0
 
     @property
     def takes_from_lease(self) -> bool:
@@ -177,11 +173,7 @@ def _paired(wanted: Iterable[Version], current: Iterable[Version]) -> Iterator[K
 
 def _compare_counter(plan: Plan, change: KeyRestore) -> None:
     key, old, new = change
-    if (
-        old is None
-        or not old.is_counter
-        or (new is not None and new.is_counter and int(new.value) > int(old.value))
-    ):
+    if old is None or not old.is_counter or (new is not None and new.is_counter and int(new.value) > int(old.value)):
         plan.skip(Skip.COUNTER, key)
     elif (new is not None and not new.is_counter) or int(old.value) > COUNTER_MAX:
         plan.skip(Skip.COUNTER_CONFLICT, key)

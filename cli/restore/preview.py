@@ -41,10 +41,7 @@ def plan_lines(plan: Plan, undo_limits: list[UndoLimit], *, is_complete: bool) -
 
 def plan_fields(plan: Plan, undo_limits: list[UndoLimit]) -> dict[str, Any]:
     """The result of `--dry-run` as JSON."""
-    listed = {
-        action.value: [_plain(change.key) for change in changes]
-        for action, changes in _by_action(plan).items()
-    }
+    listed = {action.value: [_plain(change.key) for change in changes] for action, changes in _by_action(plan).items()}
     return listed | _common_fields(plan) | {"undo_limits": [limit.name.lower() for limit in undo_limits]}
 
 

@@ -30,12 +30,8 @@ from ..output import line
 @with_settings("endpoints", "timeout", "key_file", timeout=LOOK_TIMEOUT)
 def ui(
     settings: Settings,
-    port: Annotated[
-        int, plain_option("PORT", "Port on 127.0.0.1; 0 picks a free port.", min=0, max=65_535)
-    ] = 0,
-    no_browser: Annotated[
-        bool, typer.Option("--no-browser", help="Print the URL without opening a browser.")
-    ] = False,
+    port: Annotated[int, plain_option("PORT", "Port on 127.0.0.1; 0 picks a free port.", min=0, max=65_535)] = 0,
+    no_browser: Annotated[bool, typer.Option("--no-browser", help="Print the URL without opening a browser.")] = False,
 ) -> None:
     """Open the web UI in your browser.
 
@@ -84,9 +80,7 @@ def _way_in(address: str) -> Iterator[str]:
     home = os.path.expanduser("~")  # noqa: PTH111 -- Path.home raises for a user without one
     place = home if os.access(home, os.W_OK) else None
     with NamedTemporaryFile("w", dir=place, prefix="danube-raft-ui-", suffix=".html") as file:
-        file.write(
-            f'<!doctype html><meta http-equiv="refresh" content="0; url={address}"><title>danube-raft</title>'
-        )
+        file.write(f'<!doctype html><meta http-equiv="refresh" content="0; url={address}"><title>danube-raft</title>')
         file.flush()
         yield Path(file.name).as_uri()
 

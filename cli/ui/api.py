@@ -127,9 +127,7 @@ class Answers:
         if rights.lacks(permissions.read_prefix((key_of(prefix),))) is None:
             return None
         paths = {path.removesuffix("*").encode() for path in (*me["read"], *me["write"])}
-        paths |= {
-            path.encode() + b"/" for path in (*me["read"], *me["write"]) if not path.endswith(("*", "/"))
-        }
+        paths |= {path.encode() + b"/" for path in (*me["read"], *me["write"]) if not path.endswith(("*", "/"))}
         granted = (each for role in (rights.roles or {}).values() for each in role)
         paths |= {each.key for each in granted if each.access != WRITE_ACCESS}
         return sorted(path for path in paths if path.startswith(prefix))
@@ -140,11 +138,7 @@ class Answers:
             return [key_of(prefix)]
         rights = self._rights()[1]
         whole = [path for path in paths if rights.lacks(permissions.read_prefix((key_of(path),))) is None]
-        return [
-            key_of(path)
-            for path in whole
-            if not any(path.startswith(other) for other in whole if other != path)
-        ]
+        return [key_of(path) for path in whole if not any(path.startswith(other) for other in whole if other != path)]
 
     # ---------------------------------------------------------------- the cluster
 
@@ -161,7 +155,10 @@ class Answers:
         }
 
     def me(self, _: Query) -> dict[str, Any]:
-        """The user of the access key, and its roles. The name is empty for the cluster's admin and without access keys."""
+        """The user of the access key, and its roles.
+
+        The name is empty for the cluster's admin and without access keys.
+        """
         me = self._store.whoami()
         return {"user": me["user"], "roles": list(me.get("roles", ()))}
 
@@ -203,8 +200,7 @@ class Answers:
         if paths is not None:
             whole = set(map(bytes_of, self._readable_prefixes(prefix)))
             entries = [
-                {**key_json(path), "keys": self._store.count(key_of(path)) if path in whole else None}
-                for path in paths
+                {**key_json(path), "keys": self._store.count(key_of(path)) if path in whole else None} for path in paths
             ]
             return {"prefix": key_json(prefix), "entries": entries, "next": None, "keys": None}
         start: bytes | None = max(prefix, key_field(query, "start"))
@@ -221,9 +217,7 @@ class Answers:
 
     def _entries(self, prefix: bytes, start: bytes, limit: int) -> tuple[list[dict[str, Any]], bytes | None]:
         """Group the next keys into entries. Also returns the key to continue from, or None at the end."""
-        records = self._store.range(
-            key_of(start), prefix_end(key_of(prefix)), limit=limit + 1, keys_only=True
-        )
+        records = self._store.range(key_of(start), prefix_end(key_of(prefix)), limit=limit + 1, keys_only=True)
         entries: dict[bytes, int | None] = {}
         """The number of keys in each folder, or None for an entry that is a key."""
         for record in records:
@@ -346,9 +340,7 @@ class Answers:
         """Yield (revision, batch) for the changes below `prefix` after revision `last`, or from now if it is empty."""
         prefix = key_field(query, "prefix")
         first = number(last) + 1 if number(last) else None
-        with self._store.watch(
-            self._readable_prefixes(prefix) or [key_of(prefix)], from_revision=first
-        ) as watch:
+        with self._store.watch(self._readable_prefixes(prefix) or [key_of(prefix)], from_revision=first) as watch:
             sent_at = 0.0
             while not watch.closed:
                 newest: deque[Any] = deque(maxlen=BATCH_EVENTS)
@@ -359,10 +351,7 @@ class Answers:
                     count += len(events)
                 if count or time.monotonic() - sent_at > SILENT_S:
                     sent_at = time.monotonic()
-                    shown = [
-                        {"kind": event.kind, **record_json(event.record, PREVIEW_BYTES // 10)}
-                        for event in newest
-                    ]
+                    shown = [{"kind": event.kind, **record_json(event.record, PREVIEW_BYTES // 10)} for event in newest]
                     yield watch.revision, {"events": shown, "count": count, "is_connected": watch.connected}
 
 

@@ -1,6 +1,7 @@
 """The fields of the web UI's requests and responses.
 
-- Keys and values are arbitrary bytes. A key is sent as `text` for display, and as `id`, its hexadecimal digits, for later requests.
+- Keys and values are arbitrary bytes. A key is sent as `text` for display, and as `id`, its hexadecimal digits, for
+  later requests.
 - A value is sent as text or in base64. Both forms are lossless.
 - Lease IDs are strings, because JavaScript would round them.
 """
@@ -61,10 +62,7 @@ def value_json(raw: bytes | None, limit: int | None = None) -> dict[str, Any]:
 
 def record_json(record: Record, limit: int | None) -> dict[str, Any]:
     """A record, with its value cut to `limit` characters."""
-    numbers = {
-        name: getattr(record, name)
-        for name in ("create_revision", "mod_revision", "version", "created_at_ms")
-    }
+    numbers = {name: getattr(record, name) for name in ("create_revision", "mod_revision", "version", "created_at_ms")}
     return {
         "key": key_json(record.key),
         "value": value_json(record.raw, limit),

@@ -1,8 +1,8 @@
 """Search for a substring in key names.
 
-The store has no index for substrings, so a search scans key names. One request scans at most SCAN_KEYS of them and returns a cursor.
-The browser sends the next request, so the server keeps no state, and a search is cancelled by not continuing it.
-Only ranges that the user may read are scanned. The nodes enforce the permissions in any case.
+The store has no index for substrings, so a search scans key names. One request scans at most SCAN_KEYS of them and
+returns a cursor. The browser sends the next request, so the server keeps no state, and a search is cancelled by not
+continuing it. Only ranges that the user may read are scanned. The nodes enforce the permissions in any case.
 """
 
 from __future__ import annotations
@@ -30,14 +30,20 @@ def matches(key: str | bytes, text: str) -> bool:
 
 
 def _readable_spans(rights: Rights, within: Span) -> list[Span]:
-    """The readable parts of a span, sorted by start. They are not merged, because older nodes reject a range that spans two paths."""
+    """The readable parts of a span, sorted by start.
+
+    They are not merged, because older nodes reject a range that spans two paths.
+    """
     granted = [each for role in (rights.roles or {}).values() for each in role if each.access != WRITE_ACCESS]
     spans = [within] if rights.admin else [*rights.read.spans(), *map(span_of, granted)]
     return sorted((part for span in spans for part in overlap([span], within)), key=lambda span: span[0])
 
 
 def search_page(store: MetadataStore, rights: Rights, query: Query) -> dict[str, Any]:
-    """The next keys below `prefix` that contain `text`, from `start` on. `next` is the following `start`, or None at the end."""
+    """The next keys below `prefix` that contain `text`, from `start` on.
+
+    `next` is the following `start`, or None at the end.
+    """
     within = span_of_prefix(key_of(key_field(query, "prefix")), key_of(key_field(query, "start")))
     spans = _readable_spans(rights, within)
     if not spans:

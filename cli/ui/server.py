@@ -34,7 +34,10 @@ POLICY = (
     "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src data:; "
     "base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
 )
-"""The Content-Security-Policy. Data from the store is never sent with the media type of a script or style, so it cannot run as one."""
+"""The Content-Security-Policy.
+
+Data from the store is never sent with the media type of a script or style, so it cannot run as one.
+"""
 _MEDIA_TYPES = {"html": "text/html", "css": "text/css", "js": "text/javascript"}
 
 
@@ -61,9 +64,7 @@ class PageServer(ThreadingMixIn, TCPServer):
         try:
             super().__init__(("127.0.0.1", port), _PageRequest)
         except OSError as error:
-            raise PortInUse(
-                f"cannot listen on 127.0.0.1:{port}: {error.strerror}; choose another --port"
-            ) from None
+            raise PortInUse(f"cannot listen on 127.0.0.1:{port}: {error.strerror}; choose another --port") from None
         self.answers = answers
         self.files = _static_files()
         self.token = secrets.token_urlsafe(24)
@@ -99,9 +100,7 @@ class _PageRequest(BaseHTTPRequestHandler):
                 return name, dict(parse_qsl(url.query, keep_blank_values=True))
             self._send(HTTPStatus.SEE_OTHER, "text/plain", b"", Location=f"/{self.server.token}/")
             return None
-        self._send(
-            HTTPStatus.NOT_FOUND, "text/plain", b"Not found. Open the URL that `danube-raft ui` printed.\n"
-        )
+        self._send(HTTPStatus.NOT_FOUND, "text/plain", b"Not found. Open the URL that `danube-raft ui` printed.\n")
         return None
 
     def do_GET(self) -> None:
@@ -119,9 +118,7 @@ class _PageRequest(BaseHTTPRequestHandler):
             return
         size = self.headers.get("Content-Length", "")
         if self.headers.get_content_type() != "application/json" or not (size.isascii() and size.isdigit()):
-            self._send_json(
-                HTTPStatus.BAD_REQUEST, {"error": "a write requires a JSON body and a Content-Length"}
-            )
+            self._send_json(HTTPStatus.BAD_REQUEST, {"error": "a write requires a JSON body and a Content-Length"})
         elif len(size) > 10 or int(size) > BODY_MAX_BYTES:
             self._send_json(
                 HTTPStatus.REQUEST_ENTITY_TOO_LARGE,

@@ -1,10 +1,12 @@
 """Earlier versions of a key, and deleted keys, as far as the store's history retains them.
 
-A list of versions has only previews. Each entry names a revision, `at`, at which the whole value can be read (0: the current one).
+A list of versions has only previews. Each entry names a revision, `at`, at which the whole value can be read (0: the
+current one).
 
-Restoring a version is an ordinary write. It cannot move a counter back, because the store rejects every put to a counter, and it
-never grants a lease: an existing key keeps its current lease, and a deleted key returns only with its old lease, if that is still alive.
-A key that another live lease holds now is not restored, because the value would misrepresent the client with that lease.
+Restoring a version is an ordinary write. It cannot move a counter back, because the store rejects every put to a
+counter, and it never grants a lease: an existing key keeps its current lease, and a deleted key returns only with its
+old lease, if that is still alive. A key that another live lease holds now is not restored, because the value would
+misrepresent the client with that lease.
 """
 
 from __future__ import annotations
@@ -43,7 +45,8 @@ def versions_of(store: MetadataStore, key: str | bytes) -> dict[str, Any]:
         found.appendleft(_entry(event.kind, event.record, event.revision))
         total += 1
     versions = list(found)
-    # The write of the oldest value may be compacted, while the value is still readable just before the change that replaced it.
+    # The write of the oldest value may be compacted, while the value is still readable just before the change that
+    # replaced it.
     at = versions[-1]["at"] - 1 if versions else 0
     oldest = None if versions else current
     if at:
@@ -56,7 +59,10 @@ def versions_of(store: MetadataStore, key: str | bytes) -> dict[str, Any]:
 
 
 def version_at(store: MetadataStore, key: str | bytes, at: int) -> Record:
-    """The record at a revision (0: the current one). Raises InvalidArgument if the key did not exist then, and Compacted."""
+    """The record at a revision (0: the current one).
+
+    Raises InvalidArgument if the key did not exist then, and Compacted.
+    """
     record = store.get(key, revision=at or None)
     if record is None:
         raise InvalidArgument(f"the key does not exist at revision {at or store.revision()}")

@@ -426,9 +426,7 @@ class Txn(NamedTuple):
                 f"the transaction was applied, and its conditions {'held' if held else 'did not hold'}, but its results are "
                 "unavailable: the first response was lost, and they were too large for the nodes to keep"
             )
-        return Outcome(
-            held, branch, [step.read(each, codec) for step, each in zip(branch, results, strict=True)]
-        )
+        return Outcome(held, branch, [step.read(each, codec) for step, each in zip(branch, results, strict=True)])
 
 
 class Outcome:

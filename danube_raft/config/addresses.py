@@ -31,11 +31,7 @@ def is_address(address: str) -> bool:
 def split_address(name: str, address: str) -> tuple[str, int]:
     """Split `host:port`. Raises ConfigInvalid."""
     host, colon, port = address.rpartition(":")
-    odd = (
-        not host.isascii()
-        or not _NEVER_IN_A_HOST.isdisjoint(host)
-        or (":" in host and not host.startswith("["))
-    )
+    odd = not host.isascii() or not _NEVER_IN_A_HOST.isdisjoint(host) or (":" in host and not host.startswith("["))
     if not colon or not host or odd or not (port.isascii() and port.isdigit()) or not 1 <= int(port) <= 65535:
         raise ConfigInvalid(f"{name} = {address!r}: expected host:port with a port from 1 to 65535")
     return host, int(port)

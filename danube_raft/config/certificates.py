@@ -19,9 +19,7 @@ def server_context(config: Config) -> ssl.SSLContext:
         context.load_cert_chain(certificate, key or None, password="")
     except (OSError, ValueError) as error:
         hint = "" if key else "; set etcd_key_file, unless the key is in the same file"
-        raise ConfigInvalid(
-            f"etcd_cert_file = {certificate!r} and its key cannot be used: {error}{hint}"
-        ) from None
+        raise ConfigInvalid(f"etcd_cert_file = {certificate!r} and its key cannot be used: {error}{hint}") from None
     if authority:
         context.verify_mode = ssl.CERT_REQUIRED
         # As in etcd, every certificate in the file is a trust anchor, even an intermediate CA.

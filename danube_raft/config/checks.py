@@ -59,10 +59,7 @@ def check(config: Config) -> None:
     _expect(form in ("text", "json"), f"log_format = {form!r}: expected text or json")
     _expect(bool(config.data_dir), "data_dir must not be empty")
     _expect(
-        not (
-            config.backup_dir
-            and Path(config.backup_dir).resolve().is_relative_to(Path(config.data_dir).resolve())
-        ),
+        not (config.backup_dir and Path(config.backup_dir).resolve().is_relative_to(Path(config.data_dir).resolve())),
         f"backup_dir = {config.backup_dir!r} is inside data_dir and would be lost with it: use a directory on another disk",
     )
 
@@ -91,7 +88,10 @@ def _check_key(config: Config) -> None:
 
 
 def _mode(name: str, path: str) -> int:
-    """Return the mode of the file that the setting `name` specifies, or 0 if it does not exist. Raises ConfigInvalid."""
+    """Return the mode of the file that the setting `name` specifies, or 0 if it does not exist.
+
+    Raises ConfigInvalid.
+    """
     try:
         return Path(path).stat().st_mode
     except (FileNotFoundError, NotADirectoryError, ValueError):

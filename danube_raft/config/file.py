@@ -52,9 +52,7 @@ def read(file: Path) -> FileSettings:
     except OSError as error:
         raise ConfigInvalid(f"configuration file {file} cannot be read: {error.strerror or error}") from None
     if empty and is_pipe:
-        raise ConfigInvalid(
-            f"configuration file {file} is an empty pipe: check the command that writes to it"
-        )
+        raise ConfigInvalid(f"configuration file {file} is an empty pipe: check the command that writes to it")
     if empty and is_file:
         log.warning("configuration file %s is empty and specifies no settings", file)
     try:
@@ -108,9 +106,7 @@ def _lines(file: Path, text: str, root: Any) -> dict[str, int]:
         name, line = setting_name(key.value) if key.id == "scalar" else "", key.start_mark.line + 1
         if root.id != "mapping" or not name.isidentifier():
             cause = _cause(text, "unexpected syntax", line)
-            raise ConfigInvalid(
-                f"configuration file {file} must contain lines of the form `setting: value`: {cause}"
-            )
+            raise ConfigInvalid(f"configuration file {file} must contain lines of the form `setting: value`: {cause}")
         if name in lines:
             raise ConfigInvalid(
                 f"configuration file {file} sets {name} twice, in lines {lines[name]} and {line}: remove one of them"

@@ -5,7 +5,8 @@ the settings reference, and the first sentence of each also appears in validatio
 
 `Config` is a plain frozen dataclass, so that child processes can rebuild it without importing the YAML parser.
 
-Limits that affect how an entry is applied are not settings, because all replicas must agree on them: see `kv/limits.py`.
+Limits that affect how an entry is applied are not settings, because all replicas must agree on them: see
+`kv/limits.py`.
 """
 
 from __future__ import annotations
@@ -64,9 +65,7 @@ LOOP = Section("Event loop", unstable=True)
 SNAPSHOTS = Section("Snapshots", unstable=True)
 
 
-def setting(
-    section: Section, default: Any, *, doc: str, low: int | None = None, high: int | None = None
-) -> Any:
+def setting(section: Section, default: Any, *, doc: str, low: int | None = None, high: int | None = None) -> Any:
     """Declare a setting. `low` and `high` are the inclusive bounds of its value."""
     metadata = {"doc": doc, "low": low, "high": high, "section": section.title, "unstable": section.unstable}
     return field(default=default, metadata=metadata)

@@ -76,9 +76,7 @@ def _read_all(found: Mapping[str, Any], places: Mapping[str, str]) -> dict[str, 
         place = places.get(name)
         setting = settings.get(name)
         if setting is None:
-            problems.append(
-                f"unknown setting {name!r}" + (f" in {place}" if place else "") + _hint(name, value)
-            )
+            problems.append(f"unknown setting {name!r}" + (f" in {place}" if place else "") + _hint(name, value))
             continue
         try:
             result[name] = _read_one(setting, value)

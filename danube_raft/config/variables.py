@@ -34,9 +34,7 @@ OTHERS = frozenset(
 )
 """Environment variables that the command line reads, or sets for its child processes."""
 
-_OF_A_SERVICE = re.compile(
-    r"(.+_)?(SERVICE_HOST|SERVICE_PORT(_.+)?|PORT_[0-9]+_(TCP|UDP|SCTP)(_(PROTO|PORT|ADDR))?)"
-)
+_OF_A_SERVICE = re.compile(r"(.+_)?(SERVICE_HOST|SERVICE_PORT(_.+)?|PORT_[0-9]+_(TCP|UDP|SCTP)(_(PROTO|PORT|ADDR))?)")
 _PORT_OF_A_SERVICE = re.compile(r"(.+_)?PORT=(tcp|udp|sctp)://.*")
 
 
@@ -72,7 +70,5 @@ def unread(environment: Mapping[str, str], likeness: float = 0.0) -> list[str]:
         meant = nearest(name.replace("-", "_"), known, likeness or 0.6)
         hint = f"did you mean {PREFIX}{meant.upper()}?" if meant else "see danube-raft node start --help"
         if meant or not likeness:
-            found.append(
-                f"environment variable {variable} has no effect because it matches no setting: {hint}"
-            )
+            found.append(f"environment variable {variable} has no effect because it matches no setting: {hint}")
     return found

@@ -1,7 +1,8 @@
 """Converts between etcd's users and roles and the accounts.
 
-etcd has neither paths nor an admin flag. Writing gives such a user an equivalent role: a generated role for its paths, and `root` for
-the flag. Reading reverses this for each role that the user still has unchanged. A permission that was revoked in etcd stays revoked.
+etcd has neither paths nor an admin flag. Writing gives such a user an equivalent role: a generated role for its paths,
+and `root` for the flag. Reading reverses this for each role that the user still has unchanged. A permission that was
+revoked in etcd stays revoked.
 
 Token secrets are never written. Reading generates new secrets, so clients log in again.
 """
@@ -139,9 +140,7 @@ def _named(
     for key, data in sorted(items, key=lambda item: item[0] != ROOT.encode()):
         name = key_of(key)
         if not isinstance(name, str) or len(key) > MAX_NAME_BYTES:
-            unsupported.append(
-                f"{kind} {shown(key)}: its name is not UTF-8 or is longer than {MAX_NAME_BYTES} bytes"
-            )
+            unsupported.append(f"{kind} {shown(key)}: its name is not UTF-8 or is longer than {MAX_NAME_BYTES} bytes")
         elif count == limit:
             unsupported.append(f"{kind} {shown(key)}: the limit is {limit} {kind}s")
         else:

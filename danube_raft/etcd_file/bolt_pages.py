@@ -5,8 +5,8 @@
     leaf      element: flags 4 | offset 4 | key size 4 | value size 4
     bucket    a value in the root tree: root page 8 | sequence 8. If the root page is 0, a leaf page follows inline
 
-An offset counts from the start of its element. Pages 0 and 1 are meta pages. Commits alternate between them, so the valid meta
-page with the higher transaction id describes the database. No other page has a checksum.
+An offset counts from the start of its element. Pages 0 and 1 are meta pages. Commits alternate between them, so the
+valid meta page with the higher transaction id describes the database. No other page has a checksum.
 
 A snapshot is such a file followed by its SHA-256.
 """

@@ -2,8 +2,8 @@
 
 Rules:
 - The file is read with `pread` and never mapped, because an I/O error in a mapping kills the process.
-- Each page is visited at most once, and the elements of a page must not overlap. Time and memory are therefore linear in the
-  size of the file, whatever it contains.
+- Each page is visited at most once, and the elements of a page must not overlap. Time and memory are therefore linear
+  in the size of the file, whatever it contains.
 - Every structural error raises Corrupt. Corruption inside a value is detected only if the file ends with a SHA-256.
 """
 
@@ -62,9 +62,7 @@ class BoltReader:
         """Empty: the file has no checksum."""
         self._visited = bytearray(self.meta.pages)
         self._pages_read = 0
-        self._buckets = {
-            name: value for flags, name, value in self._tree(self.meta.root) if flags & IS_BUCKET
-        }
+        self._buckets = {name: value for flags, name, value in self._tree(self.meta.root) if flags & IS_BUCKET}
 
     def _metas(self) -> list[BoltMeta]:
         metas = []
@@ -97,7 +95,10 @@ class BoltReader:
         return bucket in self._buckets
 
     def items(self, bucket: bytes) -> Iterator[tuple[bytes, bytes]]:
-        """The keys and values of a bucket, in key order; none if the bucket is missing. A bucket can be read only once."""
+        """The keys and values of a bucket, in key order; none if the bucket is missing.
+
+        A bucket can be read only once.
+        """
         header = self._buckets.get(bucket)
         if header is None:
             return

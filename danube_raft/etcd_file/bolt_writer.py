@@ -2,8 +2,8 @@
 
     meta, meta, empty freelist | for each bucket: leaves, then branches up to its root | the tree of the buckets | SHA-256
 
-The meta pages come first but depend on all other pages. The pages are therefore generated twice, once to count them and once to
-emit them, so that the file needs neither disk space nor memory.
+The meta pages come first but depend on all other pages. The pages are therefore generated twice, once to count them and
+once to emit them, so that the file needs neither disk space nor memory.
 """
 
 from __future__ import annotations
@@ -66,7 +66,10 @@ def _page(number: int, kind: int, elements: int, body: bytes) -> bytes:
 
 
 def _groups(items: Iterable[Item]) -> Iterator[list[Item]]:
-    """Split items into pages. A page has at least two if there are two, because bbolt panics when it rebalances an only child."""
+    """Split items into pages.
+
+    A page has at least two if there are two, because bbolt panics when it rebalances an only child.
+    """
     full: list[Item] = []
     group: list[Item] = []
     used = PAGE.size

@@ -1,7 +1,7 @@
 """The part of the protobuf wire format that etcd's buckets use: varints and length-delimited fields.
 
-The protobuf library is an optional dependency, and recovery must work without it. Integers are unsigned here, so a negative
-int64 appears as its two's complement. The store keeps lease ids in the same form.
+The protobuf library is an optional dependency, and recovery must work without it. Integers are unsigned here, so a
+negative int64 appears as its two's complement. The store keeps lease ids in the same form.
 """
 
 from __future__ import annotations

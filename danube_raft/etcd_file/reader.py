@@ -6,8 +6,8 @@ A file has one of three origins:
     danube-raft           bbolt has never committed to the file. The supplement restores the exact state
     danube-raft → etcd    etcd's buckets are authoritative, and the supplement adds what is still consistent with them
 
-In the last case, etcd's clients may have changed or deleted reserved keys. One additional revision repairs those: a counter never
-decreases, and the record of a user follows the user's roles in etcd.
+In the last case, etcd's clients may have changed or deleted reserved keys. One additional revision repairs those: a
+counter never decreases, and the record of a user follows the user's roles in etcd.
 """
 
 from __future__ import annotations
@@ -115,9 +115,7 @@ class _Reading:
         machine.cluster_ms = extra.cluster_ms
         machine.use_level(limits.FEATURE_LEVEL)
         # etcd rejects reads below a scheduled compaction, and completes the compaction at its next start.
-        oldest = max(
-            _integer(meta, buckets.FINISHED_COMPACTION), _integer(meta, buckets.SCHEDULED_COMPACTION)
-        )
+        oldest = max(_integer(meta, buckets.FINISHED_COMPACTION), _integer(meta, buckets.SCHEDULED_COMPACTION))
         floor = extra.compaction_revision if self._is_original else max(0, oldest - 1)
         machine.history = self._history(floor)
         self._adjust_revisions(oldest)
@@ -171,7 +169,9 @@ class _Reading:
             for key, record in self._machine.history.records.items()
             if len(value := record[VALUE] or b"") + len(bytes_of(key)) > REWRITABLE_BYTES
         )
-        consequence = f"can be read and deleted, but not rewritten, because a request is limited to {REQUEST_BYTES} bytes"
+        consequence = (
+            f"can be read and deleted, but not rewritten, because a request is limited to {REQUEST_BYTES} bytes"
+        )
         for key, size in large[:LISTED_KEYS]:
             self._warnings.append(f"the value of key {shown(key)} has {size} bytes: it {consequence}")
         if len(large) > LISTED_KEYS:
@@ -228,9 +228,7 @@ class _Reading:
         for key, record in history.records.items():
             if record[LEASE] and record[LEASE] not in leases:
                 wanted[key] = record[VALUE]
-                self._warnings.append(
-                    f"key {shown(bytes_of(key))} is rewritten without its lease, which etcd has lost"
-                )
+                self._warnings.append(f"key {shown(bytes_of(key))} is rewritten without its lease, which etcd has lost")
         for name, last_id in self._extra.counters:
             counter = history.records.get(COUNTERS + name)
             value = b"" if counter is None else counter[VALUE] or b""

@@ -1,10 +1,11 @@
 """Converts between etcd's bucket `key`, which lists all retained versions in revision order, and the history.
 
-etcd keeps the events of its compaction revision, and the history does not. As on the etcd port, etcd's revision C is therefore C - 1 here.
-etcd has dropped the versions that those events replaced, so the history has a gap, and reads start at C.
+etcd keeps the events of its compaction revision, and the history does not. As on the etcd port, etcd's revision C is
+therefore C - 1 here. etcd has dropped the versions that those events replaced, so the history has a gap, and reads
+start at C.
 
-Reading keeps every revision number. The compaction revision rises further only if the history exceeds the quota, or if one
-revision changes a key twice, which the history cannot represent.
+Reading keeps every revision number. The compaction revision rises further only if the history exceeds the quota, or if
+one revision changes a key twice, which the history cannot represent.
 
 A version that the store cannot hold is replayed as a delete, so that no older value of its key takes its place.
 If that version is an oversized past value, reads start at the revision that replaced it.
@@ -28,7 +29,10 @@ from danube_raft.wire.byte_key import AnyKey, bytes_of, key_of
 from danube_raft.wire.limits import MAX_INTEGER, MAX_KEY_BYTES, MAX_READ_BYTES
 
 MAX_VALUE_BYTES: Final = MAX_READ_BYTES // 2
-"""etcd can be configured to accept values above our request limit. They are kept as long as a transaction can return them."""
+"""etcd can be configured to accept values above our request limit.
+
+They are kept as long as a transaction can return them.
+"""
 _RESERVED: Final = tuple(map(str.encode, OWN))
 
 
@@ -62,15 +66,17 @@ def write_revisions(history: History) -> Iterator[tuple[bytes, bytes]]:
             yield place, protobuf.encode(bytes_of(key), created, revision, version, value, lease)
     newest = max(history.revision, etcd_compaction_revision(history))
     if newest > max(last, 1):
-        # etcd derives its revision from the last item. `etcdutl snapshot restore --bump-revision` adds the same empty item.
+        # etcd derives its revision from the last item. `etcdutl snapshot restore --bump-revision` adds the same empty
+        # item.
         yield pack_revision(newest), b""
 
 
 class RevisionReader:
     """Builds the history from the bucket.
 
-    Reserved keys are accepted up to `trusted_revision`, because danube-raft wrote those. In etcd they are ordinary keys, so any writer
-    could make itself an admin with one. `created_ms` maps a create revision to its time. Other keys get 0, which means unknown.
+    Reserved keys are accepted up to `trusted_revision`, because danube-raft wrote those. In etcd they are ordinary
+    keys, so any writer could make itself an admin with one. `created_ms` maps a create revision to its time. Other keys
+    get 0, which means unknown.
     """
 
     def __init__(self, trusted_revision: int, created_ms: Mapping[int, int]) -> None:

@@ -1,7 +1,8 @@
 """The bucket `danube-raft`, which holds the state that etcd's buckets cannot represent.
 
-etcd ignores the bucket, but keeps it through restores, defragmentation and snapshots. The supplement may therefore be much older than
-the rest of the file, and `reader.py` uses each part only where etcd's buckets still agree with it. No etcd client can change it.
+etcd ignores the bucket, but keeps it through restores, defragmentation and snapshots. The supplement may therefore be
+much older than the rest of the file, and `reader.py` uses each part only where etcd's buckets still agree with it. No
+etcd client can change it.
 
 No delete in etcd removes anything from the bucket either, so it must never contain a key or a value of the store.
 
@@ -37,7 +38,10 @@ class LeaseDetails(NamedTuple):
     deadline_ms: int
     owner: str
     key_hash: bytes
-    """The SHA-256 of the key of a private lease; empty: the lease is not private. Release 0.3.0 wrote the key itself."""
+    """The SHA-256 of the key of a private lease; empty: the lease is not private.
+
+    Release 0.3.0 wrote the key itself.
+    """
 
     def is_private_to(self, key: bytes) -> bool:
         """Whether this is the private lease of `key`."""

@@ -1,9 +1,10 @@
 """Writes the state as an etcd snapshot.
 
-The file has no storage version, like the files of etcd 3.4 and 3.5, so that those versions and later ones can all restore it.
+The file has no storage version, like the files of etcd 3.4 and 3.5, so that those versions and later ones can all
+restore it.
 
-Leases get no remaining TTL, and start with their full TTL in etcd. Without lease checkpoints, which are off by default, etcd would
-never clear a remaining TTL, and each renewal would extend the lease by only that time.
+Leases get no remaining TTL, and start with their full TTL in etcd. Without lease checkpoints, which are off by default,
+etcd would never clear a remaining TTL, and each renewal would extend the lease by only that time.
 """
 
 from __future__ import annotations
@@ -72,7 +73,10 @@ def _lease_details(lease: LeaseState) -> LeaseDetails:
 
 
 def _redact(result: Result) -> Result:
-    """A cached result without its records. A retry gets the same response as if the result had been too large to cache."""
+    """A cached result without its records.
+
+    A retry gets the same response as if the result had been too large to cache.
+    """
     return without_records(result) if any(records_in(result[2])) else result
 
 

@@ -69,9 +69,7 @@ def _decompressed(data: bytes, encoding: str) -> bytes:
         text = f"grpc: received message after decompression larger than max {MESSAGE_BYTES}"
         raise _Undecodable(Status.RESOURCE_EXHAUSTED, text)
     if not decompressor.eof or decompressor.unused_data:
-        raise _Undecodable(
-            Status.INTERNAL, "grpc: failed to decompress the message: it is not one gzip member"
-        )
+        raise _Undecodable(Status.INTERNAL, "grpc: failed to decompress the message: it is not one gzip member")
     return message
 
 
@@ -137,9 +135,7 @@ class GrpcCall:
             return
         self._data = b"" if exchange.is_over or exchange.is_working else data[place:]
         if not exchange.hold(len(self._data)) and self._data:
-            self.finish(
-                status=Status.RESOURCE_EXHAUSTED, text="grpc: too many incomplete messages on this connection"
-            )
+            self.finish(status=Status.RESOURCE_EXHAUSTED, text="grpc: too many incomplete messages on this connection")
 
     def _end(self) -> None:
         if self._data and not self.exchange.is_over:

@@ -98,12 +98,7 @@ def _without_timeout(block: bytes) -> tuple[bytes, int | None]:
     start = place + len(_TIMEOUT_NAME)
     # The name must follow a "literal with a new name" byte, and precede the length of a short value, which may be
     # Huffman-coded.
-    if (
-        place < 1
-        or block[place - 1] not in (0x00, 0x10, 0x40)
-        or start >= len(block)
-        or block[start] & 0x7F == 0x7F
-    ):
+    if place < 1 or block[place - 1] not in (0x00, 0x10, 0x40) or start >= len(block) or block[start] & 0x7F == 0x7F:
         return block, None
     end = start + 1 + (block[start] & 0x7F)
     value = block[start + 1 : end]

@@ -63,9 +63,7 @@ class Exchange1(Exchange):
 class Http1:
     """The server side of an HTTP/1.1 connection."""
 
-    def __init__(
-        self, write: Callable[[bytes], None], serve: Serve, caller: Caller, close: Callable[[], None]
-    ) -> None:
+    def __init__(self, write: Callable[[bytes], None], serve: Serve, caller: Caller, close: Callable[[], None]) -> None:
         self.is_paused = False
         self.unsent = 0
         """Bytes written since the transport paused."""

@@ -218,11 +218,7 @@ class Http2(Streams):
         self._last = number
         if not headers.is_valid:
             raise StreamFault(number, Code.PROTOCOL_ERROR)
-        if (
-            self._leaving
-            or len(self.streams) + self._abandoned >= limits.CALLS
-            or (self.unsent and self._is_full())
-        ):
+        if self._leaving or len(self.streams) + self._abandoned >= limits.CALLS or (self.unsent and self._is_full()):
             # REFUSED_STREAM guarantees that the request was not processed, so the client may retry it.
             raise StreamFault(number, Code.REFUSED_STREAM)
         stream = self.streams[number] = Stream(self, number, headers)

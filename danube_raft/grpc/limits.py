@@ -24,13 +24,22 @@ STALLED_BYTES = 32 << 20
 """The equivalent limit for a client that has read nothing for a second. Above it, a stream is reset if the client sends
 more data while its response is blocked."""
 PORT_BYTES = 288 << 20
-"""Limit on responses and partial messages across all connections. Once a second, the port closes connections until the total fits."""
+"""Limit on responses and partial messages across all connections.
+
+Once a second, the port closes connections until the total fits.
+"""
 CONTROL_FRAMES = 2_000
-"""Frames per second that carry no request: settings, priorities, empty data and pings. The first ping after a response is exempt."""
+"""Frames per second that carry no request: settings, priorities, empty data and pings.
+
+The first ping after a response is exempt.
+"""
 RESET_BURST = 2 * CALLS
 """Streams that a client may reset at once. It may cancel all of its calls, retry them, and cancel them again."""
 RESETS = 5_000
-"""Resets per second by which that allowance recovers. A client that exhausts it loses the connection (rapid reset, CVE-2023-44487)."""
+"""Resets per second by which that allowance recovers.
+
+A client that exhausts it loses the connection (rapid reset, CVE-2023-44487).
+"""
 PREFACE_S = 10.0
 """Timeout for the TLS handshake, and again for the HTTP/2 preface or the head of the first HTTP/1.1 request."""
 SILENT_S = 60.0

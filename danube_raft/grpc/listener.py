@@ -1,8 +1,8 @@
 """Accepts the connections of a port and performs their TLS handshakes.
 
-asyncio's own server fixes its TLS context at the start, discards the cause of a failed handshake, and does not limit the handshakes in
-flight. Here each connection gets the current context, counts against the port's limit from the moment it is accepted, and has its failed
-handshake logged.
+asyncio's own server fixes its TLS context at the start, discards the cause of a failed handshake, and does not limit
+the handshakes in flight. Here each connection gets the current context, counts against the port's limit from the moment
+it is accepted, and has its failed handshake logged.
 """
 
 from __future__ import annotations
@@ -29,8 +29,8 @@ log = logging.getLogger("danube_raft.etcd")
 class Listener:
     """Accepts connections from its creation until `close`. Raises OSError.
 
-    `tls` returns the context for a new connection, or None for no TLS. `has_room` gets the number of accepted connections that have no
-    protocol yet, and returns whether one more may be opened.
+    `tls` returns the context for a new connection, or None for no TLS. `has_room` gets the number of accepted
+    connections that have no protocol yet, and returns whether one more may be opened.
     """
 
     def __init__(

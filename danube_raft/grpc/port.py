@@ -217,9 +217,7 @@ class GrpcPort:
         self._server: Listener | None = None
         self._checks: asyncio.TimerHandle | None = None
 
-    async def listen(
-        self, bound: socket.socket, tls: Callable[[], ssl.SSLContext | None] = lambda: None
-    ) -> None:
+    async def listen(self, bound: socket.socket, tls: Callable[[], ssl.SSLContext | None] = lambda: None) -> None:
         """Accept connections on a bound socket. `tls` returns the context for each new connection. Raises OSError."""
         self._server = Listener(bound, lambda: HttpConnection(self), tls, self._has_room)
         self._check()

@@ -42,7 +42,10 @@ class Alarms:
         self._is_corrupt = CORRUPT_ALARM in kinds
 
     def change(self, member: int, kind: str, is_active: bool) -> bool:
-        """Activate or disarm an alarm. Returns whether its state has changed. Raises InvalidArgument if too many are active."""
+        """Activate or disarm an alarm.
+
+        Returns whether its state has changed. Raises InvalidArgument if too many are active.
+        """
         alarm = member, kind
         if (alarm in self.active) == is_active:
             return False

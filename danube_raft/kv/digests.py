@@ -98,9 +98,7 @@ def judge(reports: Mapping[int, Report], voters: Collection[int]) -> Verdict:
     counts = Counter(report for node_id, report in reports.items() if node_id in voters)
     right = {report.format: report.sha256 for report, count in counts.items() if count > len(voters) // 2}
     hashes = set(reports.values())
-    diverged = [
-        node_id for node_id, (version, sha256) in reports.items() if right.get(version, sha256) != sha256
-    ]
+    diverged = [node_id for node_id, (version, sha256) in reports.items() if right.get(version, sha256) != sha256]
     differ = len({report.format for report in hashes}) < len(hashes)
     silent = sum(node_id not in reports for node_id in voters)
     hopeful = not right and max(counts.values(), default=0) + silent > len(voters) // 2

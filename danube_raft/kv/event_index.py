@@ -27,7 +27,10 @@ from danube_raft.kv.record import KEY
 from danube_raft.kv.spans import Span
 
 RUN_EVENTS = 2_048
-"""Sorting a run takes about a millisecond. The newest run is sorted again when a reader needs events that were added to it."""
+"""Sorting a run takes about a millisecond.
+
+The newest run is sorted again when a reader needs events that were added to it.
+"""
 
 
 class _Run(NamedTuple):

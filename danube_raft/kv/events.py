@@ -225,6 +225,4 @@ def check_complete(history: History, options: EventOptions, after_revision: int)
 
 def compacted(history: History) -> Compacted:
     """Return the error for a reader that needs compacted events."""
-    return Compacted(
-        f"events up to revision {history.compaction_revision} are compacted", history.compaction_revision
-    )
+    return Compacted(f"events up to revision {history.compaction_revision} are compacted", history.compaction_revision)

@@ -234,11 +234,7 @@ class History:
             chain = chains.get(key)
             if chain is None:
                 continue
-            cut = (
-                len(chain)
-                if version[VALUE] is None and version is chain[-1]
-                else self._superseded(chain, version)
-            )
+            cut = len(chain) if version[VALUE] is None and version is chain[-1] else self._superseded(chain, version)
             if cut < len(chain):
                 freed += chain[:cut]
                 del chain[:cut]
@@ -288,9 +284,7 @@ class History:
 
     def _check_from(self, oldest: int, revision: int, watchable: bool) -> None:
         if revision < oldest or (watchable and revision == self.compaction_revision < self.revision):
-            raise Compacted(
-                f"revision {revision} is compacted; the oldest readable revision is {oldest}", oldest
-            )
+            raise Compacted(f"revision {revision} is compacted; the oldest readable revision is {oldest}", oldest)
         if revision > self.revision:
             raise FutureRevision(
                 f"this node has not reached revision {revision} yet; it is at {self.revision}",
@@ -322,9 +316,7 @@ class History:
     def may_have_deleted(self, key: AnyKey, revision: int) -> bool:
         """Whether the absent `key` was deleted after `revision`. Also true if that revision is compacted."""
         chain = self.chains.get(key)
-        return revision < self.compaction_revision or (
-            chain is not None and chain[-1][MOD_REVISION] > revision
-        )
+        return revision < self.compaction_revision or (chain is not None and chain[-1][MOD_REVISION] > revision)
 
     def _before(self, key: AnyKey, revision: int) -> Record | None:
         chain = self.chains.get(key)

@@ -1,10 +1,11 @@
 """A sorted index of keys that adds and removes neighbouring keys in bulk.
 
-`SortedList` stores its values in sorted blocks. It changes them one value at a time, or sorts all values again. A prefix delete and its
-compaction move long runs of neighbouring keys, so `KeyIndex` edits each affected block once. The work depends on the number of changed
-keys, not on the size of the index.
+`SortedList` stores its values in sorted blocks. It changes them one value at a time, or sorts all values again. A
+prefix delete and its compaction move long runs of neighbouring keys, so `KeyIndex` edits each affected block once. The
+work depends on the number of changed keys, not on the size of the index.
 
-This needs private fields of `SortedList`. `tests/kv/test_key_index.py` checks the library's own invariants after every change.
+This needs private fields of `SortedList`. `tests/kv/test_key_index.py` checks the library's own invariants after every
+change.
 """
 
 from __future__ import annotations
@@ -41,9 +42,7 @@ class KeyIndex(SortedList):  # type: ignore[misc]  # the library has no type ann
         else:
             self._edit_blocks(keys, _delete)
 
-    def _edit_blocks(
-        self, keys: Sequence[AnyKey], edit: Callable[[list[AnyKey], Sequence[AnyKey]], None]
-    ) -> None:
+    def _edit_blocks(self, keys: Sequence[AnyKey], edit: Callable[[list[AnyKey], Sequence[AnyKey]], None]) -> None:
         """Call `edit` with each affected block and the keys that belong in it."""
         blocks, maxes, start = self._lists, self._maxes, 0
         while start < len(keys):

@@ -33,9 +33,7 @@ class LeaseAccess:
 
     __slots__ = ("_checks_own", "_holder", "_leases", "_progress")
 
-    def __init__(
-        self, leases: Leases, users: Users, session: Owner, level: int, progress: Callable[[], None]
-    ) -> None:
+    def __init__(self, leases: Leases, users: Users, session: Owner, level: int, progress: Callable[[], None]) -> None:
         self._checks_own = level >= KEYS_LEVEL
         self._progress = progress
         self._leases = leases
@@ -60,9 +58,7 @@ class LeaseAccess:
         is_own = lease.owner == holder.user
         if not (is_own or holder.follows_etcd):
             return None
-        is_exempt = (
-            is_own and not self._checks_own and (holder.rights.has_write_paths or not holder.follows_etcd)
-        )
+        is_exempt = is_own and not self._checks_own and (holder.rights.has_write_paths or not holder.follows_etcd)
         if right is not None and not is_exempt:
             self._check_keys(holder, lease, right)
         return lease

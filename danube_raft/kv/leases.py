@@ -112,9 +112,7 @@ class Leases:
         """Create a lease without keys and return its ID: `lease_id`, which must be unused, or the next free ID if 0."""
         return self._begin(ttl_ms, now_ms, private=False, owner=owner, lease_id=lease_id).id
 
-    def _begin(
-        self, ttl_ms: int, now_ms: int, private: bool, owner: str = "", lease_id: int = 0
-    ) -> LeaseState:
+    def _begin(self, ttl_ms: int, now_ms: int, private: bool, owner: str = "", lease_id: int = 0) -> LeaseState:
         if not lease_id:
             while self.next_id in self._by_id:
                 self.next_id += 1

@@ -79,11 +79,7 @@ from danube_raft.wire.transactions import Step
 
 @lru_cache(maxsize=1)
 def _member_ids(packed: bytes) -> frozenset[int]:
-    return (
-        frozenset(member.node_id for member in unpack_configuration(packed).members)
-        if packed
-        else frozenset()
-    )
+    return frozenset(member.node_id for member in unpack_configuration(packed).members) if packed else frozenset()
 
 
 class Machine:
@@ -440,9 +436,7 @@ class Machine:
         return lease.ttl_ms, max(0, lease.deadline_ms - self.cluster_ms), len(lease.keys)
 
     def _leases_of(self, command: Command) -> LeaseAccess:
-        return LeaseAccess(
-            self.leases, self.users, command[SESSION], self.feature_level, self.history.progress
-        )
+        return LeaseAccess(self.leases, self.users, command[SESSION], self.feature_level, self.history.progress)
 
     def _end_lease(self, lease: LeaseState) -> None:
         """Delete a lease, and all of its keys in one revision."""
@@ -484,9 +478,7 @@ class Machine:
         """Create the records of a higher feature level, and switch to it. Raises NewerFormat or InvalidArgument."""
         limits.check_feature_level(level)
         if level > self.feature_level:
-            reserved_at(level).take_over(
-                self.history, self.reserved, sorted(self.users.by_name), self.wall_ms
-            )
+            reserved_at(level).take_over(self.history, self.reserved, sorted(self.users.by_name), self.wall_ms)
             if self.feature_level < 4 <= level:
                 self.unconfirmed = set(self.member_ids)
             self.use_level(level)

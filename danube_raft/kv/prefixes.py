@@ -1,7 +1,7 @@
 """A table of items by key prefix, which finds the items for a key without visiting the others.
 
-A lookup costs one dictionary access for each distinct prefix length up to the length of the key. Adding and removing an item take
-constant time, unless they change the set of lengths.
+A lookup costs one dictionary access for each distinct prefix length up to the length of the key. Adding and removing an
+item take constant time, unless they change the set of lengths.
 """
 
 from __future__ import annotations

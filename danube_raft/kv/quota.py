@@ -40,9 +40,7 @@ def grows(history: History, leases: Leases, command: Command) -> bool:
 
 def steps_grow(steps: tuple[Step, ...]) -> bool:
     """Whether any of these transaction steps needs more space."""
-    return any(
-        step[0] in _GROWING_STEPS or (step[0] == TXN and any(map(steps_grow, step[2:]))) for step in steps
-    )
+    return any(step[0] in _GROWING_STEPS or (step[0] == TXN and any(map(steps_grow, step[2:]))) for step in steps)
 
 
 def renewed_by(history: History, leases: Leases, key: str, value: bytes) -> LeaseState | None:

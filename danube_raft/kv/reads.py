@@ -93,9 +93,7 @@ def read_page(history: History, span: Wanted, bounds: Bounds, keys_only: bool = 
     for looked, key in enumerate(keys, 1):
         record = live[key] if present else history.at(key, revision)
         if looked > bounds.max_keys:
-            return ReadPage(
-                records, _token(revision, key, span.reverse), revision, len(records), looked, size
-            )
+            return ReadPage(records, _token(revision, key, span.reverse), revision, len(records), looked, size)
         if record is None:
             continue
         if keys_only:
@@ -104,16 +102,17 @@ def read_page(history: History, span: Wanted, bounds: Bounds, keys_only: bool = 
             record = readable(history, record)
         more = size + wire_bytes(record)
         if records and (more > bounds.max_bytes or len(records) >= max_records):
-            return ReadPage(
-                records, _token(revision, key, span.reverse), revision, len(records), looked, size
-            )
+            return ReadPage(records, _token(revision, key, span.reverse), revision, len(records), looked, size)
         size = more
         records.append(record)
     return ReadPage(records, None, revision, len(records), looked, size)
 
 
 def count_page(history: History, span: Wanted, bounds: Bounds) -> ReadPage:
-    """Count keys. With a limit, or far back in a very long history, the count comes in pages of `bounds.max_records` keys."""
+    """Count keys.
+
+    With a limit, or far back in a very long history, the count comes in pages of `bounds.max_records` keys.
+    """
     if span.token is None and span.limit is None:
         revision = history.revision if span.revision is None else span.revision
         history.check_revision(revision)

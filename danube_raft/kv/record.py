@@ -34,9 +34,7 @@ _WIRE_OVERHEAD_BYTES = 48
 """Upper bound of a record's encoded size besides its key and value: five integers and the headers."""
 
 
-def successor(
-    old: Record | None, key: AnyKey, value: bytes, revision: int, lease: int, wall_ms: int
-) -> Record:
+def successor(old: Record | None, key: AnyKey, value: bytes, revision: int, lease: int, wall_ms: int) -> Record:
     """Return the record after a write at `revision`. `old` is the current record, or None for a new key."""
     if old is None:
         return (key, value, revision, revision, 1, lease, wall_ms)

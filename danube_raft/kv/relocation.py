@@ -46,9 +46,7 @@ def relocate(machine: Machine, configuration: bytes) -> None:
     old = machine.history
     revision, next_lease_id = old.revision + STEP, machine.leases.next_id + STEP
     if max(revision, next_lease_id) > MAX_INTEGER - STEP:
-        raise InvalidArgument(
-            "the store has been recovered too often: its revisions or lease IDs are exhausted"
-        )
+        raise InvalidArgument("the store has been recovered too often: its revisions or lease IDs are exhausted")
     records = {key: old.records[key] for key in old.keys("", None)}
     for key in old.keys(*below(COUNTERS)):
         if machine.reserved.covers(old, key):

@@ -114,7 +114,8 @@ class Reserved:
 def readable(history: History, record: Record) -> Record:
     """The record as clients see it: the mark of a counter has a JSON value.
 
-    The value is replaced on reading, because the marks in stored histories and on nodes of release 0.2.0 cannot be changed."""
+    The value is replaced on reading, because the marks in stored histories and on nodes of release 0.2.0 cannot be
+    changed."""
     key = record[KEY]
     if record[VALUE] != b"" or not isinstance(key, str) or not key.startswith(MARKS):
         return record

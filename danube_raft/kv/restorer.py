@@ -131,9 +131,7 @@ def _machine(objects: list[Any], report: Callable[[int], None]) -> Machine:
     return machine
 
 
-def _restore_cluster(
-    machine: Machine, accounts: Iterable[Any], roles: Iterable[Any], items: list[Any]
-) -> None:
+def _restore_cluster(machine: Machine, accounts: Iterable[Any], roles: Iterable[Any], items: list[Any]) -> None:
     """Restore the accounts, the roles and the items of the section CLUSTER."""
     if machine.feature_level >= 4:
         *items, unconfirmed, machine.copies_users = items

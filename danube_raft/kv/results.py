@@ -114,9 +114,7 @@ def _value_bytes(value: Any) -> int:
 _TEXTS = {
     errors.NoSpace.code: "the store is full: delete keys or compact the history",
     errors.RequestTooLarge.code: TOO_MUCH_READ,
-    errors.PermissionDenied.code: (
-        "the write was denied because the user's permissions changed before it was applied"
-    ),
+    errors.PermissionDenied.code: ("the write was denied because the user's permissions changed before it was applied"),
     errors.Timeout.code: "the waiter's key was removed from the lock's queue after this request was sent: retry the request",
     errors.Unauthenticated.code: "the credential was revoked before the write was applied",
     errors.Uncertain.code: (
@@ -139,13 +137,9 @@ def explain(code: int, details: Any) -> str:
         case errors.InvalidArgument.code, str(problem):
             return _PROBLEMS[problem]
         case errors.NoSpace.code, "alarm":
-            return (
-                "the write was rejected because the alarm NOSPACE is active; `etcdctl alarm disarm` clears it"
-            )
+            return "the write was rejected because the alarm NOSPACE is active; `etcdctl alarm disarm` clears it"
         case errors.Rejected.code, "alarm":
-            return (
-                "the write was rejected because the alarm CORRUPT is active; `etcdctl alarm disarm` clears it"
-            )
+            return "the write was rejected because the alarm CORRUPT is active; `etcdctl alarm disarm` clears it"
         case errors.PermissionDenied.code, "lease keys":
             return LEASE_DENIED
         case errors.LeaseExists.code, lease:

@@ -121,11 +121,11 @@ class Sessions:
         self._by_owner.clear()
         self._shares.clear()
         self.kept_bytes = 0
-        # Only a full collection empties the interpreter's free lists, from which the copies would get the same addresses again.
+        # Only a full collection empties the interpreter's free lists, from which the copies would get the same
+        # addresses again.
         gc.collect()
         self._insert(
-            (owner, used_ms, floor, dict(results))
-            for owner, used_ms, floor, *results in map(codec.unpack, packed)
+            (owner, used_ms, floor, dict(results)) for owner, used_ms, floor, *results in map(codec.unpack, packed)
         )
 
     def drop_idle(self, now_ms: int) -> None:

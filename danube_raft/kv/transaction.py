@@ -144,11 +144,7 @@ class Draft:
             if field == EMPTY:
                 return (next(self._history.keys(*below(key)), None) is None) is expected
             record = self._records.get(key)
-            return (
-                (record is not None) is expected
-                if field == EXISTS
-                else _holds(record, field, EQUAL, expected)
-            )
+            return (record is not None) is expected if field == EXISTS else _holds(record, field, EQUAL, expected)
         field, relation, key, end, expected = condition
         if end is None:
             return (
@@ -309,9 +305,7 @@ class Draft:
         if not by_key:
             found.sort(key=itemgetter(_PLACES[order]), reverse=descending)
             more = limit is not None and len(found) > limit
-            found = [
-                without_value(record) if keys_only else self._readable(record) for record in found[:limit]
-            ]
+            found = [without_value(record) if keys_only else self._readable(record) for record in found[:limit]]
             self._spend(sum(map(wire_bytes, found)), 0)
         return (tuple(found), more, self._count(span, revision)) if total else (tuple(found), more)
 

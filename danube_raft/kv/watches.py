@@ -337,9 +337,7 @@ class Watches:
                     self._stalled[group] = None
         return bool(lagging)
 
-    def _serve_behind(
-        self, group: _Group, max_bytes: int, budget: int, collected: Collected
-    ) -> tuple[int, bool]:
+    def _serve_behind(self, group: _Group, max_bytes: int, budget: int, collected: Collected) -> tuple[int, bool]:
         """Serve a group's lagging watches. Returns (remaining budget, whether any can continue immediately)."""
         history = self._history
         more = False

@@ -102,9 +102,7 @@ def next_boot(
     """Advance the boot epoch in `data_dir` durably and return the new Boot. `cluster` comes from `cluster_keys`."""
     found = data_dir.identity()
     if found is None:
-        raise DiskFailed(
-            f"the data directory {data_dir.path} was emptied while the node was running; restart the node"
-        )
+        raise DiskFailed(f"the data directory {data_dir.path} was emptied while the node was running; restart the node")
     assert found.cluster_id, "the processes start once the node belongs to a cluster"
     identity = Identity(found.node_id, found.cluster_id, data_dir.next_boot_epoch(), found.key)
     return Boot(

@@ -14,7 +14,10 @@ NOT_CAUGHT_UP = "this node has not caught up with a leader since it started: try
 
 
 def _finding(report: str) -> str:
-    """The first sentence of a status field. Nodes of 0.2.0 append destructive advice, which the finding alone does not justify."""
+    """The first sentence of a status field.
+
+    Nodes of 0.2.0 append destructive advice, which the finding alone does not justify.
+    """
     return report.partition(". ")[0]
 
 

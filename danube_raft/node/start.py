@@ -72,9 +72,7 @@ def held_data_dir(config: Config, inheritable: bool) -> Iterator[DataDir]:
         raise data_dir.etcd_data_error(etcd_member)
     if config.expect_data:
         data_dir.expect_data()
-    data_dir.acquire(
-        config.raft_address, config.client_address, wait_ms=ORPHANS_WAIT_MS, inheritable=inheritable
-    )
+    data_dir.acquire(config.raft_address, config.client_address, wait_ms=ORPHANS_WAIT_MS, inheritable=inheritable)
     try:
         if etcd_member is not None:
             _check_store_beside_etcd(data_dir, etcd_member)
@@ -157,9 +155,7 @@ def serve(config: Config, program_pipe: int | None = None) -> int:
     descriptors = (stop.descriptor,)
     systemd = Systemd(embedded=program_pipe is not None)
     # The node changes into its data directory, so paths must be absolute.
-    paths: dict[str, Any] = {
-        name: str(Path(path).absolute()) for name in PATHS if (path := getattr(config, name))
-    }
+    paths: dict[str, Any] = {name: str(Path(path).absolute()) for name in PATHS if (path := getattr(config, name))}
     config = replace(config, **paths)
     check_library()
     cluster = cluster_keys(config)
@@ -180,9 +176,7 @@ def serve(config: Config, program_pipe: int | None = None) -> int:
             systemd.status("waiting for its seed nodes")
             if belongs(config, data_dir, descriptors, view, cluster):
                 with closing(Backups(config, view)) if config.backup_dir else nullcontext():
-                    Supervisor(
-                        config, data_dir, descriptors, view, cluster, program_pipe is not None, systemd
-                    ).run()
+                    Supervisor(config, data_dir, descriptors, view, cluster, program_pipe is not None, systemd).run()
             return stop.exit_code
 
 

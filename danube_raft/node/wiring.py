@@ -78,9 +78,7 @@ def build(
         if process in (binder, connector):
             other = connector if process == binder else binder
             # No linger: the other process may already have exited, and needs no messages from one that is exiting.
-            endpoints[other] = LocalEdge(
-                context, address(binder, connector), process == binder, epoch, linger_ms=0
-            )
+            endpoints[other] = LocalEdge(context, address(binder, connector), process == binder, epoch, linger_ms=0)
 
     def progress(doing: str = "") -> None:
         if own_process:

@@ -135,9 +135,7 @@ def _check_content(head: bytes, archive: str, expected: Content) -> None:
         raise InvalidArgument(f"{archive} contains a file in the format {inner}; unpack both layers first")
     for other in (SNAPSHOT, DUMP):
         if other.matches(head):
-            raise InvalidArgument(
-                f"{archive} contains {other.name}, not {expected.name}: load it with {other.command}"
-            )
+            raise InvalidArgument(f"{archive} contains {other.name}, not {expected.name}: load it with {other.command}")
     raise Corrupt(f"{archive} does not contain {expected.name}" if head else f"{archive} has no content")
 
 

@@ -81,7 +81,8 @@ class Left(NamedTuple):
 def _describe_access(users: Users) -> list[str]:
     """List all users and roles, without password hashes and token secrets.
 
-    A recovery undoes every later revocation. The list is complete because the state cannot show what was revoked after it.
+    A recovery undoes every later revocation. The list is complete because the state cannot show what was revoked after
+    it.
     """
     accounts, names = users.accounts, users.names()
     lines = [f"users: {len(names)}"]
@@ -114,7 +115,10 @@ def _describe_permission(permission: Permission) -> str:
 
 
 def read_snapshot(file: Path, bump_revision: bool = False) -> Left:
-    """Read a snapshot of danube-raft or etcd. With `bump_revision`, etcd's revisions are not continued. Raises the errors of `load_any`."""
+    """Read a snapshot of danube-raft or etcd.
+
+    With `bump_revision`, etcd's revisions are not continued. Raises the errors of `load_any`.
+    """
     loaded = load_any(file)
     return _left_by(loaded)._replace(
         left_out=loaded.unsupported,
@@ -190,9 +194,7 @@ def begin_cluster(
         try:
             node_id, *_, key = new.load_or_create_identity(random_below)
             cluster_id = 1 + random_below(NODE_ID_LIMIT - 1)
-            members = pack_configuration(
-                Configuration((Member(node_id, VOTER, raft_address, client_address, key),))
-            )
+            members = pack_configuration(Configuration((Member(node_id, VOTER, raft_address, client_address, key),)))
             new.promise(Founding(cluster_id, node_id, members, left.time.wall_ms))
             identity = new.join_cluster(cluster_id)
             if left.keeps_revisions:
@@ -209,8 +211,8 @@ def begin_cluster(
 def _take_over(machine: Machine, configuration: bytes) -> None:
     """Continue the revisions of an etcd cluster.
 
-    If etcd was itself restored from a snapshot of danube-raft, the original cluster may have issued more ids after that snapshot. Counters and
-    lease ids therefore advance as in `relocate`.
+    If etcd was itself restored from a snapshot of danube-raft, the original cluster may have issued more ids after that
+    snapshot. Counters and lease ids therefore advance as in `relocate`.
     """
     history = machine.history
     revision = history.revision + 1

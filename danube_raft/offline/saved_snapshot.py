@@ -38,7 +38,10 @@ class LoadedSnapshot(NamedTuple):
     machine: Machine
     has_etcd_format: bool = False
     unsupported: tuple[str, ...] = ()
-    """The keys, users, roles and permissions of the file that the machine lacks, each with the reason. Callers must report them."""
+    """The keys, users, roles and permissions of the file that the machine lacks, each with the reason.
+
+    Callers must report them.
+    """
     warnings: tuple[str, ...] = ()
     unsupported_keys: frozenset[bytes] = frozenset()
     """The keys among `unsupported`."""
@@ -70,17 +73,14 @@ class LoadedSnapshot(NamedTuple):
 def load_any(path: Path, report: Callable[[int], None] = lambda _: None) -> LoadedSnapshot:
     """Read and verify a snapshot of danube-raft or etcd, or etcd's `member/snap/db`. `report` gets the progress in percent.
 
-    Raises Corrupt, NewerFormat, DiskFailed, DataDirInUse (etcd is running) or NoSpace (over the quota), with the file's path.
+    Raises Corrupt, NewerFormat, DiskFailed, DataDirInUse (etcd is running) or NoSpace (over the quota), with the file's
+    path.
     """
     with guarded(path, "read"), path.open("rb") as file, _named(path), collector_paused():
         head = file.read(HEAD_BYTES)
         if not head.startswith(snapshot_file.MAGIC) and is_bolt_file(head):
-            machine, cluster_id, size, sha256, unsupported, warnings, keys = read_etcd_file(
-                file.fileno(), report
-            )
-            meta = SnapshotMeta(
-                machine.applied_index, machine.applied_term, cluster_id, size=size, sha256=sha256
-            )
+            machine, cluster_id, size, sha256, unsupported, warnings, keys = read_etcd_file(file.fileno(), report)
+            meta = SnapshotMeta(machine.applied_index, machine.applied_term, cluster_id, size=size, sha256=sha256)
             return LoadedSnapshot(meta, machine, True, unsupported, warnings, keys)
     return LoadedSnapshot(*load(path, report=report))
 

@@ -45,7 +45,10 @@ class StateTime(NamedTuple):
         return text if self.is_exact else f"unknown, but not before {text}"
 
     def fields(self) -> dict[str, str | None]:
-        """`time` in RFC 3339, or None if it is unknown. In that case `not_before` has the lower bound, if there is one."""
+        """`time` in RFC 3339, or None if it is unknown.
+
+        In that case `not_before` has the lower bound, if there is one.
+        """
         text = self._formatted("%Y-%m-%dT%H:%M:%SZ")
         if self.is_exact:
             return {"time": text}

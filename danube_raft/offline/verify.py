@@ -189,9 +189,7 @@ class _Check:
             found = log.open()
             purged, last, (term, vote) = found.purged, found.last, found.hard_state
             self._last = last.term, last.index
-            entries = (
-                f"entries {purged.index + 1} to {last.index}" if last.index > purged.index else "no entries"
-            )
+            entries = f"entries {purged.index + 1} to {last.index}" if last.index > purged.index else "no entries"
             behind = f" after entry {purged.index} of term {purged.term}" if purged.index else ""
             self._say(
                 "log",

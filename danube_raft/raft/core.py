@@ -95,9 +95,7 @@ class Core:
         elif header.term < state.term:
             answer_older(state, header, message)
 
-    def follow_unverified(
-        self, header: peer.Header, message: peer.AppendEntries | peer.Heartbeat, now: int
-    ) -> None:
+    def follow_unverified(self, header: peer.Header, message: peer.AppendEntries | peer.Heartbeat, now: int) -> None:
         """Like `step`, for a leader whose log may belong to another history. Its term must not be older."""
         state = self._state
         state.enter(now)
@@ -177,10 +175,7 @@ class Core:
         lead = state.lead
         # Sending a snapshot to a peer also requires reads from the local disk.
         return (
-            lead is not None
-            and not lead.needs_snapshot
-            and state.installing is None
-            and leader.waits_for_peers(state)
+            lead is not None and not lead.needs_snapshot and state.installing is None and leader.waits_for_peers(state)
         )
 
     def applied(self, index: int) -> None:
@@ -196,9 +191,7 @@ class Core:
             state.membership.install(index, state.membership.at(index))
             state.log.purge(index)
 
-    def install(
-        self, index: int, term: int, configuration: Configuration, stamp_ms: int, now: int
-    ) -> int | None:
+    def install(self, index: int, term: int, configuration: Configuration, stamp_ms: int, now: int) -> int | None:
         """Install a snapshot from the leader that is already on disk and whose last entry is (index, term).
 
         `configuration` and the cluster time `stamp_ms` are as of that entry. Returns the seq of the write with which
@@ -209,12 +202,7 @@ class Core:
         """
         state = self._state
         state.enter(now)
-        if (
-            state.role != FOLLOWER
-            or state.passive
-            or state.installing is not None
-            or index <= state.commit_index
-        ):
+        if state.role != FOLLOWER or state.passive or state.installing is not None or index <= state.commit_index:
             return None
         seq = state.writes.install(state.now, state.log.last_index)
         state.installing = Installing(seq, index, term, configuration, stamp_ms)
@@ -283,9 +271,7 @@ class Core:
             self._configuration = changed = state.membership.configuration
         # Check before anything leaves this node.
         self._invariants.check(state)
-        return Output(
-            write, tuple(messages), committed, tuple(requests), tuple(answers), role, changed, lost_acks
-        )
+        return Output(write, tuple(messages), committed, tuple(requests), tuple(answers), role, changed, lost_acks)
 
     # ---------------------------------------------------------------- state, read-only
 

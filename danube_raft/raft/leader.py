@@ -188,9 +188,7 @@ def on_heartbeat_reply(state: RaftState, header: peer.Header, message: peer.Hear
     if message.counted:
         progress.round = max(progress.round, message.round)
     progress.low_space = message.low_space
-    if message.match_index < state.log.purged_index or state.log.matches(
-        message.match_index, message.match_term
-    ):
+    if message.match_index < state.log.purged_index or state.log.matches(message.match_index, message.match_term):
         _acked(state, progress, message.match_index, message.counted)
     else:
         # The peer has verified an entry that this leader does not have. It will detect the conflict in the
@@ -316,7 +314,10 @@ def _not_needed(state: RaftState, lead: LeaderState) -> set[int]:
 
 
 def _send_round(state: RaftState, lead: LeaderState, is_due: bool) -> None:
-    """Start a round if reads wait for one. With `is_due`, `LATER_MS` has passed, so every peer gets the newest round."""
+    """Start a round if reads wait for one.
+
+    With `is_due`, `LATER_MS` has passed, so every peer gets the newest round.
+    """
     asked = lead.confirmers
     if is_due:
         lead.confirmers = None
@@ -372,9 +373,7 @@ def _send_entries(state: RaftState, to: int, progress: PeerProgress, entries: tu
         return
     prev_term = state.log.term(prev)
     time_ms = state.clock.time_ms
-    state.send(
-        to, peer.AppendEntries(prev, prev_term, state.commit_index, time_ms, entries, state.boot_nonce)
-    )
+    state.send(to, peer.AppendEntries(prev, prev_term, state.commit_index, time_ms, entries, state.boot_nonce))
     progress.commit_sent = state.commit_index
     if progress.state == PROBE:
         progress.asked_at = state.now

@@ -42,9 +42,7 @@ class LogOutline(NamedTuple):
     def term_ranges(self) -> dict[int, range]:
         """Return the indexes of the entries of each term."""
         ends = [start.index for start in self.term_starts[1:]] + [self.last_index + 1]
-        return {
-            start.term: range(start.index, end) for start, end in zip(self.term_starts, ends, strict=True)
-        }
+        return {start.term: range(start.index, end) for start, end in zip(self.term_starts, ends, strict=True)}
 
 
 def last_shared_index(follower: LogOutline, leader: LogOutline) -> int:

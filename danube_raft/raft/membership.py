@@ -76,8 +76,7 @@ class Membership:
     def is_alone(self, node_id: int) -> bool:
         """Whether `node_id` is the sole voter of every configuration in the log."""
         return bool(self._history) and all(
-            configuration.voters == (node_id,) and not configuration.outgoing
-            for _, configuration in self._history
+            configuration.voters == (node_id,) and not configuration.outgoing for _, configuration in self._history
         )
 
     def others(self, node_id: int) -> tuple[int, ...]:

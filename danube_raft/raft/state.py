@@ -66,9 +66,7 @@ class Transfer(NamedTuple):
 class LeaderState:
     """The volatile state of a leader, which lasts for one term."""
 
-    def __init__(
-        self, peers: tuple[int, ...], first_of_term: int, max_reads: int, now: int, heartbeat_at: int
-    ) -> None:
+    def __init__(self, peers: tuple[int, ...], first_of_term: int, max_reads: int, now: int, heartbeat_at: int) -> None:
         self.peers = {peer: PeerProgress(first_of_term, now) for peer in peers}
         """The progress of each peer; initially the other members at the time of the election."""
         self.first_of_term = first_of_term
@@ -130,9 +128,7 @@ class RaftState:
         self.membership = Membership(recovered.configurations)
         self.writes = LogWrites(recovered.last_index)
         self.uncommitted = Uncommitted()
-        self.delivery = Delivery(
-            recovered.purged_index, config.unapplied_max_bytes, config.read_log_max_bytes
-        )
+        self.delivery = Delivery(recovered.purged_index, config.unapplied_max_bytes, config.read_log_max_bytes)
         self.clock = ClusterClock(recovered.last_stamp_ms, config.election_min_ms)
         self.last_stamp_ms = recovered.last_stamp_ms
         """Stamp of the last entry; 0 if a truncation left an entry at the end that is not in memory."""
@@ -194,9 +190,7 @@ class RaftState:
         config = self.config
         least = max(3 * config.heartbeat_ms, config.election_min_ms * 3 // 5)
         share = self.election_timeout_ms - config.election_min_ms
-        return least + share * (config.election_min_ms - least) // (
-            config.election_max_ms - config.election_min_ms
-        )
+        return least + share * (config.election_min_ms - least) // (config.election_max_ms - config.election_min_ms)
 
     def resume_election_timer(self) -> None:
         """Restart the timer if it expired while this node was unable to campaign."""
@@ -297,13 +291,9 @@ class RaftState:
         if entry.kind == KIND_CONFIGURATION:
             self.membership.append(entry.index, unpack_configuration(entry.payload))
 
-    def append_own(
-        self, kind: int, payload: bytes, wall_ms: int, origin: tuple[int, int, int] = NO_ORIGIN
-    ) -> None:
+    def append_own(self, kind: int, payload: bytes, wall_ms: int, origin: tuple[int, int, int] = NO_ORIGIN) -> None:
         """Add a new entry of this leader, stamped with cluster time."""
-        self.append(
-            Entry(self.log.last_index + 1, self.term, kind, self.clock.time_ms, wall_ms, origin, payload)
-        )
+        self.append(Entry(self.log.last_index + 1, self.term, kind, self.clock.time_ms, wall_ms, origin, payload))
 
     def truncate(self, first: int) -> None:
         """Drop the log from `first` on."""

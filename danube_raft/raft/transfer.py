@@ -44,14 +44,10 @@ def successor(state: RaftState, *, unreported: bool) -> int:
     """
     lead = state.leading
     roomy = (False, None) if unreported else (False,)
-    fit = [
-        to for to, progress in lead.peers.items() if progress.low_space in roomy and _is_fit(state, lead, to)
-    ]
+    fit = [to for to, progress in lead.peers.items() if progress.low_space in roomy and _is_fit(state, lead, to)]
     # Prefer peers in the replicate state. A node that stopped less than an election timeout ago still counts as fit,
     # but is only being probed.
-    return max(
-        fit, key=lambda to: (lead.peers[to].state == REPLICATE, lead.peers[to].counted_index, -to), default=0
-    )
+    return max(fit, key=lambda to: (lead.peers[to].state == REPLICATE, lead.peers[to].counted_index, -to), default=0)
 
 
 def advance(state: RaftState, lead: LeaderState) -> None:

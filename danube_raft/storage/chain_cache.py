@@ -3,14 +3,16 @@
     key     "chain/" | index 8
     value   chain 16 | BLAKE2b 16 of (the entry's head | the entry's CRC32 | chain)
 
-Invariant: opening a log reads every entry and verifies its CRC, its term and its link to the predecessor, with or without this cache.
-A cached hash is used only for an entry with the same head and the same verified CRC as the entry from which it was computed. The head
-holds the term, the origin and the previous chain, so an entry from another term, log or cluster never matches.
+Invariant: opening a log reads every entry and verifies its CRC, its term and its link to the predecessor, with or
+without this cache. A cached hash is used only for an entry with the same head and the same verified CRC as the entry
+from which it was computed. The head holds the term, the origin and the previous chain, so an entry from another term,
+log or cluster never matches.
 
-At startup, only the CRC and RocksDB's checksums therefore protect the payload of a cached entry. `node verify` computes every hash.
+At startup, only the CRC and RocksDB's checksums therefore protect the payload of a cached entry. `node verify` computes
+every hash.
 
-A value is written in the same batch as its entry. If it is missing, corrupt or stale, the entry is hashed. Versions that do not know the
-cache can therefore use the log, and its format number is unchanged.
+A value is written in the same batch as its entry. If it is missing, corrupt or stale, the entry is hashed. Versions
+that do not know the cache can therefore use the log, and its format number is unchanged.
 """
 
 from __future__ import annotations

@@ -388,9 +388,7 @@ class DataDir(HeldDir):
         """
         DISK.make_directory(self.path)
         names = {file.name for file in self.path.iterdir()}
-        foreign = (
-            sorted(names & {"log", "run", "ballast", SNAPSHOTS_DIR, SET_ASIDE}) if not names & _FIRST else []
-        )
+        foreign = sorted(names & {"log", "run", "ballast", SNAPSHOTS_DIR, SET_ASIDE}) if not names & _FIRST else []
         if foreign:
             raise ConfigInvalid(
                 f"data_dir = {str(self.path)!r} contains {foreign[0]!r} but is not a node's data directory; choose a "

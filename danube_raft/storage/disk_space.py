@@ -48,10 +48,7 @@ class Ballast:
                 self._path.unlink(missing_ok=True)
                 return
             held = self._path.stat().st_size if exists(self._path) else 0
-            if (
-                held < self._size_bytes
-                and free_bytes(self._path.parent) >= self._size_bytes + keep_free_bytes
-            ):
+            if held < self._size_bytes and free_bytes(self._path.parent) >= self._size_bytes + keep_free_bytes:
                 descriptor = os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600)
                 try:
                     os.posix_fallocate(descriptor, 0, self._size_bytes)

@@ -55,9 +55,7 @@ class Mark(NamedTuple):
 
 def encode(seq: int, mark: Mark) -> bytes:
     """Pack a mark into the bytes of a slot."""
-    fields = _FIELDS.pack(
-        FORMAT, seq, mark.node_id, mark.cluster_id, *mark.point, *mark.hard_state, mark.commit_index
-    )
+    fields = _FIELDS.pack(FORMAT, seq, mark.node_id, mark.cluster_id, *mark.point, *mark.hard_state, mark.commit_index)
     body = fields.ljust(SLOT_BYTES - _CRC.size, b"\0")
     return body + _CRC.pack(crc32(body))
 

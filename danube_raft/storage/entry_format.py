@@ -31,9 +31,7 @@ NEWER_WAY_OUT = "use the danube-raft version that wrote it, or a newer one"
 
 def newer_format(what: str, found: int, known: int) -> NewerFormat:
     """The error for data written by a newer version. The data is not corrupt, and an operator must not delete it."""
-    return NewerFormat(
-        f"{what} has format {found}, but this version supports formats up to {known}; {NEWER_WAY_OUT}"
-    )
+    return NewerFormat(f"{what} has format {found}, but this version supports formats up to {known}; {NEWER_WAY_OUT}")
 
 
 _HEAD = struct.Struct(f">BQBQQQQQ{CHAIN_BYTES}s")
@@ -56,7 +54,10 @@ def chain_of(encoded: bytes) -> bytes:
 
 
 def identity_of(encoded: bytes) -> bytes:
-    """The head and the CRC of a stored entry. Two entries with equal heads differ in this value unless their CRCs collide."""
+    """The head and the CRC of a stored entry.
+
+    Two entries with equal heads differ in this value unless their CRCs collide.
+    """
     return encoded[: _HEAD.size] + encoded[-_CRC.size :]
 
 
@@ -69,17 +70,13 @@ def verify(index: int, data: bytes) -> tuple[int, int, int, bytes]:
     if not data or data[0] != FORMAT:
         _refuse_format(index, data)
     if len(data) < MIN_BYTES:
-        raise Corrupt(
-            f"log entry {index} is truncated: it has {len(data)} bytes, expected at least {MIN_BYTES}"
-        )
+        raise Corrupt(f"log entry {index} is truncated: it has {len(data)} bytes, expected at least {MIN_BYTES}")
     body = memoryview(data)[: -_CRC.size]
     if crc32(body, index & 0xFFFFFFFF) != _CRC.unpack_from(data, len(data) - _CRC.size)[0]:
         raise Corrupt(f"log entry {index} does not match its checksum")
     _, term, kind, stamp_ms, _, _, _, _, previous_chain = _HEAD.unpack_from(data)
     if kind not in KINDS:
-        raise NewerFormat(
-            f"log entry {index} has kind {kind}, which this version does not support; {NEWER_WAY_OUT}"
-        )
+        raise NewerFormat(f"log entry {index} has kind {kind}, which this version does not support; {NEWER_WAY_OUT}")
     return term, kind, stamp_ms, previous_chain
 
 

@@ -212,9 +212,7 @@ class LogStore:
                 self._put_meta(batch, _BEGINNING_KEY, beginning[:1], beginning.configuration)
                 purged_starts = self._put_term_starts(batch, point, self._term_starts)
                 self.database.write(batch, synced=False)
-                self._term_starts = purged_starts + [
-                    start for start in self._term_starts if start.index > index
-                ]
+                self._term_starts = purged_starts + [start for start in self._term_starts if start.index > index]
                 self._purged = point
 
     def install_point(
@@ -275,14 +273,10 @@ class LogStore:
             beginning = Beginning(*self._meta(_BEGINNING_KEY))
             with closing(self.database.scan(_key(purged.index + 1))) as found:
                 stored = ((int.from_bytes(key, "big"), data) for key, data in found)
-                recovery, damage = recover(
-                    hard_state, purged, snapshot, beginning, stored, self._cached_chain
-                )
+                recovery, damage = recover(hard_state, purged, snapshot, beginning, stored, self._cached_chain)
             self._term_starts = [*self._purged_term_starts(purged), *recovery.term_starts]
             if not version and (recovery.last.index or hard_state != HardState()):
-                raise Corrupt(
-                    f"the log in {self.database.path} is corrupt: it has entries but no format number"
-                )
+                raise Corrupt(f"the log in {self.database.path} is corrupt: it has entries but no format number")
             if version != (FORMAT,):
                 batch = self.database.batch()
                 self._put_meta(batch, _FORMAT_KEY, (FORMAT,))
@@ -295,9 +289,7 @@ class LogStore:
             return unpack_term_starts(stored[1])
         return [TermStart(purged.index, purged.term)]
 
-    def _put_term_starts(
-        self, batch: WriteBatch, purged: Point, starts: Sequence[TermStart]
-    ) -> list[TermStart]:
+    def _put_term_starts(self, batch: WriteBatch, purged: Point, starts: Sequence[TermStart]) -> list[TermStart]:
         """Store and return the rows of `starts` up to the new purge point."""
         rows = [start for start in starts if start.index <= purged.index][-MAX_TERM_STARTS:]
         if not rows or rows[-1].term != purged.term:
@@ -325,9 +317,7 @@ class LogStore:
             return last
         return staged.get(first - 1) or self._point(first - 1)
 
-    def _append(
-        self, batch: WriteBatch, entries: Sequence[Entry], last: Point, staged: dict[int, Point]
-    ) -> Point:
+    def _append(self, batch: WriteBatch, entries: Sequence[Entry], last: Point, staged: dict[int, Point]) -> Point:
         for entry in entries:
             assert entry.index == last.index + 1, "the log has no gaps"
             assert entry.term >= last.term, "terms never fall"

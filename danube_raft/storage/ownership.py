@@ -1,7 +1,7 @@
 """File ownership: explains a permission error, and keeps a command that runs as root from locking the node out.
 
-A node runs as its own user, and its files are private. A file that root has created in the data directory therefore stops the node with
-"Permission denied", which names neither the owner nor the file that is in the way.
+A node runs as its own user, and its files are private. A file that root has created in the data directory therefore
+stops the node with "Permission denied", which names neither the owner nor the file that is in the way.
 """
 
 from __future__ import annotations
@@ -48,7 +48,8 @@ def is_shared(directory: Path) -> bool:
 def foreign_obstacle(path: Path) -> Path | None:
     """The file or directory of another user that denies this process access to `path`; None if ownership is not the cause."""
     path = path.absolute()
-    # The last reachable component is the file itself, or the directory in which the file cannot be looked up or created.
+    # The last reachable component is the file itself, or the directory in which the file cannot be looked up or
+    # created.
     reachable = next(each for each in (path, *path.parents) if os.path.exists(each))  # noqa: PTH110 -- Path.exists raises
     with suppress(OSError):
         wanted = os.R_OK | os.W_OK | (os.X_OK if reachable.is_dir() else 0)
@@ -73,7 +74,8 @@ def wrong_owner(path: Path) -> str:
 def inherit_owner(path: Path) -> None:
     """If this process is root, give root's files at and below `path` to the owner of the directory that contains `path`.
 
-    Symbolic links are not followed. A file with several hard links is skipped, because it may also exist outside `path`. Raises OSError.
+    Symbolic links are not followed. A file with several hard links is skipped, because it may also exist outside
+    `path`. Raises OSError.
     """
     parent = path.parent.stat()
     if os.geteuid() != ROOT or parent.st_uid == ROOT:

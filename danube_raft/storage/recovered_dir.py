@@ -94,9 +94,7 @@ class RecoveredDir(DataDir):
     def _check_links(self) -> None:
         for path in (self.path / name for name in _NEVER_LINKS):
             if file_type(path, follow_symlinks=False) == stat.S_IFLNK:
-                raise ConfigInvalid(
-                    f"cannot recover into {self.path}: {path} is a symbolic link; remove the link"
-                )
+                raise ConfigInvalid(f"cannot recover into {self.path}: {path} is a symbolic link; remove the link")
 
     def _move_in(self) -> None:
         """Set the old files aside and move the new files into place. Safe to rerun after a crash at any point."""
@@ -120,7 +118,10 @@ class RecoveredDir(DataDir):
 
 
 def _move(old: Path, new: Path) -> None:
-    """Rename a file or directory. Durable on return, so that no later step can survive a power failure without this one."""
+    """Rename a file or directory.
+
+    Durable on return, so that no later step can survive a power failure without this one.
+    """
     old.replace(new)
     sync_directory(new.parent)
     sync_directory(old.parent)

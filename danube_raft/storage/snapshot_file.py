@@ -207,9 +207,7 @@ def glance(path: Source, cluster_id: int | None = None) -> SnapshotMeta:
         footer = file.read(FOOTER_BYTES)
     meta = _meta_of(path, header, cluster_id)
     if NAME.fullmatch(path.name) and path.name != meta.name:
-        raise _damaged(
-            path, f"has the wrong name: it contains the snapshot at index {meta.index}, term {meta.term}"
-        )
+        raise _damaged(path, f"has the wrong name: it contains the snapshot at index {meta.index}, term {meta.term}")
     if size < MIN_BYTES:
         raise _damaged(path, f"is truncated: it has {size} bytes")
     sha256 = _check_footer(path, footer, size, None, crc32(header))
@@ -252,9 +250,7 @@ def read(path: Source, cluster_id: int | None = None) -> Iterator[bytes]:
         raise _damaged(path, "does not match its SHA-256")
 
 
-def verify(
-    path: Source, cluster_id: int | None = None, report: Callable[[], None] = lambda: None
-) -> SnapshotMeta:
+def verify(path: Source, cluster_id: int | None = None, report: Callable[[], None] = lambda: None) -> SnapshotMeta:
     """Read and verify the whole file, and return its metadata. Calls `report` after each frame.
 
     Raises Corrupt, NewerFormat or DiskFailed.
@@ -298,9 +294,7 @@ def _meta_of(path: Source, header: bytes, cluster_id: int | None) -> SnapshotMet
     if version > FORMAT:
         raise newer_format(f"snapshot {path}", version, FORMAT)
     if cluster_id is not None and found_cluster != cluster_id:
-        raise _damaged(
-            path, f"belongs to cluster {found_cluster}, but this node belongs to cluster {cluster_id}"
-        )
+        raise _damaged(path, f"belongs to cluster {found_cluster}, but this node belongs to cluster {cluster_id}")
     return SnapshotMeta(index, term, found_cluster, chain)
 
 

@@ -51,8 +51,7 @@ NEWER_IS_LEFT = (
     f"version wrote {{newer}}: {NEWER_WAY_OUT}"
 )
 UNREADABLE_IS_LEFT = (
-    "the log is purged up to entry {index}, and no readable snapshot matches it; reading {name} failed: "
-    "check the disk"
+    "the log is purged up to entry {index}, and no readable snapshot matches it; reading {name} failed: check the disk"
 )
 
 
@@ -163,9 +162,7 @@ class SnapshotDir:
     def diverged_index(self) -> int:
         """Return the index that `mark_diverged` has recorded, or 0. Raises DiskFailed."""
         with guarded(self.directory, "read"):
-            return max(
-                (int(found[1]) for found in map(DIVERGED_NAME.fullmatch, self._names()) if found), default=0
-            )
+            return max((int(found[1]) for found in map(DIVERGED_NAME.fullmatch, self._names()) if found), default=0)
 
     def replace_diverged(self, correct: SnapshotMeta) -> None:
         """Set all snapshots except `correct` aside, then undo `mark_diverged`. Durable on return. Raises DiskFailed."""

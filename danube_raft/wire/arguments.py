@@ -256,9 +256,7 @@ def any_name(name: str, value: Any) -> None:
 def password_hash(name: str, value: Any) -> None:
     """A bcrypt hash; nil: no password. An empty or malformed hash matches no password."""
     if value is not None and (type(value) is not bytes or len(value) > MAX_PASSWORD_HASH_BYTES):
-        raise InvalidArgument(
-            f"{name} must be nil or a bcrypt hash of at most {MAX_PASSWORD_HASH_BYTES} bytes"
-        )
+        raise InvalidArgument(f"{name} must be nil or a bcrypt hash of at most {MAX_PASSWORD_HASH_BYTES} bytes")
 
 
 def secret(name: str, value: Any) -> None:
@@ -302,9 +300,7 @@ def sha256(name: str, value: Any) -> None:
 def pairs(name: str, value: Any) -> None:
     """(lease, generation) pairs."""
     if type(value) is not tuple or len(value) > MAX_EXPIRED_LEASES:
-        raise InvalidArgument(
-            f"{name} must be a list of at most {MAX_EXPIRED_LEASES} (lease, generation) pairs"
-        )
+        raise InvalidArgument(f"{name} must be a list of at most {MAX_EXPIRED_LEASES} (lease, generation) pairs")
     for pair in value:
         if type(pair) is not tuple or len(pair) != 2:
             raise InvalidArgument(f"{name} must be a list of (lease, generation) pairs")

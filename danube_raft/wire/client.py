@@ -90,9 +90,7 @@ def check(request: Any) -> Request:
     given = len(request) - ARGS
     if given != len(declared):
         if not operation.required <= given <= len(declared):
-            raise InvalidArgument(
-                f"{op} takes {operation.required} to {len(declared)} arguments, got {given}"
-            )
+            raise InvalidArgument(f"{op} takes {operation.required} to {len(declared)} arguments, got {given}")
         request += operation.defaults[given:]
     place = ARGS
     for name, verify, default in operation.checks:
@@ -132,9 +130,7 @@ def _check_header(request: Request) -> None:
             )
 
 
-def check_call(
-    op: str, args: tuple[Any, ...], timeout_ms: int | None = None, consistency: str | None = None
-) -> None:
+def check_call(op: str, args: tuple[Any, ...], timeout_ms: int | None = None, consistency: str | None = None) -> None:
     """Validate a request as a node would, so that an invalid request costs no round trip."""
     check((VERSION, op, 0, timeout_ms, consistency, None, None, None, None, *args))
 
@@ -181,11 +177,7 @@ def pack_request(
 def unpack_replies(body: bytes) -> Iterator[tuple[Any, ...]]:
     """Yield the replies in a body. Raises `codec.Malformed` for anything else."""
     for reply in codec.unpack_stream(body):
-        if (
-            type(reply) is not tuple
-            or tuple(map(type, reply[:R_RESULT])) != _REPLY_TYPES
-            or reply[0] != VERSION
-        ):
+        if type(reply) is not tuple or tuple(map(type, reply[:R_RESULT])) != _REPLY_TYPES or reply[0] != VERSION:
             raise codec.Malformed(
                 "a reply must be [version, request id, status, cluster id, node id, term, revision, result…]"
             )

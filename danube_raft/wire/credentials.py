@@ -106,9 +106,7 @@ def _parse(line: str, kind: type[Key], source: str) -> Key:
     if not line.startswith(prefix):
         other = next((each for each, start in _PREFIXES.items() if line.startswith(start)), None)
         if other is None:
-            raise ConfigInvalid(
-                f"{source} is not in key file format: expected a line that starts with {prefix}"
-            )
+            raise ConfigInvalid(f"{source} is not in key file format: expected a line that starts with {prefix}")
         name = "a cluster key" if other is ClusterKey else "an access key"
         raise ConfigInvalid(f"{source} is {name}; {_WRONG_KIND[kind]}")
     try:

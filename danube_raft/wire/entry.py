@@ -134,9 +134,7 @@ def unpack_configuration(payload: bytes) -> Configuration:
     entry that raised the feature level, where it stops and reports the reason.
     """
     fields = codec.unpack(payload)
-    codec.expect(
-        isinstance(fields, tuple) and len(fields) >= 3, "a configuration must have at least three fields"
-    )
+    codec.expect(isinstance(fields, tuple) and len(fields) >= 3, "a configuration must have at least three fields")
     members, outgoing, history = fields[:3]
     codec.expect(
         isinstance(members, tuple)

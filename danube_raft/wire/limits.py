@@ -34,7 +34,10 @@ MAX_NESTED = 40
 """The nesting depth of transactions."""
 MAX_READ_RECORDS = 100_000
 MAX_READ_BYTES = 32 << 20
-"""The records that one transaction may visit, and the bytes that it may return. Every replica does this work while other writes wait."""
+"""The records that one transaction may visit, and the bytes that it may return.
+
+Every replica does this work while other writes wait.
+"""
 
 # A node's settings may exceed the next four limits, but must not be lower.
 

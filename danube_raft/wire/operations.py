@@ -195,9 +195,7 @@ OPERATIONS: dict[str, Operation] = {
         "number of copies of user records that were created or deleted under `/users/`",
         permissions.admin,
     ),
-    "user_create": Operation(
-        WRITE, (_NAME, *_PASSWORD), "nothing. Fails if the user exists", permissions.admin
-    ),
+    "user_create": Operation(WRITE, (_NAME, *_PASSWORD), "nothing. Fails if the user exists", permissions.admin),
     "user_password": Operation(
         WRITE, (_NAME, *_PASSWORD), "nothing. The user's tokens become invalid", permissions.admin
     ),
@@ -212,9 +210,7 @@ OPERATIONS: dict[str, Operation] = {
         permissions.admin,
     ),
     "role_revoke": Operation(WRITE, (_ROLE, *_PERMITTED), "nothing", permissions.admin),
-    "auth_enable": Operation(
-        WRITE, (), "nothing. The etcd port requires credentials from now on", permissions.admin
-    ),
+    "auth_enable": Operation(WRITE, (), "nothing. The etcd port requires credentials from now on", permissions.admin),
     "auth_disable": Operation(WRITE, (), "nothing", permissions.admin),
     "expire": Operation(
         INTERNAL,
@@ -241,9 +237,7 @@ OPERATIONS: dict[str, Operation] = {
         permissions.node,
         added=1,
     ),
-    "raise_feature_level": Operation(
-        INTERNAL, (Argument("level", arguments.positive),), "nothing", permissions.node
-    ),
+    "raise_feature_level": Operation(INTERNAL, (Argument("level", arguments.positive),), "nothing", permissions.node),
     "confirm_feature_level": Operation(
         INTERNAL, (), "nothing. The sending node has applied the rise of the level", permissions.node
     ),
@@ -316,9 +310,7 @@ OPERATIONS: dict[str, Operation] = {
         "revision], which means that all events up to that revision were delivered",
         permissions.read_prefixes,
     ),
-    "watch_key": Operation(
-        WATCH, (KEY, *_STREAM), "same as watch, for exactly this key", permissions.read_key
-    ),
+    "watch_key": Operation(WATCH, (KEY, *_STREAM), "same as watch, for exactly this key", permissions.read_key),
     "watch_range": Operation(
         WATCH,
         (Argument("start", arguments.bound), Argument("end", arguments.optional(arguments.bound)), *_STREAM),

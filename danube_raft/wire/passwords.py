@@ -1,7 +1,7 @@
 """Password hashes in the form that etcd stores: bcrypt with the prefix `$2a$`. Each of the two verifies the other's hashes.
 
-Both functions take about 60 ms of CPU time and release the GIL, so an event loop calls them in a thread. `bcrypt` is imported on first
-use, because most processes never need it.
+Both functions take about 60 ms of CPU time and release the GIL, so an event loop calls them in a thread. `bcrypt` is
+imported on first use, because most processes never need it.
 """
 
 from __future__ import annotations
@@ -39,7 +39,8 @@ def is_usable(password_hash: bytes | None) -> bool:
 def verify_password(password: bytes, password_hash: bytes | None) -> bool:
     """Whether a password matches a hash. As in etcd, only its first 72 bytes count.
 
-    A missing or unusable hash matches no password. It takes as long as a normal hash, so the time does not reveal which users exist.
+    A missing or unusable hash matches no password. It takes as long as a normal hash, so the time does not reveal which
+    users exist.
     """
     import bcrypt  # noqa: PLC0415
 

@@ -82,7 +82,8 @@ class VoteReply(NamedTuple):
 class AppendEntries(NamedTuple):
     """Entries that follow (prev_index, prev_term), with the leader's commit index and cluster time.
 
-    `boot_nonce` is a random number that identifies the leader's boot. It is 0 if the leader does not support CompareLog.
+    `boot_nonce` is a random number that identifies the leader's boot. It is 0 if the leader does not support
+    CompareLog.
     """
 
     prev_index: int

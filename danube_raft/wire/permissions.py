@@ -19,7 +19,10 @@ from danube_raft.wire.byte_key import AnyKey, bytes_of, key_of, next_key
 
 READ = "read"
 WRITE = "write"
-"""A path that a user may write is also readable. A role may permit writing alone, so a write that reveals a value needs READ as well."""
+"""A path that a user may write is also readable.
+
+A role may permit writing alone, so a write that reveals a value needs READ as well.
+"""
 ANY_WRITE = "any write"
 """Permission to write at least one key, no matter which."""
 ADMIN = "admin"

@@ -91,9 +91,7 @@ STEPS: dict[str, Operation] = {
     "delete": Operation(
         WRITE, (KEY, PREV), "number removed, previous record or nil", permissions.write_key_with_prev(1)
     ),
-    "delete_prefix": Operation(
-        WRITE, (Argument("prefix", arguments.key),), "number removed", permissions.write_prefix
-    ),
+    "delete_prefix": Operation(WRITE, (Argument("prefix", arguments.key),), "number removed", permissions.write_prefix),
     "delete_range": Operation(
         WRITE,
         (Argument("start", arguments.bound), END, PREV),
@@ -226,8 +224,7 @@ def _step(name: str, step: Any, depth: int) -> Any:
         )
     if not declared.required < len(step) <= len(declared.arguments) + 1:
         raise InvalidArgument(
-            f"{step[0]} in {name} takes {declared.required} to {len(declared.arguments)} arguments, "
-            f"got {len(step) - 1}"
+            f"{step[0]} in {name} takes {declared.required} to {len(declared.arguments)} arguments, got {len(step) - 1}"
         )
     made = [
         argument.check(f"{argument.name} of {step[0]} in {name}", given)

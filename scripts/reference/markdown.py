@@ -22,7 +22,10 @@ def _row(cells: Sequence[str]) -> str:
 
 
 def code(text: str) -> str:
-    """Render a code block. It has no language, because the tests run every `sh` and `python` block of the documentation."""
+    """Render a code block.
+
+    It has no language, because the tests run every `sh` and `python` block of the documentation.
+    """
     return f"```\n{text}\n```"
 
 

@@ -49,9 +49,7 @@ def declared() -> list[Exported]:
     """All metrics that a node can export."""
     processes = {name: ProcessView(name, os.getpid(), 0, 0) for name in (*PROCESSES, ETCD)}
     for name, process in processes.items():
-        report: dict[str, Any] = dict.fromkeys(
-            [*metrics.GAUGES.get(name, ()), *metrics.COUNTERS.get(name, ())], 1
-        )
+        report: dict[str, Any] = dict.fromkeys([*metrics.GAUGES.get(name, ()), *metrics.COUNTERS.get(name, ())], 1)
         report |= dict.fromkeys(metrics.HISTOGRAMS.get(name, ()), Histogram().report())
         # A metric with labels shows them only if it has a sample.
         if name == CONSENSUS:

@@ -1,7 +1,7 @@
 """The reference page of the Python API, from the docstrings of the public names.
 
-Generation fails if a public member has no docstring. An asyncio class shows only the signatures of members that its synchronous
-counterpart documents.
+Generation fails if a public member has no docstring. An asyncio class shows only the signatures of members that its
+synchronous counterpart documents.
 """
 
 from __future__ import annotations
@@ -90,9 +90,7 @@ def blocks() -> Iterator[str]:
     yield from ("## Errors", table(("Exception", "Base class", "Description"), _errors()))
     yield "## pytest plugin"
     fixtures = (name for name in vars(pytest_plugin) if name.startswith("danube_") and name != "danube_raft")
-    yield table(
-        ("Fixture", "Description"), ((f"`{name}`", _doc(getattr(pytest_plugin, name))) for name in fixtures)
-    )
+    yield table(("Fixture", "Description"), ((f"`{name}`", _doc(getattr(pytest_plugin, name))) for name in fixtures))
     yield from _item("Cluster", pytest_plugin.Cluster)
 
 
@@ -161,7 +159,10 @@ def _class_tree(kind: type) -> ast.ClassDef:
 
 @cache
 def _declarations(kind: type) -> list[tuple[str, str | None]]:
-    """The names that a class body or its `__init__` declares. A field comes with its type and docstring, a function with None."""
+    """The names that a class body or its `__init__` declares.
+
+    A field comes with its type and docstring, a function with None.
+    """
     tree = _class_tree(kind)
     functions = [node for node in tree.body if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)]
     statements = [*tree.body, *(node for each in functions if each.name == "__init__" for node in each.body)]
@@ -210,9 +211,7 @@ def _verbatim(annotation: Any) -> Any:
 
 
 def _default(value: Any) -> Any:
-    return (
-        _Verbatim("JSON" if value is JSON else value) if value is JSON or isinstance(value, Enum) else value
-    )
+    return _Verbatim("JSON" if value is JSON else value) if value is JSON or isinstance(value, Enum) else value
 
 
 def _wrapped(parts: list[str], width: int = 110) -> list[str]:

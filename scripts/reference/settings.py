@@ -36,11 +36,7 @@ def _row(setting: Field[Any]) -> tuple[str, ...]:
     name, low, high = setting.name, setting.metadata["low"], setting.metadata["high"]
     allowed = ""
     if low is not None:
-        allowed = (
-            f"at least {_value(name, low)}"
-            if high is None
-            else f"{_value(name, low)} to {_value(name, high)}"
-        )
+        allowed = f"at least {_value(name, low)}" if high is None else f"{_value(name, low)} to {_value(name, high)}"
     return f"`{name}`", _value(name, setting.default), allowed, sentence(setting.metadata["doc"])
 
 

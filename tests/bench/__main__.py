@@ -81,21 +81,13 @@ def _parser() -> argparse.ArgumentParser:
         action="store_true",
         help="benchmark danube-raft and etcd alternately, and print tables (12 minutes)",
     )
-    what.add_argument(
-        "--show", type=Path, metavar="FILE", help="print the Markdown tables of a recorded comparison"
-    )
+    what.add_argument("--show", type=Path, metavar="FILE", help="print the Markdown tables of a recorded comparison")
     what.add_argument("--curves", type=Path, metavar="FILE", help="measure curves, and record them in FILE")
-    what.add_argument(
-        "--draw", nargs=2, type=Path, metavar=("FILE", "DIR"), help="draw recorded curves into DIR"
-    )
-    parser.add_argument(
-        "--record", type=Path, metavar="FILE", help="with --compare: save all results to FILE"
-    )
+    what.add_argument("--draw", nargs=2, type=Path, metavar=("FILE", "DIR"), help="draw recorded curves into DIR")
+    parser.add_argument("--record", type=Path, metavar="FILE", help="with --compare: save all results to FILE")
     _add_comparison_options(parser)
     parser.add_argument("--alone", action="store_true", help="with --compare or --curves: skip etcd")
-    parser.add_argument(
-        "--rounds", type=int, default=ROUNDS, metavar="N", help="number of runs per case (default: 3)"
-    )
+    parser.add_argument("--rounds", type=int, default=ROUNDS, metavar="N", help="number of runs per case (default: 3)")
     parser.add_argument(
         "--share",
         type=float,
@@ -145,9 +137,7 @@ def _check(parser: argparse.ArgumentParser, given: argparse.Namespace) -> None:
     if given.release and "upgrade" not in given.names:
         parser.error("--release works only with upgrade")
     if given.tree and not programs.python_of(given.tree.resolve()).exists():
-        parser.error(
-            f"--tree {given.tree}: no .venv found; run scripts/bench --help in that checkout to create it"
-        )
+        parser.error(f"--tree {given.tree}: no .venv found; run scripts/bench --help in that checkout to create it")
     if given.tree and ALONE.keys() & given.names:
         parser.error(f"--tree does not work with {', '.join(ALONE)}")
 
@@ -156,9 +146,7 @@ def main() -> int:
     """The command; returns the exit code."""
     parser = _parser()
     given = parser.parse_args()
-    known: Collection[str] = (
-        COMPARED if given.compare else curves.CURVES if given.curves else SCENARIOS | PROMISES
-    )
+    known: Collection[str] = COMPARED if given.compare else curves.CURVES if given.curves else SCENARIOS | PROMISES
     unknown = [name for name in given.names if name not in known]
     if unknown:
         parser.error(f"unknown: {', '.join(unknown)}; choose from {', '.join(known)}")
@@ -182,9 +170,7 @@ def main() -> int:
         return 2
 
 
-def _measure(
-    parser: argparse.ArgumentParser, given: argparse.Namespace, names: Collection[str], scale: Scale
-) -> int:
+def _measure(parser: argparse.ArgumentParser, given: argparse.Namespace, names: Collection[str], scale: Scale) -> int:
     """The comparison, or the curves. Raises CannotBuild."""
     systems: list[type[System]] = [Danube] if given.alone else [Danube, Etcd]
     tree = given.tree.resolve() if given.tree else programs.ROOT

@@ -35,7 +35,10 @@ PREFIX = "/many/"
 VALUE = b"v" * 32
 """With its key and what a record takes, 366 bytes of the state: 3.4 million keys are 1.2 of the 2 GiB that a store takes."""
 IN_FLIGHT = 16
-"""Transactions of MAX_STEPS puts each, while the store is filled. Nodes apply them together, and other writes wait for that."""
+"""Transactions of MAX_STEPS puts each, while the store is filled.
+
+Nodes apply them together, and other writes wait for that.
+"""
 LEASE_MS = 5_000
 LONGEST_MS = 1_000
 """How long other clients may wait for a write."""
@@ -49,9 +52,7 @@ async def write_keys(endpoints: str, keys: int, lease: int) -> None:
 
     async def write(store: AsyncMetadataStore) -> None:
         for batch in batches:
-            await store.txn(
-                when().then(*(Key(f"{PREFIX}{number:08}").put(VALUE, lease=lease) for number in batch))
-            )
+            await store.txn(when().then(*(Key(f"{PREFIX}{number:08}").put(VALUE, lease=lease) for number in batch)))
 
     async with (
         AsyncMetadataStore(endpoints, raw=True, timeout_ms=TIMEOUT_MS) as store,
@@ -67,13 +68,9 @@ class Trial:
     def __init__(self, cluster: RealCluster, directory: Path) -> None:
         self._cluster = cluster
         self._stack = ExitStack()
-        self.store = self._stack.enter_context(
-            cluster.store(timeout_ms=TIMEOUT_MS, consistency="linearizable")
-        )
+        self.store = self._stack.enter_context(cluster.store(timeout_ms=TIMEOUT_MS, consistency="linearizable"))
         self.writers = self._stack.enter_context(Writers(cluster.endpoints, directory / "writers.log"))
-        self._watcher = self._stack.enter_context(
-            Watcher(cluster.endpoints[-1], PREFIX, directory / "watcher.log")
-        )
+        self._watcher = self._stack.enter_context(Watcher(cluster.endpoints[-1], PREFIX, directory / "watcher.log"))
         self.starts = 1
         """How often the processes of each node were started on purpose."""
 
@@ -102,7 +99,10 @@ class Trial:
         yield from self._waits(began, ended)
 
     def delete(self, what: str, keys: int, delete: Callable[[], int]) -> Iterator[Measure]:
-        """Delete all keys in some way, which returns their number. Raises BrokenPromise if anything is wrong afterwards."""
+        """Delete all keys in some way, which returns their number.
+
+        Raises BrokenPromise if anything is wrong afterwards.
+        """
         memory, first, began = self._memory(), self.store.revision(), time.monotonic()
         deleted = delete()
         ended, last = time.monotonic(), self.store.revision()
@@ -123,14 +123,15 @@ class Trial:
         return keys
 
     def kill_while_deleting(self, keys: int) -> Iterator[Measure]:
-        """Kill all nodes when half of the keys are gone, and start them again. The client repeats its request until it is answered."""
+        """Kill all nodes when half of the keys are gone, and start them again.
+
+        The client repeats its request until it is answered.
+        """
         nodes = self._cluster.nodes
         with ThreadPoolExecutor(1) as client:
             deleting = client.submit(self.store.delete_prefix, PREFIX)
             with self._cluster.store(timeout_ms=TIMEOUT_MS) as store:
-                self._cluster.until(
-                    lambda: store.count(PREFIX) <= keys // 2, "half of the keys to go", LONG_S
-                )
+                self._cluster.until(lambda: store.count(PREFIX) <= keys // 2, "half of the keys to go", LONG_S)
             self._cluster.kill_everything()
             self.starts += 1
             began = time.monotonic()
@@ -171,9 +172,7 @@ class Trial:
             with node.store(timeout_ms=TIMEOUT_MS) as store:
                 restarts = store.status()["boot_epoch"] - self.starts
             if restarts:
-                raise BrokenPromise(
-                    f"{node.name} has restarted its processes {restarts} times\n{self._cluster.told()}"
-                )
+                raise BrokenPromise(f"{node.name} has restarted its processes {restarts} times\n{self._cluster.told()}")
 
     def watched(self) -> Iterator[Measure]:
         """What the watcher of the keys has got, once it knows that there are none."""

@@ -245,9 +245,7 @@ class Day:
         for name in sorted(names):
             log = self._directory / f"{name}.{len(self.dead)}.log"
             self.living.append(Broker(name, log, self.cluster, self.speed, self._guard))
-        self.until(
-            lambda: all(len(broker.listed) == len(PREFIXES) for broker in self.living), "all brokers to serve"
-        )
+        self.until(lambda: all(len(broker.listed) == len(PREFIXES) for broker in self.living), "all brokers to serve")
 
     def add_topics(self) -> None:
         """Give each broker its share."""
@@ -283,17 +281,13 @@ class Day:
             broker.latencies.clear()
         began = time.monotonic()
         leader = self.leader()
-        first = max(
-            self.living, key=lambda broker: self.witness.owners.count(broker.name) * (broker is not leader)
-        )
+        first = max(self.living, key=lambda broker: self.witness.owners.count(broker.name) * (broker is not leader))
         gone = (first.name, leader.name)
         topics = self.witness.owners.count(*gone)
         self.kill(first)
         self.while_moving(lambda: self.kill(leader), first.name)
         died = time.monotonic()
-        assert self.witness.owners.count(first.name), (
-            "too few topics: the leader had moved all before it was killed"
-        )
+        assert self.witness.owners.count(first.name), "too few topics: the leader had moved all before it was killed"
         if node is not None:
             self.while_moving(node.kill_all, *gone)
             node.spawn()
@@ -301,9 +295,7 @@ class Day:
         self.until(lambda: not self.witness.owners.count(*gone), "every topic to have a live owner")
         ended = time.monotonic()
         self.check()
-        latencies = sorted(
-            latency for broker in (*self.living, first, leader) for latency in broker.latencies
-        )
+        latencies = sorted(latency for broker in (*self.living, first, leader) for latency in broker.latencies)
         return [
             f"{died - began:.0f}",
             f"{ended - died:.0f}",
@@ -335,13 +327,9 @@ class Day:
                 if set(store.keys("/topics/")) != names or len(names) != self.topics:
                     raise BrokenPromise(f"{endpoint} lists different topic owners than the watch reported")
                 if set(store.keys("/brokers/")) != living:
-                    raise BrokenPromise(
-                        f"{endpoint} lists {store.keys('/brokers/')}, but {sorted(living)} are alive"
-                    )
+                    raise BrokenPromise(f"{endpoint} lists {store.keys('/brokers/')}, but {sorted(living)} are alive")
         wanted = {prefix: revisions[-1] for prefix, revisions in self.witness.revisions.items() if revisions}
-        self.until(
-            lambda: all(self._has_seen(broker, wanted) for broker in self.living), f"events up to {wanted}"
-        )
+        self.until(lambda: all(self._has_seen(broker, wanted) for broker in self.living), f"events up to {wanted}")
         for broker in (*self.living, *self.dead):
             self._compare(broker)
         self._check_mirrors()
@@ -354,9 +342,7 @@ class Day:
         for broker in self.living:
             for prefix, (revision, shown) in broker.mirrors.items():
                 if shown != digest(self._store.get_prefix(prefix, revision=revision, keys_only=True)):
-                    raise BrokenPromise(
-                        f"{broker.name}: its mirror of {prefix} differs from the store at {revision}"
-                    )
+                    raise BrokenPromise(f"{broker.name}: its mirror of {prefix} differs from the store at {revision}")
 
     def _has_seen(self, broker: Broker, wanted: dict[str, int]) -> bool:
         return all(
@@ -369,17 +355,13 @@ class Day:
         """With the witness, as far as both have come."""
         broker.read()
         if broker.errors:
-            raise BrokenPromise(
-                f"{broker.name}: {len(broker.errors)} puts failed, such as {broker.errors[0]}"
-            )
+            raise BrokenPromise(f"{broker.name}: {len(broker.errors)} puts failed, such as {broker.errors[0]}")
         for prefix, revision in broker.listed.items():
             start = bisect_right(self.witness.revisions[prefix], revision)
             pairs = zip(broker.seen[prefix], self.witness.events[prefix][start:], strict=False)
             for seen, happened in pairs:
                 if seen != happened:
-                    raise BrokenPromise(
-                        f"{broker.name} has seen {seen!r}, but the next event was {happened!r}"
-                    )
+                    raise BrokenPromise(f"{broker.name} has seen {seen!r}, but the next event was {happened!r}")
 
 
 def with_snapshot(cluster: RealCluster) -> ClusterNode:

@@ -100,9 +100,7 @@ async def moment(due: float) -> None:
 class Broker:
     """One broker."""
 
-    def __init__(
-        self, number: int, topics: int, speed: float, endpoints: list[str], measured: Measured
-    ) -> None:
+    def __init__(self, number: int, topics: int, speed: float, endpoints: list[str], measured: Measured) -> None:
         self.ready = asyncio.Event()
         self._number = number
         self._id = str(10**18 + number)
@@ -122,9 +120,7 @@ class Broker:
         async with AsyncExitStack() as stack:
             await stack.enter_async_context(self._store)
             if self._number == 0:
-                self._mirror = await stack.enter_async_context(
-                    self._store.mirror("/", max_bytes=MIRROR_BYTES)
-                )
+                self._mirror = await stack.enter_async_context(self._store.mirror("/", max_bytes=MIRROR_BYTES))
             await stack.enter_async_context(self._tasks)
             await self._register(0)
             for prefix in (*WATCHED, f"/cluster/brokers/{self._id}/"):
@@ -170,9 +166,7 @@ class Broker:
 
     async def _register(self, turn: int) -> None:
         began, ttl_s = time.monotonic(), TTL_S / self._speed
-        written = await self._store.put_with_ttl(
-            f"/cluster/register/{self._id}", "v" * 148, round(ttl_s * 1_000)
-        )
+        written = await self._store.put_with_ttl(f"/cluster/register/{self._id}", "v" * 148, round(ttl_s * 1_000))
         if turn and not written.renewed and time.monotonic() < self._renewed + ttl_s:
             raise BrokenPromise(f"the registration of broker {self._number} expired early")
         self._renewed = began
@@ -259,7 +253,10 @@ class Brokers(Program):
 
 
 class Readers:
-    """The watches of some mirrors, read by a thread. If the order of the revisions is wrong, the thread ends with an error."""
+    """The watches of some mirrors, read by a thread.
+
+    If the order of the revisions is wrong, the thread ends with an error.
+    """
 
     def __init__(self, endpoints: list[str], mirrors: int) -> None:
         self._load = Load(endpoints, mirrors, TIMEOUT_MS, Keyring())

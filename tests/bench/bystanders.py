@@ -53,9 +53,7 @@ class Writing:
     async def run(self) -> None:
         """Write until standard input ends, and compare."""
         async with AsyncExitStack() as stack:
-            store = await stack.enter_async_context(
-                AsyncMetadataStore(self._endpoints, timeout_ms=TIMEOUT_MS)
-            )
+            store = await stack.enter_async_context(AsyncMetadataStore(self._endpoints, timeout_ms=TIMEOUT_MS))
             mirror = await stack.enter_async_context(store.mirror(PREFIX, on_change=self._tell_changes))
             async with asyncio.TaskGroup() as clients:
                 for number in range(CLIENTS):
@@ -65,9 +63,7 @@ class Writing:
             await mirror.wait(await store.revision(consistency="linearizable"), TIMEOUT_MS)
             stored = {record.key: record.value for record in await store.get_prefix(PREFIX)}
             mirrored = {key: record.value for key, record in mirror.items()}
-            wrong = [
-                key for key in self._written if not self._written[key] == stored.get(key) == mirrored.get(key)
-            ]
+            wrong = [key for key in self._written if not self._written[key] == stored.get(key) == mirrored.get(key)]
             print("different", len(wrong) + abs(len(stored) - len(self._written)), flush=True)
 
     async def _write(self, client: int) -> None:
@@ -147,9 +143,7 @@ class Program:
         self._problems = log.with_suffix(".err")
         with log.open("wb") as output, self._problems.open("wb") as problems:
             command = [sys.executable, "-u", "-m", self.MODULE, *arguments]
-            self._process = subprocess.Popen(
-                command, stdin=subprocess.PIPE, stdout=output, stderr=problems, text=True
-            )
+            self._process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=output, stderr=problems, text=True)
         self._log = log.open()
         self._rest = ""
 
@@ -227,9 +221,7 @@ class Writers(Program):
     def mirror_lag(self, began: float, ended: float) -> float:
         """Seconds from the begin of a write until the mirror had it: the longest between these moments."""
         self.await_past(ended)
-        return max(
-            (took for start, took in self._seen if start < ended and start + took > began), default=0.0
-        )
+        return max((took for start, took in self._seen if start < ended and start + took > began), default=0.0)
 
     def compare(self) -> None:
         """End the writers. Raises BrokenPromise if the store or the mirror has not exactly what they have written."""
@@ -242,9 +234,7 @@ class Writers(Program):
 
         until(compared, "the other clients to compare", LONG_S)
         if self._different:
-            raise BrokenPromise(
-                f"{self._different} keys of other clients differ from what these have written"
-            )
+            raise BrokenPromise(f"{self._different} keys of other clients differ from what these have written")
 
 
 class Watcher(Program):

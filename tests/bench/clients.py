@@ -5,11 +5,13 @@ There is a load program for each language: `etcd/load`, `python/load.py` and `ru
 - The only argument is a JSON object: the fields of `Load`, and `store`, `endpoints`, `warm_up_s` and `seconds`.
 - Client c of n sends one request at a time, for the keys c, c + n, c + 2n and so on, modulo the number of keys.
 - The program prints `begin` after the warm-up and `end` after the measurement, and then a JSON object with its figures.
-- A request that spans `begin` or `end` counts with the share of its duration that lies between them. Otherwise a slow network,
-  with few round trips in a measurement, would give coarse rates. Latencies are those of the responses between `begin` and `end`.
+- A request that spans `begin` or `end` counts with the share of its duration that lies between them. Otherwise a slow
+  network, with few round trips in a measurement, would give coarse rates. Latencies are those of the responses between
+  `begin` and `end`.
 - A failed request, a missing key or a missing event fails the run.
 
-The load generator of `danube-raft bench` is not a client library. It runs only against danube-raft, as "server capacity".
+The load generator of `danube-raft bench` is not a client library. It runs only against danube-raft, as "server
+capacity".
 """
 
 from __future__ import annotations
@@ -36,7 +38,10 @@ GENERATOR_PER_S = 40_000
 
 
 class Load(NamedTuple):
-    """The work of one run. `mode` is put or get (linearizable); with Go also watch (puts beside watchers) or next-write."""
+    """The work of one run.
+
+    `mode` is put or get (linearizable); with Go also watch (puts beside watchers) or next-write.
+    """
 
     mode: str
     clients: int = 1
@@ -61,7 +66,8 @@ def command(client: str, store: str, tree: Path) -> list[str | Path]:
 
 def run(nodes: System, client: str, load: Load, seconds: float) -> Figures:
     """Measure a load for `seconds`, after a warm-up."""
-    # Some clients prefer the first endpoint. It is always a follower, so the result does not depend on who won the election.
+    # Some clients prefer the first endpoint. It is always a follower, so the result does not depend on who won the
+    # election.
     leader = nodes.leader()
     endpoints = nodes.etcd_endpoints if client == GO else nodes.native_endpoints
     ordered = ",".join(endpoints[leader + 1 :] + endpoints[: leader + 1])

@@ -30,9 +30,7 @@ class Case(NamedTuple):
 
 
 CASES = {
-    "next-write": Case(
-        "seconds to the next write after the leader is killed", Load("next-write"), "next_write_s"
-    ),
+    "next-write": Case("seconds to the next write after the leader is killed", Load("next-write"), "next_write_s"),
     "put-1": Case("puts/s, 1 client", Load("put")),
     "put-30": Case("puts/s, 30 clients", Load("put", 30)),
     "put-300": Case("puts/s, 300 clients", Load("put", 300)),
@@ -86,9 +84,7 @@ def steps(cases: Collection[str], chosen_clients: Collection[str], delays_ms: Co
     ]
 
 
-def compare(
-    record: Record, plan: Sequence[Step], rounds: int, systems: Sequence[type[System]], tree: Path
-) -> None:
+def compare(record: Record, plan: Sequence[Step], rounds: int, systems: Sequence[type[System]], tree: Path) -> None:
     """Run the plan. A run whose load program fails is recorded without figures, and the comparison continues."""
     for number in range(1, rounds + 1):
         for delay_ms in dict.fromkeys(step.delay_ms for step in plan):

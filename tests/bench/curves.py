@@ -17,12 +17,9 @@ CURVES: dict[str, dict[int, Load]] = {
     "clients": {clients: Load("put", clients) for clients in (1, 3, 10, 30, 100, 300, 1_000, 2_000)},
     "keys": {keys: Load("put", 300, keys=keys) for keys in (1_000, 10_000, 100_000, 1_000_000)},
     "watchers": {
-        watchers: Load("watch", 30, instances=10, watchers=watchers)
-        for watchers in (1, 10, 100, 1_000, 10_000)
+        watchers: Load("watch", 30, instances=10, watchers=watchers) for watchers in (1, 10, 100, 1_000, 10_000)
     },
-    "values": {
-        size: Load("put", 30, value_bytes=size) for size in (64, 1 << 10, 16 << 10, 128 << 10, 1 << 20)
-    },
+    "values": {size: Load("put", 30, value_bytes=size) for size in (64, 1 << 10, 16 << 10, 128 << 10, 1 << 20)},
 }
 
 
@@ -47,7 +44,10 @@ PICTURES = (
 def measure_curves(
     record: Record, names: Collection[str], rounds: int, scale: Scale, systems: Sequence[type[System]]
 ) -> None:
-    """Run every point of these curves, each on fresh clusters. With a small scale the highest numbers of keys are left out."""
+    """Run every point of these curves, each on fresh clusters.
+
+    With a small scale the highest numbers of keys are left out.
+    """
     for number in range(1, rounds + 1):
         for name in names:
             for x, load in CURVES[name].items():

@@ -73,9 +73,7 @@ def draw(record: Record, picture: Picture) -> str:
     for number, system in enumerate(systems):
         parts.append(_text(RIGHT - 90 * number, 22, system, "end", f" fill='{COLOURS[system]}'"))
         points = [(x, record.values(picture.curve, system, picture.figure, x)) for x in places]
-        parts += _curve(
-            [(across.at(x), [up.at(each) for each in found]) for x, found in points if found], system
-        )
+        parts += _curve([(across.at(x), [up.at(each) for each in found]) for x, found in points if found], system)
     head = (
         f"<svg xmlns='http://www.w3.org/2000/svg' viewBox='0 0 {WIDTH} {HEIGHT}' width='{WIDTH}' height='{HEIGHT}' "
         "font-family='sans-serif' font-size='12'>"

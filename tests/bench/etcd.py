@@ -63,9 +63,7 @@ class Etcd(System):
         def agreed() -> list[int]:
             found = [status(endpoint) for endpoint in self.etcd_endpoints]
             leaders = {each.get("leader") for each in found}
-            return [
-                node for node, each in enumerate(found) if each and leaders == {each["header"]["member_id"]}
-            ]
+            return [node for node, each in enumerate(found) if each and leaders == {each["header"]["member_id"]}]
 
         return until(agreed, "etcd to elect a leader", FORM_WAIT_S)[0]
 

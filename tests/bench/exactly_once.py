@@ -109,9 +109,7 @@ def exactly_once(directory: Path, scale: Scale) -> Iterator[Measure]:
     if sorted(counting.ids) != list(range(1, len(counting.ids) + 1)):
         raise BrokenPromise(f"{len(counting.ids)} allocated IDs are not exactly 1 to {len(counting.ids)}")
     if stored != counting.stored:
-        raise BrokenPromise(
-            f"the keys count {stored} increments, but {counting.stored} transactions succeeded"
-        )
+        raise BrokenPromise(f"the keys count {stored} increments, but {counting.stored} transactions succeeded")
     latencies = sorted(counting.latencies)
     yield Measure("the leader was killed", kills, "times")
     yield Measure("allocated without gaps or duplicates", len(counting.ids), "IDs")

@@ -1,7 +1,8 @@
 """Builds and installs the programs of a comparison, outside the checkout and outside the project's dependencies.
 
-Go builds etcd, its load program and the delaying proxy (`etcd/`). Cargo builds the Rust load program (`rust/`). The Python client
-of etcd gets its own environment (`python/`). Every step is skipped or quick if its sources have not changed.
+Go builds etcd, its load program and the delaying proxy (`etcd/`). Cargo builds the Rust load program (`rust/`). The
+Python client of etcd gets its own environment (`python/`). Every step is skipped or quick if its sources have not
+changed.
 """
 
 from __future__ import annotations

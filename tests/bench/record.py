@@ -21,7 +21,8 @@ from tests.bench.systems import Figures
 class Run(NamedTuple):
     """One run of a case on one system. A failed run has no figures.
 
-    `x` is the place on a curve, such as the number of clients. In a comparison it is the delay between the nodes, in ms.
+    `x` is the place on a curve, such as the number of clients. In a comparison it is the delay between the nodes, in
+    ms.
     """
 
     case: str
@@ -54,7 +55,10 @@ def conditions(share: float, seconds: float, tree: Path) -> dict[str, Any]:
 
 
 class Record:
-    """Runs in the order in which they ended. With a path, the file is written after each, so a run that breaks off keeps them."""
+    """Runs in the order in which they ended.
+
+    With a path, the file is written after each, so a run that breaks off keeps them.
+    """
 
     def __init__(
         self, path: Path | None = None, share: float = 1.0, seconds: float = SECONDS, tree: Path = ROOT

@@ -168,9 +168,7 @@ def _paced(node: RealNode, keys: int) -> Iterator[Measure]:
     yield Measure("maximum write latency before the snapshot", calm[-1] * 1e3, "ms")
     yield Measure("snapshot duration", took, "s")
     yield Measure("maximum write latency during the snapshot", latencies[-1] * 1e3, "ms", 300)
-    yield Measure(
-        "p99.9 write latency during the snapshot", latencies[-len(latencies) // 1_000 - 1] * 1e3, "ms"
-    )
+    yield Measure("p99.9 write latency during the snapshot", latencies[-len(latencies) // 1_000 - 1] * 1e3, "ms")
     yield Measure("memory of the snapshot process", child.value, "MiB")
     yield Measure("snapshot size", snapshot_files(node)[-1].stat().st_size / 1e6, "MB", 450)
 

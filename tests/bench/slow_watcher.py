@@ -134,9 +134,7 @@ def slow_watcher(directory: Path, scale: Scale) -> Iterator[Measure]:
             closing(Pipe(node.endpoint)) as pipe,
             SlowWatcher(node.endpoint, lasts_s, directory / "slow.log") as slow,
         ):
-            puts = (
-                (f"{PREFIX}t{number % KEYS}", b"%-256f" % time.monotonic()) for number in itertools.count()
-            )
+            puts = ((f"{PREFIX}t{number % KEYS}", b"%-256f" % time.monotonic()) for number in itertools.count())
             end = time.monotonic() + lasts_s
             pipe.pace(puts, RATE, until=lambda: len(slow.lines()) > 1)
             before = slow.memory()

@@ -1,8 +1,9 @@
 """`scripts/bench soak`: two hours of mixed load on both client ports, to find resources that grow.
 
-The number of keys is constant and the history is full before the first window, so memory, disk space and file descriptors should stay level.
-Leadership is transferred at the start of each window. The cluster takes two backups per window.
-The log, the snapshots and the session records reach their steady sizes in the first third, so the run compares the other two thirds.
+The number of keys is constant and the history is full before the first window, so memory, disk space and file
+descriptors should stay level. Leadership is transferred at the start of each window. The cluster takes two backups per
+window. The log, the snapshots and the session records reach their steady sizes in the first third, so the run compares
+the other two thirds.
 """
 
 import itertools
@@ -100,8 +101,7 @@ class Load:
 
     def _call(self, node, method, **fields):
         request = {
-            name: b64encode(value).decode() if isinstance(value, bytes) else value
-            for name, value in fields.items()
+            name: b64encode(value).decode() if isinstance(value, bytes) else value for name, value in fields.items()
         }
         (response,) = self._etcd[node].exchange(EtcdMethod(calls.GRPC_PATHS[method], ""), request, "")
         return response

@@ -66,9 +66,7 @@ class System(abc.ABC):
         if not self.delay_ms:
             return list(listening)
         command = [go_program("delay"), f"{self.delay_ms}ms", *listening]
-        proxy = self._stack.enter_context(
-            subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
-        )
+        proxy = self._stack.enter_context(subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE))
         self._stack.callback(proxy.kill)
         report = json.loads(proxy.stdout.readline())
         self.network = {"round_trip_ms": report["round_trip_ms"]}

@@ -1,6 +1,7 @@
 """The tables of `scripts/bench --compare`, in Markdown: the median of all rounds, and their range in parentheses.
 
-A ratio is computed within each round, because the two runs of a round are only seconds apart. It is above 1 if danube-raft is faster.
+A ratio is computed within each round, because the two runs of a round are only seconds apart. It is above 1 if
+danube-raft is faster.
 """
 
 from __future__ import annotations
@@ -159,8 +160,7 @@ def markdown(cells: Sequence[Sequence[str]]) -> str:
     """A table with aligned columns; the first row is its head."""
     widths = [max(map(len, column)) for column in zip(*cells, strict=True)]
     lines = [
-        "| " + " | ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)) + " |"
-        for row in cells
+        "| " + " | ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)) + " |" for row in cells
     ]
     lines.insert(1, "|" + "|".join("-" * (width + 2) for width in widths) + "|")
     return "\n".join(lines)

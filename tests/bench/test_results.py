@@ -85,9 +85,7 @@ def test_every_row_has_a_case_and_every_case_a_row():
     """Otherwise a figure would be measured but never shown, or a row would stay empty."""
     planned = comparison.steps(comparison.CASES, table.TITLES, comparison.PLAN)
     assert {step.case for step in planned} == set(comparison.CASES)
-    assert len(planned) == sum(
-        len(cases) for network in comparison.PLAN.values() for cases in network.values()
-    )
+    assert len(planned) == sum(len(cases) for network in comparison.PLAN.values() for cases in network.values())
     assert {row.case for row in table.ALONE_ROWS} == set(ALONE)
     assert {picture.curve for picture in curves.PICTURES} == set(curves.CURVES)
 

@@ -122,9 +122,7 @@ class Travellers:
         async with store.watch(self._prefix, from_revision=self._first) as watch:
             while not self._ended.is_set() or self.seen != self.written:
                 for event in await watch.changes(timeout_ms=100):
-                    assert event.record.version == self.seen[event.key] + 1, (
-                        f"a change before {event} is missing"
-                    )
+                    assert event.record.version == self.seen[event.key] + 1, f"a change before {event} is missing"
                     self.seen[event.key] += 1
                 if self._ended.is_set():
                     until = min(until, time.monotonic() + LAST_S)

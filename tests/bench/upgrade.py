@@ -146,11 +146,7 @@ def while_clients_work(
     written = {key: number for each in found for key, number in each["written"].items()}
     for endpoint in cluster.endpoints:
         with MetadataStore(endpoint, consistency="linearizable") as store:
-            stored = {
-                record.key: record.value
-                for record in store.get_prefix(prefix)
-                if record.version == record.value
-            }
+            stored = {record.key: record.value for record in store.get_prefix(prefix) if record.version == record.value}
         if stored != written:
             raise BrokenPromise(f"{endpoint} has {stored}, but the clients have written {written}")
     waits_ms, ids = ([one for each in found for one in each[name]] for name in ("waits_ms", "ids"))
@@ -184,7 +180,10 @@ def await_level(cluster: RealCluster, level: int) -> None:
 
 
 def levels(cluster: RealCluster) -> set[int]:
-    """The feature levels that the nodes report; 0: a node does not respond. Release 0.1.0 reports none, and has level 1."""
+    """The feature levels that the nodes report; 0: a node does not respond.
+
+    Release 0.1.0 reports none, and has level 1.
+    """
     return {status.get("feature_level", 1) if status else 0 for status in map(cluster.status, cluster.nodes)}
 
 

@@ -54,7 +54,10 @@ def live(tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def undisturbed(tmp_path_factory):
-    """A real node for one module whose tests count revisions. On the shared node, the leases of other tests expire at any time."""
+    """A real node for one module whose tests count revisions.
+
+    On the shared node, the leases of other tests expire at any time.
+    """
     with own_node(tmp_path_factory.mktemp("undisturbed") / "data") as node:
         yield node
 

@@ -93,9 +93,7 @@ def test_a_conflict_with_a_dedicated_flag_is_rejected(run, tmp_path, monkeypatch
     assert list(tmp_path.iterdir()) == []
 
 
-@pytest.mark.parametrize(
-    "form", ["{key}", "cluster_key_file={key}", "digest_ms={key}", "password={word}", "{word}"]
-)
+@pytest.mark.parametrize("form", ["{key}", "cluster_key_file={key}", "digest_ms={key}", "password={word}", "{word}"])
 @pytest.mark.usefixtures("configurations")
 def test_a_secret_is_not_echoed(run, tmp_path, form):
     key = ClusterKeys(tmp_path / "cluster.key").path.read_text().strip()
@@ -107,9 +105,7 @@ def test_a_secret_is_not_echoed(run, tmp_path, form):
 
 def test_verify_checks_the_directory_that_is_set(run, tmp_path):
     directory = str(tmp_path / "data")
-    assert run("node", "verify", "--set", f"data_dir={directory}") == run(
-        "node", "verify", "--data-dir", directory
-    )
+    assert run("node", "verify", "--set", f"data_dir={directory}") == run("node", "verify", "--data-dir", directory)
 
 
 def test_a_local_cluster_passes_the_settings_to_every_node_and_its_file(run, tmp_path, local_nodes):

@@ -99,9 +99,7 @@ def test_version(run, monkeypatch):
     assert "danube-raft" not in run("get", "/k", *NOWHERE).out
 
 
-@pytest.mark.parametrize(
-    ("arguments", "command"), [((), "get"), (("node",), "start"), (("-o", "json"), "get")]
-)
+@pytest.mark.parametrize(("arguments", "command"), [((), "get"), (("node",), "start"), (("-o", "json"), "get")])
 def test_no_command_shows_the_help_and_is_wrong_usage(run, arguments, command):
     done = run(*arguments)
     assert (done.code, done.out) == (2, "")
@@ -131,9 +129,7 @@ def test_usage_errors_name_the_help(run, arguments, said):
 
 
 def test_json_that_lost_its_quotes_in_the_shell_is_explained(run):
-    assert (
-        "put it in single quotes so that the shell keeps the double quotes" in run("put", "/k", "{a:1}").err
-    )
+    assert "put it in single quotes so that the shell keeps the double quotes" in run("put", "/k", "{a:1}").err
 
 
 def test_options_may_stand_on_both_sides_and_the_later_one_wins(ask, monkeypatch):
@@ -189,9 +185,7 @@ def test_no_connection_is_exit_code_4(run):
         done = run(*command, *NOWHERE)
         assert done.code == 4, command
         assert done.err.count("\n") <= 1
-    assert run("get", "/k", *NOWHERE).err.endswith(
-        "; to use other nodes, set --endpoints or DANUBE_RAFT_ENDPOINTS\n"
-    )
+    assert run("get", "/k", *NOWHERE).err.endswith("; to use other nodes, set --endpoints or DANUBE_RAFT_ENDPOINTS\n")
 
 
 @pytest.mark.parametrize(
@@ -225,9 +219,7 @@ def test_a_message_of_several_lines_stays_one(ask, node):
 
 
 def test_status_has_one_entry_per_endpoint_dead_or_alive(run, node):
-    done = run(
-        "node", "status", "-o", "json", "--endpoints", f"{node.endpoint},127.0.0.1:1", "--timeout", "300ms"
-    )
+    done = run("node", "status", "-o", "json", "--endpoints", f"{node.endpoint},127.0.0.1:1", "--timeout", "300ms")
     alive, dead = done.json
     assert done.code == 0
     assert (alive["endpoint"], alive["node_id"], alive["role"]) == (node.endpoint, 3, "leader")

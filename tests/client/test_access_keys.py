@@ -267,7 +267,10 @@ def test_the_nearest_key_wins(tmp_path, monkeypatch):
 
 
 def test_variables_may_have_quotes_and_a_tilde(tmp_path, monkeypatch):
-    """Shells leave the `~` in `--key-file=~/my.key`, and `docker --env-file` leaves quotes. A file that has such a name is taken."""
+    """Shells leave the `~` in `--key-file=~/my.key`, and `docker --env-file` leaves quotes.
+
+    A file that has such a name is taken.
+    """
     monkeypatch.setenv("HOME", str(tmp_path))
     path = write(tmp_path / "my.key", line(OLD))
     for written in ("~/my.key", "'~/my.key'", f'"{path}"'):

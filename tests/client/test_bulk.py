@@ -100,12 +100,8 @@ def test_the_window_grows_only_while_responses_are_fast(make, node, monkeypatch,
 @pytest.mark.parametrize("seed", range(3))
 def test_retries_apply_each_put_once_and_the_last_put_of_a_key_wins(store, node, seed):
     source = random.Random(seed)
-    items = [
-        (source.choice([str, str.encode])(f"/k/{source.randrange(30)}"), number) for number in range(120)
-    ]
-    node.script += source.choices(
-        [OK, refuse(errors.NoLeader("none")), LOST, HOLD, CUT], [80, 20, 1, 1, 1], k=200
-    )
+    items = [(source.choice([str, str.encode])(f"/k/{source.randrange(30)}"), number) for number in range(120)]
+    node.script += source.choices([OK, refuse(errors.NoLeader("none")), LOST, HOLD, CUT], [80, 20, 1, 1, 1], k=200)
     assert store.put_many(items) == len(items)
     assert node.revision == 1 + len(items)
     expected = {key if isinstance(key, str) else key.decode(): value for key, value in items}
@@ -134,9 +130,7 @@ def test_on_error_receives_each_failed_item_and_the_call_continues(store):
         ("/d", 3),
     ]
     seen = []
-    count = store.put_many(
-        items, on_result=lambda *both: seen.append(both), on_error=lambda *both: seen.append(both)
-    )
+    count = store.put_many(items, on_result=lambda *both: seen.append(both), on_error=lambda *both: seen.append(both))
     assert count == 2
     assert [item for item, _ in seen] == items
     assert [type(outcome).__name__ for _, outcome in seen] == [

@@ -159,7 +159,8 @@ class Scenario:
         assert incomplete.attempted + len(incomplete.unsent) == self.taken
         reports = [(index, outcome) for index, _, outcome in attempted]
         if self.ending == "signal" and self.reports and self.reports[-1] in reports:
-            # The signal arrived just as the callback returned, which the client cannot tell from an interrupted callback.
+            # The signal arrived just as the callback returned, which the client cannot tell from an interrupted
+            # callback.
             reports.remove(self.reports[-1])
         reports += [(self.numbers[id(item)], None) for item in incomplete.unsent]
         return sorted(self.reports + reports, key=lambda each: each[0])
@@ -207,9 +208,7 @@ def test_sync_bulk_write_reports_each_item_once(monkeypatch):
             raised = None
             try:
                 with signal_in_bulk_code(scenario) if scenario.ending == "signal" else nullcontext():
-                    getattr(store, scenario.method)(
-                        scenario.generate(), **scenario.callbacks(scenario.report)
-                    )
+                    getattr(store, scenario.method)(scenario.generate(), **scenario.callbacks(scenario.report))
             except (ApplicationError, KeyboardInterrupt, errors.DanubeRaftError) as error:
                 raised = error
             outcomes += count_outcomes(scenario.check(raised))
@@ -292,9 +291,7 @@ async def run_async_scenario(store, scenario):
     def arm(cancel):
         scenario.interrupt = lambda: loop.call_soon_threadsafe(cancel)
 
-    return await asyncio.create_task(
-        source.choice([cancel_task, expire_timeout, fail_sibling_task])(call, arm)
-    )
+    return await asyncio.create_task(source.choice([cancel_task, expire_timeout, fail_sibling_task])(call, arm))
 
 
 def test_async_bulk_write_reports_each_item_once(monkeypatch):

@@ -1,4 +1,7 @@
-"""Bulk calls with an input that waits, is cancelled, or depends on its task. `test_bulk_accounting.py` has the model."""
+"""Bulk calls with an input that waits, is cancelled, or depends on its task.
+
+`test_bulk_accounting.py` has the model.
+"""
 
 import asyncio
 import contextvars
@@ -42,9 +45,7 @@ def input_tasks():
 async def test_put_many_writes_the_items_of_an_idle_queue(node):
     queue, written, stops = queue_of(ITEMS), asyncio.Queue(), []
     async with AsyncMetadataStore(node.endpoint, TIMEOUT_MS) as store:
-        call = store.put_many(
-            drain(queue), on_result=lambda item, _: written.put(item), on_incomplete=stops.append
-        )
+        call = store.put_many(drain(queue), on_result=lambda item, _: written.put(item), on_incomplete=stops.append)
         task = asyncio.create_task(call)
         assert [await written.get() for _ in ITEMS] == ITEMS
         task.cancel()

@@ -134,9 +134,7 @@ def background_threads():
 
 
 def wait_for_exit(threads):
-    until(
-        lambda: gc.collect() >= 0 and not threads & background_threads(), "the exit of the background thread"
-    )
+    until(lambda: gc.collect() >= 0 and not threads & background_threads(), "the exit of the background thread")
 
 
 @pytest.mark.filterwarnings("ignore::ResourceWarning")

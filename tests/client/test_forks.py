@@ -95,13 +95,9 @@ def test_what_a_forked_process_has_inherited_says_at_once_that_it_is_the_parents
         ]
         with held(mirror._contents.lock), held(watch._receiver._lock):
             assert in_child(*steps) == ["before a fork"] * len(steps)
-            states = in_child(
-                *[lambda kept=kept: kept.state.value for kept in (mirror, lease, lock, connection)]
-            )
+            states = in_child(*[lambda kept=kept: kept.state.value for kept in (mirror, lease, lock, connection)])
             assert states == [State.LOST.value] * 4
-            closing = [
-                each.close for each in (mirror, lease, lock, connection, watch, leadership, danube_store)
-            ]
+            closing = [each.close for each in (mirror, lease, lock, connection, watch, leadership, danube_store)]
             assert in_child(*closing) == [None] * len(closing)
         assert mirror["/a/1"].value == next(watch).value == 1
         assert lock.state is lease.state is State.CONNECTED

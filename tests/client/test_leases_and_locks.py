@@ -27,9 +27,7 @@ def test_a_lease_is_kept_alive_and_ends_with_its_block(danube_store):
     assert danube_store.lease().left_ms == 0
     with danube_store.lease(ttl_ms=500) as lease:
         danube_store.put("/brokers/b1", "up", lease=lease)
-        danube_store.txn(
-            when(Key("/brokers/b1").has(lease=lease.id)).then(Key("/brokers/b1/port").put(1, lease=lease))
-        )
+        danube_store.txn(when(Key("/brokers/b1").has(lease=lease.id)).then(Key("/brokers/b1/port").put(1, lease=lease)))
         begun = time.monotonic()
         until(lambda: time.monotonic() > begun + 1.2, "more than twice the TTL")
         assert danube_store.keys("/brokers/") == ["/brokers/b1", "/brokers/b1/port"]
@@ -404,10 +402,7 @@ def test_a_forked_process_neither_holds_nor_releases(danube_store):
         ]
         told = mirror._contents.lock.run(
             lambda: _in_child(
-                lambda: (
-                    [lock.state, mirror.state, lease.state] == [State.LOST] * 3
-                    and all(map(_refused, refused))
-                ),
+                lambda: [lock.state, mirror.state, lease.state] == [State.LOST] * 3 and all(map(_refused, refused)),
                 lock.close,
                 danube_store.close,
             )

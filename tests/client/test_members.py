@@ -24,9 +24,7 @@ def test_the_request_is_repeated_until_the_change_is_done(store, node):
         ("fetches the log", 7, 700),
         ("fetches the log", 1, 100),
     ]
-    assert [request[ARGS:] for request in node.of("change_members")] == [
-        ("add", "h:1", False, "9", False)
-    ] * 3
+    assert [request[ARGS:] for request in node.of("change_members")] == [("add", "h:1", False, "9", False)] * 3
 
 
 def test_every_change_names_the_node_by_address_or_id(store, node):

@@ -127,7 +127,10 @@ class OneThreadLock:
 
 
 def test_whoever_reads_in_the_middle_of_a_change_sees_a_whole_revision(monkeypatch):
-    """Another thread may read after any line of a change. So this one does, after each: a trace function is called there."""
+    """Another thread may read after any line of a change.
+
+    So this one does, after each: a trace function is called there.
+    """
     contents = Contents("", 1 << 20)
     monkeypatch.setattr(contents, "lock", OneThreadLock())
     finished(contents.apply([_record(key, 2) for key in ("/a", "/b", "/old")], 2))
@@ -153,9 +156,7 @@ def test_whoever_reads_in_the_middle_of_a_change_sees_a_whole_revision(monkeypat
     assert counted == {3}
 
 
-async def test_a_mirror_lists_again_after_a_compaction_and_reports_only_what_is_different(
-    danube_node, monkeypatch
-):
+async def test_a_mirror_lists_again_after_a_compaction_and_reports_only_what_is_different(danube_node, monkeypatch):
     """The watch is cut, and the history goes on without it."""
     seen = []
     with MetadataStore(danube_node.endpoint) as store:
@@ -259,9 +260,7 @@ def _deleted(key, revision):
 
 
 @settings(deadline=None, suppress_health_check=[HealthCheck.too_slow])
-@given(
-    st.lists(st.tuples(st.booleans(), st.dictionaries(st.sampled_from("abcdef"), st.booleans(), min_size=1)))
-)
+@given(st.lists(st.tuples(st.booleans(), st.dictionaries(st.sampled_from("abcdef"), st.booleans(), min_size=1))))
 def test_contents_follow_any_changes_and_listings(steps):
     """Compared with a plain dictionary: what is there, in which order, how much memory it takes, and what was reported."""
     contents = Contents("", 1 << 20)
@@ -276,9 +275,7 @@ def test_contents_follow_any_changes_and_listings(steps):
                 changed.append(model[key])
             elif model.pop(key, None) is not None:
                 changed.append(_deleted(key, revision))
-        work = (
-            contents.replace(list(model.values()), revision) if lists else contents.apply(changed, revision)
-        )
+        work = contents.replace(list(model.values()), revision) if lists else contents.apply(changed, revision)
         for event in finished(work):
             assert event.previous == told.pop(event.key, None)
             if event.kind == PUT:

@@ -48,9 +48,7 @@ async def test_the_error_of_a_lease_names_a_slow_listener(danube_node):
     def slow_listener(seconds, _):
         block(seconds)
 
-    with pytest.raises(
-        errors.LeaseNotFound, match=r"slow_listener \(test_misbehaving_callbacks.py:\d+\) ran for"
-    ):
+    with pytest.raises(errors.LeaseNotFound, match=r"slow_listener \(test_misbehaving_callbacks.py:\d+\) ran for"):
         async with AsyncMetadataStore(danube_node.endpoint) as store, store.lease(ttl_ms=TTL_MS):
             ended = await store.lease().open()
             ended.add_listener(partial(slow_listener, TTL_MS / 1_000))
@@ -160,9 +158,7 @@ def test_a_lock_that_no_node_could_give_is_not_called_taken(danube_node):
     with MetadataStore(danube_node.endpoint, timeout_ms=100) as store:
         lock = store.lock("/l", wait_ms=300)
         lock._inner._send = unreachable
-        with pytest.raises(
-            errors.Timeout, match="could not determine within 300 ms whether /l is free: nothing there"
-        ):
+        with pytest.raises(errors.Timeout, match="could not determine within 300 ms whether /l is free: nothing there"):
             lock.open()
 
 

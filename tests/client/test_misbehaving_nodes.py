@@ -57,7 +57,10 @@ def test_without_a_leader_a_new_store_reads_from_the_node_with_the_newest_data(n
 
 
 def test_the_first_read_shows_what_any_endpoint_has_already(node, other, make):
-    """The first one was frozen until now, and does not know yet that it lags. So it has to catch up before it answers."""
+    """The first one was frozen until now, and does not know yet that it lags.
+
+    So it has to catch up before it answers.
+    """
     other._put("/new", b"1", prev=False)
     with make([node.endpoint, other.endpoint]) as store:
         store.get("/new")

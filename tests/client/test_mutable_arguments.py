@@ -215,18 +215,14 @@ class IdentityCodec:
     encode = decode = staticmethod(lambda value: value)
 
 
-@pytest.mark.parametrize(
-    "buffer", [bytearray(b"/a"), memoryview(bytearray(b"/a"))], ids=["bytearray", "memoryview"]
-)
+@pytest.mark.parametrize("buffer", [bytearray(b"/a"), memoryview(bytearray(b"/a"))], ids=["bytearray", "memoryview"])
 def test_mutable_key_or_codec_result_is_never_sent(make, node, buffer):
     """A request keeps its arguments for retries, so it accepts only immutable ones."""
     with make(node.endpoint, codec=IdentityCodec()) as store:
         for key, value in ((buffer, b"1"), ("/a", buffer)):
             txns = [when().then(Key(key).put(value)), when(Key(key).has(value=value))]
             rejected = []
-            store.put_many(
-                [(key, value)], on_error=lambda _, error, found=rejected: found.append(type(error))
-            )
+            store.put_many([(key, value)], on_error=lambda _, error, found=rejected: found.append(type(error)))
             store.txn_many(txns, on_error=lambda _, error, found=rejected: found.append(type(error)))
             assert rejected == [errors.InvalidArgument] * 3
             for method, *args in (("put", key, value), ("compare_and_swap", key, value, b"2")):

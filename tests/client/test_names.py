@@ -35,9 +35,7 @@ def port(node):
     return int(node.endpoint.rpartition(":")[2])
 
 
-@pytest.mark.parametrize(
-    "addresses", [["127.0.0.1"], [DEAD, "127.0.0.1"], ["::1", "127.0.0.1"], ["127.0.0.1", "::1"]]
-)
+@pytest.mark.parametrize("addresses", [["127.0.0.1"], [DEAD, "127.0.0.1"], ["::1", "127.0.0.1"], ["127.0.0.1", "::1"]])
 def test_of_several_addresses_the_one_with_a_node_is_used(node, make, names, addresses):
     """As behind a headless service of Kubernetes, and with two protocols of which one does not work."""
     names.addresses["db"] = addresses
@@ -97,9 +95,7 @@ def test_a_watch_connects_although_every_lookup_is_slow(node, make, names):
         assert node.of("watch")
 
 
-def test_a_store_knows_its_cluster_and_keeps_its_connection_however_far_the_nodes_are(
-    node, make, names, monkeypatch
-):
+def test_a_store_knows_its_cluster_and_keeps_its_connection_however_far_the_nodes_are(node, make, names, monkeypatch):
     monkeypatch.setattr("danube_raft.client.core.endpoints.CONNECT_MS", 20)
     names.silent_s = 0.05
     for name in ("far1", "far2", "far3"):
@@ -177,8 +173,6 @@ def test_a_search_without_a_thread_leaves_nothing_open(names, monkeypatch):
 def test_an_error_names_the_host_name_that_cannot_be_resolved(make, names):
     with (
         make("10.0.0.256:1,no-such-host:1", timeout_ms=300) as store,
-        pytest.raises(
-            errors.NoConnection, match=r"cannot resolve .*'no-such-host' \(.+\): check the spelling"
-        ),
+        pytest.raises(errors.NoConnection, match=r"cannot resolve .*'no-such-host' \(.+\): check the spelling"),
     ):
         store.get("/a")

@@ -47,7 +47,10 @@ print(store.count("/locks/"))
 
 @pytest.mark.process
 def test_what_a_program_forgets_to_close_does_not_keep_it_alive(danube_store):
-    """Python stops the threads first, and collects generators and other objects afterwards. These close what they hold."""
+    """Python stops the threads first, and collects generators and other objects afterwards.
+
+    These close what they hold.
+    """
     (endpoint,) = danube_store._endpoints.names
     done = ran(sys.executable, "-c", HOLDS, endpoint)
     assert (done.stdout, done.stderr) == ("2\nthe Python interpreter is shutting down\n", "")

@@ -156,10 +156,11 @@ def test_a_change_of_the_members_never_continues_in_another_cluster(node, other,
     assert all(request[wire.MIN_REVISION][0] == CLUSTER_ID for request in other.of("change_members"))
 
 
-def test_a_mirror_leaves_a_cluster_without_a_leader_although_its_nodes_still_answer_reads(
-    node, other, monkeypatch
-):
-    """A node of the old cluster is left beside the recovered one. It sends no progress marks, since it has no leader."""
+def test_a_mirror_leaves_a_cluster_without_a_leader_although_its_nodes_still_answer_reads(node, other, monkeypatch):
+    """A node of the old cluster is left beside the recovered one.
+
+    It sends no progress marks, since it has no leader.
+    """
     monkeypatch.setattr(watch_protocol, "SILENCE_MS", 50)
     node._put("/k", b'"old"', prev=False)
     with MetadataStore([node.endpoint, other.endpoint]) as store, store.mirror("/") as mirror:

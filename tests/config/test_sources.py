@@ -284,7 +284,5 @@ def test_a_key_file_that_is_of_no_use_is_explained(tmp_path):
 def test_an_inaccessible_file_is_not_reported_as_missing(tmp_path):
     loop = tmp_path / "loop"
     loop.symlink_to(loop)
-    with pytest.raises(
-        ConfigInvalid, match=r"cluster_key_file = .*: cannot access the file: Too many levels"
-    ):
+    with pytest.raises(ConfigInvalid, match=r"cluster_key_file = .*: cannot access the file: Too many levels"):
         load(flags={"cluster_key_file": str(loop)})

@@ -92,9 +92,7 @@ def test_a_value_means_what_it_says_in_every_source(source, name, text, value, t
         ("raft_advertise", "<host>:7650", "expected host:port"),
     ],
 )  # fmt: skip
-def test_a_value_without_a_clear_meaning_is_refused_with_the_fix(
-    source, name, text, said, tmp_path, monkeypatch
-):
+def test_a_value_without_a_clear_meaning_is_refused_with_the_fix(source, name, text, said, tmp_path, monkeypatch):
     with pytest.raises(ConfigInvalid) as caught:
         load_one(source, name, text, tmp_path, monkeypatch)
     assert caught.value.message.startswith(f"{name} = ")
@@ -145,7 +143,5 @@ def test_the_path_of_the_file_is_read_in_the_same_way(tmp_path, monkeypatch):
     monkeypatch.setenv("HOME", str(tmp_path))
     (tmp_path / "node.yaml").write_text("log_level: debug")
     assert load("~/node.yaml").log_level == "debug"
-    with pytest.raises(
-        ConfigInvalid, match="configuration file '~nobody-has-this-name/x': cannot determine the home"
-    ):
+    with pytest.raises(ConfigInvalid, match="configuration file '~nobody-has-this-name/x': cannot determine the home"):
         load("~nobody-has-this-name/x")

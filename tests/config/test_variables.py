@@ -61,7 +61,5 @@ def test_no_setting_has_a_name_that_kubernetes_gives_to_a_variable():
 
 def test_an_error_names_the_unknown_variable_that_may_be_its_cause(monkeypatch):
     monkeypatch.setenv("DANUBE_RAFT_CLUSTER_KEYFILE", "/keys/cluster.key")
-    with pytest.raises(
-        ConfigInvalid, match=r"set cluster_key_file .*DANUBE_RAFT_CLUSTER_KEYFILE has no effect"
-    ):
+    with pytest.raises(ConfigInvalid, match=r"set cluster_key_file .*DANUBE_RAFT_CLUSTER_KEYFILE has no effect"):
         load(flags={"raft_listen": "db1:7650"})

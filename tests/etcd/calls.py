@@ -1,7 +1,7 @@
 """Calls over gRPC and JSON with results in one form, so that tests can compare two servers.
 
-A message is a dict as in the JSON gateway, except that the bytes of a request are not in base64. A failure is `{"code": …, "message": …}`.
-The IDs and the term in a header differ between clusters, so only their presence is kept.
+A message is a dict as in the JSON gateway, except that the bytes of a request are not in base64. A failure is
+`{"code": …, "message": …}`. The IDs and the term in a header differ between clusters, so only their presence is kept.
 """
 
 import gzip

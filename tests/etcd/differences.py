@@ -140,9 +140,7 @@ def _is_no_leader(response):
 
 
 def _has_timed_out(response):
-    return response.get("message", "").startswith(
-        ("etcdserver: request timed out", "context deadline exceeded")
-    )
+    return response.get("message", "").startswith(("etcdserver: request timed out", "context deadline exceeded"))
 
 
 NO_QUORUM = {

@@ -1,6 +1,7 @@
 """Random requests with every option and with extreme numbers.
 
-They write at most 12 keys, because etcd's sort is stable up to that size. They never delete keys from `LARGE` on, if `keeps_large` is set.
+They write at most 12 keys, because etcd's sort is stable up to that size. They never delete keys from `LARGE` on, if
+`keeps_large` is set.
 """
 
 from random import Random

@@ -58,9 +58,7 @@ class Session:
         self.ok("Auth/RoleAdd", name=name)
         self.ok("Auth/UserGrantRole", user=name, role=name)
         for kind, key, end in permissions:
-            self.ok(
-                "Auth/RoleGrantPermission", name=name, perm={"permType": kind, "key": key, "range_end": end}
-            )
+            self.ok("Auth/RoleGrantPermission", name=name, perm={"permType": kind, "key": key, "range_end": end})
 
     def enable(self):
         self.add("root")

@@ -42,9 +42,7 @@ class Port:
             connection = HTTPConnection("127.0.0.1", self.number, timeout=20)
         with closing(connection):
             try:
-                connection.request(
-                    "POST", f"/v3/{path}", json.dumps(fields), {"Authorization": token} if token else {}
-                )
+                connection.request("POST", f"/v3/{path}", json.dumps(fields), {"Authorization": token} if token else {})
                 return json.loads(connection.getresponse().readline())
             except (ssl.SSLError, ConnectionError):
                 return None

@@ -60,9 +60,7 @@ def comparable(response):
     response = response.get("error", response)
     lists = {name: sorted(response[name], key=str) for name in ("keys", "leases", "perm") if name in response}
     return {
-        name: value
-        for name, value in response.items()
-        if name not in ("TTL", "http", "http_code", "grpc_code")
+        name: value for name, value in response.items() if name not in ("TTL", "http", "http_code", "grpc_code")
     } | lists
 
 

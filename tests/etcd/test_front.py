@@ -109,9 +109,7 @@ async def test_a_json_stream_that_needs_a_leader_ends_without_one():
 @pytest.mark.process
 def test_a_json_call_ends_at_its_deadline(address):
     held = ask(address, "lock/lock", name="ZGVhZGxpbmU=")
-    status, text = fetch(
-        address, "/v3beta/lock/lock", "POST", '{"name": "ZGVhZGxpbmU="}', {"Grpc-Timeout": "50m"}
-    )
+    status, text = fetch(address, "/v3beta/lock/lock", "POST", '{"name": "ZGVhZGxpbmU="}', {"Grpc-Timeout": "50m"})
     ask(address, "lock/unlock", key=held["key"])
     assert (status, json.loads(text)["message"]) == (504, "context deadline exceeded")
 
@@ -129,9 +127,7 @@ async def test_the_timer_of_a_deadline_ends_with_its_call():
     ("kind", "other", "error", "ready"),
     [("NOSPACE", "CORRUPT", "database space exceeded", 200), ("CORRUPT", "NOSPACE", "corrupt cluster", 503)],
 )
-def test_an_alarm_stops_writes_and_shows_in_the_probes_until_it_is_disarmed(
-    address, kind, other, error, ready
-):
+def test_an_alarm_stops_writes_and_shows_in_the_probes_until_it_is_disarmed(address, kind, other, error, ready):
     alarm = {"memberID": str(2**64 - 1), "alarm": kind}
 
     def alarms(**fields):
@@ -203,9 +199,7 @@ def port_for(user, is_admin=False, text=b"up 1\n"):
 def test_a_certificate_names_a_user_unless_all_are_admins(user, is_admin):
     _, served, client = port_for(user, is_admin)
     exchange = SimpleNamespace(caller=client.server.caller, headers=SimpleNamespace(fields={}))
-    assert served._callers.client(exchange).user == on_behalf(
-        Credentials(is_admin, name=user.encode()).pack(), b"host"
-    )
+    assert served._callers.client(exchange).user == on_behalf(Credentials(is_admin, name=user.encode()).pack(), b"host")
 
 
 @pytest.mark.parametrize(
@@ -248,9 +242,7 @@ def test_metrics_may_be_unavailable():
 )
 def test_an_unsupported_method_says_why_before_the_request_ends(path, text):
     client = Client(front.Front(FakeLink(), has_keys=False).serve)
-    _, _, trailers, ended = client.answer(
-        request(client, path, end=False, **{"content-type": "application/grpc"})
-    )
+    _, _, trailers, ended = client.answer(request(client, path, end=False, **{"content-type": "application/grpc"}))
     assert (trailers["grpc-status"], ended) == ("12", True)
     assert text in unquote(trailers["grpc-message"])
 
@@ -317,9 +309,7 @@ async def test_the_merged_responses_of_a_range_stream_equal_the_range(address):
         assert ([part.range_response for part in parts[:1]], status) == (whole, expected), options
 
 
-@pytest.mark.parametrize(
-    "options", [{"sort_order": 2}, {"sort_order": 1, "sort_target": 3}, {"min_mod_revision": 1}]
-)
+@pytest.mark.parametrize("options", [{"sort_order": 2}, {"sort_order": 1, "sort_target": 3}, {"min_mod_revision": 1}])
 async def test_a_range_stream_neither_sorts_nor_filters(options):
     call = Call("/etcdserverpb.KV/RangeStream")
     call.send(key=b"a", range_end=b"b", end=True, **options)

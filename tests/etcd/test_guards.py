@@ -41,9 +41,7 @@ def test_a_call_that_gives_up_leaves_the_place_to_another_call_with_its_lease(ad
     calls = [http.client.HTTPConnection(address, timeout=5) for _ in range(2)]
 
     def versions():
-        return sum(
-            int(each["version"]) for each in ask(address, "kv/range", key="Tg==", range_end="Tw==")["kvs"]
-        )
+        return sum(int(each["version"]) for each in ask(address, "kv/range", key="Tg==", range_end="Tw==")["kvs"])
 
     try:
         for number, call in enumerate(calls):

@@ -86,9 +86,7 @@ def start_etcd(program, tmp_path):
             client, peer = free_ports(2)
             url, variables = f"{'https' if tls else 'http'}://127.0.0.1:{client}", {}
             if tls:
-                subprocess.run(
-                    ["bash", "-ec", CERTIFICATES], cwd=tmp_path, check=True, capture_output=True, timeout=60
-                )
+                subprocess.run(["bash", "-ec", CERTIFICATES], cwd=tmp_path, check=True, capture_output=True, timeout=60)
                 files = {"CACERT": "ca.pem", "CERT": "root.pem", "KEY": "root.key"}
                 variables = {f"ETCDCTL_{name}": str(tmp_path / file) for name, file in files.items()}
                 flags += (

@@ -54,9 +54,7 @@ def watched(address):
     with sent(address, "watch", create_request={"key": KEY}) as connection:
         answers = connection.getresponse()
         assert json.loads(answers.readline())["result"]["created"]
-        yield lambda: [
-            each["kv"]["mod_revision"] for each in json.loads(answers.readline())["result"]["events"]
-        ]
+        yield lambda: [each["kv"]["mod_revision"] for each in json.loads(answers.readline())["result"]["events"]]
 
 
 @pytest.mark.process

@@ -57,7 +57,10 @@ class SlowerThanTheLoop(ThreadPoolExecutor):
 
 @pytest.fixture
 def hashed(monkeypatch):
-    """The passwords in the order in which they were hashed. A hash is the password itself, and a slowed lane never continues."""
+    """The passwords in the order in which they were hashed.
+
+    A hash is the password itself, and a slowed lane never continues.
+    """
     order = []
 
     def verify(password, password_hash):
@@ -106,16 +109,12 @@ async def test_hosts_take_turns(hashed):
     assert hashed.index(b"right") == 1
 
 
-@pytest.mark.parametrize(
-    ("limit", "users"), [("LANE_MAX", "aaa"), ("HOST_HASHES_MAX", "abc"), ("WAITING_MAX", "abc")]
-)
+@pytest.mark.parametrize(("limit", "users"), [("LANE_MAX", "aaa"), ("HOST_HASHES_MAX", "abc"), ("WAITING_MAX", "abc")])
 async def test_a_full_queue_rejects_only_its_own_host(hashed, monkeypatch, limit, users):
     monkeypatch.setattr(logins, limit, 2)
     port = logins.Logins()
     flood = [port.verify("evil", user, b"guess", None) for user in users]
-    *_, rejected, other = await asyncio.gather(
-        *flood, port.verify("home", "a", b"p", b"p"), return_exceptions=True
-    )
+    *_, rejected, other = await asyncio.gather(*flood, port.verify("home", "a", b"p", b"p"), return_exceptions=True)
     assert (type(rejected), other) == (EtcdError, True)
 
 

@@ -28,9 +28,7 @@ def as_model(kv):
 def watch_from(address, revision):
     """The events before the put of `LAST`, or None if the revision is compacted."""
     events = []
-    with start(
-        address, "Watch/Watch", {"create_request": {**EVERYTHING, "start_revision": revision}}
-    ) as watch:
+    with start(address, "Watch/Watch", {"create_request": {**EVERYTHING, "start_revision": revision}}) as watch:
         while not events or events[-1][0] != LAST:
             response = watch.receive()
             if "compact_revision" in response:
@@ -78,9 +76,7 @@ def test_node_rejects_etcd_directory_and_names_a_command_that_works(program, tmp
     store = RandomStore(3)
     restored = tmp_path / "etcd dir"
     snapshot = written(tmp_path, store.driver.machine)
-    assert (
-        run(program("bin/etcdutl"), "snapshot", "restore", snapshot, "--data-dir", restored).returncode == 0
-    )
+    assert run(program("bin/etcdutl"), "snapshot", "restore", snapshot, "--data-dir", restored).returncode == 0
     node = RealNode(restored)
     addresses = "--raft-listen", node.raft_endpoint, "--client-listen", node.endpoint
     done = node.run("node", "start", "--data-dir", restored, *addresses)

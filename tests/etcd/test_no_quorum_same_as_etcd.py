@@ -1,4 +1,7 @@
-"""Without a quorum, a node serves and fails the same calls as a real etcd. All calls run concurrently, because many take 7 s."""
+"""Without a quorum, a node serves and fails the same calls as a real etcd.
+
+All calls run concurrently, because many take 7 s.
+"""
 
 import http.client
 from concurrent.futures import ThreadPoolExecutor
@@ -98,9 +101,7 @@ def test_calls_without_a_quorum(cluster, program, tmp_path):
     for name, future in ours.items():
         found, expected = future.result(), theirs[name].result()
         if found != expected:
-            rows = {
-                row for row, applies in differences.NO_QUORUM.items() if applies(name[0], found, expected)
-            }
+            rows = {row for row, applies in differences.NO_QUORUM.items() if applies(name[0], found, expected)}
             assert rows, f"{name}\nnode: {found}\netcd: {expected}"
             explained |= rows
     assert explained == set(differences.NO_QUORUM)

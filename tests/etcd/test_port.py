@@ -155,9 +155,7 @@ def test_a_watch_that_needs_a_leader_ends_without_one_but_not_in_an_election(mon
         link = FakeLink()
         served = front.Front(link, has_keys=False)
         client = Client(served.serve)
-        number = client.request(
-            b"\0" + len(create).to_bytes(4, "big") + create, tuple(headers.items()), end=False
-        )
+        number = client.request(b"\0" + len(create).to_bytes(4, "big") + create, tuple(headers.items()), end=False)
         served.leader_changed(False)
         if returns:
             served.leader_changed(True)

@@ -29,10 +29,11 @@ PROGRESS_S = 0.03
 
 
 def replay(address, request, transport):
-    """The responses to a watch until it has caught up. The events are one list, because servers group them differently."""
-    with start(
-        address, "Watch/Watch", {"create_request": request}, transport.replace("json", "grpc")
-    ) as watch:
+    """The responses to a watch until it has caught up.
+
+    The events are one list, because servers group them differently.
+    """
+    with start(address, "Watch/Watch", {"create_request": request}, transport.replace("json", "grpc")) as watch:
         created = last = watch.receive()
         events = []
         is_future = request["start_revision"] > int(created["header"]["revision"])
@@ -70,9 +71,7 @@ def outcome(address, method, request, transport):
     response = call(address, method, request, transport)
     if method == "Lease/LeaseTimeToLive" and "grantedTTL" in response:
         response["TTL"] = 0 <= int(response["grantedTTL"]) - int(response["TTL"]) < 5_000
-    return response | {
-        name: sorted(response[name], key=str) for name in ("keys", "leases") if name in response
-    }
+    return response | {name: sorted(response[name], key=str) for name in ("keys", "leases") if name in response}
 
 
 def short(value):
@@ -115,9 +114,7 @@ class Pair:
     def fill(self, prefix, count):
         for first in range(0, count, 128):
             keys = [b"%b/%04d" % (prefix, at) for at in range(first, min(first + 128, count))]
-            self.served(
-                "KV/Txn", {"success": [{"request_put": {"key": key, "value": key[-2:]}} for key in keys]}
-            )
+            self.served("KV/Txn", {"success": [{"request_put": {"key": key, "value": key[-2:]}} for key in keys]})
 
 
 @contextmanager

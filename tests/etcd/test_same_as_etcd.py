@@ -230,8 +230,7 @@ def encoded(value):
         return value
     are_bytes = ("key", "value", "range_end", "rangeEnd")
     return {
-        name: b64encode(each.encode()).decode() if name in are_bytes else encoded(each)
-        for name, each in value.items()
+        name: b64encode(each.encode()).decode() if name in are_bytes else encoded(each) for name, each in value.items()
     }
 
 

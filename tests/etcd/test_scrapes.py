@@ -10,9 +10,7 @@ from danube_raft.wire.local import MetricsReply, MetricsRequest
 def supervised():
     """A function that scrapes, the messages to the supervisor, and the frames from it."""
     sent, frames = [], []
-    source = scrapes.Scrapes(
-        SimpleNamespace(send=sent.extend, receive=lambda: frames.pop() if frames else None)
-    )
+    source = scrapes.Scrapes(SimpleNamespace(send=sent.extend, receive=lambda: frames.pop() if frames else None))
 
     def scrape():
         result = asyncio.get_running_loop().create_future()

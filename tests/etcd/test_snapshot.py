@@ -86,9 +86,7 @@ def fill(address):
         succeed(address, "KV/Put", {"key": b"/app/a", "value": value})
     succeed(address, "KV/Compact", {"revision": 3})
     for batch in range(6):
-        puts = [
-            {"request_put": {"key": b"/many/%d/%d" % (batch, n), "value": bytes(n * 30)}} for n in range(100)
-        ]
+        puts = [{"request_put": {"key": b"/many/%d/%d" % (batch, n), "value": bytes(n * 30)}} for n in range(100)]
         succeed(address, "KV/Txn", {"success": puts})
     succeed(address, "KV/DeleteRange", {"key": b"/many/2", "range_end": b"/many/3"})
     succeed(address, "KV/Put", {"key": b"\xff\0", "value": b"\0\xff", "lease": -5})
@@ -198,9 +196,7 @@ def test_conversions_take_turns_and_end_with_their_calls(tmp_path):
         (converting,) = children()
         waiting = [calls.enter_context(start(address, "Maintenance/Snapshot", {})) for _ in range(CALLS_MAX)]
         succeed(address, "KV/Put", {"key": b"/served", "value": b"1"})
-        (rejected,) = until(
-            lambda: list(filter(has_ended, waiting)), "one call too many to be rejected", START_S
-        )
+        (rejected,) = until(lambda: list(filter(has_ended, waiting)), "one call too many to be rejected", START_S)
         assert rejected.receive()["message"] == "etcdserver: too many requests"
         assert children() == [converting]
         for each in (*waiting, first):

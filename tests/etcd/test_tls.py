@@ -65,9 +65,7 @@ async def test_a_swapped_symlink_replaces_the_certificate_and_the_client_ca(file
     issue(files, "newcomer", "new-ca")
     for version, names in (("1", ("host1", "ca")), ("2", ("host2", "new-ca"))):
         (files / version).mkdir()
-        for source, target in zip(
-            settings(files, *names).values(), settings(files / version).values(), strict=True
-        ):
+        for source, target in zip(settings(files, *names).values(), settings(files / version).values(), strict=True):
             shutil.copy(source, target)
     (files / "data").symlink_to("1")
     certificates = Certificates(Config(**settings(files / "data")))

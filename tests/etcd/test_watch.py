@@ -179,9 +179,7 @@ async def test_a_denied_watch_has_the_reason_that_clients_compare():
     assert [(each.watch_id, each.cancel_reason) for each in call.answers()] == [(-1, reason)]
 
 
-@pytest.mark.parametrize(
-    ("last", "expected"), [(mark(9), [9, 3, 9]), (LOST, [9, 3, 4]), (COMPACTED, [9, 3, 4, 0])]
-)
+@pytest.mark.parametrize(("last", "expected"), [(mark(9), [9, 3, 9]), (LOST, [9, 3, 4]), (COMPACTED, [9, 3, 4, 0])])
 async def test_past_events_have_the_revision_of_the_store_only_if_no_others_precede_it(last, expected):
     call = Call(PATH)
     call.send(create_request={"key": b"a", "start_revision": 2})

@@ -206,9 +206,7 @@ def test_every_truncation_and_changed_byte_of_a_snapshot_is_detected(tmp_path):
     # Without exactly its hash, a snapshot is an intact database.
     sizes = {*range(0, len(data), 2_048), *range(HASH_BYTES, len(data), 2_048)} - {len(data) - HASH_BYTES}
     damaged = [data[:size] for size in sizes]
-    damaged += [
-        data[:at] + bytes([data[at] ^ 1]) + data[at + 1 :] for at in rng.sample(range(len(data)), 100)
-    ]
+    damaged += [data[:at] + bytes([data[at] ^ 1]) + data[at + 1 :] for at in rng.sample(range(len(data)), 100)]
     for each in damaged:
         path.write_bytes(each)
         with pytest.raises(Corrupt, match=path.name):

@@ -1,4 +1,7 @@
-"""Random stores in etcd's format, compared with a model. `tests/etcd/test_migration.py` repeats this with a real etcd."""
+"""Random stores in etcd's format, compared with a model.
+
+`tests/etcd/test_migration.py` repeats this with a real etcd.
+"""
 
 import pytest
 from etcd_files import Edited, real, written
@@ -43,9 +46,7 @@ def test_round_trip_preserves_reads_events_and_leases(tmp_path, seed, through_et
         found = filter(None, (history.at(key, revision) for key in history.past_keys("", None)))
         assert list(map(as_model, found)) == store.records(revision)
     assert list(map(as_model, history.events)) == store.events_from(store.compacted + 1)
-    leases = [
-        [(x.id, x.private, *x.keys) for x in each.leases.all()] for each in (machine, store.driver.machine)
-    ]
+    leases = [[(x.id, x.private, *x.keys) for x in each.leases.all()] for each in (machine, store.driver.machine)]
     assert leases[0] == leases[1]
 
 

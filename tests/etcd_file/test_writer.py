@@ -171,9 +171,7 @@ def test_a_record_written_in_etcd_grants_nothing(tmp_path, machine):
     assert load_any(file.path).unsupported == ("key '/danube-raft/users/broker': its prefix is reserved",)
 
 
-@pytest.mark.parametrize(
-    ("value", "last_id"), [(None, b"50"), (b"7", b"50"), (b"text", b"50"), (b"90", b"90")]
-)
+@pytest.mark.parametrize(("value", "last_id"), [(None, b"50"), (b"7", b"50"), (b"text", b"50"), (b"90", b"90")])
 def test_a_counter_changed_in_etcd_never_decreases(tmp_path, machine, value, last_id):
     file = Edited(written(tmp_path, machine))
     file.delete(b"/danube-raft/counters/ids")

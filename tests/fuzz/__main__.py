@@ -56,9 +56,7 @@ def main(arguments=None):
 
 def _options(given):
     kinds = tuple(given.only)
-    return Options(
-        given.seed, given.first, given.minutes, kinds, given.per_second, given.worst_ms, given.keep_going
-    )
+    return Options(given.seed, given.first, given.minutes, kinds, given.per_second, given.worst_ms, given.keep_going)
 
 
 def _repeated(given):

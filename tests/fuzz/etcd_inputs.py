@@ -48,9 +48,7 @@ class EtcdInputs:
 
     def __init__(self, large=True):
         self._large = (bytes(70_000), *([bytes(1_400_000)] if large else []))
-        self._methods = [
-            (path, method) for path, method in METHODS.items() if path.rpartition("/")[2] not in HARMFUL
-        ]
+        self._methods = [(path, method) for path, method in METHODS.items() if path.rpartition("/")[2] not in HARMFUL]
 
     # ---------------------------------------------------------------- messages
 
@@ -141,9 +139,7 @@ class EtcdInputs:
                 kind = rng.randrange(12)
             data = rng.randbytes(rng.choice((0, 4, 5, 6, 8, 100)))
             parts.append(
-                frame(
-                    kind, rng.choice((0, 1, 4, 5, 8, 255)), rng.choice((0, 1, 2, 3, 101, (1 << 31) - 1)), data
-                )
+                frame(kind, rng.choice((0, 1, 4, 5, 8, 255)), rng.choice((0, 1, 2, 3, 101, (1 << 31) - 1)), data)
             )
         return b"".join(parts)
 
@@ -159,9 +155,7 @@ class EtcdInputs:
             for _ in range(3 * is_damaged):
                 body[rng.randrange(len(body))] = rng.randrange(256)
             length = len(body) if rng.random() < 0.9 else rng.choice((0, -1, 1 << 62))
-            parts.append(
-                b"POST %b HTTP/1.1\r\nhost: fuzz\r\ncontent-length: %d\r\n\r\n" % (paths[0].encode(), length)
-            )
+            parts.append(b"POST %b HTTP/1.1\r\nhost: fuzz\r\ncontent-length: %d\r\n\r\n" % (paths[0].encode(), length))
             parts.append(bytes(body))
         return b"".join(parts)
 

@@ -37,13 +37,10 @@ class Honest:
     def __init__(self, name, endpoints):
         self._name = name
         self._enough = threading.Event()
-        self._stores = [
-            MetadataStore(endpoint, timeout_ms=PATIENCE_MS) for endpoint in endpoints for _ in range(2)
-        ]
+        self._stores = [MetadataStore(endpoint, timeout_ms=PATIENCE_MS) for endpoint in endpoints for _ in range(2)]
         self._first = self._stores[0].put(f"/{name}/begin", ["begin", 1]).revision + 1
         self.recorders = [
-            Recorder(name, f"client {place}", store, self._enough)
-            for place, store in enumerate(self._stores[::2])
+            Recorder(name, f"client {place}", store, self._enough) for place, store in enumerate(self._stores[::2])
         ]
         self._watchers = [
             Watcher(name, endpoint, store, self._first)

@@ -27,7 +27,10 @@ ANSWER_MS = 60_000
 
 
 class Identity(NamedTuple):
-    """A secret key, and the public keys of the client port and of the peer port. Without these it speaks in the clear."""
+    """A secret key, and the public keys of the client port and of the peer port.
+
+    Without these it speaks in the clear.
+    """
 
     name: str
     secret: bytes = b""
@@ -78,9 +81,7 @@ def attackers(cluster, admin):
     """Those who attack a cluster with keys, but the joining node. Removes the last node of the cluster."""
     stranger, user = (Identity(name, secrets.token_bytes(32), admin.ports) for name in ("stranger", "user"))
     public = credentials.public(user.secret)
-    admin.ask(
-        cluster.endpoints[0], [("user_set", "guest", (), ()), ("user_key_add", "guest", "fuzzer", public)]
-    )
+    admin.ask(cluster.endpoints[0], [("user_set", "guest", (), ()), ("user_key_add", "guest", "fuzzer", public)])
     removed = cluster.nodes.pop()
     cluster.endpoints.remove(removed.endpoint)
     with MetadataStore(cluster.endpoints) as store:

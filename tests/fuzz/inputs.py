@@ -51,7 +51,10 @@ KINDS = (
 )
 
 OTHERS = ("/beside/", "/calm/", "/round", "/stored/")
-"""The key prefixes of the ordinary clients. Without authentication, nothing else keeps the fuzzer from deleting their keys."""
+"""The key prefixes of the ordinary clients.
+
+Without authentication, nothing else keeps the fuzzer from deleting their keys.
+"""
 HARMFUL = ("change_members", "compact", "alarm", "auth_enable")
 """Operations that disrupt other clients by design, and that any client may use without authentication."""
 
@@ -191,9 +194,7 @@ class Inputs:
         learnt = self._learnt
         cluster_id = rng.choice((learnt.cluster_id, learnt.cluster_id, 0, 1))
         term = rng.choice((0, learnt.term, learnt.term + 1, (1 << 53) - 1))
-        return peer.Header(
-            cluster_id, sender, learnt.node_id, term, rng.choice((0, learnt.boot_epoch, 1 << 53))
-        )
+        return peer.Header(cluster_id, sender, learnt.node_id, term, rng.choice((0, learnt.boot_epoch, 1 << 53)))
 
     def _stranger(self, rng):
         return self._header(rng, rng.choice((0, rng.randrange(1, 1 << 53))))

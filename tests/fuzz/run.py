@@ -97,9 +97,7 @@ class Run:
             options.per_second,
             self._attackers,
         )
-        attacker = context.Process(
-            target=attack, args=(plan, str(self.last_messages), enough, sender), daemon=True
-        )
+        attacker = context.Process(target=attack, args=(plan, str(self.last_messages), enough, sender), daemon=True)
         attacker.start()
         end, number = time.monotonic() + options.minutes * 60, 0
         while (left := end - time.monotonic()) > 0 and (options.keep_going or not self.failures):

@@ -16,8 +16,6 @@ def test_a_node_stands_a_short_attack(keys, monkeypatch):
     assert main(["--nodes=1", "--minutes=0.05", "--seed=1", *keys, *kinds]) == 0
 
 
-@pytest.mark.parametrize(
-    ("prefix", "is_spared"), [("/", False), ("/b", False), ("/r", False), ("/fuzz", True)]
-)
+@pytest.mark.parametrize(("prefix", "is_spared"), [("/", False), ("/b", False), ("/r", False), ("/fuzz", True)])
 def test_the_fuzzer_does_not_delete_the_keys_of_ordinary_clients(prefix, is_spared):
     assert Inputs(1, Learnt(), tame=True)._spares("delete_prefix", (prefix,)) == is_spared

@@ -82,9 +82,7 @@ class Values:
         found = self._accepted.get(check)
         if found is None:
             found = self._accepted[check] = [value for value in self.pool if _accepts(check, value)]
-            assert found, (
-                f"no candidate passes {check.__name__}: give the operation a sample in wire_samples.py"
-            )
+            assert found, f"no candidate passes {check.__name__}: give the operation a sample in wire_samples.py"
         return found
 
     def valid(self, declared, rng):
@@ -110,7 +108,10 @@ class Values:
         return tuple(found)
 
     def _steps(self, rng):
-        """Some steps, or as many as there may be. Half of the transactions repeat one read: no key may be written twice."""
+        """Some steps, or as many as there may be.
+
+        Half of the transactions repeat one read: no key may be written twice.
+        """
         names, size = list(transactions.STEPS), rng.choice(SIZES)
         if rng.random() < 0.5:
             return (self._step(rng.choice(("get", "range")), rng),) * size
@@ -145,9 +146,7 @@ class Values:
 
     def message(self, sample, rng):
         """A message of the kind of `sample`, with other values in some of its fields."""
-        changed = {
-            name: rng.choice(self._fields(sample, name)) for name in sample._fields if rng.random() < 0.5
-        }
+        changed = {name: rng.choice(self._fields(sample, name)) for name in sample._fields if rng.random() < 0.5}
         return sample._replace(**changed)
 
     def _fields(self, sample, name):
@@ -155,9 +154,7 @@ class Values:
         key = (type(sample), name)
         found = self._of_field.get(key)
         if found is None:
-            found = self._of_field[key] = [
-                value for value in self.pool if _decodes(sample._replace(**{name: value}))
-            ]
+            found = self._of_field[key] = [value for value in self.pool if _decodes(sample._replace(**{name: value}))]
         return found
 
 

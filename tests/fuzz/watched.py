@@ -31,9 +31,7 @@ class Watched:
             self._processes[node.name, "supervisor"] = psutil.Process(node.process.pid)
             etcd = (ETCD,) if "DANUBE_RAFT_ETCD_LISTEN" in node.environment else ()
             for role in (*PROCESSES, *etcd):
-                self._processes[node.name, role] = until(
-                    partial(node.child, role), f"the {role} of {node.name}"
-                )
+                self._processes[node.name, role] = until(partial(node.child, role), f"the {role} of {node.name}")
         self.peaks = dict.fromkeys(self._processes, 0)
         self._ended = set()
         self._with_bug = set()

@@ -66,6 +66,4 @@ def test_an_error_before_any_message_is_sent_trailers_only(has_sent):
     head = {":status": "200", "content-type": "application/grpc"}
     status = {"grpc-status": "14", "grpc-message": "no leader"}
     headers, _, trailers, ended = client.answer(number)
-    assert (headers, trailers, ended) == (
-        (head, status, True) if has_sent else (head | status, head | status, True)
-    )
+    assert (headers, trailers, ended) == ((head, status, True) if has_sent else (head | status, head | status, True))

@@ -194,8 +194,7 @@ HEADERS = frame(Kind.HEADERS, 0x4, 1, bytes.fromhex("838684") + b"\x41\x01a")
             Code.ENHANCE_YOUR_CALM,
         ),
         (
-            [frame(Kind.HEADERS, 0, 1, b"\0" * 16_000)]
-            + [frame(Kind.CONTINUATION, 0, 1, b"\0" * 16_000)] * 3,
+            [frame(Kind.HEADERS, 0, 1, b"\0" * 16_000)] + [frame(Kind.CONTINUATION, 0, 1, b"\0" * 16_000)] * 3,
             Code.ENHANCE_YOUR_CALM,
         ),
         ([frame(Kind.HEADERS, 0, 1, b""), frame(Kind.PING, 0, 0, bytes(8))], Code.PROTOCOL_ERROR),
@@ -271,9 +270,7 @@ def cancelled(count, first=1):
     """The frames of calls that the client starts, and then cancels all at once."""
     numbers = range(first, first + 2 * count, 2)
     opened = [frame(Kind.HEADERS, END_HEADERS, number, bytes.fromhex("838684")) for number in numbers]
-    return b"".join(
-        opened + [frame(Kind.RST_STREAM, 0, number, struct.pack(">I", Code.CANCEL)) for number in numbers]
-    )
+    return b"".join(opened + [frame(Kind.RST_STREAM, 0, number, struct.pack(">I", Code.CANCEL)) for number in numbers])
 
 
 def test_a_client_may_cancel_all_of_its_calls_at_once():

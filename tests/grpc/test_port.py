@@ -28,9 +28,7 @@ def test_each_answer_leaves_at_once():
             writer.write(b"GET / HTTP/1.1\r\nhost: a\r\n\r\n")
             await served
             (connection,) = port.connections
-            is_quick = connection._transport.get_extra_info("socket").getsockopt(
-                socket.IPPROTO_TCP, socket.TCP_NODELAY
-            )
+            is_quick = connection._transport.get_extra_info("socket").getsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY)
             writer.close()
             await port.leave(0)
             return is_quick
@@ -108,9 +106,7 @@ async def test_the_ack_of_a_ping_after_a_response_leaves_with_the_next_response_
 
 
 @pytest.mark.parametrize("count", [200, 2_000])
-async def test_a_burst_of_requests_is_served_in_order_and_a_bounded_part_in_each_iteration(
-    monkeypatch, count
-):
+async def test_a_burst_of_requests_is_served_in_order_and_a_bounded_part_in_each_iteration(monkeypatch, count):
     monkeypatch.setattr(port_module, "INPUT_S", 0)
     monkeypatch.setattr(port_module, "CHUNK_BYTES", 100)
     loop, client = asyncio.get_running_loop(), H2Connection()

@@ -162,16 +162,13 @@ def test_a_range_is_permitted_exactly_if_each_of_its_keys_is(seed):
     rng = random.Random(seed)
     bounds = [bytes(each) for each in ([0], [97], [97, 0], [97, 98], [98], [99], [99, 255], [100], [255])]
     keys = sorted({*bounds, *[bound + b"\0" for bound in bounds], *[bound + b"\1" for bound in bounds]})
-    granted = [
-        Permission(rng.choice(bounds), rng.choice([b"", b"\0", *bounds[1:]]), "read") for _ in range(4)
-    ]
+    granted = [Permission(rng.choice(bounds), rng.choice([b"", b"\0", *bounds[1:]]), "read") for _ in range(4)]
     granted = [each for each in granted if each.range_end in (b"", b"\0") or each.key < each.range_end]
     rights = Rights(roles={"role": granted})
 
     def is_permitted(key):
         return any(
-            key == first if not end else first <= key and (end == b"\0" or key < end)
-            for first, end, _ in granted
+            key == first if not end else first <= key and (end == b"\0" or key < end) for first, end, _ in granted
         )
 
     for start in bounds:
@@ -186,13 +183,9 @@ def test_on_the_etcd_port_the_keys_of_a_lease_decide_who_may_use_it(store):
     add(store, "reader", (b"/a/", b"/a0", "read"))
     reader = key_of_user("reader")
     store.do("lease_grant", 10_000, 7)
-    assert (
-        status(store, APP, "put", "/a/1", b"", False, 7) == status(store, reader, "lease_grant", 10_000) == 0
-    )
+    assert status(store, APP, "put", "/a/1", b"", False, 7) == status(store, reader, "lease_grant", 10_000) == 0
     assert status(store, reader, "lease_time_to_live", 7, True) == status(store, reader, "lease_list") == 0
-    assert (
-        status(store, reader, "lease_keep_alive", (7,)) == status(store, reader, "lease_revoke", 7) == DENIED
-    )
+    assert status(store, reader, "lease_keep_alive", (7,)) == status(store, reader, "lease_revoke", 7) == DENIED
     assert status(store, APP, "lease_keep_alive", (7,)) == 0
     store.do("put", "/secret", b"", False, 7)
     for command in (
@@ -224,9 +217,7 @@ def test_user_with_write_paths_keeps_own_leases_at_level_3():
     assert status(store, APP, "lease_revoke", lease) == 0
 
 
-@pytest.mark.parametrize(
-    "command", [("user_create", "a", None, SECRET), ("auth_disable",), ("user_remove", "a b")]
-)
+@pytest.mark.parametrize("command", [("user_create", "a", None, SECRET), ("auth_disable",), ("user_remove", "a b")])
 def test_accounts_need_feature_level_3(command):
     with pytest.raises(errors.ProtocolVersion):
         level_2.check(request(*command))

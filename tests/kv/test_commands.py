@@ -226,9 +226,7 @@ def test_the_batches_of_a_node_that_has_left_are_forgotten(store):
         store.batch(put, (node, 1, 1))
     members = (Member(3, VOTER, "a:1", "a:2"), Member(5, LEARNER, "b:1", "b:2"))
     packed = pack_configuration(Configuration(members))
-    store.machine.apply(
-        Entry(store.machine.applied_index + 1, 3, KIND_CONFIGURATION, 9, 0, NO_ORIGIN, packed)
-    )
+    store.machine.apply(Entry(store.machine.applied_index + 1, 3, KIND_CONFIGURATION, 9, 0, NO_ORIGIN, packed))
     assert store.machine.origins == {3: (1, 1), 5: (1, 1)}
 
 

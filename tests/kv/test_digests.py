@@ -55,9 +55,7 @@ def report(index, *reports):
         ({1: A, 2: A, 3: B, 4: OTHER_FORMAT}, (1, 2, 3), True, False, True, (3,)),
     ],
 )
-def test_diverged_is_who_differs_from_more_than_half_of_the_voters(
-    reports, voters, settled, hopeful, differ, diverged
-):
+def test_diverged_is_who_differs_from_more_than_half_of_the_voters(reports, voters, settled, hopeful, differ, diverged):
     assert judge(reports, voters) == (settled, hopeful, differ, diverged)
 
 

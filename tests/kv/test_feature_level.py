@@ -130,9 +130,7 @@ def test_programs_of_0_1_0_find_the_users_where_they_were():
 def test_the_level_stays_while_other_keys_are_in_the_way():
     """Release 0.1.0 lets clients write there, and such a record must not become a user."""
     store = Driver(level=1)
-    store.do(
-        "put", "/danube-raft/users/evil", b'{"admin": true, "keys": {"h": "k"}, "read": [], "write": []}'
-    )
+    store.do("put", "/danube-raft/users/evil", b'{"admin": true, "keys": {"h": "k"}, "read": [], "write": []}')
     with pytest.raises(InvalidArgument):
         store.do("raise_feature_level", 2)
     assert store.machine.feature_level == 1
@@ -191,7 +189,5 @@ def test_a_counter_that_a_transaction_begins_is_reserved_within_it(steps):
 
 def test_what_a_transaction_begins_to_count_outlives_its_own_delete():
     driver = Driver()
-    driver.do(
-        "txn", (), (("allocate_id", "new"), ("delete_prefix", "/"), ("delete_range", "/counters/", "/d"))
-    )
+    driver.do("txn", (), (("allocate_id", "new"), ("delete_prefix", "/"), ("delete_range", "/counters/", "/d")))
     assert driver.do("allocate_id", "new") == (2,)

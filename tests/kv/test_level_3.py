@@ -72,9 +72,7 @@ def test_the_read_limit_rises_with_the_level(steps):
 def test_many_range_steps_count_towards_the_read_limit(monkeypatch):
     """Each one visits the earlier changes, so their cost is quadratic."""
     monkeypatch.setattr(transaction, "MAX_READ_RECORDS", 1_000)
-    groups = [
-        [("delete_range", f"/{one}/{two}/", f"/{one}/{two}0") for two in range(30)] for one in range(30)
-    ]
+    groups = [[("delete_range", f"/{one}/{two}/", f"/{one}/{two}0") for two in range(30)] for one in range(30)]
     with pytest.raises(errors.RequestTooLarge):
         Driver().do("txn", (), tuple(("txn", (), tuple(group)) for group in groups))
 

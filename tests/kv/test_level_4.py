@@ -145,9 +145,7 @@ def test_every_rise_to_level_4_needs_confirmation(level):
 def test_recovered_cluster_has_the_highest_level_unless_held(level, is_held):
     key = HOLD_FEATURE_LEVEL if is_held else "/a"
     writes = ("user_set", "app", (), ("/a",)), ("raise_feature_level", level), ("put", key, b"1")
-    machine = state(
-        members(1, 1, 2), *(batch(index, payload(*write)) for index, write in enumerate(writes, 2))
-    )
+    machine = state(members(1, 1, 2), *(batch(index, payload(*write)) for index, write in enumerate(writes, 2)))
     relocate(machine, members(1, 9).payload)
     recovered = restore([whole(machine)])
     assert recovered.feature_level == (level if is_held else limits.FEATURE_LEVEL)
@@ -224,9 +222,7 @@ def test_user_copies_never_change_application_keys(seed):
         expected = model.own | {each: (store.value(f"/danube-raft/users/{each}"), 0) for each in model.copies}
         records = store.machine.history.records
         assert expected == {
-            key[7:]: (records[key][VALUE], records[key][LEASE])
-            for key in records
-            if key.startswith("/users/")
+            key[7:]: (records[key][VALUE], records[key][LEASE]) for key in records if key.startswith("/users/")
         }
         assert store.machine.users.by_name.keys() == model.users
         if not step % 20:

@@ -140,9 +140,7 @@ COMMANDS = st.one_of(
 
 def matches(key, prefixes):
     """Whether a key starts with the prefix, or with one of several prefixes."""
-    return any(
-        raw(key).startswith(raw(each)) for each in (prefixes if isinstance(prefixes, tuple) else (prefixes,))
-    )
+    return any(raw(key).startswith(raw(each)) for each in (prefixes if isinstance(prefixes, tuple) else (prefixes,)))
 
 
 def is_own(key):
@@ -151,7 +149,10 @@ def is_own(key):
 
 
 class Model:
-    """The expected content of the store. A record is [value, create, mod, version, lease, created_at], a lease [ttl, deadline, private]."""
+    """The expected content of the store.
+
+    A record is [value, create, mod, version, lease, created_at], a lease [ttl, deadline, private].
+    """
 
     def __init__(self):
         self.revision = 1
@@ -187,9 +188,7 @@ class Model:
         """A put of any kind."""
         old = self.live.get(key)
         revision = self.revision + 1
-        create, version, created = (
-            (revision, 0, WALL_MS + self.now) if old is None else (old[1], old[3], old[5])
-        )
+        create, version, created = (revision, 0, WALL_MS + self.now) if old is None else (old[1], old[3], old[5])
         self.live[key] = [value, create, revision, version + 1, lease, created]
         self.events.append((0, key, value, revision, None if old is None else old[0]))
         return revision, version + 1
@@ -277,9 +276,7 @@ class Model:
         """Execute one of the two branches."""
         held = all(self.holds(*condition) for condition in compare)
         steps = {"txn": self.branch, "put": self.put_step}
-        return held, tuple(
-            [steps.get(op, getattr(self, op))(*args) for op, *args in (then if held else otherwise)]
-        )
+        return held, tuple([steps.get(op, getattr(self, op))(*args) for op, *args in (then if held else otherwise)])
 
     def put_step(self, key, value, _prev, lease, keep_value=False, keep_lease=False):
         """A put in a transaction."""
@@ -301,9 +298,7 @@ class Model:
         if field == "exists":
             return (key in self.before) is expected
         place = ("value", "create_revision", "mod_revision", "version", "lease").index(field)
-        chosen = [
-            name for name in self.before if (name == key if end is None else is_in(name, key, end or None))
-        ]
+        chosen = [name for name in self.before if (name == key if end is None else is_in(name, key, end or None))]
         found = [self.before[name][place] for name in chosen]
         return all(
             RELATIONS[relation](each, expected)
@@ -520,9 +515,7 @@ class Comparison(RuleBasedStateMachine):
                 before = None if previous is None else previous[1]
                 self.got[key].append((kind, record[0], record[1], record[3], before))
             prefixes, options, first = self.watching[key]
-            assert (
-                self.got[key] == self.must_see(prefixes, options, first, self.got[key])[: len(self.got[key])]
-            )
+            assert self.got[key] == self.must_see(prefixes, options, first, self.got[key])[: len(self.got[key])]
             if lost:
                 reached = self.got[key][-1][3] if self.got[key] else first - 1
                 assert reached <= self.model.compaction
@@ -610,9 +603,7 @@ class Comparison(RuleBasedStateMachine):
             return
         machine, model = self.driver.machine, self.model
         assert machine.revision == model.revision
-        assert {
-            key: [*readable(machine.history, r)[1:]] for key, r in machine.history.records.items()
-        } == model.live
+        assert {key: [*readable(machine.history, r)[1:]] for key, r in machine.history.records.items()} == model.live
         assert {x.id: ([x.ttl_ms, x.deadline_ms, x.private], set(x.keys)) for x in machine.leases.all()} == {
             lease: (fields, set(model.keys_of(lease))) for lease, fields in model.leases.items()
         }

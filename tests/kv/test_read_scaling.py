@@ -14,9 +14,7 @@ from danube_raft.kv.spans import contains
 from danube_raft.kv.watches import Watches
 from danube_raft.wire import codec
 
-KEYS = sorted(
-    keys_of(("/a", "/a\0", "/a/1", "/a/2", "/b", "/b/1", "/é", "/é/1", b"/\xc3", b"/\xff", b"\xff"))
-)
+KEYS = sorted(keys_of(("/a", "/a\0", "/a/1", "/a/2", "/b", "/b/1", "/é", "/é/1", b"/\xc3", b"/\xff", b"\xff")))
 
 
 def put(history, *keys):

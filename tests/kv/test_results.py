@@ -49,7 +49,10 @@ REFUSALS = [
 def test_the_state_holds_no_words_and_a_client_gets_them_also_for_a_retry(
     monkeypatch, prepare, command, error, details, said
 ):
-    """Digests cover cached results. If those held messages, a release with different wording would count as diverged."""
+    """Digests cover cached results.
+
+    If those held messages, a release with different wording would count as diverged.
+    """
     store = Driver()
     prepare(store, monkeypatch)
     for _ in range(2):

@@ -258,9 +258,7 @@ def test_a_deleted_range_ends_before_its_end(store):
 
 def test_a_deleted_range_leaves_out_users(store):
     store.do("user_set", "broker", ("/a",), ())
-    assert store.do("txn", (), (("delete_range", "/"),)) == (True, ((3, None),)), (
-        "with the copy of its record"
-    )
+    assert store.do("txn", (), (("delete_range", "/"),)) == (True, ((3, None),)), "with the copy of its record"
     assert store.value("/danube-raft/users/broker") is not None
 
 

@@ -101,9 +101,7 @@ def test_users_are_records_that_nothing_else_writes(store):
     assert store.do("user_key_add", "u", "host7", KEY) == (3,)
     value = store.value(USERS + "u")
     assert value == (
-        b'{"admin": false, "keys": {"host7": "'
-        + KEY.encode()
-        + b'"}, "read": ["/topics"], "write": ["/cluster*"]}'
+        b'{"admin": false, "keys": {"host7": "' + KEY.encode() + b'"}, "read": ["/topics"], "write": ["/cluster*"]}'
     )
     store.do("delete", "/users/u")
     for prefix in ("/", "/danube-raft", "/danube-raft/", "/d"):

@@ -43,9 +43,7 @@ def test_a_deleted_record_has_no_value_and_the_revision_of_the_delete(store):
     store.do("put", "/a", b"x")
     store.watch("w", "/a", prev=True)
     store.do("delete", "/a")
-    assert store.events()["w"] == [
-        (1, ("/a", None, 0, 3, 0, 0, 0), ("/a", b"x", 2, 2, 1, 0, store_wall(store)))
-    ]
+    assert store.events()["w"] == [(1, ("/a", None, 0, 3, 0, 0, 0), ("/a", b"x", 2, 2, 1, 0, store_wall(store)))]
 
 
 def store_wall(store):
@@ -296,7 +294,10 @@ def test_few_who_are_far_behind_do_not_hold_up_the_others(store):
 
 
 def test_watches_go_on_over_an_installed_snapshot(store):
-    """Watches never go back in time (etcd#15271). A watch that needs events missing from the snapshot gets Compacted."""
+    """Watches never go back in time (etcd#15271).
+
+    A watch that needs events missing from the snapshot gets Compacted.
+    """
     ahead = Driver()
     for target in (store, ahead):
         for n in range(3):

@@ -32,13 +32,7 @@ def test_the_single_node_leads_and_says_so():
     status = node.ask("status")[2]
     assert node.open
     assert (status["role"], status["leader_id"], status["node_id"]) == ("leader", NODE_ID, NODE_ID)
-    assert (
-        status["applied_index"]
-        == status["commit_index"]
-        == status["durable_index"]
-        == status["last_index"]
-        > 0
-    )
+    assert status["applied_index"] == status["commit_index"] == status["durable_index"] == status["last_index"] > 0
     (member,) = node.ask("members")[2]
     assert (member["node_id"], member["kind"], member["is_leader"]) == (NODE_ID, "voter", True)
 
@@ -72,8 +66,7 @@ def test_a_session_gets_its_first_result_again():
     first = node.ask("put", "/a", b"1", **session)
     node.ask("put", "/a", b"2")
     assert (
-        node.ask("put", "/a", b"1", **session)[:1] + node.ask("put", "/a", b"1", **session)[2:]
-        == first[:1] + first[2:]
+        node.ask("put", "/a", b"1", **session)[:1] + node.ask("put", "/a", b"1", **session)[2:] == first[:1] + first[2:]
     )
     assert node.ask("get", "/a")[2][1] == b"2"
     node.power_loss()
@@ -407,9 +400,7 @@ def test_garbage_is_refused_counted_and_harmless():
         damaged = bytearray(good)
         damaged[chance.randrange(len(good))] = chance.randrange(256)
         node.kv.receive(CLIENTS, FromClient((b"noise", b""), bytes(damaged)), node.now)
-        node.kv.receive(
-            CLIENTS, FromClient((b"noise", b""), chance.randbytes(chance.randrange(60))), node.now
-        )
+        node.kv.receive(CLIENTS, FromClient((b"noise", b""), chance.randbytes(chance.randrange(60))), node.now)
     node.settle()
     counters = node.ask("status")[2]["counters"]
     assert counters["client_bodies_malformed"] > 500
@@ -477,20 +468,13 @@ def test_a_body_holds_so_many_requests_and_no_more():
     assert [reply[1:3] for reply in node.replies.pop(ENVELOPE)] == [(5, 0)] * 3
     node.kv.receive(CLIENTS, FromClient(ENVELOPE, pack_request("get", 5, "/a") * 4), node.now)
     node.settle()
-    assert [reply[1:3] for reply in node.replies.pop(ENVELOPE)] == [(5, 0)] * 3 + [
-        (0, errors.InvalidArgument.code)
-    ]
+    assert [reply[1:3] for reply in node.replies.pop(ENVELOPE)] == [(5, 0)] * 3 + [(0, errors.InvalidArgument.code)]
     assert node.ask("get", "/a")[0] == 0
 
 
 def test_one_body_holds_many_requests_and_a_bad_one_spoils_only_what_follows():
     node = SteppedNode()
-    body = (
-        pack_request("put", 1, "/a", b"1")
-        + pack_request("get", 2, "/a")
-        + b"\xc1"
-        + pack_request("get", 3, "/a")
-    )
+    body = pack_request("put", 1, "/a", b"1") + pack_request("get", 2, "/a") + b"\xc1" + pack_request("get", 3, "/a")
     node.kv.receive(CLIENTS, FromClient(ENVELOPE, body), node.now)
     node.settle()
     assert sorted((reply[1], reply[2]) for reply in node.replies[ENVELOPE]) == [(0, 2), (1, 0), (2, 0)]

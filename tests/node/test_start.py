@@ -19,9 +19,7 @@ from danube_raft.node.start import _check_port, belongs, held_data_dir
 from danube_raft.storage import data_dir as data_dir_module
 
 
-def test_a_node_reports_a_misspelt_variable_before_it_begins_a_cluster_of_its_own(
-    tmp_path, monkeypatch, caplog
-):
+def test_a_node_reports_a_misspelt_variable_before_it_begins_a_cluster_of_its_own(tmp_path, monkeypatch, caplog):
     monkeypatch.setenv("DANUBE_RAFT_SEED_NODE", "a:1,b:1")
     log = logging.getLogger("danube_raft.bootstrap")
     monkeypatch.setattr(log, "handlers", [caplog.handler])
@@ -68,9 +66,7 @@ def test_a_port_is_checked_at_the_address_where_the_node_will_listen(monkeypatch
     family = socket.AF_INET6 if taken == "::1" else socket.AF_INET
     with (
         socket.create_server((taken, 0), family=family) as other,
-        nullcontext()
-        if is_free
-        else pytest.raises(PortInUse, match=r"cannot listen on host1:.* \(raft_listen\)"),
+        nullcontext() if is_free else pytest.raises(PortInUse, match=r"cannot listen on host1:.* \(raft_listen\)"),
     ):
         _check_port("raft_listen", f"host1:{other.getsockname()[1]}")
 

@@ -55,13 +55,9 @@ class Matrix:
                     assert {each for each in REQUESTS if _by_key(store, *each.split())} == allowed, node.name
             context = client_context(self._directory, name)
             for port in self._ports if has_etcd_ports else ():
-                with closing(
-                    HTTPSConnection("localhost", port, context=context, timeout=START_S)
-                ) as connection:
+                with closing(HTTPSConnection("localhost", port, context=context, timeout=START_S)) as connection:
                     until(lambda: _connects(connection), "the etcd port", START_S)
-                    assert {
-                        each for each in REQUESTS if _by_certificate(connection, *each.split())
-                    } == allowed
+                    assert {each for each in REQUESTS if _by_certificate(connection, *each.split())} == allowed
 
 
 def _by_key(store, op, key):

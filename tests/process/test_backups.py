@@ -22,9 +22,7 @@ def metrics(port):
     with closing(HTTPConnection("127.0.0.1", port, timeout=WAIT_S)) as connection:
         connection.request("GET", "/metrics")
         families = text_string_to_metric_families(connection.getresponse().read().decode())
-    return {
-        each.name.removeprefix("danube_raft_"): each.value for family in families for each in family.samples
-    }
+    return {each.name.removeprefix("danube_raft_"): each.value for family in families for each in family.samples}
 
 
 def test_nodes_share_a_directory_and_a_backup_begins_a_new_cluster(tmp_path):
@@ -44,9 +42,7 @@ def test_nodes_share_a_directory_and_a_backup_begins_a_new_cluster(tmp_path):
 
         def only_later_ones():
             found = backups_in(shared, cluster_id)
-            return (
-                len(found) == 2 and found[0][0] > written_at and not (shared / abandoned).exists() and found
-            )
+            return len(found) == 2 and found[0][0] > written_at and not (shared / abandoned).exists() and found
 
         for _, path in cluster.until(only_later_ones, "two more backups to replace the earlier ones"):
             assert sum(node.logged(f"{path.name} written") for node in cluster.nodes) == 1

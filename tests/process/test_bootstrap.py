@@ -160,9 +160,7 @@ def test_three_nodes_in_threads_found_a_cluster(tmp_path):
         for thread in starting:
             thread.join(WAIT_S)
             assert not thread.is_alive()
-        found = [
-            json.loads((tmp_path / str(n) / "identity.json").read_text())["cluster_id"] for n in range(3)
-        ]
+        found = [json.loads((tmp_path / str(n) / "identity.json").read_text())["cluster_id"] for n in range(3)]
         assert found[0]
         assert len(set(found)) == 1
     finally:

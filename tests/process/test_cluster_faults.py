@@ -46,7 +46,8 @@ SMOKE = (
     "leader-disk-lost",
 )
 """One of each kind. The others differ in the process that dies, which takes the rest of its node along, or in the direction of a
-cut, which the simulator tries in every world. Restarts, transfers and new addresses have tests of their own in this folder."""
+cut, which the simulator tries in every world. Restarts, transfers and new addresses have tests of their own in this
+folder."""
 CHOSEN = {name: CASES[name] for name in SMOKE} if ASKED is None else CASES | LASTING_CASES
 
 

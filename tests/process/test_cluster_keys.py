@@ -42,7 +42,10 @@ def ends_removed(node):
 
 
 def test_members_come_and_go(tmp_path, keys):
-    """Another node needs an admin, even if it was a member once. What a lost disk and new addresses take, test_containers.py tries."""
+    """Another node needs an admin, even if it was a member once.
+
+    What a lost disk and new addresses take, test_containers.py tries.
+    """
     with closing(RealCluster(tmp_path, 4, cluster_key_file=keys.path)) as cluster:
         *first, last = cluster.nodes
         for node in first:

@@ -50,9 +50,7 @@ class Pod(ClusterNode):
         self.address = f"127.0.{host}.{self.number + 1}"
         settings = {name: value.replace(ANY, self.address) for name, value in self._settings.items()}
         self.environment.update(settings)
-        self.endpoint, self.raft_endpoint = (
-            settings[f"{PREFIX}{role}_LISTEN"] for role in ("CLIENT", "RAFT")
-        )
+        self.endpoint, self.raft_endpoint = (settings[f"{PREFIX}{role}_LISTEN"] for role in ("CLIENT", "RAFT"))
         self.node_id = 0
         self.spawn()
 
@@ -96,9 +94,7 @@ def _serve(pods, hosts, what):
 
 def _inside(directory):
     hosts, guard = enter(directory), Guard()
-    subprocess.run(
-        [sys.executable, "-m", "danube_raft_cli", "key", "new"], cwd=directory, check=True, timeout=WAIT_S
-    )
+    subprocess.run([sys.executable, "-m", "danube_raft_cli", "key", "new"], cwd=directory, check=True, timeout=WAIT_S)
     os.environ["DANUBE_RAFT_KEY_FILE"] = str(directory / "admin.key")
     pods = [Pod(number, directory, guard) for number in range(4)]
     first = pods[:3]

@@ -63,9 +63,7 @@ def reported(tmp_path_factory):
             store.put("/a", 1)
             watch.changes(5_000)
             store.put("/b", 1, lease=7)
-        with urllib.request.urlopen(
-            f"http://{leader.environment['DANUBE_RAFT_HEALTH_LISTEN']}/metrics"
-        ) as response:
+        with urllib.request.urlopen(f"http://{leader.environment['DANUBE_RAFT_HEALTH_LISTEN']}/metrics") as response:
             page = response.read().decode()
         with leader.store() as store:
             found = SimpleNamespace(
@@ -89,10 +87,7 @@ def test_a_node_exports_every_declared_metric_and_no_other(reported):
     """The reference page lists `declared()`. A metric whose key no process reports would be missing here."""
     found, wanted = exported(reported.page), declared()
     # This metric has a sample, and so its label, only after the node has rejected or dropped a message.
-    found = [
-        each._replace(labels=("kind",)) if each.name == "danube_raft_refused_total" else each
-        for each in found
-    ]
+    found = [each._replace(labels=("kind",)) if each.name == "danube_raft_refused_total" else each for each in found]
     assert found == wanted
 
 
@@ -200,9 +195,7 @@ def test_which_alerts_fire_after_a_quarter_of_an_hour(tmp_path, metrics, firing)
 
 @needs_promtool
 def test_the_restart_alert_has_the_cause_if_the_node_exports_it(tmp_path):
-    series = [
-        {"series": series_of("danube_raft_restarts_total", host), "values": "0+6x15"} for host in (0, 1)
-    ]
+    series = [{"series": series_of("danube_raft_restarts_total", host), "values": "0+6x15"} for host in (0, 1)]
     cause = 'process="etcd",cause="PortInUse"'
     series.append({"series": series_of(f"danube_raft_last_restart_info{{{cause}}}", 0), "values": "1+0x15"})
     query = {

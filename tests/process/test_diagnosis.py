@@ -21,9 +21,7 @@ pytestmark = pytest.mark.process
 
 def get(node, path):
     try:
-        response = urllib.request.urlopen(
-            f"http://{node.environment['DANUBE_RAFT_HEALTH_LISTEN']}{path}", timeout=10
-        )
+        response = urllib.request.urlopen(f"http://{node.environment['DANUBE_RAFT_HEALTH_LISTEN']}{path}", timeout=10)
     except urllib.error.HTTPError as error:
         response = error
     with response:
@@ -47,18 +45,12 @@ def doctor(*endpoints, timeout_ms=2_000):
     """The problems and warnings as (check, finding and advice)."""
     with MetadataStore(list(endpoints), timeout_ms=timeout_ms) as store:
         results = run_all(Surveyor(store, ",".join(endpoints)).take())
-    return [
-        (each.check, f"{each.text} -> {each.step}")
-        for each in results
-        if each.level in ("problem", "warning")
-    ]
+    return [(each.check, f"{each.text} -> {each.step}") for each in results if each.level in ("problem", "warning")]
 
 
 def assert_crash_loop_is_reported(node, words, cause):
     before = samples(node)["restarts_total",]
-    until(
-        lambda: samples(node)["restarts_total",] >= before + 1 and words in unready(node), "another restart"
-    )
+    until(lambda: samples(node)["restarts_total",] >= before + 1 and words in unready(node), "another restart")
     found = samples(node)
     assert found["last_restart_info", cause, "etcd"] == 1
     assert found["process_up", "etcd"] == 0

@@ -81,9 +81,7 @@ def written(store):
 
 def test_a_full_disk_makes_a_node_read_only_until_there_is_room(small, tmp_path):
     (port,) = free_ports(1)
-    node = RealNode(
-        small / "data", low_space_bytes=0, ballast_bytes=BALLAST, health_listen=f"127.0.0.1:{port}"
-    )
+    node = RealNode(small / "data", low_space_bytes=0, ballast_bytes=BALLAST, health_listen=f"127.0.0.1:{port}")
     node.log_path = tmp_path / "node.log"
     with node, node.store(timeout_ms=2_000) as store:
         for number in range(10):

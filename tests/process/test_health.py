@@ -152,9 +152,7 @@ def test_the_port_answers_while_a_process_is_dead(tmp_path):
                 until(fails_or_is_back, f"{path} to fail")
                 until(is_back, "the node to be ready again")
             if path == "/health":
-                assert any(
-                    f"consensus (pid {pid}) terminated: killed by SIGKILL" in said[0] for pid in killed
-                )
+                assert any(f"consensus (pid {pid}) terminated: killed by SIGKILL" in said[0] for pid in killed)
 
 
 def test_a_node_without_a_majority_is_healthy_but_not_ready_and_names_the_missing_members(tmp_path):

@@ -1,4 +1,7 @@
-"""The key browser of the web UI in a real browser. Set UI_SCREENSHOTS to a directory to keep a screenshot of each view."""
+"""The key browser of the web UI in a real browser.
+
+Set UI_SCREENSHOTS to a directory to keep a screenshot of each view.
+"""
 
 import json
 import os
@@ -181,13 +184,9 @@ def test_random_edits_of_irregular_json_keep_all_whitespace(page):
     for _ in range(300):
         old = [chance.choice(["1", "1.0", '"a, b"', "[ ]", '{"a" :1}']) for _ in range(chance.randint(1, 12))]
         gaps = [chance.choices(["", " ", "\r\n", "\t "], k=2) for _ in old]
-        new = [
-            str(100 + at) if chance.random() < 0.2 and item[0] not in "[{" else item
-            for at, item in enumerate(old)
-        ]
+        new = [str(100 + at) if chance.random() < 0.2 and item[0] not in "[{" else item for at, item in enumerate(old)]
         stored, wanted = (
-            "[" + ",".join(item.join(gap) for item, gap in zip(items, gaps, strict=True)) + "]"
-            for items in (old, new)
+            "[" + ",".join(item.join(gap) for item, gap in zip(items, gaps, strict=True)) + "]" for items in (old, new)
         )
         cases.append((stored, wanted))
     merge = """async cases => {
@@ -198,9 +197,7 @@ def test_random_edits_of_irregular_json_keep_all_whitespace(page):
 
 
 def test_a_binary_value_has_a_hex_view_and_its_strings(page, store):
-    raw = (
-        b"\x0a\x0eorders.Created\x12\x07" + "Zürich".encode() + bytes(range(256)) + bytes(99_999) + b"the end"
-    )
+    raw = b"\x0a\x0eorders.Created\x12\x07" + "Zürich".encode() + bytes(range(256)) + bytes(99_999) + b"the end"
     store.put("/schemas/orders", raw)
     visit(page, "/schemas/", "orders")
     expect(page.locator(".rows > div").first).to_contain_text("000000  0a 0e 6f 72 64")

@@ -48,7 +48,10 @@ def measure_first_put_s(data_dir):
 
 
 def test_new_node_serves_its_first_put_promptly(tmp_path):
-    """An idle machine needs 1.5 s. A busy machine gets three times that, and three starts, because its disk may stall."""
+    """An idle machine needs 1.5 s.
+
+    A busy machine gets three times that, and three starts, because its disk may stall.
+    """
     assert any(measure_first_put_s(tmp_path / str(attempt)) < 4.5 for attempt in range(3))
 
 

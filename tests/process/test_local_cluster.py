@@ -113,9 +113,7 @@ def test_a_cluster_serves_on_its_ports_survives_a_node_and_is_the_same_again(tmp
     with MetadataStore(others, timeout_ms=20_000) as store:
         store.put("/after", 1)
     gone = until(
-        lambda: next(
-            (row for row in ask("--endpoints", others[0], "members") if row["reachable"] is False), None
-        ),
+        lambda: next((row for row in ask("--endpoints", others[0], "members") if row["reachable"] is False), None),
         "the dead member to be reported",
     )
     assert gone["node_id"] == leader["node_id"]
@@ -131,9 +129,7 @@ def test_a_cluster_serves_on_its_ports_survives_a_node_and_is_the_same_again(tmp
     with MetadataStore(ports) as store:
         assert [store.get(f"/k{place}").value for place in range(3)] == [0, 1, 2]
         assert store.get("/after", consistency="linearizable").value == 1
-    assert {row["node_id"] for row in ask("--endpoints", ports[1], "members")} == {
-        row["node_id"] for row in members
-    }
+    assert {row["node_id"] for row in ask("--endpoints", ports[1], "members")} == {row["node_id"] for row in members}
     assert again.stop(signal.SIGINT) == 0
 
 

@@ -58,15 +58,11 @@ def test_a_cluster_grows_from_one_to_five_and_shrinks_to_one_under_load(tmp_path
         one.start()
         two.spawn()
         three.spawn()
-        advice = until(
-            lambda: "members add" in (reason := unready(two)) and reason, "the command that adds it"
-        )
+        advice = until(lambda: "members add" in (reason := unready(two)) and reason, "the command that adds it")
         command = advice[advice.index("danube-raft members add") :]
         assert two.logged(command)
         with one.store(timeout_ms=CHANGE_MS) as store:
-            with pytest.raises(
-                Rejected, match=r"was started without seed nodes.*Restart it with --seed-nodes"
-            ):
+            with pytest.raises(Rejected, match=r"was started without seed nodes.*Restart it with --seed-nodes"):
                 store.add_member(two.raft_endpoint)
             one.stop()
             one.arguments = seeds

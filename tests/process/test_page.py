@@ -28,9 +28,7 @@ def opened(browser, cluster, key_file, **options):
     command = [sys.executable, "-m", "danube_raft_cli", "ui", "--no-browser", "--key-file", key_file]
     with ExitStack() as ends:
         ui = ends.enter_context(
-            subprocess.Popen(
-                [*command, "--endpoints", cluster.endpoints[0]], stdout=subprocess.PIPE, text=True
-            )
+            subprocess.Popen([*command, "--endpoints", cluster.endpoints[0]], stdout=subprocess.PIPE, text=True)
         )
         ends.callback(ui.kill)
         address, wrong = ui.stdout.readline().strip(), []
@@ -63,9 +61,7 @@ def fits(page):
 def as_admin(page, cluster, store):
     expect(page.locator("#nodes tbody tr")).to_have_count(3)
     expect(page.locator("#nodes")).to_contain_text("leader")
-    expect(page.locator("#cluster")).to_have_text(
-        f"cluster {store.status()['cluster_id']} at {cluster.endpoints[0]}"
-    )
+    expect(page.locator("#cluster")).to_have_text(f"cluster {store.status()['cluster_id']} at {cluster.endpoints[0]}")
     expect(page.locator("#me")).to_have_text("cluster admin")
 
     go(page, "Keys", "/topics/", MARKUP)
@@ -101,9 +97,7 @@ def as_admin(page, cluster, store):
     expect(page.locator("#plots svg")).to_have_count(4)
     # This node is the only endpoint that the command was given.
     cluster.nodes[0].kill_all()
-    expect(page.locator("#troubles .problem").first).to_contain_text(
-        f"{cluster.endpoints[0]} is not responding"
-    )
+    expect(page.locator("#troubles .problem").first).to_contain_text(f"{cluster.endpoints[0]} is not responding")
     expect(page.locator("#troubles")).to_contain_text("2 of 3 voters are healthy")
     cluster.nodes[2].kill_all()
     expect(page.locator("#troubles .problem").first).to_contain_text("majority: 1 of 3 voters")

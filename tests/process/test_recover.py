@@ -76,9 +76,7 @@ def test_a_node_begins_with_a_backup_unless_its_cluster_lives(tmp_path):
     recover = ("node", "recover", *addresses(new), "--from", file)
     with RealNode(tmp_path / "old") as node:
         old = fill(node)
-        saved = json.loads(
-            command(node, "snapshot", "save", file, "--endpoints", node.endpoint, "-o", "json")
-        )
+        saved = json.loads(command(node, "snapshot", "save", file, "--endpoints", node.endpoint, "-o", "json"))
         seeds = ("--seed-nodes", f"{new.raft_endpoint},{node.raft_endpoint}")
         said = command(new, *recover, *seeds, code=2)
         assert f"{node.raft_endpoint} belongs to cluster {saved['cluster_id']}, which has a leader" in said
@@ -103,7 +101,5 @@ def test_a_backup_begins_a_cluster_of_three_new_nodes(tmp_path):
         cluster.await_whole()
         first.kill_all()
         with others[0].store() as store:
-            assert store.get_prefix("/k/") == [
-                record for record in old["records"] if record.key.startswith("/k/")
-            ]
+            assert store.get_prefix("/k/") == [record for record in old["records"] if record.key.startswith("/k/")]
             assert store.put("/k/1", "new").revision > old["revision"]

@@ -71,13 +71,9 @@ def steps(node, config):
 def test_the_documented_restore_works_for_the_user_of_the_node(place):
     node, config, home = Service(place / "data"), place / "node.yaml", place / "home"
     readable = ["setpriv", f"--reuid={USER.pw_uid}", "--clear-groups", f"--regid={USER.pw_gid}", "head"]
-    if subprocess.run(
-        [*readable, PAGE, sys.executable, os.__file__], capture_output=True, check=False
-    ).returncode:
+    if subprocess.run([*readable, PAGE, sys.executable, os.__file__], capture_output=True, check=False).returncode:
         pytest.skip(PRIVATE_CHECKOUT)
-    config.write_text(
-        f"data_dir: {node.data_dir}\nraft_listen: {node.raft_endpoint}\nclient_listen: {node.endpoint}\n"
-    )
+    config.write_text(f"data_dir: {node.data_dir}\nraft_listen: {node.raft_endpoint}\nclient_listen: {node.endpoint}\n")
     config.chmod(0o644)
     home.mkdir(mode=0o700)
     node.data_dir.mkdir(mode=0o700)

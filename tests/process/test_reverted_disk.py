@@ -24,9 +24,7 @@ def split_history(cluster, tmp_path):
     """The first node has `v1` and is stopped. The other two are running, and have `v2` instead."""
     first, second, reverted = cluster.nodes
     cluster.kill_everything()
-    copy = shutil.copytree(
-        reverted.data_dir, tmp_path / "copy", ignore=shutil.ignore_patterns("run", "ballast")
-    )
+    copy = shutil.copytree(reverted.data_dir, tmp_path / "copy", ignore=shutil.ignore_patterns("run", "ballast"))
     cluster.restart(first, reverted)
     put_and_record_commit(first, "v1")
     first_term = cluster.until(lambda: cluster.status(first), "the first node's status")["term"]
@@ -58,9 +56,7 @@ def test_node_with_another_history_exits_and_its_writes_can_be_restored(tmp_path
 
         trial, snapshot = RealNode(tmp_path / "trial"), str(tmp_path / "other.snap")
         first.data_dir.rename(trial.data_dir)
-        trial.run(
-            "node", "recover", "--data-dir", str(trial.data_dir), "--yes", str(first.node_id), check=True
-        )
+        trial.run("node", "recover", "--data-dir", str(trial.data_dir), "--yes", str(first.node_id), check=True)
         with trial:
             trial.run("snapshot", "save", snapshot, "--endpoints", trial.endpoint, check=True)
         cluster.restart(first)

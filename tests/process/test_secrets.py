@@ -73,10 +73,7 @@ def native_outputs(store, endpoint, accounts):
     yield store.txn(when().then(Prefix("/").get()))
     yield store.status(), store.diagnostics(), store.usage(), store.users(), store.roles(), store.whoami()
     page = Answers(store, endpoint)
-    yield [
-        read({"key": "/danube-raft/users/app", "prefix": "/danube-raft/users/"})
-        for read in page.reads.values()
-    ]
+    yield [read({"key": "/danube-raft/users/app", "prefix": "/danube-raft/users/"}) for read in page.reads.values()]
     yield list(islice(page.changes({}, "0"), 1))
     password_hash, secret, _ = accounts["app"]
     for op, *arguments in (
@@ -108,9 +105,7 @@ def etcd_outputs(url, token):
 
 def test_no_output_contains_a_secret(tmp_path):
     etcd, health = (f"127.0.0.1:{port}" for port in free_ports(2))
-    node = RealNode(
-        tmp_path / "data", etcd_listen=etcd, health_listen=health, log_level="debug", slow_request_ms=1
-    )
+    node = RealNode(tmp_path / "data", etcd_listen=etcd, health_listen=health, log_level="debug", slow_request_ms=1)
     client = {"env": os.environ | {"DANUBE_RAFT_ENDPOINTS": node.endpoint}, "text": False}
     with node, node.store(raw=True) as store:
         until(lambda: leader_of(etcd), "the etcd port")
@@ -121,10 +116,7 @@ def test_no_output_contains_a_secret(tmp_path):
         assert "code" not in ask(etcd, "auth/user/add", name="app", password=PASSWORDS["app"])
         store.set_user("app", read="*")
         store.enable_auth()
-        tokens = [
-            ask(etcd, "auth/authenticate", name=name, password=each)["token"]
-            for name, each in PASSWORDS.items()
-        ]
+        tokens = [ask(etcd, "auth/authenticate", name=name, password=each)["token"] for name, each in PASSWORDS.items()]
         node.run("snapshot", "save", str(tmp_path / "saved.snap"), check=True, **client)
         accounts = load(tmp_path / "saved.snap", None)[1].users.accounts.by_name
 

@@ -127,7 +127,10 @@ $ digest
 ...
 index ...: all states agree
 """.lstrip()
-"""What every release prints with a new node of its own; `...` stands for what differs each time. `<<<` comes before standard input."""
+"""What every release prints with a new node of its own; `...` stands for what differs each time.
+
+`<<<` comes before standard input.
+"""
 USERS = """
 $ user add broker --write /größe --write /locks --write /counters
 broker.key is the key of user broker...
@@ -313,9 +316,7 @@ def test_programs_of_the_release_work_with_a_node_of_today(old, tmp_path):
         check_programs(shell, docs / ("python.md" if old.feature_level < 3 else "guides/python.md"))
         # The file of a later version is the only thing that they cannot use.
         read = 'danube_raft_cli.main.main(["snapshot", "status", "backup.snap"])'
-        told = shell.run(
-            "the snapshot", "bash", "-c", '! python -c "$0" 2>&1', f"import danube_raft_cli.main; {read}"
-        )
+        told = shell.run("the snapshot", "bash", "-c", '! python -c "$0" 2>&1', f"import danube_raft_cli.main; {read}")
         assert "use the version that the other nodes run" in told
 
 
@@ -325,16 +326,12 @@ def test_programs_of_today_work_with_a_node_of_the_release(old, tmp_path):
         for name in PYTHON_GUIDES:
             text = (ROOT / "docs/guides" / name).read_text()
             for level in range(old.feature_level + 1, TODAY.feature_level + 1):
-                text = text.replace(
-                    f"```python with feature level {level}", "```python not run: needs a later node"
-                )
+                text = text.replace(f"```python with feature level {level}", "```python not run: needs a later node")
             (tmp_path / name).write_text(text)
         check_programs(shell, *(tmp_path / name for name in PYTHON_GUIDES))
         # Feature level 2 adds the mark of the counter and a second record of the user.
         keys = 4 if old.feature_level == 1 else 6
-        assert f"keys: {keys}" in shell.run(
-            "the snapshot", "danube-raft", "snapshot", "status", "backup.snap"
-        )
+        assert f"keys: {keys}" in shell.run("the snapshot", "danube-raft", "snapshot", "status", "backup.snap")
         check_restore_of_leased_key(shell, node)
 
 
@@ -380,7 +377,10 @@ def test_released_clients_read_watch_and_mirror_everything(data, released, tmp_p
 
 
 def test_nodes_of_both_versions_form_one_cluster(old, tmp_path, monkeypatch):
-    """Each of them leads once, and answers what the others pass on to it. Then the release runs on data that began with today's."""
+    """Each of them leads once, and answers what the others pass on to it.
+
+    Then the release runs on data that began with today's.
+    """
     keys = ClusterKeys(tmp_path / "cluster.key")
     monkeypatch.setenv("DANUBE_RAFT_KEY_FILE", str(keys.write_admin(tmp_path / "admin.key")))
     # Release 0.1.0 lacks the second setting, and deletes all at once.
@@ -426,7 +426,10 @@ def purge_log(node):
 
 
 def test_level_3_waits_for_the_last_node_and_for_the_operator(released, tmp_path):
-    """Before the level rises, all nodes reject what needs it. Afterwards, release 0.2.0 rejects both the log and the snapshots."""
+    """Before the level rises, all nodes reject what needs it.
+
+    Afterwards, release 0.2.0 rejects both the log and the snapshots.
+    """
     old = released("0.2.0")
     cluster = RealCluster(tmp_path, digest_ms=0, snapshot_tail_entries=10)
     first, second, third = cluster.nodes
@@ -509,7 +512,10 @@ def intrude(endpoints, key_file, ended):
 
 
 def check_new_node(cluster, node, old, threads):
-    """With the release, a node cannot join any more. Both sides name the way out, and it joins as soon as that is done."""
+    """With the release, a node cannot join any more.
+
+    Both sides name the way out, and it joins as soon as that is done.
+    """
     node.release = old.variables
     node.spawn()
     until(lambda: node.logged("members add"), "the command that adds the node")
@@ -581,9 +587,7 @@ def test_a_cluster_with_users_is_updated(old, tmp_path, monkeypatch, threads):
         assert min(intruder.result(START_S) for intruder in intruders) > 1
         with cluster.store() as store:
             assert store.get("/größe/first") is None
-            users = {
-                name: (user["admin"], user["read"], user["write"]) for name, user in store.users().items()
-            }
+            users = {name: (user["admin"], user["read"], user["write"]) for name, user in store.users().items()}
             assert users["guest"] == (False, ["/tor"], [])
             assert users["greedy"] == (False, [], ["/users*"])
         with cluster.store(key_file=str(tmp_path / "all.key")) as store:

@@ -171,9 +171,7 @@ class Cluster:
 
     def report_commits(self):
         """Let leaders send their deferred commit indexes. Returns False if none was pending."""
-        late = [
-            node for node in self.world.nodes.values() if node.node_id not in self.down and node.owes_commit()
-        ]
+        late = [node for node in self.world.nodes.values() if node.node_id not in self.down and node.owes_commit()]
         for node in late:
             self.world.now = max(self.now, node.core.next_timer())
             node.core.timer(self.now)

@@ -88,9 +88,7 @@ class Script:
     # ---------------------------------------------------------------- nodes
 
     def do_nodes(self, words):
-        settings = {
-            key: int(value) for key, _, value in (word.partition("=") for word in words if "=" in word)
-        }
+        settings = {key: int(value) for key, _, value in (word.partition("=") for word in words if "=" in word)}
         config = replace(Config(heartbeat_ms=100), **settings)
         for word in words:
             if "=" not in word:
@@ -103,9 +101,7 @@ class Script:
         payload = pack_configuration(voters(self.world.nodes))
         for index, term in enumerate(terms, 1):
             kind = KIND_CONFIGURATION if index == 1 else KIND_BATCH
-            node.disk.log[index] = Entry(
-                index, term, kind, 0, 0, NO_ORIGIN, payload if index == 1 else b"%d" % term
-            )
+            node.disk.log[index] = Entry(index, term, kind, 0, 0, NO_ORIGIN, payload if index == 1 else b"%d" % term)
         node.disk.hard_state = HardState(terms[-1], 0)
 
     def do_term(self, words):
@@ -206,9 +202,7 @@ class Script:
 
     def do_flight(self, words):
         for header, message in self.world.flight:
-            self._say(
-                f"{header.sender}->{header.receiver} term {header.term} {self._describe_message(message)}"
-            )
+            self._say(f"{header.sender}->{header.receiver} term {header.term} {self._describe_message(message)}")
 
     def do_settle(self, words):
         self.quiet = True
@@ -310,8 +304,7 @@ class Script:
             lines.append(" ".join(part for part in parts if part))
         if not self.quiet:
             lines += [
-                f"-> {send.to} term {send.term} {self._describe_message(send.message)}"
-                for send in output.messages
+                f"-> {send.to} term {send.term} {self._describe_message(send.message)}" for send in output.messages
             ]
             lines += [f"read log {r.first} to {r.last}" for r in output.read_log]
         if output.committed:

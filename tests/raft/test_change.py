@@ -47,9 +47,7 @@ def change(cluster, leader, wanted):
 def test_any_change_leads_to_the_new_members_alone(old, new):
     cluster = started(old, new)
     assert change(cluster, 1, members(*new)) is None
-    assert set(cluster[1].configuration.outgoing) == set(old), (
-        "both majorities count until the change is committed"
-    )
+    assert set(cluster[1].configuration.outgoing) == set(old), "both majorities count until the change is committed"
     cluster.settle()
     for node in new:
         assert cluster[node].configuration.members == members(*new)
@@ -171,9 +169,7 @@ def test_random_changes_and_faults_never_give_two_leaders_or_two_histories():
         source = random.Random(seed)
         cluster = started((1, 2, 3), (4, 5))
         for _ in range(25):
-            leaders = [
-                node for node in range(1, 6) if cluster[node].role == "leader" and node not in cluster.down
-            ]
+            leaders = [node for node in range(1, 6) if cluster[node].role == "leader" and node not in cluster.down]
             if leaders:
                 wanted = source.sample(range(1, 6), source.randint(1, 5))
                 changed += change(cluster, source.choice(leaders), members(*sorted(wanted))) is None

@@ -72,9 +72,7 @@ def test_entries_below_what_is_committed_are_acknowledged_and_no_more():
     """The committed entries after them have not been compared with the leader's log yet."""
     cluster = went_on_without(0)
     more = peer.AppendEntries(0, 0, 2, 0, tuple(cluster.world.nodes[2].disk.log[index] for index in (1, 2)))
-    assert cluster.hear(1, 2, cluster[2].term, more) == [
-        (cluster[2].term, peer.AppendReply(True, 2, 0, 0, True))
-    ]
+    assert cluster.hear(1, 2, cluster[2].term, more) == [(cluster[2].term, peer.AppendReply(True, 2, 0, 0, True))]
 
 
 def test_nothing_is_wrong_with_entries_before_what_is_purged_whose_terms_are_no_later():

@@ -115,9 +115,7 @@ def test_no_pre_vote_while_a_leader_is_heard():
     ask = peer.RequestPreVote(2, 9, 9)
     cluster.world.now = 999
     assert cluster.hear(1, 3, 1, ask) == [(1, peer.PreVoteReply(2, False))]
-    assert cluster.hear(1, 3, 2, peer.RequestVote(9, 9, False)) == [], (
-        "nor a vote, which would depose the leader"
-    )
+    assert cluster.hear(1, 3, 2, peer.RequestVote(9, 9, False)) == [], "nor a vote, which would depose the leader"
     cluster.world.now = 1_000
     assert cluster.hear(1, 3, 1, ask) == [(1, peer.PreVoteReply(2, True))]
     cluster = Cluster(3)
@@ -129,9 +127,7 @@ def test_a_pre_candidate_of_a_lower_term_learns_the_newer_one_and_succeeds():
     """Thesis §9.6: rejections carry the voter's term. Otherwise a node with a good log and a low term could
     never win.
     """
-    cluster = Cluster(
-        3, logs={1: [1, 1], 2: [1], 3: [1]}, hard_states={2: HardState(7, 0), 3: HardState(7, 0)}
-    )
+    cluster = Cluster(3, logs={1: [1, 1], 2: [1], 3: [1]}, hard_states={2: HardState(7, 0), 3: HardState(7, 0)})
     cluster.elect(1)
     assert (cluster[1].role, cluster[1].term) == ("leader", 8)
 

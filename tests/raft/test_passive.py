@@ -14,9 +14,7 @@ def made_passive(cluster, node_id):
     cluster.boot(node_id)
     for what_the_other_core_did in (node.disk.pending, node.reads, node.handed):
         what_the_other_core_did.clear()
-    node.core = Core(
-        node_id, node.core._state.config, node.disk.recovered(), Drawn(node_id), cluster.now, True
-    )
+    node.core = Core(node_id, node.core._state.config, node.disk.recovered(), Drawn(node_id), cluster.now, True)
     node.load()
     cluster.look(node)
     return node

@@ -192,9 +192,7 @@ def test_an_empty_message_is_answered_only_if_it_tells_where_the_logs_meet():
     empty = peer.AppendEntries(3, 2, 3, 0, ())
     assert cluster.hear(1, 2, 2, empty) == [(2, peer.AppendReply(True, 3, 0, 0, True))]
     assert cluster.hear(1, 2, 2, empty) == []
-    assert cluster.hear(1, 2, 2, peer.AppendEntries(4, 2, 3, 0, ())) == [
-        (2, peer.AppendReply(False, 4, 3, 2, True))
-    ]
+    assert cluster.hear(1, 2, 2, peer.AppendEntries(4, 2, 3, 0, ())) == [(2, peer.AppendReply(False, 4, 3, 2, True))]
 
 
 def test_an_idle_cluster_only_has_heartbeats():
@@ -305,9 +303,9 @@ def test_a_follower_far_behind_is_streamed_from_disk_at_full_window():
         node.answer_read()
         cluster.look(node)
     streamed = [m for h, m in cluster.sent if h.receiver == 3 and isinstance(m, peer.AppendEntries)]
-    assert [(m.prev_index, len(m.entries)) for m in streamed] == [
-        (index, 4) for index in range(202, 202 + 8 * 4, 4)
-    ], "eight messages left before the first ack"
+    assert [(m.prev_index, len(m.entries)) for m in streamed] == [(index, 4) for index in range(202, 202 + 8 * 4, 4)], (
+        "eight messages left before the first ack"
+    )
 
 
 # ---------------------------------------------------------------- windows
@@ -320,9 +318,7 @@ def test_a_peers_window_is_counted_in_bytes_too():
     for _ in range(5):
         cluster.propose(1, bytes(100 - ENTRY_OVERHEAD_BYTES))
     cluster.settle()
-    entries = [
-        len(m.entries) for h, m in cluster.sent if h.receiver == 2 and isinstance(m, peer.AppendEntries)
-    ]
+    entries = [len(m.entries) for h, m in cluster.sent if h.receiver == 2 and isinstance(m, peer.AppendEntries)]
     assert entries == [1, 1]
     [(_, message)] = cluster.hear(1, 2, 2, peer.AppendReply(True, 4, 0, 0, True))
     assert isinstance(message, peer.AppendEntries)
@@ -493,9 +489,7 @@ def test_followers_hear_the_leaders_time_and_a_new_leader_goes_on_from_there():
     cluster.propose(1)
     cluster.settle()
     stamp = cluster[1].cluster_time(cluster.now)
-    assert (
-        stamp == cluster.world.nodes[2].handed[-1].stamp_ms + LATER_MS == cluster[2].cluster_time(cluster.now)
-    )
+    assert stamp == cluster.world.nodes[2].handed[-1].stamp_ms + LATER_MS == cluster[2].cluster_time(cluster.now)
     cluster.down = {1}
     cluster.world.now += 10_000
     assert cluster[2].cluster_time(cluster.now) == stamp

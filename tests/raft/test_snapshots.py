@@ -109,9 +109,7 @@ def test_what_was_handed_over_and_lies_in_the_loaded_snapshot_counts_as_applied(
 
 def test_what_replaces_the_log_replaces_the_configurations_in_it():
     """Otherwise the voters of a lost entry would decide elections."""
-    ours, lost = (
-        Configuration(tuple(Member(n, VOTER, "", "") for n in ids)) for ids in ((1, 2, 3), (1, 8, 9))
-    )
+    ours, lost = (Configuration(tuple(Member(n, VOTER, "", "") for n in ids)) for ids in ((1, 2, 3), (1, 8, 9)))
     log = ((1, pack_configuration(ours)), (12, pack_configuration(lost)))
     recovered = local.Recovered(HardState(2, 0), 0, 0, 12, 0, ((1, 2),), log, 1)
     core = Core(1, Config(), recovered, random.Random(1), 0)

@@ -194,9 +194,7 @@ class Node:
         """Receive a snapshot from the leader."""
         self.absorb()
         configuration = unpack_configuration(snapshot.configuration)
-        seq = self.core.install(
-            snapshot.index, snapshot.term, configuration, snapshot.stamp_ms, self.world.now
-        )
+        seq = self.core.install(snapshot.index, snapshot.term, configuration, snapshot.stamp_ms, self.world.now)
         if seq is None:
             return False
         self.disk.snapshots.append(snapshot)

@@ -25,9 +25,7 @@ def main(arguments=None):
     given = _parse(arguments)
     # Corrupt snapshots and failing disks are expected here, so suppress the nodes' log lines about them.
     logging.getLogger("danube_raft").setLevel(logging.CRITICAL)
-    campaign = Campaign(
-        given.seed, given.seeds, given.minutes * 60, given.nodes, given.seconds, given.keep_going
-    )
+    campaign = Campaign(given.seed, given.seeds, given.minutes * 60, given.nodes, given.seconds, given.keep_going)
     if given.worker_of:
         return work(campaign, given.worker_of)
     if given.seeds == 1:

@@ -290,11 +290,7 @@ class Disk(MemoryLog):
             age = 0 if self._random.random() < FORGET_ALL_SHARE else max(0, self.database.age - lost)
             older = self._older(age)
             found = older.open()
-            wanted = (
-                age < self.database.age
-                and self._is_noticeable(found, older)
-                and self._has_snapshots(found, older)
-            )
+            wanted = age < self.database.age and self._is_noticeable(found, older) and self._has_snapshots(found, older)
             older.close()
             if wanted:
                 self.database, self._kept = older.database, found.hard_state

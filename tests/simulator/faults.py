@@ -70,7 +70,8 @@ def kinds_for(nodes):
 
 def plan(source, nodes, length, earliest=0, snapshots=False):
     """The faults of a world of `length` virtual microseconds. They begin after a moment in which the cluster comes
-    up, and not before `earliest`; in the middle all is mended and well for a while, so that every world gets something done."""
+    up, and not before `earliest`; in the middle all is mended and well for a while, so that every world gets something
+    done."""
     kinds = [*source.sample(kinds_for(nodes), source.randint(2, 6)), MEND]
     if snapshots:
         # They meet what chance hardly does.
@@ -93,7 +94,10 @@ def plan(source, nodes, length, earliest=0, snapshots=False):
 
 
 def plan_beside(kind, source, length, earliest, first_number):
-    """The faults of this kind in a world of `length` virtual microseconds, if it has any. Numbers from `first_number` on."""
+    """The faults of this kind in a world of `length` virtual microseconds, if it has any.
+
+    Numbers from `first_number` on.
+    """
     worlds_share, pause_s = BESIDE[kind]
     faults = []
     if source.random() >= worlds_share:

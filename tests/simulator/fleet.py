@@ -42,9 +42,7 @@ class Fleet:
     @property
     def free(self):
         """What is on the hosts that no node needs: one that was never started, or was removed."""
-        return [
-            node for node in self.by_endpoint.values() if node not in self.playing or node.gone == "removed"
-        ]
+        return [node for node in self.by_endpoint.values() if node not in self.playing or node.gone == "removed"]
 
     def start_on(self, host):
         """A node with an empty disk takes the place of `host`, and will be started."""

@@ -23,9 +23,7 @@ class FullDisks:
         for node in nodes:
             node.disk.no_room += 1
             node.disk.folder.no_room = True
-            self._schedule.after(
-                lasts_us, self._room_again, node, node.disk.no_room, source.randrange(RESTART_MAX_US)
-            )
+            self._schedule.after(lasts_us, self._room_again, node, node.disk.no_room, source.randrange(RESTART_MAX_US))
         return f"{[node.node_id for node in nodes]} for {lasts_us / SECOND:.3f} s"
 
     def empty(self):

@@ -90,7 +90,10 @@ class Exchange:
 
 
 class Logins:
-    """The operator and the clients. In a cluster without a cluster key, every client may do everything while authentication is disabled."""
+    """The operator and the clients.
+
+    In a cluster without a cluster key, every client may do everything while authentication is disabled.
+    """
 
     def __init__(self, schedule, source, fleet, checks, has_keys):
         self.exchanges = []

@@ -69,9 +69,7 @@ class MemberChanges:
         found = {(member.node_id, member.raft_addr) for member in configuration.members}
         running = {(node.node_id, node.address) for node in self._fleet.running}
         return (
-            not configuration.outgoing
-            and found == running
-            and not any(operator.busy for operator in self._operators)
+            not configuration.outgoing and found == running and not any(operator.busy for operator in self._operators)
         )
 
     # ---------------------------------------------------------------- who is there

@@ -30,9 +30,7 @@ class MemoryLedger:
 
     def join_cluster(self, cluster_id):
         promise = self._founding
-        assert promise is None or promise.cluster_id == cluster_id, (
-            "a node joins the cluster that it promised to"
-        )
+        assert promise is None or promise.cluster_id == cluster_id, "a node joins the cluster that it promised to"
         assert self._identity.cluster_id in (0, cluster_id), "a node never changes its cluster"
         self._at("before join")
         self._identity = self._identity._replace(cluster_id=cluster_id)

@@ -89,7 +89,10 @@ class MemoryDatabase:
     # What a test or a simulator does to the disk.
 
     def fail_next_write(self, when=BEFORE):
-        """The next write raises DiskFailed, `BEFORE` or `AFTER` it took effect unsynced. `NEVER`: it does not, after all."""
+        """The next write raises DiskFailed, `BEFORE` or `AFTER` it took effect unsynced.
+
+        `NEVER`: it does not, after all.
+        """
         assert when in (BEFORE, AFTER, NEVER)
         self._fail_next = when
 

@@ -126,9 +126,7 @@ class Nemesis:
         names = _PROCESSES if self._random.random() < 0.4 else (self._random.choice(_PROCESSES),)
         lasts_us = self._while(6_000)
         self._stop(node, names, lasts_us)
-        return (
-            f"{', '.join(names)} of node {node.node_id} for {lasts_us / SECOND:.3f} s" if node.up else NOTHING
-        )
+        return f"{', '.join(names)} of node {node.node_id} for {lasts_us / SECOND:.3f} s" if node.up else NOTHING
 
     def _freeze(self):
         """SIGSTOP for everybody, as a machine that sleeps."""
@@ -137,9 +135,7 @@ class Nemesis:
         lasts_us = self._while(6_000)
         for node in self._nodes:
             self._stop(node, _PROCESSES, lasts_us + self._random.randrange(200 * MS))
-        self._schedule.after(
-            lasts_us, self._thaw, {node: node.counts[_HELD] for node in self._nodes if node.up}
-        )
+        self._schedule.after(lasts_us, self._thaw, {node: node.counts[_HELD] for node in self._nodes if node.up})
         return f"all nodes pause for {lasts_us / SECOND:.3f} s"
 
     def _thaw(self, held):

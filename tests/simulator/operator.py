@@ -64,9 +64,7 @@ class Operator:
             return
         self._asked += 1
         self.settled_at = now + LATE_MS * MS
-        body = pack_request(
-            "change_members", self._asked, *self._request, False, "", False, timeout_ms=ANSWER_MS
-        )
+        body = pack_request("change_members", self._asked, *self._request, False, "", False, timeout_ms=ANSWER_MS)
         self._transmit(self.number, self._random.choice(self._endpoints), body)
         self._schedule.after((ANSWER_MS + PATIENCE_MS) * MS, self._ask_again, self._asked)
 

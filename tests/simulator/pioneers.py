@@ -89,7 +89,10 @@ class Pioneers:
     # ---------------------------------------------------------------- requests
 
     def _compare(self, client):
-        """Put a key if it, or a range, is as expected. In the same revision, another transaction changes or keeps what is below `INNER`."""
+        """Put a key if it, or a range, is as expected.
+
+        In the same revision, another transaction changes or keeps what is below `INNER`.
+        """
         choice = self._random.choice
         start, end = sorted(self._random.sample(PUT, 2), key=_bytes_of)
         relation, number = choice(("<", ">", "!=", "=")), self._random.randrange(20)
@@ -153,9 +156,7 @@ class Pioneers:
 
 def choice_of(source, prefix):
     """One of a few keys with this prefix. Some are no UTF-8."""
-    return source.choice(
-        (f"{prefix}a", f"{prefix}\u0394", prefix.encode() + b"\x80", prefix.encode() + b"\xce\xff")
-    )
+    return source.choice((f"{prefix}a", f"{prefix}\u0394", prefix.encode() + b"\x80", prefix.encode() + b"\xce\xff"))
 
 
 def _bytes_of(key):

@@ -63,9 +63,7 @@ class RevertedDiskWorld:
         self.schedule, self.trace, self.effects = Schedule(), Trace(echo), Counter()
         ids = tuple(range(1, self._random.choice((3, 3, 5)) + 1))
         self._config = choose_config(self._random, len(ids))
-        self._founding = Founding(
-            CLUSTER_ID, 1, pack_configuration(Configuration(tuple(map(member, ids, ids)))), 1
-        )
+        self._founding = Founding(CLUSTER_ID, 1, pack_configuration(Configuration(tuple(map(member, ids, ids)))), 1)
         self._network = Network(
             self.schedule,
             self._source("network"),
@@ -112,9 +110,7 @@ class RevertedDiskWorld:
             raise Violation(f"node {node.node_id} reports a history conflict before any disk was reverted")
         self.effects["history_conflicts"] += 1
         self.effects["conflicts_behind_a_purge"] += any(
-            other.disk.bounds[0] > node.disk.bounds[1]
-            for other in self._fleet.running
-            if other.role.role == "leader"
+            other.disk.bounds[0] > node.disk.bounds[1] for other in self._fleet.running if other.role.role == "leader"
         )
         node.leave(CONFLICT)
         self._checks.check_stopped(node, CLUSTER_ID)
@@ -147,9 +143,7 @@ class RevertedDiskWorld:
         self._run_side([reverted, *second_side])
 
         self._network.heal()
-        self._network.disturb(
-            source.choice((0.0, 0.0, 0.2)), source.choice((0.0, 0.1)), source.choice((0.0, 0.1)), 0
-        )
+        self._network.disturb(source.choice((0.0, 0.0, 0.2)), source.choice((0.0, 0.1)), source.choice((0.0, 0.1)), 0)
         self._run_side(self._fleet.running)
         self._network.heal()
         self._run_for(3 * SECOND)

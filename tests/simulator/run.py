@@ -153,9 +153,7 @@ def _report(world):
     effects["refused_for_space"] = sum(operation.error.startswith("NoSpace") for operation in operations)
     effects["reads_compacted"] = sum(operation.error.startswith("Compacted") for operation in operations)
     effects["overloaded"] = sum(client.overloaded for client in world.clients)
-    effects["swapped"] = sum(
-        o.kind == "compare_and_swap" and o.outcome == OK and o.result[0] for o in operations
-    )
+    effects["swapped"] = sum(o.kind == "compare_and_swap" and o.outcome == OK and o.result[0] for o in operations)
     done = [operation for operation in operations if operation.outcome == OK]
     effects["prefixes_deleted"] = sum(o.kind == "delete_prefix" and o.result[0] > 1 for o in done)
     effects["past_reads"] = sum(o.past is not None and o.args[2:3] in ((), (None,)) for o in done)

@@ -59,8 +59,6 @@ class Schedule:
             self._left -= 1
             if self._left < 0:
                 name = getattr(event, "__qualname__", "an event")
-                raise Endless(
-                    f"events repeat endlessly, such as {name}: over {EVENTS_MAX} in a virtual second"
-                )
+                raise Endless(f"events repeat endlessly, such as {name}: over {EVENTS_MAX} in a virtual second")
             event(*arguments)
         self.now = end

@@ -38,7 +38,10 @@ BROKERS_SHARE = 1 / 4
 KEEPERS = 3
 KEEPERS_SHARE = 1 / 4
 DELETE_MAX_KEYS = 4
-"""In the worlds with keepers, a delete of more keys takes several revisions. All keys of the other clients fit into one."""
+"""In the worlds with keepers, a delete of more keys takes several revisions.
+
+All keys of the other clients fit into one.
+"""
 KEYS_SHARE = 1 / 4
 KEY_ROOM = 20
 """So many clients have the admin's key where there are keys. They share its places for waiting commands."""
@@ -131,7 +134,8 @@ def choose(options):
             waiting_max_commands=source.choice((2, 4, 10_000)),
         )
         if (config.append_max_bytes, config.inflight_max_messages) == (300, 1):
-            # One entry per round trip is no faster than the clients write, so a joining node may never catch up (seed 1798264602).
+            # One entry per round trip is no faster than the clients write, so a joining node may never catch up (seed
+            # 1798264602).
             config = replace(config, inflight_max_messages=2)
     chosen = Settings(
         nodes,
@@ -165,16 +169,18 @@ def _with_update(seed, settings):
     source = random.Random(f"{seed}/update")
     if source.random() >= UPDATE_SHARE:
         return settings
-    # Some of its programs go on writing while others end. With a queue of three messages, a mirror would never catch up.
+    # Some of its programs go on writing while others end. With a queue of three messages, a mirror would never catch
+    # up.
     queue = Config().client_queue_max_messages
-    config = replace(
-        settings.config, digest_ms=source.choice(UPDATE_DIGESTS_MS), client_queue_max_messages=queue
-    )
+    config = replace(settings.config, digest_ms=source.choice(UPDATE_DIGESTS_MS), client_queue_max_messages=queue)
     return settings._replace(update=True, old_level=source.choice((1, 2, 3)), config=config)
 
 
 def _with_logins(seed, settings):
-    """In a third of all worlds: users with passwords. They need feature level 3, which the cluster reaches after a digest."""
+    """In a third of all worlds: users with passwords.
+
+    They need feature level 3, which the cluster reaches after a digest.
+    """
     source = random.Random(f"{seed}/logins")
     if source.random() >= LOGINS_SHARE:
         return settings

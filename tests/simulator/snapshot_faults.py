@@ -77,15 +77,15 @@ class SnapshotFaults:
             self._leave(others[0], crashes=True)
             leader = leaders[-1]
             leader.steps.set_trap("send", leader.disk.rot)
-            return f"node {others[0].node_id} is left behind; the snapshot that node {leader.node_id} sends it is damaged"
+            return (
+                f"node {others[0].node_id} is left behind; the snapshot that node {leader.node_id} sends it is damaged"
+            )
         node.crash()
         self._schedule.after(down_us, node.boot_again, node.boots)
         if down_us % SPOIL_WAYS == 1 and may_lose_all:
             node.disk.lose_snapshots(damaged=down_us % 2 == 0)
             return f"node {node.node_id} is down, and loses all its snapshots"
-        what = (
-            "its newest snapshot is damaged" if node.disk.damage_newest() else "it has no two good snapshots"
-        )
+        what = "its newest snapshot is damaged" if node.disk.damage_newest() else "it has no two good snapshots"
         return f"node {node.node_id} is down, {what}"
 
     def _stop_now(self, node, boot, name, down_us):

@@ -17,7 +17,10 @@ class Surroundings(NamedTuple):
     network: Network
     tell: Callable[[Fact], None]
     reply: Callable[[int, Envelope, bytes, int], ClientGone | ClientSlow | None]
-    """Takes (node id, envelope, body, when it was made): an answer to a client. What it returns is told to the kv-server."""
+    """Takes (node id, envelope, body, when it was made): an answer to a client.
+
+    What it returns is told to the kv-server.
+    """
     find: Callable[[str], int]
     """Takes an address: the id of the node that listens there; 0: none."""
     stopped: Callable[[int], None]

@@ -64,9 +64,7 @@ def done(kind, *args, result=(), revision=2, at=(1, 2), outcome=OK, level=None, 
 def voting(index, term, voters, outgoing=()):
     """An entry that says who votes from then on."""
     members = tuple(Member(node, VOTER, f"node{node}:1", f"node{node}:2") for node in voters)
-    return entry(index, term)._replace(
-        kind=KIND_CONFIGURATION, payload=pack(Configuration(members, outgoing))
-    )
+    return entry(index, term)._replace(kind=KIND_CONFIGURATION, payload=pack(Configuration(members, outgoing)))
 
 
 def split(stream):
@@ -183,9 +181,7 @@ def test_a_leader_that_is_cut_off_or_has_a_dead_disk_ends(violation, hears, writ
     with pytest.raises(Violation, match=f"1300 ms after .*{violation}"):
         for now[0] in range(0, 2_000 * MS, 50 * MS):
             if hears:
-                tell(
-                    facts.Received(1, now[0], peer.Header(77, 2, 1, 1, 1), peer.HeartbeatReply(1, 0, 0, True))
-                )
+                tell(facts.Received(1, now[0], peer.Header(77, 2, 1, 1, 1), peer.HeartbeatReply(1, 0, 0, True)))
             tell(facts.Sent(peer.Header(77, 1, 2, 1, 1), peer.Heartbeat(1, 0, 0)))
 
 

@@ -49,7 +49,10 @@ def settings(seed, nodes):
 
 
 class Director:
-    """Makes one node wrong and has it found, step by step. What it changes is the past of a key, which no client looks at."""
+    """Makes one node wrong and has it found, step by step.
+
+    What it changes is the past of a key, which no client looks at.
+    """
 
     def __init__(self, world, *, leads, dies_at, leaders_die):
         self.world = world

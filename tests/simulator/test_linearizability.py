@@ -93,9 +93,7 @@ def _made_up(source, size):
             [
                 put(invoked, returned, str(value)),
                 get(invoked, returned, value),
-                swap(
-                    invoked, returned, value, "b" if number % 2 else "a", source.choice([SWAPPED, value, "c"])
-                ),
+                swap(invoked, returned, value, "b" if number % 2 else "a", source.choice([SWAPPED, value, "c"])),
                 delete(invoked, returned, source.choice([True, False, None])),
             ]
         )

@@ -61,9 +61,7 @@ def test_a_mutant_fits_the_product_and_compiles(path):
     found = load(path)
     for file, text in changed(found, ROOT).items():
         twin = file.startswith("tests/simulator/memory_")
-        assert twin or file.startswith(("danube_raft/", "cli/")), (
-            "only the product is changed, and its twins in memory"
-        )
+        assert twin or file.startswith(("danube_raft/", "cli/")), "only the product is changed, and its twins in memory"
         compile(text, file, "exec")
     assert all((ROOT / test).is_file() for test in found.tests)
 
@@ -171,9 +169,7 @@ def test_what_does_not_end_is_caught(monkeypatch):
     monkeypatch.setattr(trials, "SEED_LIMIT_S", 1)
     monkeypatch.setattr(trials, "UNIT_LIMIT_S", 1.5)
     endless = mutant("    while True:\n        majority = 1\n")
-    assert attempt(endless, Plan((), 3), Children()) == Verdict(
-        endless, "simulator", "seed 1: Endless: it did not end"
-    )
+    assert attempt(endless, Plan((), 3), Children()) == Verdict(endless, "simulator", "seed 1: Endless: it did not end")
     verdict = attempt(endless, Plan((QUORUM_TESTS,), 0), Children())
     assert verdict.by == "unit"
     assert verdict.what.endswith("which did not end")

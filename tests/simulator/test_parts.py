@@ -399,11 +399,7 @@ def test_an_unhurried_is_the_product_s_in_more_steps():
 
 
 def hears(links, node):
-    return {
-        sender
-        for (sender, receiver), link in links.items()
-        if receiver == node and not (link.cut or link.down)
-    }
+    return {sender for (sender, receiver), link in links.items() if receiver == node and not (link.cut or link.down)}
 
 
 @pytest.mark.parametrize("nodes", [4, 5, 6, 7])
@@ -425,6 +421,4 @@ def test_a_bridge_is_the_only_one_that_hears_both_sides(nodes):
     (middle,) = [node for node in heard if len(heard[node]) == nodes - 1]
     for node in heard.keys() - {middle}:
         assert middle in heard[node]
-        assert all(
-            heard[other] - {other, node} == heard[node] - {node, other} for other in heard[node] - {middle}
-        )
+        assert all(heard[other] - {other, node} == heard[node] - {node, other} for other in heard[node] - {middle})

@@ -59,7 +59,4 @@ def test_a_real_world_is_shrunk_and_its_command_fails_in_the_same_way(monkeypatc
     assert "seed 1 FAILED: AssertionError in test_shrink._check_history" in text
     assert f"shrunk from {len(failure.faults)} to 1 faults" in text
     assert f"crash: node {told.what.split()[1]}" in text
-    assert (
-        f"repeat with: scripts/simulate --seed 1 --nodes 1 --seconds 5 --faults {told.fault.number} --trace"
-        in text
-    )
+    assert f"repeat with: scripts/simulate --seed 1 --nodes 1 --seconds 5 --faults {told.fault.number} --trace" in text

@@ -39,7 +39,10 @@ def run(*arguments, **environment):
 
 @pytest.mark.timeout(LIMIT_S)
 def test_seeds_pass_and_faults_of_all_kinds_have_an_effect():
-    """In so few worlds, chance may leave out some. Of a hundred and more, the command itself demands each, and much besides."""
+    """In so few worlds, chance may leave out some.
+
+    Of a hundred and more, the command itself demands each, and much besides.
+    """
     done = run("--seed", "1", "--seeds", "16")
     assert done.returncode == 0, done.stdout + done.stderr
     assert "16 of 16 seeds" in done.stdout
@@ -89,9 +92,7 @@ def test_a_killed_leader_is_followed_before_an_election_timeout(seed, monkeypatc
     monkeypatch.setattr("tests.simulator.network.VANISHED_SHARE", 0.0)
     # Some worlds have such short pauses that every other vote is split.
     config = Config(slow_request_ms=0)
-    monkeypatch.setattr(
-        "tests.simulator.world.choose", lambda options: choose(options)._replace(config=config)
-    )
+    monkeypatch.setattr("tests.simulator.world.choose", lambda options: choose(options)._replace(config=config))
     world = World(Options(seed, 3, 6.0, faults=()))
     followed = []
 

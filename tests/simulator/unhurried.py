@@ -17,8 +17,8 @@ def split(chunks, size):
 def beginner(source, begun, is_slow=lambda: True):
     """Begins such work: some KB a second, or some hundred. Unless `is_slow()`, it runs at the product's speed.
 
-    It stays in the list `begun`. Otherwise the garbage collector would let the work of a crashed node delete its file, at a time that
-    no seed decides.
+    It stays in the list `begun`. Otherwise the garbage collector would let the work of a crashed node delete its file,
+    at a time that no seed decides.
     """
 
     def begin(name, work):

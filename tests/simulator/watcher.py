@@ -177,9 +177,7 @@ class Watcher:
         self._send_due(stream)
         watch, events = self.watches[-1], tuple([Event.of(fields, RAW) for fields in taken.raw])
         self._around.tell(HandedOut(watch, taken.revision, events))
-        self._around.trace.add(
-            self._around.schedule.now, "events", self.store.number, taken.revision, len(events)
-        )
+        self._around.trace.add(self._around.schedule.now, "events", self.store.number, taken.revision, len(events))
         watch.changes.append((taken.revision, events))
         watch.revision = taken.revision
         self.store.program.saw(taken.revision)

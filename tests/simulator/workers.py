@@ -148,9 +148,7 @@ def _worker(campaign, place):
         f"--nodes={campaign.nodes}", f"--seconds={campaign.seconds}", f"--worker-of={os.getpid()}",
         *(["--keep-going"] if campaign.keep_going else []),
     ]  # fmt: skip
-    return subprocess.Popen(
-        [sys.executable, "-m", "tests.simulator", *own], stdout=subprocess.PIPE, text=True
-    )
+    return subprocess.Popen([sys.executable, "-m", "tests.simulator", *own], stdout=subprocess.PIPE, text=True)
 
 
 def say(line):

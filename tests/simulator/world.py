@@ -18,8 +18,8 @@ The seed enables these variations:
 - The real store (a quarter). Applications use its mirrors and locks (`keepers.py`).
 - Authentication (a quarter). A user's clients write while an admin revokes and restores their access keys and
   permissions. No write may be applied after its revocation.
-- Rolling upgrade (a quarter). Some nodes start with a version that supports only an earlier feature level, and are upgraded
-  one at a time. Some applications use level 2 features from the start (`pioneers.py`).
+- Rolling upgrade (a quarter). Some nodes start with a version that supports only an earlier feature level, and are
+  upgraded one at a time. Some applications use level 2 features from the start (`pioneers.py`).
 - Logins (some runs). Clients log in on the etcd port while an operator changes passwords and roles (`logins.py`).
 - Membership changes (a third). Nodes join, move to other hosts, and are removed, promoted and demoted. Disks are lost,
   lose votes or acknowledged entries, or return after their node was replaced (`member_changes.py`). At the end, the
@@ -175,9 +175,7 @@ class World:
         self.fleet = Fleet(len(ids), spare_hosts, self._new_node)
         self.nodes = self.fleet.nodes
         kinds = self._source("kinds of changes")
-        self.changes = MemberChanges(
-            self.fleet, self.schedule, self.checks.view, CLUSTER_ID, kinds, self._operate
-        )
+        self.changes = MemberChanges(self.fleet, self.schedule, self.checks.view, CLUSTER_ID, kinds, self._operate)
         self._client_source = self._source("clients")
         self.workload = Workload(
             self.schedule, self._source("workload"), settings.keys, settings.rate, settings.padding_bytes
@@ -230,12 +228,8 @@ class World:
             self._source,
         )
         numbers = range(HOLDING, HOLDING + 1 + HOLDERS) if settings.keys_for_users else ()
-        self.holders = Holders(
-            self.schedule, self._source("holders"), [self._new_client(each) for each in numbers]
-        )
-        self.logins = Logins(
-            self.schedule, self._source("logins"), self.fleet, self.checks, settings.keys_for_users
-        )
+        self.holders = Holders(self.schedule, self._source("holders"), [self._new_client(each) for each in numbers])
+        self.logins = Logins(self.schedule, self._source("logins"), self.fleet, self.checks, settings.keys_for_users)
 
     def _source(self, name):
         """Each part has its own numbers, so that a change to one leaves the others' as they were."""
@@ -291,9 +285,7 @@ class World:
 
     def _run(self):
         starts = self._source("starts")
-        delays = [
-            round(starts.choice((0.001, 0.1, 3.0)) * starts.random() * SECOND) for _ in self.fleet.playing
-        ]
+        delays = [round(starts.choice((0.001, 0.1, 3.0)) * starts.random() * SECOND) for _ in self.fleet.playing]
         for node, delay in zip(self.fleet.playing.copy(), delays, strict=True):
             self.schedule.after(delay, node.boot_again, 0)
         for number in range(self.settings.clients):
@@ -344,9 +336,7 @@ class World:
         if self.settings.changes:
             self._wait("nodes that run to be the members", CHANGES_MS, self.changes.is_over)
             self._wait("a leader that all know", LEADER_TIMEOUTS * config.election_max_ms, self._has_leader)
-        self._wait(
-            "room on every disk to be seen", 10_000, lambda: not any(n.low_space for n in self.members)
-        )
+        self._wait("room on every disk to be seen", 10_000, lambda: not any(n.low_space for n in self.members))
         self._wait("every alarm to be disarmed", CATCH_UP_MS, self.logins.is_disarmed)
         self._demand_writes()
         self._wait(f"{OPERATIONS_MIN} operations to succeed", WORK_MS, self._has_worked)
@@ -369,9 +359,7 @@ class World:
             self.pioneers.stop()
         self.logins.stop()
         self._wait("the last response to a user", 10_000, self.logins.are_over)
-        self._wait(
-            "every client's last answer", 10_000, lambda: not any(c.busy for c in self._clients.values())
-        )
+        self._wait("every client's last answer", 10_000, lambda: not any(c.busy for c in self._clients.values()))
         self._wait("every node to catch up", CATCH_UP_MS, self._is_level)
         for place, node in enumerate(self.members):
             self._probe(place, node)
@@ -386,9 +374,7 @@ class World:
     def _demand_writes(self):
         """A write in the session of each program, beside all that the program has in flight, succeeds soon."""
         first = AGAIN + len(self._clients)
-        clients = [
-            self._new_client(first + place, program) for place, program in enumerate(self.programs.all)
-        ]
+        clients = [self._new_client(first + place, program) for place, program in enumerate(self.programs.all)]
         for client in clients:
             client.begin("put", (f"/again/{client.number}", b"%d" % client.number), None, 5_000)
         silent = len(self.fleet.by_endpoint) - len(self.members)

@@ -171,12 +171,8 @@ def test_the_secret_key_belongs_to_the_node_id(held):
 
 def founding_of(count, cluster_id=99):
     name = "h" * 250
-    members = [
-        Member(NODE_ID_LIMIT - n, VOTER, f"{name}:6500{n}", f"{name}:6510{n}") for n in range(1, count + 1)
-    ]
-    return Founding(
-        cluster_id, NODE_ID_LIMIT - 1, pack_configuration(Configuration(tuple(members))), 1_795_477_972_376
-    )
+    members = [Member(NODE_ID_LIMIT - n, VOTER, f"{name}:6500{n}", f"{name}:6510{n}") for n in range(1, count + 1)]
+    return Founding(cluster_id, NODE_ID_LIMIT - 1, pack_configuration(Configuration(tuple(members))), 1_795_477_972_376)
 
 
 @pytest.mark.parametrize("count", [1, 3, 7])
@@ -385,9 +381,7 @@ def test_a_file_is_synced_before_its_rename_and_the_directory_after(held, path, 
     held.promise(founding_of(3))
     held.next_boot_epoch()
     files = ("founding.json.tmp", "boot_epoch.json.tmp")
-    assert calls == [
-        call for name in files for call in (f"sync {name}", f"rename {name}", f"sync {path.name}")
-    ]
+    assert calls == [call for name in files for call in (f"sync {name}", f"rename {name}", f"sync {path.name}")]
 
 
 @pytest.mark.parametrize("where", ["file", "file/below", "long"])
@@ -495,9 +489,7 @@ def orphaned(path):
     alive.
     """
     reading, writing = os.pipe()
-    supervisor = subprocess.Popen(
-        [sys.executable, "-c", SUPERVISOR, str(path)], stdin=reading, stdout=subprocess.PIPE
-    )
+    supervisor = subprocess.Popen([sys.executable, "-c", SUPERVISOR, str(path)], stdin=reading, stdout=subprocess.PIPE)
     os.close(reading)
     with supervisor.stdout:
         assert supervisor.stdout.readline() == b"held\n"

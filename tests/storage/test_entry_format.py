@@ -110,6 +110,4 @@ def test_the_chain_depends_on_every_entry_before():
     first = ENTRY._replace(index=1, origin=NO_ORIGIN)
     other = first._replace(wall_ms=first.wall_ms + 1)
     second = ENTRY._replace(index=2)
-    assert chain_after(second, chain_after(first, ZERO_CHAIN)) != chain_after(
-        second, chain_after(other, ZERO_CHAIN)
-    )
+    assert chain_after(second, chain_after(first, ZERO_CHAIN)) != chain_after(second, chain_after(other, ZERO_CHAIN))

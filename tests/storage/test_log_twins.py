@@ -77,9 +77,7 @@ class Twins(RuleBasedStateMachine):
 
     @rule(
         plans=st.lists(
-            st.tuples(
-                st.integers(0, 5), st.lists(st.integers(0, 400), max_size=6), st.booleans(), st.integers(0, 3)
-            ),
+            st.tuples(st.integers(0, 5), st.lists(st.integers(0, 400), max_size=6), st.booleans(), st.integers(0, 3)),
             min_size=1,
             max_size=4,
         )
@@ -186,6 +184,4 @@ class Twins(RuleBasedStateMachine):
 
 
 TestTwins = Twins.TestCase
-TestTwins.settings = settings(
-    max_examples=25, stateful_step_count=25, derandomize=True, deadline=None, database=None
-)
+TestTwins.settings = settings(max_examples=25, stateful_step_count=25, derandomize=True, deadline=None, database=None)

@@ -104,9 +104,7 @@ def test_recovery_as_root_gives_all_files_to_the_owner_of_the_directory(path):
     finally:
         directory.release()
     assert (path / "set-aside").is_dir()
-    assert {(each.stat().st_uid, each.stat().st_gid) for each in path.rglob("*")} == {
-        (USER.pw_uid, USER.pw_gid)
-    }
+    assert {(each.stat().st_uid, each.stat().st_gid) for each in path.rglob("*")} == {(USER.pw_uid, USER.pw_gid)}
 
 
 def test_the_target_of_a_symbolic_link_keeps_its_owner(place, path):

@@ -18,9 +18,7 @@ def small_frames(monkeypatch):
     monkeypatch.setattr(snapshot_file, "SYNC_BYTES", 60)
 
 
-def test_the_file_is_durable_before_it_has_its_name_and_the_name_before_anybody_hears_of_it(
-    tmp_path, monkeypatch
-):
+def test_the_file_is_durable_before_it_has_its_name_and_the_name_before_anybody_hears_of_it(tmp_path, monkeypatch):
     """A file that has its final name must be complete."""
     with monkeypatch.context() as patch:
         calls = Calls(patch)

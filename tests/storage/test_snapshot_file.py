@@ -179,9 +179,7 @@ def test_a_frame_of_another_snapshot_is_refused(tmp_path):
     frames, others = frames_of(data), frames_of(other)
     for place in range(len(frames)):
         mixed = [*frames[:place], others[place], *frames[place + 1 :]]
-        assert f"frame {place}," in refuses(
-            path, data[:HEADER_BYTES] + b"".join(mixed) + data[-FOOTER_BYTES:]
-        )
+        assert f"frame {place}," in refuses(path, data[:HEADER_BYTES] + b"".join(mixed) + data[-FOOTER_BYTES:])
     refuses(path, data[:-FOOTER_BYTES] + other[-FOOTER_BYTES:])
 
 

@@ -186,9 +186,7 @@ def test_a_death_while_receiving_leaves_the_old_set_or_the_new_one(tmp_path, mon
     source = opened(tmp_path / "source")
     meta = add(source, 3)
 
-    found = every_death(
-        tmp_path, monkeypatch, lambda store: add(store, 1), lambda store: transfer(source, store, meta)
-    )
+    found = every_death(tmp_path, monkeypatch, lambda store: add(store, 1), lambda store: transfer(source, store, meta))
     assert len(found) > 10
     for calls, content in found:
         assert content == ([payload(3), payload(1)] if "replace" in calls else [payload(1)]), calls

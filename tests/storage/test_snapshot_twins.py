@@ -154,9 +154,7 @@ class Twins(RuleBasedStateMachine):
 
 
 TestTwins = Twins.TestCase
-TestTwins.settings = settings(
-    max_examples=60, stateful_step_count=25, derandomize=True, deadline=None, database=None
-)
+TestTwins.settings = settings(max_examples=60, stateful_step_count=25, derandomize=True, deadline=None, database=None)
 
 
 # ---------------------------------------------------------------- what only files in memory can do
@@ -173,9 +171,7 @@ def made(folder, index=5):
     return writer.commit()
 
 
-@pytest.mark.parametrize(
-    ("doing", "when"), [(WRITE, BEFORE), (COMMIT, BEFORE), (COMMIT, AFTER), (READ, BEFORE)]
-)
+@pytest.mark.parametrize(("doing", "when"), [(WRITE, BEFORE), (COMMIT, BEFORE), (COMMIT, AFTER), (READ, BEFORE)])
 def test_it_fails_once_where_it_was_told_to(folder, doing, when):
     """A failed commit leaves either the whole file or nothing, and callers must handle both."""
     meta = made(folder)

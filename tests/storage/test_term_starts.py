@@ -18,9 +18,7 @@ def points(terms):
     found = [TermStart(0, 0)]
     for index, term in enumerate(terms, 1):
         found.append(
-            TermStart(
-                index, term, entry_format.chain_of(entry_format.encode(entry(index, term), found[-1].chain))
-            )
+            TermStart(index, term, entry_format.chain_of(entry_format.encode(entry(index, term), found[-1].chain)))
         )
     return found
 

@@ -16,9 +16,7 @@ def peak_mib(node, child="kv-server"):
     """The peak memory of this process of the node, in MiB."""
     process = node.child(child)
     assert process is not None, f"the {child} runs"
-    (line,) = [
-        line for line in Path(f"/proc/{process.pid}/status").read_text().splitlines() if "VmHWM" in line
-    ]
+    (line,) = [line for line in Path(f"/proc/{process.pid}/status").read_text().splitlines() if "VmHWM" in line]
     return int(line.split()[1]) >> 10
 
 

@@ -69,9 +69,7 @@ class Host:
             self._serve()
             return
         world = self.world
-        self.node = Forming(
-            self.config, self.ledger, world.random.randrange, lambda: 1_700_000_000_000 + world.now
-        )
+        self.node = Forming(self.config, self.ledger, world.random.randrange, lambda: 1_700_000_000_000 + world.now)
         self.act(lambda node: node.start(world.now))
 
     def crash(self):
@@ -135,9 +133,7 @@ class Host:
         if isinstance(said, peer.PrepareInitReply) and said.promised:
             founding = self.ledger.founding()
             if founding is None or founding.cluster_id != said.cluster_id:
-                self.lied.append(
-                    f"{self.address} says it promised {said.cluster_id}, its disk says {founding}"
-                )
+                self.lied.append(f"{self.address} says it promised {said.cluster_id}, its disk says {founding}")
 
     def _serve(self):
         """Start the node's processes. The initialiser writes the first log entry, and the others replicate it."""
@@ -248,9 +244,7 @@ class World:
             return
         if founding.initialiser == host.node_id:
             for cluster_id, others in self.completed.items():
-                assert cluster_id == founding.cluster_id or not members & others, (
-                    "two clusters share a member"
-                )
+                assert cluster_id == founding.cluster_id or not members & others, "two clusters share a member"
             for other in self.hosts:
                 assert other.node_id not in members or other.ledger.founding() == founding
             self.completed[founding.cluster_id] = members

@@ -66,9 +66,7 @@ class RealTrials:
         """Run until every kind of file exists, and keep an old copy of the files."""
         self._begin_history()
         self._cluster.until(
-            lambda: all(
-                len(list((node.data_dir / "snapshots").glob("*.snap"))) > 1 for node in self._cluster.nodes
-            ),
+            lambda: all(len(list((node.data_dir / "snapshots").glob("*.snap"))) > 1 for node in self._cluster.nodes),
             "two snapshots of every node",
         )
         for node in self._cluster.nodes:
@@ -161,11 +159,7 @@ class RealTrials:
                 outcome, said = (RENEWED, renewed[0]) if renewed else (OLDER, older[0] if older else "")
         if "Traceback" in log:
             return BUG, log[log.index("Traceback") :][:2_000]
-        return (
-            (UNSEEN, f"{outcome}: {said}")
-            if outcome not in (CLEAN, MUTE) and not verified
-            else (outcome, said)
-        )
+        return (UNSEEN, f"{outcome}: {said}") if outcome not in (CLEAN, MUTE) and not verified else (outcome, said)
 
     def _refused(self, node, ended, backup):
         file = re.search(r"(\S+\.json) .*; restore the file from a copy", ended.said)

@@ -108,9 +108,7 @@ def judge(work, crash, promised):
         compose(tail, work / "root", durable, target, crash.call)
         problem = _problem(target, promised)
         if problem:
-            problems.append(
-                f"call {crash.call} {crash.when}, tail {tail}, {promised} steps acknowledged: {problem}"
-            )
+            problems.append(f"call {crash.call} {crash.when}, tail {tail}, {promised} steps acknowledged: {problem}")
     return problems
 
 
@@ -121,7 +119,9 @@ def _problem(target, promised):
         return f"{type(error).__name__}: {error}"
     starts = _STARTS[promised]
     if promised and (found.node_id != NODE_ID or found.boot_epoch <= starts):
-        return f"found node {found.node_id} at boot epoch {found.boot_epoch}; expected {NODE_ID}, started {starts} times"
+        return (
+            f"found node {found.node_id} at boot epoch {found.boot_epoch}; expected {NODE_ID}, started {starts} times"
+        )
     if not any(_fits(found, state) for state in _STATES[promised:]):
         wanted = _STATES[promised]
         return (
@@ -164,9 +164,7 @@ def find(target):
     finally:
         writer.close()
     places = tuple((meta.index, meta.term) for meta in candidates)
-    return Found(
-        identity.node_id, boot_epoch, recovered.hard_state, recovered.purged_index, last, entries, places
-    )
+    return Found(identity.node_id, boot_epoch, recovered.hard_state, recovered.purged_index, last, entries, places)
 
 
 def _fits(found, state):

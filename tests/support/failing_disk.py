@@ -31,9 +31,7 @@ def failing_sync(node, error="EIO", role="log-writer"):
     calls = "fdatasync,fsync"
     # Trace only these calls. Nothing reads strace's output, and a full pipe would block the traced process.
     told = ("-e", f"trace={calls}", "-e", "signal=none", "-e", f"inject={calls}:error={error}:when=1+")
-    tracer = subprocess.Popen(
-        ["strace", "-f", "-p", str(process.pid), *told], stderr=subprocess.PIPE, text=True
-    )
+    tracer = subprocess.Popen(["strace", "-f", "-p", str(process.pid), *told], stderr=subprocess.PIPE, text=True)
     try:
         assert "attached" in tracer.stderr.readline()
         yield

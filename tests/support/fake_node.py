@@ -74,7 +74,10 @@ class FakeNode:
         self.leader = NODE_ID
         self.term = 1
         self.waits = deque()
-        """What changes of the members wait for, one answer each: reason, entries and bytes to go. Then they are done."""
+        """What changes of the members wait for, one answer each: reason, entries and bytes to go.
+
+        Then they are done.
+        """
         self._polls = []  # until when, who asks, under which request id
         self.page = page
         self.speak_first = True  # a watch begins with a progress frame
@@ -340,9 +343,7 @@ class FakeNode:
         return (first,)
 
     def _whoami(self):
-        ports = [
-            credentials.public(credentials.derive(secret, credentials.CLIENT_PORT)) for secret in self.secrets
-        ]
+        ports = [credentials.public(credentials.derive(secret, credentials.CLIENT_PORT)) for secret in self.secrets]
         return ({"client_port": ports},)
 
     def _compact(self, revision, strict):
@@ -354,9 +355,7 @@ class FakeNode:
     def _matches(self, prefix, token, limit, start="", end=None):
         size = min(limit or self.page, self.page)
         keys = sorted(
-            key
-            for key in self.records
-            if key.startswith(prefix) and start <= key and (end is None or key < end)
+            key for key in self.records if key.startswith(prefix) and start <= key and (end is None or key < end)
         )
         rest = keys[int(token or b"0") :]
         following = str(len(keys) - len(rest) + size).encode() if len(rest) > size else None

@@ -142,9 +142,7 @@ class Recorder(threading.Thread):
         return self._done(SWAP, key, ask, value, known)
 
     def _take_id(self, _key):
-        return self._done(
-            TAKE_ID, self._counter, lambda: {"id": self._store.allocate_monotonic_id(self._counter)}
-        )
+        return self._done(TAKE_ID, self._counter, lambda: {"id": self._store.allocate_monotonic_id(self._counter)})
 
     def _read(self, key):
         return self._done(READ, key, lambda: _seen(self._store.get(key, consistency="linearizable")))
@@ -213,12 +211,9 @@ class History:
         with self._open(endpoints) as store:
             self.first_revision = store.put(f"/{name}/begin", ["begin", 1]).revision + 1
         self.roamers = [
-            self._client(f"roamer {place}", [*endpoints[place:], *endpoints[:place]])
-            for place in range(len(endpoints))
+            self._client(f"roamer {place}", [*endpoints[place:], *endpoints[:place]]) for place in range(len(endpoints))
         ]
-        self.residents = [
-            self._client(f"resident {place}", [endpoint]) for place, endpoint in enumerate(lasting)
-        ]
+        self.residents = [self._client(f"resident {place}", [endpoint]) for place, endpoint in enumerate(lasting)]
         self.hasty = [
             self._client("hasty roamer", endpoints, HASTE_MS),
             self._client("hasty resident", lasting[-1:], HASTE_MS),
@@ -226,9 +221,7 @@ class History:
         hopper = self._client("hopper", endpoints, hops=len(endpoints))
         self.recorders = [*self.roamers, *self.residents, hopper, *self.hasty]
         # Each watcher has only its own node's endpoint, so it must reconnect to that node.
-        self.watchers = [
-            Watcher(name, endpoint, self._kept([endpoint]), self.first_revision) for endpoint in lasting
-        ]
+        self.watchers = [Watcher(name, endpoint, self._kept([endpoint]), self.first_revision) for endpoint in lasting]
         self.end_revision = 0
 
     def start(self):

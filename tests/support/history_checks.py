@@ -81,9 +81,7 @@ def check_writes(operations, applied):
     found = {}
     for key, changes in applied.of.items():
         versions = [version for _, version, _ in changes]
-        assert versions == list(range(1, len(versions) + 1)), (
-            f"the versions of {key} do not count its changes"
-        )
+        assert versions == list(range(1, len(versions) + 1)), f"the versions of {key} do not count its changes"
         for revision, _, value in changes:
             assert value not in found, f"{value} was written twice, at {found[value]} and {revision}"
             found[value] = revision
@@ -117,9 +115,7 @@ def check_real_time(operations, applied):
         if one.changed or one.outcome == UNCERTAIN:
             # An operation without a response took effect after it was sent, or not at all.
             revision = revisions.get(one.wrote) if one.wrote is not None else None
-            assert revision is None or revision > before.revision, (
-                f"{one} is there at {revision}, {before} before"
-            )
+            assert revision is None or revision > before.revision, f"{one} is there at {revision}, {before} before"
         elif one.outcome == OK:
             at_least, _ = applied.at(one.key, before.revision)
             assert one.revision >= at_least, f"stale: {one} after {before}"
@@ -143,9 +139,7 @@ def check_registers(operations, applied, faults=()):
         own = sorted((one for one in asked if one.outcome != REJECTED), key=lambda one: one.begun)
         for moment in (-inf, *(fault.begun for fault in faults)):
             events, initial = _window(own, values, _quiet(own, moment))
-            assert linearizability.is_linearizable(events, initial), (
-                f"no order explains {key} from {moment} on"
-            )
+            assert linearizability.is_linearizable(events, initial), f"no order explains {key} from {moment} on"
 
 
 def _quiet(own, moment):
@@ -195,9 +189,7 @@ def _event(one, values, known):
 
 def check_ids(operations):
     """Unique, and increasing in real time."""
-    taken = sorted(
-        (one for one in operations if one.kind == TAKE_ID and one.outcome == OK), key=lambda one: one.ended
-    )
+    taken = sorted((one for one in operations if one.kind == TAKE_ID and one.outcome == OK), key=lambda one: one.ended)
     numbers = [one.id for one in taken]
     assert len(set(numbers)) == len(numbers), "an id was handed out twice"
     highest = []
@@ -219,9 +211,7 @@ def check_allocations(operations, applied):
         most = sum(one.outcome != REJECTED for one in own)
         assert moved.total() <= most, f"{counter} moved {moved.total()} times for {len(told)} to {most} ids"
         for number in told:
-            assert moved[number] == 1, (
-                f"id {number} of {counter} was told, and allocated {moved[number]} times"
-            )
+            assert moved[number] == 1, f"id {number} of {counter} was told, and allocated {moved[number]} times"
 
 
 def check_reads(operations, applied):

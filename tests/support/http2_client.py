@@ -67,12 +67,8 @@ class Client:
 
     def resets(self):
         """The error of each stream that the server has reset."""
-        return {
-            event.stream_id: int(event.error_code) for event in self.events if isinstance(event, StreamReset)
-        }
+        return {event.stream_id: int(event.error_code) for event in self.events if isinstance(event, StreamReset)}
 
     def farewell(self):
         """The error with which the server closed the connection, or None if it is open."""
-        return next(
-            (int(event.error_code) for event in self.events if isinstance(event, ConnectionTerminated)), None
-        )
+        return next((int(event.error_code) for event in self.events if isinstance(event, ConnectionTerminated)), None)

@@ -51,11 +51,17 @@ class Interrupt:
         return f"<interrupt at{self._location}>"
 
     def exclude_return_of(self, *functions):
-        """Skip the returns of functions whose result the caller needs. An interrupt there belongs to the caller's code."""
+        """Skip the returns of functions whose result the caller needs.
+
+        An interrupt there belongs to the caller's code.
+        """
         self._excluded = [function.__code__ for function in functions]
 
     def run(self, work, *args):
-        """Return the result of `work`, or None if it was interrupted. The interrupt must reach this caller unchanged."""
+        """Return the result of `work`, or None if it was interrupted.
+
+        The interrupt must reach this caller unchanged.
+        """
         result = caught = None
         # A collection would run the finalizers of unrelated objects.
         gc.disable()
@@ -99,9 +105,7 @@ class Interrupt:
 
     def _locate(self, frame, event):
         caller = frame.f_back
-        is_in_package = frame.f_code.co_filename.startswith(PACKAGE) or caller.f_code.co_filename.startswith(
-            PACKAGE
-        )
+        is_in_package = frame.f_code.co_filename.startswith(PACKAGE) or caller.f_code.co_filename.startswith(PACKAGE)
         if not is_in_package or (self._gap is not None and event != "call"):
             return None
         return event, frame.f_code, frame.f_lasti, caller.f_code, caller.f_lasti

@@ -31,11 +31,7 @@ def request(op, *args, **header):
 def keys_of(given):
     """One or several keys, normalized from bytes and strings as request validation does."""
     return (
-        tuple(map(keys_of, given))
-        if isinstance(given, tuple)
-        else given
-        if isinstance(given, str)
-        else key_of(given)
+        tuple(map(keys_of, given)) if isinstance(given, tuple) else given if isinstance(given, str) else key_of(given)
     )
 
 
@@ -51,8 +47,7 @@ def dump(machine):
         "events": list(history.events),
         "keys": (list(history.keys("", None)), list(history.past_keys("", None))),
         "leases": [
-            (x.id, x.ttl_ms, x.deadline_ms, x.generation, x.private, x.owner, sorted(x.keys))
-            for x in leases.all()
+            (x.id, x.ttl_ms, x.deadline_ms, x.generation, x.private, x.owner, sorted(x.keys)) for x in leases.all()
         ],
         "alarms": machine.alarms.active,
         "accounts": [getattr(machine.users.accounts, name) for name in ACCOUNTS],
@@ -110,9 +105,7 @@ class Driver:
     def raw(self, payload):
         """Apply a batch with exactly these bytes, which no node would produce."""
         self.seq += 1
-        entry = Entry(
-            self.machine.applied_index + 1, 1, KIND_BATCH, self.now, 0, (NODE, 1, self.seq), payload
-        )
+        entry = Entry(self.machine.applied_index + 1, 1, KIND_BATCH, self.now, 0, (NODE, 1, self.seq), payload)
         results = self.machine.apply(entry)
         assert results is not None
         assert self.twin.apply(entry) == results

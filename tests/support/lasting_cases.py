@@ -39,9 +39,7 @@ def stop_role(chosen, role):
         node.signal(signal.SIGSTOP, role)
 
         def over():
-            assert not runs(stopped), (
-                f"{role} of {node.name} was stopped for {STOPPED_S} s, and is still there"
-            )
+            assert not runs(stopped), f"{role} of {node.name} was stopped for {STOPPED_S} s, and is still there"
             said = rf"{role} \(pid {stopped.pid}\) made no progress for \d+ ms; restarting the core processes"
             assert node.logged(said) == 1, f"{node.name} never said that its {role} was stuck"
             await_restart(cluster, node, before)
@@ -53,7 +51,10 @@ def stop_role(chosen, role):
 
 
 def stop_supervisor(chosen):
-    """The children continue without the supervisor. Messages that it missed while stopped must not make it kill them."""
+    """The children continue without the supervisor.
+
+    Messages that it missed while stopped must not make it kill them.
+    """
 
     def strike(cluster):
         node = chosen(cluster)
@@ -100,7 +101,10 @@ def fail_log(chosen):
 
 
 def fail_snapshots(chosen):
-    """A snapshot that the kv-server's child cannot fsync is discarded. Nothing else fails, and later snapshots succeed."""
+    """A snapshot that the kv-server's child cannot fsync is discarded.
+
+    Nothing else fails, and later snapshots succeed.
+    """
 
     def strike(cluster):
         assert not why_not(), why_not()
@@ -170,9 +174,7 @@ LASTING_CASES = {
     # The disk works until strace has attached, so allow for that time.
     "leader-log-eio": Case(fail_log(LEADER), next_write_max_s=SLOW_NEXT_WRITE_MAX_S, round_s=60),
     "follower-log-eio": Case(fail_log(FOLLOWER), new_term=None, round_s=60),
-    "leader-snapshot-eio": Case(
-        fail_snapshots(LEADER), new_term=False, settings=SNAPSHOTS_ALL_THE_TIME, round_s=60
-    ),
+    "leader-snapshot-eio": Case(fail_snapshots(LEADER), new_term=False, settings=SNAPSHOTS_ALL_THE_TIME, round_s=60),
     "follower-snapshot-eio": Case(
         fail_snapshots(FOLLOWER), new_term=False, settings=SNAPSHOTS_ALL_THE_TIME, round_s=60
     ),

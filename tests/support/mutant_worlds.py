@@ -34,9 +34,7 @@ def _say(line):
 
 def main(first, count, limit_s):
     assert danube_raft.__file__ is not None
-    assert Path(danube_raft.__file__).is_relative_to(TREE), (
-        f"{danube_raft.__file__} is not the package of {TREE}"
-    )
+    assert Path(danube_raft.__file__).is_relative_to(TREE), f"{danube_raft.__file__} is not the package of {TREE}"
     signal.signal(signal.SIGALRM, _stop)
     for seed in range(first, first + count):
         _say(f"seed {seed}")

@@ -1,11 +1,12 @@
 """Free loopback ports for the servers of a test.
 
-A port stays unbound between its choice and the start of its server, and again during a restart. Three rules keep it free in the meantime:
+A port stays unbound between its choice and the start of its server, and again during a restart. Three rules keep it
+free in the meantime:
 
 - It lies below the ephemeral range, so the kernel never assigns it to an outgoing connection.
 - Each pytest-xdist worker has its own share of the ports.
-- A process uses its share in order, so it does not return the same port twice in a row. It starts at a random port, which separates
-  concurrent test runs.
+- A process uses its share in order, so it does not return the same port twice in a row. It starts at a random port,
+  which separates concurrent test runs.
 """
 
 import itertools

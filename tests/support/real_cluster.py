@@ -88,9 +88,7 @@ class ClusterNode(RealNode):
 
     def command(self, *arguments):
         """The command line, with the additional options of a cluster member."""
-        _, *rest = super().command(
-            *arguments, *(self.arguments if arguments[:2] == ("node", "start") else ())
-        )
+        _, *rest = super().command(*arguments, *(self.arguments if arguments[:2] == ("node", "start") else ()))
         return [self.python, *rest]
 
     def spawn(self):
@@ -134,9 +132,7 @@ def has_voters(endpoints, wanted):
     """Whether the members are exactly these nodes, by address and ID, and all are healthy voters."""
     with contextlib.suppress(DanubeRaftError), MetadataStore(endpoints) as store:
         rows = store.members()
-        found = {
-            row["raft_addr"]: row["node_id"] for row in rows if row["kind"] == "voter" and row["reachable"]
-        }
+        found = {row["raft_addr"]: row["node_id"] for row in rows if row["kind"] == "voter" and row["reachable"]}
         return len(rows) == len(found) and found == wanted
     return False
 
@@ -147,9 +143,7 @@ class RealCluster:
     def __init__(self, tmp_path, nodes=3, proxied=False, etcd=False, **settings):
         settings = {"log_level": "info", **settings}
         self._guard = Guard()
-        self.nodes = [
-            ClusterNode(number, tmp_path / f"n{number}", self._guard, **settings) for number in range(nodes)
-        ]
+        self.nodes = [ClusterNode(number, tmp_path / f"n{number}", self._guard, **settings) for number in range(nodes)]
         ports = iter(free_ports(4 * nodes))
         for node in self.nodes:
             node.endpoint, node.raft_endpoint = (f"127.0.0.1:{next(ports)}" for _ in range(2))
@@ -168,9 +162,7 @@ class RealCluster:
         addresses = [self.raft_address(node) for node in self.nodes]
         seeds = ("--seed-nodes", ",".join(addresses))
         for node in self.nodes:
-            advertised = (
-                ("--raft-advertise", self.raft_address(node)) if self.proxies or node.advertised else ()
-            )
+            advertised = ("--raft-advertise", self.raft_address(node)) if self.proxies or node.advertised else ()
             node.arguments = (*advertised, *(seeds if len(addresses) > 1 else ()))
 
     def raft_address(self, node):
@@ -193,8 +185,7 @@ class RealCluster:
         for node, status in sorted(found, key=lambda each: -each[1]["term"]):
             if status["role"] == "leader":
                 agree = sum(
-                    (other["leader_id"], other["term"]) == (status["node_id"], status["term"])
-                    for _, other in found
+                    (other["leader_id"], other["term"]) == (status["node_id"], status["term"]) for _, other in found
                 )
                 return node if agree > len(self.nodes) // 2 else None
         return None

@@ -104,9 +104,7 @@ class RealNode:
         planted(directory, machine)
         (file,) = directory.glob("*.snap")
         addresses = "--raft-listen", self.raft_endpoint, "--client-listen", self.endpoint
-        self.run(
-            "node", "recover", "--data-dir", str(self.data_dir), *addresses, "--from", str(file), check=True
-        )
+        self.run("node", "recover", "--data-dir", str(self.data_dir), *addresses, "--from", str(file), check=True)
         return self
 
     def start(self):

@@ -1,7 +1,7 @@
 """Earlier releases, extracted from git history: their programs and nodes run beside those of this checkout.
 
-Nothing is installed. The environment variables of a `Release` make Python find its packages first, also in the processes that a
-node starts, which inherit them. A release uses the libraries of the tests.
+Nothing is installed. The environment variables of a `Release` make Python find its packages first, also in the
+processes that a node starts, which inherit them. A release uses the libraries of the tests.
 """
 
 import importlib.util

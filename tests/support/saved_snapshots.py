@@ -15,9 +15,7 @@ from danube_raft.wire.entry import (
 )
 
 OLD_CLUSTER = 4711
-OLD_MEMBERS = tuple(
-    Member(number, VOTER, f"10.0.0.{number}:7650", f"10.0.0.{number}:7750") for number in (1, 2, 3)
-)
+OLD_MEMBERS = tuple(Member(number, VOTER, f"10.0.0.{number}:7650", f"10.0.0.{number}:7750") for number in (1, 2, 3))
 OLD = Configuration(OLD_MEMBERS)
 CHAIN = bytes(range(16))
 

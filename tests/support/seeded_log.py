@@ -68,9 +68,7 @@ def _user_write(source, level, lease):
 def _command(source, level, serial, lease):
     is_admin = source.random() < 0.25
     op, *arguments = (
-        _admin_write(source, level)
-        if source.random() < 0.6 and is_admin
-        else _user_write(source, level, lease)
+        _admin_write(source, level) if source.random() < 0.6 and is_admin else _user_write(source, level, lease)
     )
     request = client.check(codec.unpack(client.pack_request(op, 1, *arguments, client_id=1, serial=serial)))
     user = source.choice(USERS)
@@ -87,9 +85,7 @@ def hash_log(level):
         command = _command(source, machine.feature_level, index, lease)
         if index == 100:
             command = "raise_feature_level", 0, 0, 0, level
-        results = machine.apply(
-            Entry(index, 1, KIND_BATCH, index, index, (1, 1, index), pack_batch([command]))
-        )
+        results = machine.apply(Entry(index, 1, KIND_BATCH, index, index, (1, 1, index), pack_batch([command])))
         found.update(codec.pack(results))
         if not index % 100:
             found.update(b"".join(encode(machine)))

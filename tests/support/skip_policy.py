@@ -1,7 +1,7 @@
 """A pytest plugin: with CI=true, a skipped test fails unless its reason is on the allow-list.
 
-A reason belongs on the list only if no installation step can remove it, as with a capability that the kernel or a sandbox withholds.
-For a missing program, extend `.ci/run` instead.
+A reason belongs on the list only if no installation step can remove it, as with a capability that the kernel or a
+sandbox withholds. For a missing program, extend `.ci/run` instead.
 """
 
 import os

@@ -86,9 +86,7 @@ class SteppedNode:
         identity = Identity(self.node_id, CLUSTER_ID, self.boot_epoch)
         self.open = False
         boot = Boot(self.config, identity, self.founding, 1, self.read_only, self.replaces)
-        self.kv = KvServer(
-            boot, Counter(), SnapshotFiles(self.snapshots, Counter(), read_only=self.read_only)
-        )
+        self.kv = KvServer(boot, Counter(), SnapshotFiles(self.snapshots, Counter(), read_only=self.read_only))
         self.consensus = Consensus(boot, self._random, lambda: self.wall_ms, Counter())
         self.log = LogWriter(boot, self.disk, self.mark, SnapshotStage(self.snapshots, CLUSTER_ID))
         self.handlers = {LOG: self.log, CONSENSUS: self.consensus, KV: self.kv}
@@ -161,9 +159,7 @@ class SteppedNode:
     def advance(self, ms):
         end = self.now + ms
         for _ in range(QUIET_LIMIT):
-            timers = [
-                handler.next_timer() for name, handler in self.handlers.items() if name not in self.paused
-            ]
+            timers = [handler.next_timer() for name, handler in self.handlers.items() if name not in self.paused]
             due = min(end, *timers)
             self.now = min(max(due, self.now + 1), end)
             self.settle()

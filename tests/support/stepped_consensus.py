@@ -41,9 +41,7 @@ def recovered(purged=0, last=9, term=1):
     """Entries up to `last`, all of one term."""
     runs = ((purged + 1, term),) if last > purged else ()
     configurations = ((purged or 1, FOUNDING.configuration),) if last else ()
-    return local.Recovered(
-        HardState(term, 0), purged, term if purged else 0, last, last * 10, runs, configurations, 9
-    )
+    return local.Recovered(HardState(term, 0), purged, term if purged else 0, last, last * 10, runs, configurations, 9)
 
 
 EMPTY = recovered(last=0, term=0)
@@ -108,9 +106,7 @@ class SteppedConsensus(SteppedHandler):
             self.sent[before:] = [item for item in self.sent[before:] if not _is_heartbeat_reply(item[1])]
             self.receive(LOG, local.Outline(*request, NO_TERM_STARTS, 0, b""))
             self.to_peers(peer.CompareLog)
-            self.hear_exactly(
-                from_node, peer.CompareLogReply(request.id, NO_TERM_STARTS, 1 << 40, b""), **header
-            )
+            self.hear_exactly(from_node, peer.CompareLogReply(request.id, NO_TERM_STARTS, 1 << 40, b""), **header)
             if isinstance(message, peer.Heartbeat):
                 self.hear_exactly(from_node, message, **header)
 
@@ -169,8 +165,7 @@ class SteppedConsensus(SteppedHandler):
 
 def entries(first, last, term=2, size=10):
     return tuple(
-        Entry(index, term, KIND_BATCH, index * 10, 0, NO_ORIGIN, bytes(size))
-        for index in range(first, last + 1)
+        Entry(index, term, KIND_BATCH, index * 10, 0, NO_ORIGIN, bytes(size)) for index in range(first, last + 1)
     )
 
 

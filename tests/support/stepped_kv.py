@@ -31,9 +31,7 @@ from danube_raft.wire.entry import (
 
 CLUSTER_ID = 7
 ENVELOPE = (b"client", b"")
-TINY = replace(
-    Config(), digest_ms=0, snapshot_log_bytes=1_000, snapshot_backoff_max_ms=600, snapshot_max_ms=5_000
-)
+TINY = replace(Config(), digest_ms=0, snapshot_log_bytes=1_000, snapshot_backoff_max_ms=600, snapshot_max_ms=5_000)
 NEVER_DUE = replace(Config(), snapshot_log_bytes=1 << 30)
 """With these settings, snapshots are taken only on request."""
 FOLLOWER = local.Role("follower", 1, 9, 0, 0, 0)
@@ -55,9 +53,7 @@ def batch(index, data, origin=NO_ORIGIN):
 def members(index, *node_ids):
     """A configuration entry with these members."""
     found = tuple(Member(node_id, VOTER, f"h{node_id}:1", f"h{node_id}:2") for node_id in node_ids)
-    return Entry(
-        index, 1, KIND_CONFIGURATION, index * 10, 0, NO_ORIGIN, pack_configuration(Configuration(found))
-    )
+    return Entry(index, 1, KIND_CONFIGURATION, index * 10, 0, NO_ORIGIN, pack_configuration(Configuration(found)))
 
 
 def puts(first, last):

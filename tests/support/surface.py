@@ -377,9 +377,7 @@ def _messages():
     for number, message in enumerate(peer.KINDS):
         found[f"message {message.__name__}"] = {"number": number}
         for place, (name, hint) in enumerate(get_type_hints(message).items(), 1):
-            kind = (
-                hint.__name__ if isinstance(hint, type) else re.sub(r"danube_raft[a-z_.]*\.", "", str(hint))
-            )
+            kind = hint.__name__ if isinstance(hint, type) else re.sub(r"danube_raft[a-z_.]*\.", "", str(hint))
             facts = {"place": place, "type": kind}
             defaults = message._field_defaults
             facts |= {"default": _plain(defaults[name])} if name in defaults else {"required": True}
@@ -406,9 +404,7 @@ def text(found):
     """As JSON, with a line for each item."""
     groups = []
     for group, items in found.items():
-        lines = [
-            f"    {json.dumps(name)}: {json.dumps(items[name], sort_keys=True)}" for name in sorted(items)
-        ]
+        lines = [f"    {json.dumps(name)}: {json.dumps(items[name], sort_keys=True)}" for name in sorted(items)]
         groups.append(f"  {json.dumps(group)}: {{\n" + ",\n".join(lines) + "\n  }")
     return "{\n" + ",\n".join(groups) + "\n}\n"
 

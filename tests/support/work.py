@@ -7,7 +7,10 @@ TESTS = str(Path(__file__).parent.parent)
 
 
 def lines_run(action):
-    """Call `action`, and return how many lines it has run outside of the tests. Each iteration of a loop or comprehension counts."""
+    """Call `action`, and return how many lines it has run outside of the tests.
+
+    Each iteration of a loop or comprehension counts.
+    """
     count = 0
 
     def trace(frame, event, argument):

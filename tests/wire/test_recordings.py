@@ -1,7 +1,7 @@
 """Every version starts on the data of earlier ones, and understands their messages.
 
-`tests/data/RELEASE/` holds the data directory of a node of that release, and a frame of every peer message, client request
-and reply (see `recording.py`). A test that fails here shows an upgrade that would lose data or split a cluster.
+`tests/data/RELEASE/` holds the data directory of a node of that release, and a frame of every peer message, client
+request and reply (see `recording.py`). A test that fails here shows an upgrade that would lose data or split a cluster.
 """
 
 import shutil
@@ -127,9 +127,7 @@ def test_the_maps_of_a_node_keep_their_fields(recording, danube_store):
     ):
         (reply,) = client.unpack_replies(frames["reply", op])
         was = reply[client.R_RESULT][0] if op == "members" else reply[client.R_RESULT]
-        assert was.keys() - now.keys() == set(), (
-            f"{op} had these fields in {recording.name}, and lacks them now"
-        )
+        assert was.keys() - now.keys() == set(), f"{op} had these fields in {recording.name}, and lacks them now"
 
 
 def test_no_message_changes_by_accident():

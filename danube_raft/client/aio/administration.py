@@ -40,9 +40,7 @@ class AsyncAdministration(AsyncRequests):
 
     async def status(self, endpoint: str | None = None) -> NodeStatus:
         """Return the status report of the node at `endpoint` (`host:port`), or of any node by default."""
-        return await self._send(
-            Request("status", (), lambda result: cast("NodeStatus", result[0])), None, endpoint
-        )
+        return await self._send(Request("status", (), lambda result: cast("NodeStatus", result[0])), None, endpoint)
 
     async def diagnostics(self, endpoint: str | None = None) -> NodeDiagnostics:
         """Return the diagnostics of the node at `endpoint` (`host:port`), or of any node by default.
@@ -63,9 +61,7 @@ class AsyncAdministration(AsyncRequests):
         Returns:
             A dict with `clients`, `prefixes` and `slowest`, which cover the last `window_ms` milliseconds.
         """
-        return await self._send(
-            Request("usage", (), lambda result: cast("NodeUsage", result[0])), None, endpoint
-        )
+        return await self._send(Request("usage", (), lambda result: cast("NodeUsage", result[0])), None, endpoint)
 
     async def lock_list(self, prefix: str | bytes = "") -> tuple[list[LockInfo], bool]:
         """List the locks and elections under `prefix`, from one node's local state.
@@ -113,9 +109,7 @@ class AsyncAdministration(AsyncRequests):
         """Have every node hash its state at the same log index. Return that index, for use with `digest_reports`."""
         return await self._send(Request("digest", (), number))
 
-    async def digest_reports(
-        self, index: int = 0, endpoint: str | None = None
-    ) -> tuple[int, list[NodeDigest]]:
+    async def digest_reports(self, index: int = 0, endpoint: str | None = None) -> tuple[int, list[NodeDigest]]:
         """Return the state hashes that one node has collected for a digest.
 
         Args:
@@ -137,9 +131,7 @@ class AsyncAdministration(AsyncRequests):
 
     async def member_history(self) -> list[Change]:
         """List recent membership changes, oldest first, with the time, action, node and reason of each."""
-        return await self._send(
-            Request("member_history", (), lambda result: [Change(*row[:5]) for row in result[0]])
-        )
+        return await self._send(Request("member_history", (), lambda result: [Change(*row[:5]) for row in result[0]]))
 
     # ---------------------------------------------------------------- membership changes
 

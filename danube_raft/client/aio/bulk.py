@@ -1,4 +1,7 @@
-"""Bulk methods of the asyncio client. `core/pipeline.py` implements their ordering and flow control, and `core/backlog.py` their accounting."""
+"""Bulk methods of the asyncio client.
+
+`core/pipeline.py` implements their ordering and flow control, and `core/backlog.py` their accounting.
+"""
 
 from __future__ import annotations
 
@@ -140,7 +143,10 @@ class AsyncBulk(AsyncRequests):
     async def _pipelined(
         self, reader: AsyncReader, consistency: str, stops_at_error: bool
     ) -> AsyncGenerator[list[Job] | DanubeRaftError, None]:
-        """Yield the finished jobs in input order. If the cluster is unavailable, yield that error last; errors of the input are raised."""
+        """Yield the finished jobs in input order.
+
+        If the cluster is unavailable, yield that error last; errors of the input are raised.
+        """
         pool, cluster_id = self._pool, 0
         session, serials = pool.session, pool.serials
 

@@ -1,7 +1,8 @@
 """The connections of the asynchronous store: one per endpoint, shared by all requests.
 
-Requests that are made in the same event-loop iteration leave in one frame. `multiplexer.py` drives their calls from the callbacks of the
-loop, and a task wakes only once, for the outcome. If a task is cancelled, its request leaves the queue, and a late reply is dropped.
+Requests that are made in the same event-loop iteration leave in one frame. `multiplexer.py` drives their calls from the
+callbacks of the loop, and a task wakes only once, for the outcome. If a task is cancelled, its request leaves the
+queue, and a late reply is dropped.
 
 The descriptors of a link are edge-triggered, so its state is read after each send and receive (`_Line.turn`).
 
@@ -57,7 +58,10 @@ async def notify(callback: Callable[..., object], *args: Any) -> None:
 
 
 class _Line:
-    """Connects the link to one endpoint with the event loop. Calls `served` after each turn, and `ended` when the link is refused or lost."""
+    """Connects the link to one endpoint with the event loop.
+
+    Calls `served` after each turn, and `ended` when the link is refused or lost.
+    """
 
     def __init__(
         self,
@@ -91,7 +95,10 @@ class _Line:
             self._loop.call_soon(self.turn)
 
     def flush(self) -> None:
-        """Send the queued requests. A turn must be scheduled, because sending may consume an event of the descriptor."""
+        """Send the queued requests.
+
+        A turn must be scheduled, because sending may consume an event of the descriptor.
+        """
         assert self._scheduled
         self._multiplexer.flush(self._link)
 

@@ -58,9 +58,7 @@ class AsyncKept(ABC):
         regular function that returns quickly, because it blocks all background work, including lease renewals.
         """
         if inspect.iscoroutinefunction(listener):
-            raise InvalidArgument(
-                "a listener must not be async: use a regular function, which may create a task"
-            )
+            raise InvalidArgument("a listener must not be async: use a regular function, which may create a task")
         if self._loop is None:
             self._listeners.append(listener)
             return

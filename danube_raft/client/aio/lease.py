@@ -53,7 +53,10 @@ LOST_SHARE = 2 / 3
 REVOKE_AGAIN_MS = 500
 """The pause before a failed revocation is retried."""
 CLOSE_MIN_MS = 500
-"""How long `aclose` waits for the revocation of a lease whose TTL has passed. The store may be closed right afterwards."""
+"""How long `aclose` waits for the revocation of a lease whose TTL has passed.
+
+The store may be closed right afterwards.
+"""
 QUEUE_MS = 20_000
 """How long a single lock request waits before the next request is sent."""
 

@@ -217,13 +217,9 @@ class AsyncMirror(AsyncConnection, Mirrored):
     for example because it exceeds `max_bytes` or loses read permission, it is `LOST` and every read raises the error.
     """
 
-    def __init__(
-        self, store: AsyncRequests, prefix: str | bytes, on_change: OnChange | None, max_bytes: int
-    ) -> None:
+    def __init__(self, store: AsyncRequests, prefix: str | bytes, on_change: OnChange | None, max_bytes: int) -> None:
         if inspect.iscoroutinefunction(on_change):
-            raise InvalidArgument(
-                "on_change must not be async: use a regular function, which may create a task"
-            )
+            raise InvalidArgument("on_change must not be async: use a regular function, which may create a task")
         self.contents = Contents(prefix, max_bytes, reports=on_change is not None)
         AsyncConnection.__init__(self, store)
         Mirrored.__init__(self, self.contents)
@@ -245,9 +241,7 @@ class AsyncMirror(AsyncConnection, Mirrored):
 
     async def _begin(self) -> AsyncWatch:
         contents = self._contents
-        records, revision, watch = await self._store.list_and_watch(
-            contents.prefix, max_bytes=contents.max_bytes
-        )
+        records, revision, watch = await self._store.list_and_watch(contents.prefix, max_bytes=contents.max_bytes)
         async with AsyncExitStack() as stack:
             stack.push_async_exit(watch)
             self._report(await contents.replace(records, revision))

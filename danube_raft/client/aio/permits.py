@@ -1,7 +1,7 @@
 """A semaphore for tasks, which limits the requests of a store that are in flight.
 
-Unlike `asyncio.Semaphore`, it has a non-blocking `try_take`, and a request can take several permits according to its size. Waiters are
-served in order, so small requests do not starve a large one.
+Unlike `asyncio.Semaphore`, it has a non-blocking `try_take`, and a request can take several permits according to its
+size. Waiters are served in order, so small requests do not starve a large one.
 """
 
 from __future__ import annotations

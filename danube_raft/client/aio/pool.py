@@ -118,9 +118,7 @@ class AsyncPool:
             with self._choosing:
                 channel.loop = channel.loop or loop
         if loop is not channel.loop:
-            raise Rejected(
-                "the store belongs to the event loop that first used it: open a new store in this loop"
-            )
+            raise Rejected("the store belongs to the event loop that first used it: open a new store in this loop")
         return loop
 
     async def run(
@@ -143,15 +141,11 @@ class AsyncPool:
         elif op == "lock":
             room = self._locks
         if not room.try_take(weight) and not await room.take(timeout_ms, weight):
-            raise Overloaded(
-                f"{op} was not sent within {timeout_ms} ms: this client has too many requests in flight"
-            )
+            raise Overloaded(f"{op} was not sent within {timeout_ms} ms: this client has too many requests in flight")
         permits = 0
         try:
             if is_write:
-                if not self.serials.try_take() and not await self.serials.take(
-                    started + timeout_ms - now_ms()
-                ):
+                if not self.serials.try_take() and not await self.serials.take(started + timeout_ms - now_ms()):
                     raise Overloaded(TOO_FAR_AHEAD)
                 permits = 1
             if self.owner.closed:

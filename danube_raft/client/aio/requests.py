@@ -120,9 +120,7 @@ class AsyncRequests:
         Discovery is necessary because all configured endpoints may eventually be replaced.
         """
         with suppress(DanubeRaftError):
-            poll = await self._pool.run(
-                self._endpoints, "members", (), max(1, min(cluster.POLL_MS, round(left_ms)))
-            )
+            poll = await self._pool.run(self._endpoints, "members", (), max(1, min(cluster.POLL_MS, round(left_ms))))
             assert poll.result is not None
             members, are_the_leaders = poll.result
             self._endpoints.add_members([member["client_addr"] for member in members])
@@ -261,9 +259,7 @@ class AsyncRequests:
                 await self._find_cluster(self._timeout_ms)
             session = self._pool.session
             places = len(self._endpoints.names)
-            protocol = WatchProtocol(
-                session, self._codec, options, first, of or session.cluster_id, now_ms(), places
-            )
+            protocol = WatchProtocol(session, self._codec, options, first, of or session.cluster_id, now_ms(), places)
             return WatchConnection(connect, protocol, self._endpoints)
 
         return AsyncWatch(self._pool, begin, from_revision)

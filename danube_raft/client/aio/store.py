@@ -429,9 +429,7 @@ class AsyncMetadataStore(AsyncBulk, AsyncAdministration):
             first = operation.next_lease(first, more)
         return found
 
-    async def try_lock(
-        self, name: str, lease: SupportsIndex, *, wait_ms: int = 0, value: Any = None
-    ) -> Place:
+    async def try_lock(self, name: str, lease: SupportsIndex, *, wait_ms: int = 0, value: Any = None) -> Place:
         """Try to acquire a lock with a lease that the caller manages. Most applications should use `lock` instead.
 
         If the lock is not acquired, the lease keeps its queue position: call this method again with the same `value`.
@@ -490,9 +488,7 @@ class AsyncMetadataStore(AsyncBulk, AsyncAdministration):
         """
         return AsyncLease(self, ttl_ms)
 
-    def lock(
-        self, name: str, *, ttl_ms: int = 30_000, wait_ms: int | None = None, value: Any = None
-    ) -> AsyncLock:
+    def lock(self, name: str, *, ttl_ms: int = 30_000, wait_ms: int | None = None, value: Any = None) -> AsyncLock:
         """Create a distributed lock. To acquire it, use it as a context manager or call its `open` method.
 
         Args:

@@ -86,7 +86,10 @@ class Backlog:
         self.input_error, self.has_ended = error, True
 
     def take_batch(self) -> list[Job]:
-        """Return the oldest batch, even if it is not full. After the last batch, return no jobs or raise `input_error`."""
+        """Return the oldest batch, even if it is not full.
+
+        After the last batch, return no jobs or raise `input_error`.
+        """
         if not self._full_batches:
             self._close_batch()
         batch, error = self._full_batches.popleft(), self.input_error

@@ -45,7 +45,9 @@ REFUSALS_MAX = 3
 """Failed handshakes after which an endpoint is considered to reject the access key. The first failures may have other
 causes: the key file may contain two keys, or the node may have restarted during a handshake."""
 
-TOO_FAR_AHEAD = "the write was not sent: too many writes have started since the oldest one still in flight; try again shortly"
+TOO_FAR_AHEAD = (
+    "the write was not sent: too many writes have started since the oldest one still in flight; try again shortly"
+)
 """The error message for a write whose session has no free serial (see `ClientSession`)."""
 
 RETRYABLE = (errors.NotLeader, errors.NoLeader, errors.Overloaded, errors.Timeout, errors.Uncertain)
@@ -227,9 +229,7 @@ class Call:
             return False
         # If the access key has worked before, keep trying, because an endpoint that is down may recover.
         places = range(len(self._endpoints.names))
-        if not self._endpoints.answered or all(
-            self._refusals.count(place) >= REFUSALS_MAX for place in places
-        ):
+        if not self._endpoints.answered or all(self._refusals.count(place) >= REFUSALS_MAX for place in places):
             raise self.unable(errors.Unauthenticated(refusal))
         return True
 
@@ -295,9 +295,7 @@ class Call:
         if len(body) > limits.REQUEST_BYTES:
             # An earlier attempt may have been sent, because its lower request ID may have needed fewer bytes.
             raise self.unable(
-                errors.RequestTooLarge(
-                    f"the request is too large: {len(body)} bytes, limit {limits.REQUEST_BYTES}"
-                )
+                errors.RequestTooLarge(f"the request is too large: {len(body)} bytes, limit {limits.REQUEST_BYTES}")
             )
         return body
 
@@ -356,9 +354,7 @@ class Call:
     def _may_differ(self, error: errors.DanubeRaftError) -> bool:
         """Whether another node may serve a request that this node rejected with `error`."""
         # A revision that this node has not applied yet may exist on other nodes.
-        return isinstance(error, OF_ONE_NODE) or (
-            isinstance(error, errors.FutureRevision) and not self._has_effect
-        )
+        return isinstance(error, OF_ONE_NODE) or (isinstance(error, errors.FutureRevision) and not self._has_effect)
 
     def _again(self, now: float, pause_ms: float) -> None:
         self._current = 0
@@ -371,9 +367,7 @@ class Call:
         waited = f"within {round(self._deadline - self._started)} ms"
         names = ", ".join(self._endpoints.names)
         if not self._begun:
-            return errors.Overloaded(
-                f"{self._op} was not sent {waited}: this client has too many requests in flight"
-            )
+            return errors.Overloaded(f"{self._op} was not sent {waited}: this client has too many requests in flight")
         if not self._attempts and self._refusal:
             return errors.Unauthenticated(self._refusal)
         # An endpoint that has never responded may be the wrong port, such as the Raft port or the etcd port.
@@ -383,9 +377,7 @@ class Call:
             hint = f": {trouble}" if trouble else hint and f"{hint} of running nodes"
             return errors.NoConnection(f"no connection to {names} {waited}; the request was not sent{hint}")
         if self._has_effect and self._unsettled:
-            details = (
-                {"client_id": self._session.client_id, "serial": self._serial} if self.is_write else None
-            )
+            details = {"client_id": self._session.client_id, "serial": self._serial} if self.is_write else None
             hint = hint and "; check that the cluster has a leader and that the endpoints are client ports"
             if self._awaits_members():
                 hint = f". The last response was: {self._error}"

@@ -67,9 +67,7 @@ class Callbacks:
         """If a slow callback delayed the response to a request, name it in the error."""
         callback, ran_ms = self.slowest(since)
         if isinstance(error, (NoConnection, Timeout, Uncertain)) and ran_ms > (now_ms() - since) / 2:
-            error.message += (
-                f"; {callback} ran for {ran_ms / 1_000:.3g} s during the wait and blocked the event loop"
-            )
+            error.message += f"; {callback} ran for {ran_ms / 1_000:.3g} s during the wait and blocked the event loop"
             error.args = (error.message,)
 
 

@@ -90,9 +90,7 @@ class ClaimLock:
 
     def acquire(self, claim: Claim, timeout_ms: float) -> bool:
         """Acquire the lock. Returns False on timeout."""
-        return self.try_acquire(claim) or self._waiting.wait(
-            claim, partial(self.try_acquire, claim), timeout_ms
-        )
+        return self.try_acquire(claim) or self._waiting.wait(claim, partial(self.try_acquire, claim), timeout_ms)
 
     def release(self, claim: Claim) -> None:
         """Release the lock, if the claim holds it."""
@@ -101,7 +99,10 @@ class ClaimLock:
             self._waiting.wake_first()
 
     def run(self, function: Callable[[], T]) -> T:
-        """Call a function while holding the lock. Reentrant, because a signal handler cannot wait for its own thread."""
+        """Call a function while holding the lock.
+
+        Reentrant, because a signal handler cannot wait for its own thread.
+        """
         results: list[T] = run_claimed(self._run, function, math.inf)
         return results[0]
 

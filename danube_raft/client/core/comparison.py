@@ -69,10 +69,7 @@ def transact(codec: Codec, what: Txn) -> RequestSequence[Outcome]:
         return (yield from _at_once(request))
     _check_comparable(what)
     conditions = tuple(
-        [
-            each._replace(expected=wire[-1])
-            for each, wire in zip(what.conditions, request.args[0], strict=True)
-        ]
+        [each._replace(expected=wire[-1]) for each, wire in zip(what.conditions, request.args[0], strict=True)]
     )
     if all(each.field != "value" for each in conditions):
         return (yield from _at_once(request))
@@ -116,9 +113,7 @@ def _at_once(request: Request[Outcome]) -> RequestSequence[Outcome]:
     return outcome
 
 
-def _in_rounds(
-    codec: Codec, request: Request[Outcome], conditions: tuple[Condition, ...]
-) -> RequestSequence[Outcome]:
+def _in_rounds(codec: Codec, request: Request[Outcome], conditions: tuple[Condition, ...]) -> RequestSequence[Outcome]:
     """Run a transaction optimistically.
 
     First assume that the conditions hold. If that fails, read the keys to choose the branch, and run it on the
@@ -151,9 +146,7 @@ def _look(
     return True, tuple(reasons)
 
 
-def _look_at(
-    codec: Codec, condition: Condition, revision: int | None
-) -> RequestSequence[tuple[bool, Condition]]:
+def _look_at(codec: Codec, condition: Condition, revision: int | None) -> RequestSequence[tuple[bool, Condition]]:
     field, key, expected, *_ = condition
     if not condition.is_simple:
         return (yield from _look_at_all(codec, condition, revision))
@@ -173,9 +166,7 @@ def _look_at(
     return False, Condition("mod_revision", key, 0 if record is None else record.mod_revision)
 
 
-def _look_at_all(
-    codec: Codec, condition: Condition, revision: int | None
-) -> RequestSequence[tuple[bool, Condition]]:
+def _look_at_all(codec: Codec, condition: Condition, revision: int | None) -> RequestSequence[tuple[bool, Condition]]:
     """Evaluate a condition that has a relation or a range end, like `_look_at`."""
     field, key, expected, relation, end = condition
     if end is None:

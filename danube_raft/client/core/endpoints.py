@@ -37,9 +37,7 @@ class Endpoints:
         for name in names:
             if not isinstance(name, str) or not _is_address(name):
                 scheme = ", without a URL scheme" if "://" in str(name) else ""
-                raise InvalidArgument(
-                    f"endpoint {name!r}: expected host:port with a port from 1 to 65535{scheme}"
-                )
+                raise InvalidArgument(f"endpoint {name!r}: expected host:port with a port from 1 to 65535{scheme}")
         self.names = names
         """The configured endpoints, followed by those of discovered members."""
         self.given = len(names)

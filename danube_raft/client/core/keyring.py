@@ -46,9 +46,7 @@ _GREETING = b"\xff" + bytes(8) + b"\x7f\x03\x00"
 """The start of a ZMTP 3.0 greeting. The peer's greeting contains its mechanism at the offsets in `_MECHANISM`."""
 _MECHANISM = slice(12, 32)
 HANDSHAKE_FAILED = (
-    zmq.EVENT_HANDSHAKE_FAILED_AUTH
-    | zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL
-    | zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL
+    zmq.EVENT_HANDSHAKE_FAILED_AUTH | zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL | zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL
 )
 _UNKNOWN_KEY = 400
 """The status with which a node rejects an unknown access key (ZAP, RFC 27)."""
@@ -151,9 +149,7 @@ def _refuses_strangers(address: str, server: bytes) -> bool:
         stranger.curve_serverkey = server
         with stranger.get_monitor_socket(HANDSHAKE_FAILED) as monitor:
             stranger.connect(f"tcp://{address}")
-            told = monitor.poll(GREETING_MS) and int.from_bytes(
-                monitor.recv_multipart()[0][:2], sys.byteorder
-            )
+            told = monitor.poll(GREETING_MS) and int.from_bytes(monitor.recv_multipart()[0][:2], sys.byteorder)
             stranger.disable_monitor()
         return told == zmq.EVENT_HANDSHAKE_FAILED_AUTH
 

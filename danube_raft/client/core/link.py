@@ -174,9 +174,7 @@ def _open_dealer(socket: _Socket, context: zmq.Context[Any], key: CurveKey | Non
 
 def _no_socket(error: zmq.ZMQError | RuntimeError) -> Overloaded:
     why = getattr(error, "strerror", error)
-    return Overloaded(
-        f"cannot create a socket or thread for a connection: {why} (see `ulimit -n` and `ulimit -u`)"
-    )
+    return Overloaded(f"cannot create a socket or thread for a connection: {why} (see `ulimit -n` and `ulimit -u`)")
 
 
 class Link:
@@ -281,7 +279,10 @@ class Link:
         return bool(_events(self.socket) & flags) or lost
 
     def descriptors(self) -> tuple[int, ...]:
-        """The descriptors for an event loop. They are edge-triggered: call `ready` after each event, and before each wait."""
+        """The descriptors for an event loop.
+
+        They are edge-triggered: call `ready` after each event, and before each wait.
+        """
         return tuple(int(socket.getsockopt(zmq.FD)) for socket in (self.socket, self.monitor))
 
     def send(self, body: bytes) -> bool:

@@ -1,11 +1,12 @@
 """Many calls in flight over shared connections. Nothing here blocks.
 
-Requests for one endpoint leave together in one frame. Replies arrive in any order and find their call by request id. One heap holds the
-timers of all calls, so a request costs no timer of the event loop. `Call` still makes every decision about retries and deadlines.
+Requests for one endpoint leave together in one frame. Replies arrive in any order and find their call by request id.
+One heap holds the timers of all calls, so a request costs no timer of the event loop. `Call` still makes every decision
+about retries and deadlines.
 
-The owner opens the links and waits for them: the asynchronous store in its event loop (`aio/channel.py`), the synchronous store with a
-poller (`sync/channel.py`). The owner calls `flush` and `receive` before `expire`, so that a pause of the process is not
-mistaken for an unresponsive node.
+The owner opens the links and waits for them: the asynchronous store in its event loop (`aio/channel.py`), the
+synchronous store with a poller (`sync/channel.py`). The owner calls `flush` and `receive` before `expire`, so that a
+pause of the process is not mistaken for an unresponsive node.
 """
 
 from __future__ import annotations
@@ -29,7 +30,10 @@ RECEIVES_MAX = 64
 
 
 class Flight:
-    """One call in flight. `landed` is called once, when the call has a result or `error` is set, unless the flight is cancelled."""
+    """One call in flight.
+
+    `landed` is called once, when the call has a result or `error` is set, unless the flight is cancelled.
+    """
 
     __slots__ = ("call", "due", "endpoint", "error", "ids", "landed", "number", "parked", "queue", "timer")
 
@@ -53,7 +57,10 @@ class Flight:
 
 
 class Multiplexer:
-    """Drives calls to their end. `prepare(endpoint)` is called for each attempt: it opens a link if necessary, and may raise Rejected."""
+    """Drives calls to their end.
+
+    `prepare(endpoint)` is called for each attempt: it opens a link if necessary, and may raise Rejected.
+    """
 
     def __init__(self, prepare: Callable[[str], object]) -> None:
         self.flights: dict[int, Flight] = {}

@@ -108,9 +108,7 @@ def put_with_ttl(codec: Codec, key: str | bytes, value: Any, ttl_ms: int, prev: 
     return Request("put_with_ttl", args, lambda result: Written.of(result, codec))
 
 
-def compare_and_swap(
-    codec: Codec, key: str | bytes, expected: Any, new: Any, ttl_ms: int | None
-) -> Request[Swapped]:
+def compare_and_swap(codec: Codec, key: str | bytes, expected: Any, new: Any, ttl_ms: int | None) -> Request[Swapped]:
     """Store `new` if the key matches `expected`: a value, a Revision, or None for a missing key."""
     on_wire: bytes | int | None
     if expected is None:
@@ -409,9 +407,7 @@ def user_list(name: str) -> Request[dict[str, dict[str, Any]]]:
         optional = {"roles": list(user["roles"]), "has_password": user["has_password"]}
         return found | {field: value for field, value in optional.items() if value}
 
-    return Request(
-        "user_list", (name,), lambda result: {each: described(user) for each, user in result[0].items()}
-    )
+    return Request("user_list", (name,), lambda result: {each: described(user) for each, user in result[0].items()})
 
 
 def role_list(role: str) -> Request[dict[str, list[dict[str, Any]]]]:

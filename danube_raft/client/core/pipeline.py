@@ -1,14 +1,17 @@
 """The pipeline behind `put_many`, `get_many` and `txn_many`: which requests are in flight, and which results are ready. No I/O.
 
-The store takes a batch from its backlog (`backlog.py`), runs it through a sliding window, and then reports its results in input order.
+The store takes a batch from its backlog (`backlog.py`), runs it through a sliding window, and then reports its results
+in input order.
 
-- No request is in flight when the store calls the application's iterator or callback, so a slow one does not use up a deadline.
-- Every request is an ordinary `Call`, so each write is applied exactly once. Its deadline starts when it enters the window.
+- No request is in flight when the store calls the application's iterator or callback, so a slow one does not use up a
+  deadline.
+- Every request is an ordinary `Call`, so each write is applied exactly once. Its deadline starts when it enters the
+  window.
 - A batch never has two puts of one key, because a retry could reorder them. The second put starts the next batch.
 - Jobs start in input order, so the finished jobs are always a prefix of the input.
 - A job that times out interrupts the batch, so that the store can check whether the cluster is still available.
-- Batch and window are limited by count and by bytes. The size of a response is unknown in advance, so the window starts small and
-  expects responses as large as the recent ones.
+- Batch and window are limited by count and by bytes. The size of a response is unknown in advance, so the window starts
+  small and expects responses as large as the recent ones.
 """
 
 from __future__ import annotations
@@ -73,7 +76,10 @@ class Job:
         self.deadline = 0.0
         self.size = 0
         self.has_started = False
-        """Set before the first request is sent. A started job that has neither succeeded nor failed has an unknown outcome."""
+        """Set before the first request is sent.
+
+        A started job that has neither succeeded nor failed has an unknown outcome.
+        """
         self.has_succeeded = False
         """Set after `result` is final."""
         self.result: Any = None
@@ -142,8 +148,8 @@ P = TypeVar("P", bound=SerialPermits)
 class Pipeline(Generic[P]):
     """The state of one bulk call. `new_call(request, now, timeout_ms)` creates the call for a request.
 
-    The driver calls `advance` while `is_running`. In between it waits for a permit if `is_starved`, and for a flight to land if
-    `must_wait`. A task always ends with `cancel`. A thread needs no cleanup, because its claim ends.
+    The driver calls `advance` while `is_running`. In between it waits for a permit if `is_starved`, and for a flight to
+    land if `must_wait`. A task always ends with `cancel`. A thread needs no cleanup, because its claim ends.
     """
 
     def __init__(

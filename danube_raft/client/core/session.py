@@ -65,7 +65,10 @@ class ClientSession:
         self._request_ids = itertools.count(1)
         self._next_serial = 1
         self._in_flight: dict[int, Claim | None] = {}
-        """The claim of each serial in flight. Tasks have no claims, because a cancellation cannot skip their cleanup."""
+        """The claim of each serial in flight.
+
+        Tasks have no claims, because a cancellation cannot skip their cleanup.
+        """
         self._atomic = new_atomic_section()
 
     @property

@@ -90,8 +90,8 @@ def _report(function: Callable[..., object], args: tuple[Any, ...], outcomes: qu
 def prepare_cleanup(function: Callable[[], object]) -> Callable[[object], object]:
     """Return a trigger, whose first call starts `function` in a thread. The trigger ignores its argument.
 
-    The trigger executes no Python code. As the first call of an `except` or `finally` block, or as the callback of a weak
-    reference, it therefore takes effect before any signal handler can run.
+    The trigger executes no Python code. As the first call of an `except` or `finally` block, or as the callback of a
+    weak reference, it therefore takes effect before any signal handler can run.
     """
     return partial(next, starmap(_thread.start_new_thread, [(_run, (function, ()))]))
 

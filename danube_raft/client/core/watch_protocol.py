@@ -75,9 +75,7 @@ class WatchOptions(NamedTuple):
             )
         if exact and len(given) != 1:
             raise errors.InvalidArgument("a watch with exact=True takes exactly one key")
-        options = WatchOptions(
-            tuple(given), prev, keys_only, puts, deletes, latest, WATCH_CREDIT_BYTES, exact
-        )
+        options = WatchOptions(tuple(given), prev, keys_only, puts, deletes, latest, WATCH_CREDIT_BYTES, exact)
         wire.check_call(options.op, options.arguments(1 if from_revision is None else from_revision))
         if not puts and not deletes:
             raise errors.InvalidArgument("a watch with puts=False and deletes=False would deliver no events")

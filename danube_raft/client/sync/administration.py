@@ -51,9 +51,7 @@ class Administration(Requests):
         This is the data that `danube-raft doctor` analyzes: the last minutes of activity, elections, restarts and host
         information.
         """
-        return self._send(
-            Request("diagnostics", (), lambda result: cast("NodeDiagnostics", result[0])), None, endpoint
-        )
+        return self._send(Request("diagnostics", (), lambda result: cast("NodeDiagnostics", result[0])), None, endpoint)
 
     def usage(self, endpoint: str | None = None) -> NodeUsage:
         """Return the load on the node at `endpoint` (`host:port`), or on any node by default.
@@ -134,9 +132,7 @@ class Administration(Requests):
 
     def member_history(self) -> list[Change]:
         """List recent membership changes, oldest first, with the time, action, node and reason of each."""
-        return self._send(
-            Request("member_history", (), lambda result: [Change(*row[:5]) for row in result[0]])
-        )
+        return self._send(Request("member_history", (), lambda result: [Change(*row[:5]) for row in result[0]]))
 
     # ---------------------------------------------------------------- membership changes
 

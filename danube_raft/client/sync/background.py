@@ -4,8 +4,9 @@ Background work is implemented once, for asyncio. This thread therefore runs an 
 has the same settings and access keys. The two clients share their endpoints and their newest seen revision, so a
 request never returns older data than the application has already read from a mirror.
 
-The thread starts on first use, and all other requests bypass it. It exits when the client is closed, or when its asyncio
-client is garbage-collected. Only the synchronous client and its connections, mirrors, leases and locks refer to that client.
+The thread starts on first use, and all other requests bypass it. It exits when the client is closed, or when its
+asyncio client is garbage-collected. Only the synchronous client and its connections, mirrors, leases and locks refer to
+that client.
 
 Callers take no lock, because a signal handler may interrupt a caller anywhere and use the thread itself. They
 start, stop and wake the thread in shielded code (`core/shield.py`), because asyncio is not safe against interrupts.

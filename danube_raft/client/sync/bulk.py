@@ -143,7 +143,10 @@ class Bulk(Requests):
     def _pipelined(
         self, reader: Reader, consistency: str, stops_at_error: bool
     ) -> Generator[list[Job] | DanubeRaftError, None, None]:
-        """Yield the finished jobs in input order. If the cluster is unavailable, yield that error last; errors of the input are raised."""
+        """Yield the finished jobs in input order.
+
+        If the cluster is unavailable, yield that error last; errors of the input are raised.
+        """
         pool, cluster_id = self._pool, 0
         session, serials = pool.session, pool.serials
 

@@ -44,7 +44,10 @@ def pause(ms: float) -> None:
 
 
 def notify(callback: Callable[..., object], *args: Any) -> None:
-    """Call a function of the application. Raises InvalidArgument for a coroutine function, whose body would never run."""
+    """Call a function of the application.
+
+    Raises InvalidArgument for a coroutine function, whose body would never run.
+    """
     result = callback(*args)
     if isinstance(result, CoroutineType):
         result.close()
@@ -119,9 +122,7 @@ class Channel:
             if self._wake is not None:
                 poller.register(self._wake, zmq.POLLIN)
             for endpoint, link in self._links.items():
-                poller.register(
-                    link.socket, zmq.POLLIN | (zmq.POLLOUT if multiplexer.queues.get(endpoint) else 0)
-                )
+                poller.register(link.socket, zmq.POLLIN | (zmq.POLLOUT if multiplexer.queues.get(endpoint) else 0))
                 poller.register(link.monitor, zmq.POLLIN)
             left_ms = whole_ms(multiplexer.wake_at - now_ms())
             if poller.sockets:

@@ -33,9 +33,7 @@ class Kept:
     callbacks (`lasts`). Other objects are closed when they are garbage-collected.
     """
 
-    def __init__(
-        self, store: Requests, make: Callable[[AsyncMetadataStore], AsyncKept], lasts: bool = True
-    ) -> None:
+    def __init__(self, store: Requests, make: Callable[[AsyncMetadataStore], AsyncKept], lasts: bool = True) -> None:
         if sys.is_finalizing():
             raise Rejected("the Python interpreter is shutting down")
         store._pool.check_usable()  # noqa: SLF001 -- internal to the client

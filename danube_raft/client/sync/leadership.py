@@ -119,9 +119,7 @@ class LeadershipHandle(Attachment):
 class _PollingThread:
     """The thread of a handle. The pool and the handle's finalizer refer to this object instead of the handle."""
 
-    def __init__(
-        self, held: ref[LeadershipHandle], owner: Owner, keyring: Keyring, pool: Pool | None
-    ) -> None:
+    def __init__(self, held: ref[LeadershipHandle], owner: Owner, keyring: Keyring, pool: Pool | None) -> None:
         self._held = held
         self._owner = owner
         self._keyring = keyring

@@ -38,7 +38,10 @@ FEW = 8
 """Up to this many concurrent requests, each channel keeps two connections. Otherwise threads that alternate on a
 channel would reconnect for every other request."""
 SHARE_FROM = 12
-"""From this many concurrent requests on, threads share a channel. Sharing costs CPU time with 8 threads, and saves it with 16."""
+"""From this many concurrent requests on, threads share a channel.
+
+Sharing costs CPU time with 8 threads, and saves it with 16.
+"""
 
 
 class Closes(Protocol):
@@ -132,7 +135,8 @@ class Pool:
                 return call
             channel = self._take_channel(claim)
             try:
-                # A lightly loaded client sends a lone write to the leader and reads elsewhere, so it needs two connections.
+                # A lightly loaded client sends a lone write to the leader and reads elsewhere, so it needs two
+                # connections.
                 channel.run(call, 1 if endpoints.leader is None or concurrency > FEW else 2)
             finally:
                 self._return_channel(claim, channel)
@@ -162,9 +166,7 @@ class Pool:
     def _admit(self, claim: Claim, timeout_ms: float) -> int:
         """Admit a request until `_leave`, and return the number of concurrent requests."""
         if not self._requests.acquire(claim, timeout_ms):
-            raise Overloaded(
-                f"the request was not sent: this client already has {CHANNELS_MAX} requests in flight"
-            )
+            raise Overloaded(f"the request was not sent: this client already has {CHANNELS_MAX} requests in flight")
         # If another thread closes the client concurrently, at least one of the two threads sees the other's update.
         if self.owner.closed:
             self.owner.check_usable()
@@ -205,7 +207,10 @@ class Pool:
         return self._shared
 
     def opened(self, what: Closes, uses_context: bool = False) -> None:
-        """Record a watch or handle, so that the store closes it. With `uses_context`, the context stays open until `ended`."""
+        """Record a watch or handle, so that the store closes it.
+
+        With `uses_context`, the context stays open until `ended`.
+        """
         self._open[what] = uses_context
         if self.owner.closed:
             # Another thread is closing the client, and may have missed this object.

@@ -202,9 +202,7 @@ class MetadataStore(Bulk, Administration):
         found = self.get_prefix(prefix, revision=revision, keys_only=True, consistency=consistency)
         return [record.key for record in found]
 
-    def count(
-        self, prefix: str | bytes = "", *, revision: int | None = None, consistency: Consistency = None
-    ) -> int:
+    def count(self, prefix: str | bytes = "", *, revision: int | None = None, consistency: Consistency = None) -> int:
         """Return the number of keys that start with `prefix`. `revision` and `consistency` work as in `get`."""
         request = operation.count(Range(prefix, revision=revision))
         return sum([number for page in self._pages(request, consistency) for number in page.items])
@@ -302,9 +300,7 @@ class MetadataStore(Bulk, Administration):
         """
         return self._send(Request("delete_prefix", (prefix,), number))
 
-    def compare_and_swap(
-        self, key: str | bytes, expected: Any, new: Any, *, ttl_ms: int | None = None
-    ) -> Swapped:
+    def compare_and_swap(self, key: str | bytes, expected: Any, new: Any, *, ttl_ms: int | None = None) -> Swapped:
         """Atomically set the value of a key if its current state matches `expected`.
 
         JSON values are compared after decoding: `1` equals `1.0` but not `true`, and the order of object members is

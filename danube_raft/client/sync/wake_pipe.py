@@ -7,7 +7,10 @@ import threading
 
 
 class WakePipe:
-    """A pipe whose methods are idempotent and thread-safe. Call them through `run_shielded`, because they take a lock."""
+    """A pipe whose methods are idempotent and thread-safe.
+
+    Call them through `run_shielded`, because they take a lock.
+    """
 
     def __init__(self) -> None:
         self.read_end: int | None = None

@@ -122,7 +122,10 @@ class Watch:
 
 
 class _Buffer:
-    """The events of consecutive revisions, which readers take without a lock. `position` is the revision before them."""
+    """The events of consecutive revisions, which readers take without a lock.
+
+    `position` is the revision before them.
+    """
 
     def __init__(self, revisions: list[list[Event]], position: int) -> None:
         self._unread = [iter(deque(events)) for events in revisions]

@@ -3,10 +3,10 @@
 Python may run a signal handler at the start of `__exit__`, before any of its code. A distributed lock would then be
 renewed for as long as the process lives, and the application might have no reference through which to close it.
 
-A `with` statement looks up `__exit__` before it calls `__enter__`, and holds the result on the interpreter's stack until
-it ends. No traceback refers to that stack. The statement's lookup therefore returns a new object, whose destruction
-reveals the end of the statement. Any other lookup returns an ordinary method, because an application or a debugger may
-drop that result while the lock is in use.
+A `with` statement looks up `__exit__` before it calls `__enter__`, and holds the result on the interpreter's stack
+until it ends. No traceback refers to that stack. The statement's lookup therefore returns a new object, whose
+destruction reveals the end of the statement. Any other lookup returns an ordinary method, because an application or a
+debugger may drop that result while the lock is in use.
 """
 
 from __future__ import annotations

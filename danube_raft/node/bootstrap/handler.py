@@ -188,9 +188,7 @@ class Forming(Handler):
         if self._bound is not None and self._bound.cluster_id != promise.cluster_id:
             return f"node {self._me.node_id} has already agreed to join cluster {self._bound.cluster_id}"
         members = unpack_configuration(promise.configuration).members
-        if len(promise.configuration) > FOUNDING_MAX_BYTES or promise.initialiser not in {
-            m.node_id for m in members
-        }:
+        if len(promise.configuration) > FOUNDING_MAX_BYTES or promise.initialiser not in {m.node_id for m in members}:
             return "the configuration is too large or does not include the leader"
         return None
 
@@ -329,9 +327,7 @@ class Forming(Handler):
         """Request the missing promises. If all members have promised, join the cluster."""
         bound = self._bound
         assert bound is not None
-        missing = [
-            member for member in self._members if member != self._me and member.node_id not in self._promised
-        ]
+        missing = [member for member in self._members if member != self._me and member.node_id not in self._promised]
         if not missing:
             self._join(bound)
             return []
@@ -359,9 +355,7 @@ class Forming(Handler):
         self._ledger.join_cluster(founding.cluster_id)
         self.done = True
         self.waiting = ""
-        log.info(
-            "joined cluster %d with members %s", founding.cluster_id, ", ".join(map(_name, self._members))
-        )
+        log.info("joined cluster %d with members %s", founding.cluster_id, ", ".join(map(_name, self._members)))
 
     def _send(self, edge: str, receiver: int, message: peer.Message) -> None:
         self.outbox.append((edge, ToPeer(peer.Header(0, self._me.node_id, receiver, 0, 0), message)))

@@ -99,9 +99,7 @@ class Seeds:
 
     def running(self, now: int) -> list[NodeInfo]:
         """Return the recent replies from seeds that belong to a running cluster."""
-        return [
-            seed.info for seed in self.others if seed.info and seed.info.initialised and seed.is_recent(now)
-        ]
+        return [seed.info for seed in self.others if seed.info and seed.info.initialised and seed.is_recent(now)]
 
     def of_node(self, node_id: int) -> Seed | None:
         """The seed whose last reply came from this node id."""
@@ -139,9 +137,7 @@ class Seeds:
             trouble = unresolved(silent)
             found.append(f"waiting for {_and(silent)} to respond{f': {trouble}' if trouble else self._hint}")
         elif len(self.others) == len(self._all):
-            found.append(
-                f"this node, {self._me.raft_addr}, is not among its own seed nodes {_listed(self.addresses)}"
-            )
+            found.append(f"this node, {self._me.raft_addr}, is not among its own seed nodes {_listed(self.addresses)}")
         found += [
             f"{seed.address} (node {info.node_id}) has the seed nodes {_listed(info.seed_nodes)}, "
             f"but this node has {_listed(self.addresses)}: waiting for all nodes to have the same list"

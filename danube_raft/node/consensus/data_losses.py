@@ -37,8 +37,7 @@ class DataLosses:
             "%s lost log entries that it had acknowledged (up to index %d). Resending them. %s.",
             self._nodes.name(node_id),
             index,
-            self._nodes.copies(node_id)
-            or "Check its disk, and that no other node runs on a copy of its data",
+            self._nodes.copies(node_id) or "Check its disk, and that no other node runs on a copy of its data",
             extra={"fields": {"peer": node_id, "match_index": index}},
         )
 
@@ -63,8 +62,6 @@ class DataLosses:
         return {
             "lost_acks": [(now - at, node_id, index) for at, node_id, index in self._lost_acks],
             "history_conflicts": [
-                (now - at, node_id, index)
-                for node_id, (at, index) in self._conflicts.items()
-                if is_member(node_id)
+                (now - at, node_id, index) for node_id, (at, index) in self._conflicts.items() if is_member(node_id)
             ],
         }

@@ -188,9 +188,7 @@ class Discovery:
         # Just after a start, the node may not yet have learned that any of its log is committed.
         if core.committed_configuration[1].member(me) is None and not was_removed(me, newest):
             return  # it is not a member yet
-        successor = next(
-            (each for each in newest.members if each.raft_addr == self._config.raft_address), None
-        )
+        successor = next((each for each in newest.members if each.raft_addr == self._config.raft_address), None)
         if successor is not None:
             raise PromisesLost(
                 f"node {me} was replaced by node {successor.node_id}, which started at the same address while this data directory was missing"

@@ -168,9 +168,7 @@ class Elections:
 
     def _silence(self, node_id: int, now: int) -> str:
         silent_ms = self._nodes.silent_ms(node_id, now)
-        return f"{self._nodes.name(node_id)} was silent" + (
-            "" if silent_ms is None else f" for {_seconds(silent_ms)}"
-        )
+        return f"{self._nodes.name(node_id)} was silent" + ("" if silent_ms is None else f" for {_seconds(silent_ms)}")
 
     def _tell(self, event: str, term: int, text: str, now: int) -> None:
         self._lines.append((now, term, event, text))

@@ -97,18 +97,14 @@ class Consensus(Handler):
         self._kv_index = 0
         """The index of the state that the state machine loaded at startup."""
         self._for_kv: list[local.Message] = []
-        self._forwarding = Forwarding(
-            identity, self._for_kv, self._send, wall_clock_ms, self._answer_question
-        )
+        self._forwarding = Forwarding(identity, self._for_kv, self._send, wall_clock_ms, self._answer_question)
         nodes = self._nodes = KnownNodes(config, identity, boot.founding, boot.keys)
         self.knows = nodes.knows
         """Whether a public key may connect to the Raft port."""
         self._snapshots = SnapshotCoordinator(config, self.outbox, self._send, nodes.name)
         self._lookup = Lookup(identity, self.outbox)
         self._discovery = Discovery(boot, nodes, self._lookup, self.outbox)
-        self._changes = MemberChanges(
-            config, boot.keys is not None, nodes, self._lookup, self._send, wall_clock_ms
-        )
+        self._changes = MemberChanges(config, boot.keys is not None, nodes, self._lookup, self._send, wall_clock_ms)
         self._requests = MemberRequests(config, identity, nodes, self._lookup, self._changes, self._snapshots)
         self._leaderless = Leaderless(nodes)
         self._elections = Elections(config, identity.node_id, nodes)
@@ -154,9 +150,7 @@ class Consensus(Handler):
             local.HandOver: self._hand_over,
             **dict.fromkeys((local.Propose, local.ReadIndex, local.LeaderRequest), self._for_leader),
             local.SnapshotDone: self._snapshot_done,
-            **dict.fromkeys(
-                (local.SnapshotsFound, local.SnapshotUnusable, local.GetChain), self._about_snapshots
-            ),
+            **dict.fromkeys((local.SnapshotsFound, local.SnapshotUnusable, local.GetChain), self._about_snapshots),
         }
 
     @property
@@ -300,9 +294,7 @@ class Consensus(Handler):
         """
         founding, node_id = self._boot.founding, self._identity.node_id
         if founding is None:
-            me = Member(
-                node_id, VOTER, self._config.raft_address, self._config.client_address, self._identity.key
-            )
+            me = Member(node_id, VOTER, self._config.raft_address, self._config.client_address, self._identity.key)
             core.bootstrap(Configuration((me,)), self._wall_clock_ms(), now)
         elif founding.initialiser == node_id:
             core.bootstrap(unpack_configuration(founding.configuration), founding.wall_ms, now)

@@ -185,11 +185,7 @@ class HistoryCheck:
     def on_reply(self, core: Core, header: peer.Header, reply: peer.CompareLogReply, now: int) -> None:
         """Evaluate the leader's outline. Raises HistoryConflict."""
         request = self._request
-        if (
-            request is None
-            or reply.id != request.id
-            or not (self._is_current(header, now) and self._is_pending(core))
-        ):
+        if request is None or reply.id != request.id or not (self._is_current(header, now) and self._is_pending(core)):
             return
         own, leader = _outline(request), _outline(reply)
         if conflict_index := find_conflict(own, leader, core.commit_index, request.index):
@@ -267,11 +263,7 @@ class HistoryResponder:
     def on_request(self, core: Core, header: peer.Header, request: peer.CompareLog) -> None:
         """Request the outline from the log-writer, which has received the no-op before any follower could."""
         pending = (core.term, request)
-        if (
-            core.role == "leader"
-            and header.term == core.term
-            and self._requests.get(header.sender) != pending
-        ):
+        if core.role == "leader" and header.term == core.term and self._requests.get(header.sender) != pending:
             self._requests[header.sender] = pending
             self._outbox.append((LOG, local.GetOutline(header.sender, request.id, request.index)))
 
@@ -283,9 +275,7 @@ class HistoryResponder:
         del self._requests[outline.follower_id]
         if core.role != "leader" or term != core.term:
             return
-        conflict_index = find_conflict(
-            _outline(request), _outline(outline), request.commit_index, request.index
-        )
+        conflict_index = find_conflict(_outline(request), _outline(outline), request.commit_index, request.index)
         self._losses.record_check_result(outline.follower_id, conflict_index, now)
         reply = peer.CompareLogReply(outline.id, outline.term_starts, outline.last_index, outline.chain)
         self._send(outline.follower_id, reply)

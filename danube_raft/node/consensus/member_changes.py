@@ -179,9 +179,7 @@ class MemberChanges:
                     f"its version supports feature level {node.feature_level}, but the cluster is at level {self.feature_level}: install the "
                     "version that the other nodes run",
                 )
-            elif node.is_level(
-                core.followers.get(node_id, 0), core.last_index, self._config.election_min_ms, now
-            ):
+            elif node.is_level(core.followers.get(node_id, 0), core.last_index, self._config.election_min_ms, now):
                 self._admit(core, node, now)
         self._connect()
         if not self.joining:
@@ -195,9 +193,7 @@ class MemberChanges:
 
     def _occupant(self, core: Core, node: JoiningNode, now: int) -> Member | None:
         """Return a member that the joining node would replace but that still responds."""
-        return next(
-            (member for member in node.replaced(core) if not self._nodes.is_silent(member.node_id, now)), None
-        )
+        return next((member for member in node.replaced(core) if not self._nodes.is_silent(member.node_id, now)), None)
 
     def _admit(self, core: Core, node: JoiningNode, now: int) -> None:
         """Add a caught-up node to the configuration, in place of any members that it replaces."""
@@ -210,8 +206,7 @@ class MemberChanges:
         members = tuple([member for member in core.configuration.members if member not in old])
         reason = f"in place of node {old[0].node_id}" if old else "it joined"
         changes = [
-            Change(0, "removed", member.node_id, member.raft_addr, f"replaced by node {new.node_id}")
-            for member in old
+            Change(0, "removed", member.node_id, member.raft_addr, f"replaced by node {new.node_id}") for member in old
         ]
         changes.append(Change(0, "added", new.node_id, new.raft_addr, reason))
         try:
@@ -236,9 +231,7 @@ class MemberChanges:
 
     # ---------------------------------------------------------------- the change itself
 
-    def change(
-        self, core: Core, members: tuple[Member, ...], changes: list[Change], *, force: bool, now: int
-    ) -> None:
+    def change(self, core: Core, members: tuple[Member, ...], changes: list[Change], *, force: bool, now: int) -> None:
         """Start a membership change. Raises MembersChanging, NoLeader, or Rejected with the reason."""
         if not force:
             self._check_health(core, members, now)
@@ -283,9 +276,7 @@ class MemberChanges:
 
 def _error(refusal: Refusal) -> DanubeRaftError:
     if refusal.reason == "no-voters":
-        return Rejected(
-            "the last voter cannot be removed or demoted: add another voter or promote a learner first"
-        )
+        return Rejected("the last voter cannot be removed or demoted: add another voter or promote a learner first")
     if refusal.reason == "changing":
         return MembersChanging("another membership change is in progress; try again when it has finished")
     if refusal.reason == "not-ready":

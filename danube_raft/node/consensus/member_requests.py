@@ -124,15 +124,11 @@ class MemberRequests:
             raise Rejected(
                 f"{who} become leader now: the target must be a voter that is reachable and nearly caught up"
             )
-        return _state(
-            core.successor, self._nodes.addresses.get(core.successor, ""), "waiting for it to become leader"
-        )
+        return _state(core.successor, self._nodes.addresses.get(core.successor, ""), "waiting for it to become leader")
 
     # ---------------------------------------------------------------- adding a node
 
-    def _add(
-        self, core: Core, address: str, replace: str, *, learner: bool, force: bool, now: int
-    ) -> MemberAnswer:
+    def _add(self, core: Core, address: str, replace: str, *, learner: bool, force: bool, now: int) -> MemberAnswer:
         """Invite the node at `address`, and report its progress."""
         member = self._find(core, address)
         if member is not None:

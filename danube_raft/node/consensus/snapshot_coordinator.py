@@ -351,11 +351,7 @@ class Retention:
     def _tail_begins(self, index: int) -> int:
         first = index - self._config.snapshot_tail_entries
         at_end = self._bytes_at(index)
-        enough = [
-            at
-            for at, size in self._marks
-            if at_end - size >= self._config.snapshot_tail_bytes and at <= index
-        ]
+        enough = [at for at, size in self._marks if at_end - size >= self._config.snapshot_tail_bytes and at <= index]
         return max(first, enough[-1]) if enough else first
 
     def _bytes_at(self, index: int) -> int:

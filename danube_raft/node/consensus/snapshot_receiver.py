@@ -112,9 +112,7 @@ class SnapshotReceiver:
             return None
         self._installing = whole
         log.info("installing the snapshot at index %d, received in %d ms", whole.index, now - self._began_at)
-        return local.InstallPoint(
-            seq, whole.index, whole.term, whole.chain, whole.stamp_ms, whole.configuration
-        )
+        return local.InstallPoint(seq, whole.index, whole.term, whole.chain, whole.stamp_ms, whole.configuration)
 
     def installed(self, core: Core) -> peer.SnapshotChunkReply | None:
         """Handle a durable write. Returns the reply to the leader if that write installed the snapshot."""

@@ -44,9 +44,7 @@ def has_data(directory: Path) -> bool:
     return any(directory.glob("node*/log"))
 
 
-def settle_plan(
-    directory: Path, nodes: int | None, base_port: int | None, default: ClusterPlan
-) -> ClusterPlan:
+def settle_plan(directory: Path, nodes: int | None, base_port: int | None, default: ClusterPlan) -> ClusterPlan:
     """Return the plan of an existing directory, or write and return the plan of a new directory.
 
     Raises ConfigInvalid if `nodes` or `base_port` conflict with a directory that already has data.
@@ -130,9 +128,7 @@ class LocalNode:
         try:
             return self._running.news()
         except errors.DanubeRaftError as error:
-            raise errors.from_wire(
-                error.code, f"node {self.number}: {error.message} (see {self.log_path})"
-            ) from None
+            raise errors.from_wire(error.code, f"node {self.number}: {error.message} (see {self.log_path})") from None
 
     def stop(self) -> None:
         """Request the node to stop, without waiting."""
@@ -168,8 +164,7 @@ def running(
     """
     directory = directory.absolute()
     nodes = [
-        LocalNode(directory, number, plan, cluster_key_file, settings, etcd)
-        for number in range(1, plan.nodes + 1)
+        LocalNode(directory, number, plan, cluster_key_file, settings, etcd) for number in range(1, plan.nodes + 1)
     ]
     try:
         for node in nodes:

@@ -54,7 +54,10 @@ class ThreadedNode:
         """When the node last made progress loading its data."""
 
     def start(self, timeout_s: float) -> None:
-        """Start the node and wait until it serves clients. Raises the node's error, or Timeout after `timeout_s` without progress."""
+        """Start the node and wait until it serves clients.
+
+        Raises the node's error, or Timeout after `timeout_s` without progress.
+        """
         self._busy()
         self._main = threading.Thread(target=self._run, name="danube-raft-supervisor", daemon=True)
         self._main.start()
@@ -97,10 +100,7 @@ class ThreadedNode:
     def _serve(self, boot: Boot) -> None:
         context, identity = open_context(), boot.identity
         address = inproc_address(f"node-{identity.node_id}")
-        edges = {
-            name: LocalEdge(context, address(SUPERVISOR, name), True, identity.boot_epoch)
-            for name in PROCESSES
-        }
+        edges = {name: LocalEdge(context, address(SUPERVISOR, name), True, identity.boot_epoch) for name in PROCESSES}
         for name in PROCESSES:
             arguments = (name, boot, context)
             thread = threading.Thread(target=self._thread, args=arguments, name=f"danube-raft-{name}")

@@ -114,13 +114,14 @@ class _Change:
         return self._left_ms <= 2 * PAUSE_MS
 
     def _poll(self) -> Plan:
-        """Repeat the request until the change is complete. Retry during an election, which removing the leader causes."""
+        """Repeat the request until the change is complete.
+
+        Retry during an election, which removing the leader causes.
+        """
         arguments, failures = (self._action, self._member, self._learner), 0
         while True:
             try:
-                reply = yield Ask(
-                    "change_members", arguments, timeout_ms=min(max(1, self._left_ms), TIMEOUT_MS)
-                )
+                reply = yield Ask("change_members", arguments, timeout_ms=min(max(1, self._left_ms), TIMEOUT_MS))
             except EtcdError as refusal:
                 self._may_have_started |= refusal.code == Uncertain.code
                 failures += 1
@@ -179,9 +180,7 @@ def add(timeout_ms: int, request: Any) -> Plan:
 def _address(urls: Sequence[str]) -> str:
     """The Raft address in the peer URLs of a new member. Raises EtcdError."""
     if len(urls) > 1:
-        raise refused(
-            Status.INVALID_ARGUMENT, "a member must have exactly one peer URL; use the node's raft_advertise"
-        )
+        raise refused(Status.INVALID_ARGUMENT, "a member must have exactly one peer URL; use the node's raft_advertise")
     try:
         return urlsplit(urls[0]).netloc or urls[0]
     except (IndexError, ValueError):

@@ -39,10 +39,7 @@ auth/role/grant Auth/RoleGrantPermission                                        
 """
 _words = _CALLS.split()
 PATHS: Final = {
-    **{
-        f"/v3/{path}": f"/etcdserverpb.{method}"
-        for path, method in zip(_words[::2], _words[1::2], strict=True)
-    },
+    **{f"/v3/{path}": f"/etcdserverpb.{method}" for path, method in zip(_words[::2], _words[1::2], strict=True)},
     **{f"/v3/lock/{name}": f"/v3lockpb.Lock/{name.capitalize()}" for name in ("lock", "unlock")},
     **{
         f"/v3/election/{name}": f"/v3electionpb.Election/{name.capitalize()}"
@@ -142,9 +139,7 @@ class JsonCall:
         return json_format.ParseDict(value, self._method.request(), ignore_unknown_fields=True)
 
     def _plain(self, message: bytes) -> Any:
-        return json_format.MessageToDict(
-            self._method.answer.FromString(message), preserving_proto_field_name=True
-        )
+        return json_format.MessageToDict(self._method.answer.FromString(message), preserving_proto_field_name=True)
 
     def open(self) -> None:
         if self._method.has_many_answers and not self._has_begun:

@@ -1,9 +1,11 @@
 """gRPC's health service, `grpc.health.v1.Health`.
 
-As in etcd, the only service name is the empty one, which stands for the whole server. The HTTP probes are in `probes.py`.
+As in etcd, the only service name is the empty one, which stands for the whole server. The HTTP probes are in
+`probes.py`.
 
-Check always returns SERVING, as in etcd, because liveness probes call it and a restart does not restore a quorum. Watch reports NOT_SERVING while
-the node has no leader, because clients that balance by health call it and should avoid a partitioned node.
+Check always returns SERVING, as in etcd, because liveness probes call it and a restart does not restore a quorum. Watch
+reports NOT_SERVING while the node has no leader, because clients that balance by health call it and should avoid a
+partitioned node.
 """
 
 from __future__ import annotations

@@ -220,7 +220,8 @@ def _is_prefix(request: Any) -> bool:
 def compact(request: Any) -> Plan:
     """Serve Compact. etcd can still read and watch the compaction revision itself, whereas a native watch starts after
     it. The node therefore keeps one more revision."""
-    # The status comes from this node, which may lag. After a linearizable read, it has every revision that the client has seen.
+    # The status comes from this node, which may lag. After a linearizable read, it has every revision that the client
+    # has seen.
     yield Ask(*READ_NOTHING, LINEARIZABLE)
     yield from require_admin()
     reply = yield Ask("status")

@@ -49,8 +49,8 @@ def grant(request: Any) -> Plan:
 def new_lease(ttl_ms: int, wanted: int = 0) -> Generator[Ask, Reply, Reply]:
     """Grant a lease with the requested ID, or with a random ID.
 
-    etcd's clients do not notice when the cluster is replaced or restored. If a new lease got the ID of an old one, the old owner would
-    renew it and share its locks. The random IDs are below 2^53, so every native client can use them.
+    etcd's clients do not notice when the cluster is replaced or restored. If a new lease got the ID of an old one, the
+    old owner would renew it and share its locks. The random IDs are below 2^53, so every native client can use them.
     """
     while True:
         chosen = unsigned(wanted) or MAX_INTEGER // 2 + secrets.randbelow(MAX_INTEGER // 2)
@@ -113,8 +113,8 @@ def keep_alive(call: Rpc, client: Client) -> None:
 class KeepAlive:
     """The renewals of one call.
 
-    Danube's brokers up to 0.7.3 never reopen the call, so a renewal is retried through elections and pauses of the node. The call fails only
-    if the node still has no leader after `TIMEOUT_MS`.
+    Danube's brokers up to 0.7.3 never reopen the call, so a renewal is retried through elections and pauses of the
+    node. The call fails only if the node still has no leader after `TIMEOUT_MS`.
     """
 
     def __init__(self, call: Rpc, client: Client) -> None:

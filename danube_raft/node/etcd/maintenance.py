@@ -59,9 +59,7 @@ def status(request: Any) -> Plan:  # noqa: ARG001 -- it is empty
 def is_learner(reply: Reply) -> bool:
     """Whether the node that sent this status reply is a learner."""
     found = status_of(reply)
-    return any(
-        row["node_id"] == found["node_id"] and row["kind"] == "learner" for row in found.get("members", ())
-    )
+    return any(row["node_id"] == found["node_id"] and row["kind"] == "learner" for row in found.get("members", ()))
 
 
 def alarms_of(reply: Reply) -> list[tuple[int, str]]:
@@ -125,7 +123,5 @@ def hash_kv(request: Any) -> Plan:
 
 def _hashed(records: Iterable[tuple[Any, ...]], found: int) -> int:
     for key, value, *numbers in records:
-        found = crc32(
-            b"%d %b %d %b %d %d %d" % (len(key), bytes_of(key), len(value), value, *numbers[:3]), found
-        )
+        found = crc32(b"%d %b %d %b %d %d %d" % (len(key), bytes_of(key), len(value), value, *numbers[:3]), found)
     return found

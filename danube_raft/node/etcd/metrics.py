@@ -1,7 +1,7 @@
 """`/metrics` on the etcd port: the same text as at `health_listen`.
 
-Every client that the port serves may read it. A client that needs credentials must therefore present the token or the certificate of an
-existing user, who needs no permission.
+Every client that the port serves may read it. A client that needs credentials must therefore present the token or the
+certificate of an existing user, who needs no permission.
 """
 
 from __future__ import annotations
@@ -21,9 +21,7 @@ Metrics: TypeAlias = Callable[[Callable[[bytes | None], None]], None]
 """Calls back with the node's metrics in the Prometheus text format, or with None if they are unavailable."""
 
 _PROMETHEUS: Final = {"content-type": "text/plain; version=0.0.4; charset=utf-8"}
-_NO_LOGIN: Final = (
-    b"authentication required: send a valid token in the Authorization header, or scrape health_listen\n"
-)
+_NO_LOGIN: Final = b"authentication required: send a valid token in the Authorization header, or scrape health_listen\n"
 _DENIED: Final = (
     b"permission denied: the client certificate names no user; add the user, or set etcd_certificates_admin\n"
 )

@@ -4,7 +4,8 @@
     /livez      serializable_read
     /readyz     data_corruption, serializable_read, linearizable_read, non_learner
 
-`/livez` and `/readyz` take `?exclude=CHECK` and `?verbose`, and serve each check alone at a path such as `/readyz/non_learner`.
+`/livez` and `/readyz` take `?exclude=CHECK` and `?verbose`, and serve each check alone at a path such as
+`/readyz/non_learner`.
 """
 
 from __future__ import annotations
@@ -36,7 +37,10 @@ def _serializable_read(has_leader: bool) -> Check:  # noqa: ARG001
 
 
 def _alive(has_leader: bool) -> Check:
-    """The read of a liveness probe. It passes on a node that is overloaded or has yet to catch up, because a restart would not help."""
+    """The read of a liveness probe.
+
+    It passes on a node that is overloaded or has yet to catch up, because a restart would not help.
+    """
     try:
         yield from _serializable_read(has_leader)
     except EtcdError as refusal:
@@ -96,9 +100,7 @@ def serve(exchange: Exchange, path: str, client: Client, has_leader: bool) -> No
         answer(exchange, 503 if reason else 200, {"health": "false" if reason else "true", "reason": reason})
 
     def report_checks(failures: Mapping[str, str]) -> None:
-        lines = "".join(
-            f"[-]{name} failed: {why}\n" if why else f"[+]{name} ok\n" for name, why in failures.items()
-        )
+        lines = "".join(f"[-]{name} failed: {why}\n" if why else f"[+]{name} ok\n" for name, why in failures.items())
         if any(failures.values()):
             respond(exchange, 503, f"{lines}\n".encode(), TEXT)
         else:
@@ -112,9 +114,7 @@ def serve(exchange: Exchange, path: str, client: Client, has_leader: bool) -> No
         is_serializable = query.get("serializable", [""])[0] == "true"
         client.run(_health(excluded, is_serializable, has_leader), report_health, failed)
     else:
-        checks = _SINGLE.get(path) or {
-            name: check for name, check in _GROUPS[path].items() if name not in excluded
-        }
+        checks = _SINGLE.get(path) or {name: check for name, check in _GROUPS[path].items() if name not in excluded}
         client.run(_run_checks(checks, has_leader), report_checks, failed)
 
 

@@ -3,7 +3,8 @@
 Rules:
 - The next page is read only after the previous page has been sent, so a call holds one page regardless of range size.
 - Only the last response has the header, `more` and `count`.
-- As in etcd, sort orders other than by ascending key and revision filters are rejected. A sort target without an order is served in one response.
+- As in etcd, sort orders other than by ascending key and revision filters are rejected. A sort target without an order
+  is served in one response.
 """
 
 from __future__ import annotations

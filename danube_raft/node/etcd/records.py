@@ -123,9 +123,7 @@ def refusal_of(reply: Reply) -> EtcdError:
     code, (message, details, *_) = reply[R_STATUS], (*reply[R_RESULT:], None, None)
     known = _KNOWN.get(code)
     if code == errors.InvalidArgument.code and isinstance(details, str):
-        known = (
-            (Status.FAILED_PRECONDITION, message) if details == accounts.EXPOSED else _INVALID.get(details)
-        )
+        known = (Status.FAILED_PRECONDITION, message) if details == accounts.EXPOSED else _INVALID.get(details)
     elif code == errors.Unauthenticated.code and isinstance(details, str):
         known = LOGIN_NEEDED.get(details, known)
     elif code == errors.Timeout.code and details == UNCONFIRMED_LEVEL:
@@ -163,7 +161,8 @@ def fill(into: Any, record: tuple[Any, ...]) -> None:
 class ChunkedRange:
     """A RangeResponse whose records are serialized in chunks as they arrive. `summary` has the other fields.
 
-    Protobuf merges concatenated messages. Serializing megabytes as one message is several times slower, because its buffers grow by copying.
+    Protobuf merges concatenated messages. Serializing megabytes as one message is several times slower, because its
+    buffers grow by copying.
     """
 
     def __init__(self) -> None:
@@ -194,7 +193,10 @@ def end_of(range_end: bytes) -> bytes | None:
 
 
 def bound_of(key: bytes) -> bytes:
-    """A range bound that the node accepts and that selects the same keys. No stored key is longer than `MAX_KEY_BYTES`."""
+    """A range bound that the node accepts and that selects the same keys.
+
+    No stored key is longer than `MAX_KEY_BYTES`.
+    """
     return key if len(key) <= MAX_KEY_BYTES else key[:MAX_KEY_BYTES] + b"\0"
 
 

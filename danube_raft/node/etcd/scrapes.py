@@ -1,7 +1,7 @@
 """Fetches the node's metrics from the supervisor, for `/metrics` on the etcd port.
 
-Concurrent scrapes share one request, and its result is cached briefly. So the supervisor renders the metrics at most once per CACHE_S,
-however many clients scrape.
+Concurrent scrapes share one request, and its result is cached briefly. So the supervisor renders the metrics at most
+once per CACHE_S, however many clients scrape.
 """
 
 from __future__ import annotations

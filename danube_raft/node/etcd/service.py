@@ -31,7 +31,10 @@ from danube_raft.wire.limits import REQUEST_MS
 from danube_raft.wire.status import NodeStatus
 
 TIMEOUT_MS = 7_000
-"""The longest wait for one request to the node, as in etcd. After it the call fails with UNAVAILABLE, so that its client tries another node."""
+"""The longest wait for one request to the node, as in etcd.
+
+After it the call fails with UNAVAILABLE, so that its client tries another node.
+"""
 PATIENT = -1
 """A timeout value that waits until the client's deadline, for work that may be slow even with a quorum."""
 

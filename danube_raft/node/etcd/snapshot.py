@@ -81,18 +81,14 @@ async def _taken(client: Client, index: int) -> Path:
                     name = SnapshotMeta(found[0], found[1], 0).name
                     return Path(client.link.config.data_dir, SNAPSHOTS_DIR, name)
                 await asyncio.sleep(POLL_S)
-    raise refused(
-        Status.UNAVAILABLE, f"timed out after {TAKE_S} s waiting for a snapshot; see the node's log"
-    )
+    raise refused(Status.UNAVAILABLE, f"timed out after {TAKE_S} s waiting for a snapshot; see the node's log")
 
 
 async def _convert(file: Path, call: Rpc) -> bytes:
     """Send the converted database, and return its SHA-256."""
     command = sys.executable, "-P", "-m", "danube_raft.node.conversion", str(file), str(os.getpid())
     pipe = asyncio.subprocess.PIPE
-    child = await asyncio.create_subprocess_exec(
-        *command, stdin=asyncio.subprocess.DEVNULL, stdout=pipe, stderr=pipe
-    )
+    child = await asyncio.create_subprocess_exec(*command, stdin=asyncio.subprocess.DEVNULL, stdout=pipe, stderr=pipe)
     assert child.stdout is not None
     try:
         await _relay(child.stdout, call)

@@ -1,7 +1,8 @@
 """The certificates of the etcd port: loading, reloading and expiry.
 
-The files are compared by content, so a rewrite, a rename and a swapped symlink all count as a change. A new context replaces the old one
-only if all files load together. It applies to new connections; open connections keep their certificates, as in etcd.
+The files are compared by content, so a rewrite, a rename and a swapped symlink all count as a change. A new context
+replaces the old one only if all files load together. It applies to new connections; open connections keep their
+certificates, as in etcd.
 """
 
 from __future__ import annotations
@@ -100,9 +101,7 @@ def first_expiry(pem: bytes) -> int | None:
 def _not_after(certificate: bytes) -> int:
     """Read `notAfter` (RFC 5280, section 4.1). The `ssl` module decodes only the certificates of peers and CAs."""
     signed = _elements(_elements(certificate)[0][1])[0][1]
-    _serial, _algorithm, _issuer, validity, *_ = (
-        content for tag, content in _elements(signed) if tag != _VERSION_TAG
-    )
+    _serial, _algorithm, _issuer, validity, *_ = (content for tag, content in _elements(signed) if tag != _VERSION_TAG)
     tag, time = _elements(validity)[1]
     if tag == _UTC_TIME_TAG:
         time = (b"19" if time >= b"50" else b"20") + time

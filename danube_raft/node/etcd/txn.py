@@ -1,6 +1,7 @@
 """Txn: translates a transaction into the node's conditions and steps, and its results back.
 
-A transaction that only reads is served as a read. It needs no write permission, and no quorum if all its ranges are serializable.
+A transaction that only reads is served as a read. It needs no write permission, and no quorum if all its ranges are
+serializable.
 """
 
 from __future__ import annotations
@@ -39,10 +40,9 @@ def txn(request: Any) -> Plan:
     steps = [step for step in flattened(*arguments[1:]) if step[0] != TXN]
     if all(step[0] == "range" for step in steps):
         operations = (*request.success, *request.failure)
-        # etcd serves a transaction without operations as a serializable read. Here it is linearizable, because it may check a lock.
-        is_serializable = bool(operations) and all(
-            operation.request_range.serializable for operation in operations
-        )
+        # etcd serves a transaction without operations as a serializable read. Here it is linearizable, because it may
+        # check a lock.
+        is_serializable = bool(operations) and all(operation.request_range.serializable for operation in operations)
         reply = yield Ask("read_txn", _watchable(*arguments), STALE if is_serializable else LINEARIZABLE)
     else:
         reads_past = any(step[0] == "range" and step[_REVISION] for step in steps)

@@ -1,6 +1,7 @@
 """The calls that this port does not serve: the reason for each, and what to use instead.
 
-All of them end with UNIMPLEMENTED, which clients take as final. A method that etcd also lacks gets gRPC's standard error text.
+All of them end with UNIMPLEMENTED, which clients take as final. A method that etcd also lacks gets gRPC's standard
+error text.
 """
 
 from __future__ import annotations
@@ -10,7 +11,9 @@ from typing import Final
 from danube_raft.node.etcd.messages import METHODS
 
 _DOWNGRADE: Final = "Downgrade is not supported: danube-raft has feature levels instead of etcd's storage versions; see docs/guides/upgrade.md"
-_UPDATE: Final = "MemberUpdate is not supported: restart the node with a new raft_advertise, and it updates its own address"
+_UPDATE: Final = (
+    "MemberUpdate is not supported: restart the node with a new raft_advertise, and it updates its own address"
+)
 _REFLECTION: Final = "gRPC reflection is not supported, as in etcd; give the client etcd's .proto files"
 
 _METHODS: Final = {
@@ -32,11 +35,7 @@ NAME_CHARACTERS: Final = 200
 def of_method(path: str) -> str:
     """Why the gRPC method at this path is not served."""
     service, _, method = path[1:NAME_CHARACTERS].rpartition("/")
-    unknown = (
-        f"unknown method {method} for service {service}"
-        if service in _SERVICES
-        else f"unknown service {service}"
-    )
+    unknown = f"unknown method {method} for service {service}" if service in _SERVICES else f"unknown service {service}"
     return next((reason for prefix, reason in _METHODS.items() if path.startswith(prefix)), unknown)
 
 

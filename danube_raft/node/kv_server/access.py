@@ -186,11 +186,7 @@ class Access(Service):
         # The retry of a write that was applied before the permissions changed gets its cached result from the state
         # machine. Only deduplicated writes qualify: any other request can carry a serial too, and would be served.
         session, serial = (request.key, fields[CLIENT_ID]), fields[SERIAL]
-        if (
-            needs_serial(op)
-            and serial is not None
-            and self._replica.machine.sessions.has_seen(session, serial)
-        ):
+        if needs_serial(op) and serial is not None and self._replica.machine.sessions.has_seen(session, serial):
             return
         raise self._refused(
             "permission_denied", PermissionDenied(_denial(holder, self._user(holder), op, lacking)), holder
@@ -201,16 +197,17 @@ class Access(Service):
         if holder.rights.admin:
             return
         machine, fields = self._replica.machine, request.fields
-        leases = LeaseAccess(
-            machine.leases, machine.users, (request.key, 0), KEYS_LEVEL, machine.history.progress
-        )
+        leases = LeaseAccess(machine.leases, machine.users, (request.key, 0), KEYS_LEVEL, machine.history.progress)
         try:
             leases.check_request(fields[OP], fields[ARGS:])
         except PermissionDenied as error:
             raise self._refused("permission_denied", error, holder) from None
 
     def command(self, request: ClientRequest) -> Command:
-        """Build the command for a write. It omits the access key for the cluster's admin and, below feature level 3, for anonymous clients."""
+        """Build the command for a write.
+
+        It omits the access key for the cluster's admin and, below feature level 3, for anonymous clients.
+        """
         is_plain = request.key == ANONYMOUS and self._replica.machine.feature_level < 3
         if is_plain or self.holder(request.key) is ADMIN:
             return command_of(request.fields)
@@ -257,9 +254,7 @@ def _denial(holder: Holder, user: User, op: str, lacking: Need) -> str:
     if below and holder.rights.lacks((Need(right, key), Need(right, key + "/", below=True))) is None:
         return f"{who} may {right} {key} and the keys below it, but the prefix {key} also matches {key}2: use {key}/"
     what = (f"the prefix {key}" if key else "all keys") if below else key
-    granted = [
-        f"{name} {_listed(paths)}" for name, paths in (("read", user.read), ("write", user.write)) if paths
-    ]
+    granted = [f"{name} {_listed(paths)}" for name, paths in (("read", user.read), ("write", user.write)) if paths]
     return f"{who} may not {right} {what}; it may {' and '.join(granted) or 'not access any key'}"
 
 

@@ -172,9 +172,7 @@ class StatusService(Service):
 class UsageService(Service):
     """Serves `usage`. Counting starts with the first request and stops `LOOKING_MS` after the last."""
 
-    def __init__(
-        self, replica: Replica, queue: ReadQueue, access: Access, watches: WatchService, host: Host
-    ) -> None:
+    def __init__(self, replica: Replica, queue: ReadQueue, access: Access, watches: WatchService, host: Host) -> None:
         self.operations = {"usage": lambda request, now: queue.serve(request, self._answer, now)}
         self._replica = replica
         self._queue = queue
@@ -236,9 +234,7 @@ class MemberService(Service):
             if code:
                 self._replica.refuse(request, from_wire(code, result))
             else:
-                self._replica.answer(
-                    request, self._told(result) if request.fields[OP] == "members" else (result,)
-                )
+                self._replica.answer(request, self._told(result) if request.fields[OP] == "members" else (result,))
 
     def _told(self, result: tuple[Any, ...]) -> tuple[Any, ...]:
         """Add each member's etcd client URL to a `members` result."""
@@ -250,9 +246,7 @@ class MemberService(Service):
     def turn(self, now: int) -> None:
         for _, request in self._waiting.late(now):
             error = Uncertain if request.fields[OP] == "change_members" else Timeout
-            self._replica.refuse(
-                request, error("timed out waiting for the leader to respond; retry the request")
-            )
+            self._replica.refuse(request, error("timed out waiting for the leader to respond; retry the request"))
         if not len(self._waiting):
             self._new.clear()
             return

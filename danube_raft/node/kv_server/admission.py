@@ -101,9 +101,7 @@ class Admission(Service):
             raise NoLeader("this node is not a member of the cluster yet; try another node")
         if kind == WRITE:
             if request.size > REQUEST_BYTES:
-                raise RequestTooLarge(
-                    f"the request has {request.size} bytes, over the limit of {REQUEST_BYTES}"
-                )
+                raise RequestTooLarge(f"the request has {request.size} bytes, over the limit of {REQUEST_BYTES}")
             if self._replica.machine.feature_level < 4:
                 self._check_level(request)
             # The state machine rejects it too, but only after this node has announced that it is exposed.
@@ -135,9 +133,7 @@ class Admission(Service):
         if self._space == PLENTY or OPERATIONS[request.fields[OP]].kind != WRITE:
             return
         if self._space.read_only_index >= 0:
-            raise NoSpace(
-                "this node rejects writes because its disk is full: free disk space, or try another node"
-            )
+            raise NoSpace("this node rejects writes because its disk is full: free disk space, or try another node")
         machine = self._replica.machine
         if self._space.low and grows(machine.history, machine.leases, command_of(request.fields)):
             raise NoSpace("the disk is nearly full: delete keys or free disk space")

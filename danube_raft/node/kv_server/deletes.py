@@ -159,9 +159,7 @@ class DeleteService(Service):
         if fields[OP] == "lease_revoke":
             lease = machine.leases.get(fields[ARGS])
             return 0 if lease is None else len(lease.keys)
-        return max(
-            [deleted_count(machine.history, machine.reserved, branch) for branch in fields[ARGS + 1 :]]
-        )
+        return max([deleted_count(machine.history, machine.reserved, branch) for branch in fields[ARGS + 1 :]])
 
     def _pieces_of(self, request: ClientRequest) -> Pieces:
         """Return the chunk tracker for a request, updated with the chunks that are already applied."""
@@ -175,9 +173,7 @@ class DeleteService(Service):
     def leave(self) -> None:
         """Fail all queued requests on shutdown, so that their clients continue on another node."""
         for delete, _ in self._waiting.take(lambda _: True):
-            self._refuse(
-                delete, "this node is shutting down", NoLeader("this node is shutting down; try another node")
-            )
+            self._refuse(delete, "this node is shutting down", NoLeader("this node is shutting down; try another node"))
 
     # ---------------------------------------------------------------- scheduling
 
@@ -205,9 +201,7 @@ class DeleteService(Service):
     def _propose_whole(self, delete: LargeDelete, now: int) -> None:
         """Propose a request together with the following requests that fit into the same entry."""
         together, size = [delete], delete.size
-        while (
-            self._queue and self._queue[0].pieces is None and size + self._queue[0].size <= self._piece_keys
-        ):
+        while self._queue and self._queue[0].pieces is None and size + self._queue[0].size <= self._piece_keys:
             together.append(self._queue.popleft())
             size += together[-1].size
         for each in together:
@@ -238,11 +232,7 @@ class DeleteService(Service):
             # The chunks' session could not be created because the session limit is reached.
             delete.pieces = None
             self._queue.appendleft(delete)
-        elif (
-            left > (self._piece_keys if serial else 0)
-            and not pieces.refused
-            and pieces.next < SESSION_SERIALS
-        ):
+        elif left > (self._piece_keys if serial else 0) and not pieces.refused and pieces.next < SESSION_SERIALS:
             self._propose_piece(delete, pieces, now)
         else:
             # Propose the request itself. Its result is final, even if the sender's permissions have changed.
@@ -274,15 +264,11 @@ class DeleteService(Service):
 
     # ---------------------------------------------------------------- responses
 
-    def _answer_whole(
-        self, pieces: Pieces, request: ClientRequest, revision: int, result: tuple[Any, ...]
-    ) -> None:
+    def _answer_whole(self, pieces: Pieces, request: ClientRequest, revision: int, result: tuple[Any, ...]) -> None:
         """Respond to a request that was proposed as a single command."""
         pieces.update(self._replica.machine)
         fields = pieces.total(result)
-        self._replica.replies.add(
-            request.envelope, request.fields[REQUEST_ID], STATUS_OK, revision, fields, request
-        )
+        self._replica.replies.add(request.envelope, request.fields[REQUEST_ID], STATUS_OK, revision, fields, request)
 
     def _answer(self, delete: LargeDelete, pieces: Pieces, result: Result) -> None:
         """Respond with the total count. `result` is the result of the request's own command."""
@@ -296,9 +282,7 @@ class DeleteService(Service):
         else:
             fields = explain(status, *fields), *fields
         request = delete.request
-        self._replica.replies.add(
-            request.envelope, request.fields[REQUEST_ID], status, revision, fields, request
-        )
+        self._replica.replies.add(request.envelope, request.fields[REQUEST_ID], status, revision, fields, request)
 
     def _refuse(self, delete: LargeDelete, why: str, error: DanubeRaftError | None = None) -> None:
         """Fail the request with `error` if it is given and no chunk was proposed, and with Uncertain otherwise."""

@@ -171,14 +171,10 @@ class DigestService(Service):
             return
         reports = machine.digests.of(index)
         verdict = judge(reports, unpack_configuration(machine.configuration).voters)
-        hashes = ", ".join(
-            f"{self._name(each)}: {reports[each].sha256.hex()[:16]}" for each in sorted(reports)
-        )
+        hashes = ", ".join(f"{self._name(each)}: {reports[each].sha256.hex()[:16]}" for each in sorted(reports))
         if node_id in verdict.diverged:
             # This applies even if the other nodes have completed a later digest, which this node may have skipped.
-            self._give_up_state(
-                index, f"its digest at index {index} differs from the majority of voters ({hashes})"
-            )
+            self._give_up_state(index, f"its digest at index {index} differs from the majority of voters ({hashes})")
         before = self._judged
         if index < before[0]:
             return
@@ -232,15 +228,16 @@ class DigestService(Service):
     # ---------------------------------------------------------------- clients
 
     def _ask(self, request: ClientRequest, now: int) -> None:
-        """Start a digest, or join the digest in progress. A second digest would be skipped by every node that is still hashing."""
+        """Start a digest, or join the digest in progress.
+
+        A second digest would be skipped by every node that is still hashing.
+        """
         if not self._worker.busy:
             self._writes.write(request, now)
         elif self._hashed_index in self._compared:
             self._replica.answer(request, (self._hashed_index,))
         else:
-            raise Overloaded(
-                f"the obsolete digest at index {self._hashed_index} has not finished yet; retry shortly"
-            )
+            raise Overloaded(f"the obsolete digest at index {self._hashed_index} has not finished yet; retry shortly")
 
     def _answer_reports(self, request: ClientRequest, now: int) -> None:  # noqa: ARG002
         digests = self._replica.machine.digests

@@ -136,9 +136,7 @@ class KvServer(Handler):
         confirmation = LevelConfirmation(replica, self.admission, self.writes)
         self._services: tuple[Service, ...] = (
             self.admission,
-            DigestService(
-                replica, self.admission, self.writes, files.store, begin, self._raiser, confirmation
-            ),
+            DigestService(replica, self.admission, self.writes, files.store, begin, self._raiser, confirmation),
             self._raiser,
             confirmation,
             Housekeeping(replica, self.writes),
@@ -288,9 +286,7 @@ class KvServer(Handler):
                     usage.count_request((envelope, key, descriptor, fields), size, weight)
                 timeout_ms = fields[TIMEOUT_MS]
                 allowed_ms = self._timeout_ms if timeout_ms is None else min(timeout_ms, REQUEST_MS)
-                self._serve(
-                    ClientRequest(fields, envelope, size, now + allowed_ms, key, descriptor, now), now
-                )
+                self._serve(ClientRequest(fields, envelope, size, now + allowed_ms, key, descriptor, now), now)
         if trouble:
             # The response is a debugging aid for authors of client libraries.
             replica.counters["client_bodies_malformed"] += 1
@@ -337,9 +333,7 @@ class KvServer(Handler):
                         for service in self._services:
                             service.state_shrunk(before_bytes, now)
                 except Exception as error:
-                    error.add_note(
-                        f"while applying entry {entry.index} of term {entry.term}; stopping the node"
-                    )
+                    error.add_note(f"while applying entry {entry.index} of term {entry.term}; stopping the node")
                     raise
                 size += entry_bytes(entry)
                 self._report_progress()
@@ -400,9 +394,7 @@ class KvServer(Handler):
             "slow_requests": replica.slow.total,
             "serves": self.admission.caught_up,
             "requests": replica.requests,
-            "answers": max(
-                0, replica.replies.count - replica.replies.frames - replica.replies.errors.total()
-            ),
+            "answers": max(0, replica.replies.count - replica.replies.frames - replica.replies.errors.total()),
             "request_errors": dict(replica.replies.errors),
             "client_received_bytes": replica.received_bytes,
             "client_sent_bytes": replica.replies.sent_bytes,

@@ -43,7 +43,10 @@ class KeyWaiters(Waiting[K]):
         self._table.add(self._last, prefixes)
 
     def changed(self, history: History) -> list[tuple[K, ClientRequest]]:
-        """Remove and return the requests whose keys may have changed after `seen`, in the order of their arrival. Advances `seen`."""
+        """Remove and return the requests whose keys may have changed after `seen`, in the order of their arrival.
+
+        Advances `seen`.
+        """
         seen, self.seen = self.seen, history.revision
         if seen == history.revision or not self:
             return []

@@ -95,9 +95,7 @@ class LevelRaiser(Service):
         """Return the time between the last digest and this node's next request, or None if it requests none."""
         machine, role, interval_ms = self._replica.machine, self._replica.role, self._replica.config.digest_ms
         if role.role != "leader":
-            return (
-                FOLLOWER_RAISE_MS if role.leader_id and role.is_member and self._is_bootstrapping() else None
-            )
+            return FOLLOWER_RAISE_MS if role.leader_id and role.is_member and self._is_bootstrapping() else None
         is_new = machine.feature_level < limits.FEATURE_LEVEL and machine.cluster_ms < NEW_MS
         if is_new and (interval_ms or self._is_bootstrapping()):
             return 0 if is_first else min(interval_ms or RAISE_MS, RAISE_MS)

@@ -5,8 +5,8 @@ Freeing the records is not enough, for three reasons:
 - A dict keeps its hash table when keys are removed.
 - Python releases an arena of small objects only when it is empty. Cached session results and the interpreter's free
   lists occupy a little of almost every arena (`Sessions.reallocate`).
-- Objects above 512 bytes come from `malloc`, and glibc releases only the top of its heap until `malloc_trim` is called. Other C libraries
-  lack that function.
+- Objects above 512 bytes come from `malloc`, and glibc releases only the top of its heap until `malloc_trim` is called.
+  Other C libraries lack that function.
 
 The replicated state does not change, so each node decides independently when to release memory.
 """

@@ -230,9 +230,7 @@ class ReadService(Service):
         revision, slow = machine.revision, self._replica.slow
         for (_, number), request in self._waiting.take(lambda need: need[0] <= revision and need[1] in ready):
             if now - request.arrived_at >= slow.limit_ms:
-                stages = (
-                    ((READ_INDEX, self._answers[number][1]), (APPLY, now)) if number else ((REVISION, now),)
-                )
+                stages = ((READ_INDEX, self._answers[number][1]), (APPLY, now)) if number else ((REVISION, now),)
                 slow.completed(request.fields[OP], request.arrived_at, now, stages)
             self._queue.resume(request, self._answer, now)
         for number in ready - {0}:
@@ -246,9 +244,7 @@ class ReadService(Service):
             error = Timeout(f"timed out waiting for revision {revision} to reach this node; try another node")
         elif number in self._answers:
             stage = APPLY
-            error = Timeout(
-                "timed out waiting for this node to apply the committed entries; try another node"
-            )
+            error = Timeout("timed out waiting for this node to apply the committed entries; try another node")
         else:
             stage = READ_INDEX
             error = NoLeader(
@@ -268,9 +264,7 @@ class ReadService(Service):
             self._replica.answer(request, fields)
             return
         try:
-            fields, keys, size, rest = pages.answer(
-                self._replica.machine.history, request.fields, self._bounds
-            )
+            fields, keys, size, rest = pages.answer(self._replica.machine.history, request.fields, self._bounds)
         except DanubeRaftError:
             if request.fields[OP] == "read_txn":
                 # Its last step may have failed after the others did all the permitted work.

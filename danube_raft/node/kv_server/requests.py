@@ -116,7 +116,8 @@ _FRAME_REPLY = bytes([0x90 | (R_RESULT + 4)])
 def _is_lost_race(envelope: Envelope, status: int) -> bool:
     """Whether a response means that another node holds the backup lease, which is routine and not counted as an error.
 
-    The backup scheduler (`supervisor/backups.py`) is the only part of a node that requests a lease on the node's own behalf.
+    The backup scheduler (`supervisor/backups.py`) is the only part of a node that requests a lease on the node's own
+    behalf.
     """
     return status == LeaseExists.code and behalf_of(envelope)[0] == EVERYBODY
 
@@ -151,7 +152,10 @@ class Replies:
         result: tuple[Any, ...],
         request: ClientRequest | None = None,
     ) -> None:
-        """Add a response. `request` attributes it to a client and a prefix in `usage`; a watch is found by its ID instead."""
+        """Add a response.
+
+        `request` attributes it to a client and a prefix in `usage`; a watch is found by its ID instead.
+        """
         answer = self._pack(
             (VERSION, request_id, status, self._cluster_id, self._node_id, self.term, revision, *result)
         )
@@ -159,9 +163,7 @@ class Replies:
         if is_error:
             self.errors[BY_CODE.get(status, DanubeRaftError).__name__] += 1
         usage = self.usage
-        if usage is not None and (
-            (weight := next(usage.response_weights)) or is_error or len(answer) >= LARGE_BYTES
-        ):
+        if usage is not None and ((weight := next(usage.response_weights)) or is_error or len(answer) >= LARGE_BYTES):
             if request is None:
                 usage.count_frame(envelope, request_id, len(answer), weight, is_error)
             else:

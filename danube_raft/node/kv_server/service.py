@@ -153,9 +153,7 @@ class Replica:
         )
 
     def refuse(self, request: ClientRequest, error: DanubeRaftError) -> None:
-        self.replies.error(
-            request.envelope, request.fields[REQUEST_ID], self.machine.revision, error, request
-        )
+        self.replies.error(request.envelope, request.fields[REQUEST_ID], self.machine.revision, error, request)
 
 
 OWNERS_SHARE = 4

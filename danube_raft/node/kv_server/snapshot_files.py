@@ -172,9 +172,7 @@ class SnapshotFiles:
         machine = restore(self._reported(meta), self._built)
         self._built(100)
         if (machine.applied_index, machine.applied_term) != (meta.index, meta.term):
-            raise Corrupt(
-                f"the index or term of the state in snapshot {meta.name} does not match its file name"
-            )
+            raise Corrupt(f"the index or term of the state in snapshot {meta.name} does not match its file name")
         return machine
 
     def _built(self, percent: int) -> None:

@@ -2,12 +2,13 @@
 
     token = ID "." signature
 
-The ID identifies the user's login (`kv/users.py`), which changes with each password. The signature covers the account's secret and the
-cluster ID, and is keyed with the cluster key if there is one. So:
+The ID identifies the user's login (`kv/users.py`), which changes with each password. The signature covers the account's
+secret and the cluster ID, and is keyed with the cluster key if there is one. So:
 
 - Every node verifies a token from its own state, and no node stores tokens.
 - A token does not expire. It becomes invalid only when its user's password changes or the user is removed.
-- A backup is not sufficient to forge a token for a cluster with a cluster key, and a recovered cluster accepts no old token.
+- A backup is not sufficient to forge a token for a cluster with a cluster key, and a recovered cluster accepts no old
+  token.
 """
 
 from __future__ import annotations
@@ -52,9 +53,7 @@ class Tokens:
         if holder is None:
             return LOGIN
         account = users.accounts.by_name[holder.user]
-        if not any(
-            hmac.compare_digest(token, self._token(holder.user, account, key)) for key in self._signing
-        ):
+        if not any(hmac.compare_digest(token, self._token(holder.user, account, key)) for key in self._signing):
             return LOGIN
         if len(self._verified) >= VERIFIED_MAX:
             self._verified.clear()

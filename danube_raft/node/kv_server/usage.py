@@ -51,9 +51,7 @@ REQUESTS, WRITES, ERRORS, RECEIVED, SENT, WATCHES = range(FIGURES)
 
 _WRITES: Final = frozenset(op for op, each in OPERATIONS.items() if each.kind == WRITE)
 _KEYED: Final = frozenset(
-    op
-    for op, each in OPERATIONS.items()
-    if each.arguments and each.arguments[0].name in ("key", "prefix", "path")
+    op for op, each in OPERATIONS.items() if each.arguments and each.arguments[0].name in ("key", "prefix", "path")
 ) | {"lock"}
 _WAITING: Final = POLLS | {"lock"} | {op for op, each in OPERATIONS.items() if each.kind == WATCH}
 """Operations that block by design, and are not ranked among the slowest requests."""
@@ -77,9 +75,10 @@ class Sender(NamedTuple):
 def sample_weights(random: Random) -> Iterator[int]:
     """Yield a weight for each message of a period: the number of messages that it represents, or 0 if it is not sampled.
 
-    The messages are split into consecutive blocks, which grow from 1 to `WEIGHT_MAX` messages. One message of each block is chosen at
-    random and gets the block's size as its weight (stratified sampling). Every message therefore has an expected weight of 1, whatever
-    the order of the requests. A fixed stride would always hit, or always miss, a client that sends every n-th request.
+    The messages are split into consecutive blocks, which grow from 1 to `WEIGHT_MAX` messages. One message of each
+    block is chosen at random and gets the block's size as its weight (stratified sampling). Every message therefore has
+    an expected weight of 1, whatever the order of the requests. A fixed stride would always hit, or always miss, a
+    client that sends every n-th request.
     """
 
     def blocks() -> Iterator[list[int]]:
@@ -112,9 +111,7 @@ def key_of(request: Request) -> str:
         firsts = (first for step in (*request[ARGS + 1], *request[ARGS + 2]) for first in step[1:2])
         keys = (first for first in firsts if isinstance(first, str | bytes))
         key = next(keys, "")
-    return (
-        key[:KEY_CHARS] if isinstance(key, str) else bytes(key)[:KEY_CHARS].decode(errors="backslashreplace")
-    )
+    return key[:KEY_CHARS] if isinstance(key, str) else bytes(key)[:KEY_CHARS].decode(errors="backslashreplace")
 
 
 def _folder(key: str, *, is_nested: bool) -> str:
@@ -167,8 +164,8 @@ class Usage:
     `is_trusted` returns whether a key's owner may send requests on behalf of another host. `watch_of` returns the
     request that opened a watch.
 
-    The caller draws a weight for each message from `request_weights` or `response_weights`. It reports only the messages that have a
-    weight, are large or are errors, because a method call for every message would cost too much.
+    The caller draws a weight for each message from `request_weights` or `response_weights`. It reports only the
+    messages that have a weight, are large or are errors, because a method call for every message would cost too much.
 
     Envelopes are stored only as hashes, because a client can make an envelope as large as a frame.
     """
@@ -242,9 +239,7 @@ class Usage:
         if op not in _WAITING:
             self._answered.append((arrived_at, op, about, sender))
 
-    def count_frame(
-        self, envelope: Envelope, request_id: int, size: int, weight: int, is_error: bool
-    ) -> None:
+    def count_frame(self, envelope: Envelope, request_id: int, size: int, weight: int, is_error: bool) -> None:
         """Like `count_response`, for a watch frame or another response that is sent without its request at hand."""
         watch = self._watch_of(envelope, request_id)
         if watch is not None:
@@ -292,8 +287,7 @@ class Usage:
                 {"prefix": prefix, **_counts(row)} for prefix, row in _largest(total.prefixes, OTHERS).items()
             ],
             "slowest": [
-                {"took_ms": took_ms, "op": op, "key": key, **_identity(sender)}
-                for took_ms, op, key, sender in slowest
+                {"took_ms": took_ms, "op": op, "key": key, **_identity(sender)} for took_ms, op, key, sender in slowest
             ],
         }
 

@@ -1,7 +1,7 @@
 """Reads of users and roles. `reads.py` serves them with the requested consistency level.
 
-Admins may read all users and roles. Any other user may read itself and its own roles. Only `user_login` returns a password hash or a token,
-and only to the etcd port.
+Admins may read all users and roles. Any other user may read itself and its own roles. Only `user_login` returns a
+password hash or a token, and only to the etcd port.
 """
 
 from __future__ import annotations

@@ -299,9 +299,7 @@ class BatchQueue:
         return again, expired
 
     def _expire(self, batch: Batch, now: int) -> list[Expired]:
-        waiting = [
-            (place, waiter) for place, waiter in enumerate(batch.waiters) if isinstance(waiter, ClientRequest)
-        ]
+        waiting = [(place, waiter) for place, waiter in enumerate(batch.waiters) if isinstance(waiter, ClientRequest)]
         late = [place for place, waiter in waiting if waiter.deadline <= now]
         found = [(waiter, self._verdict(batch)) for _, waiter in waiting if waiter.deadline <= now]
         self.failed_commands += len(late)
@@ -314,9 +312,7 @@ class BatchQueue:
                 batch.waiters[place] = None
         else:
             self._take_out(batch, set(late))
-        batch.deadline = min(
-            [waiter.deadline for _, waiter in waiting if waiter.deadline > now], default=NEVER
-        )
+        batch.deadline = min([waiter.deadline for _, waiter in waiting if waiter.deadline > now], default=NEVER)
         return found
 
     def _verdict(self, batch: Batch) -> DanubeRaftError:

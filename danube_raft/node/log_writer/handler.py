@@ -66,9 +66,7 @@ class LogWriter(Handler):
         super().__init__()
         config = boot.config
         self._store = store
-        self._mark = MarkKeeper(
-            slots, store, config.mark_interval_ms, boot.identity.node_id, boot.identity.cluster_id
-        )
+        self._mark = MarkKeeper(slots, store, config.mark_interval_ms, boot.identity.node_id, boot.identity.cluster_id)
         self._replaces = boot.replaces
         self._stage = stage
         self._pid = boot.pid

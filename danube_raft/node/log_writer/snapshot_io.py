@@ -36,9 +36,7 @@ class SnapshotStage:
     `report` is called repeatedly while a large file is verified.
     """
 
-    def __init__(
-        self, store: SnapshotDir, cluster_id: int, report: Callable[[], None] = lambda: None
-    ) -> None:
+    def __init__(self, store: SnapshotDir, cluster_id: int, report: Callable[[], None] = lambda: None) -> None:
         self._store = store
         self._cluster_id = cluster_id
         self._report = report

@@ -85,9 +85,7 @@ class Backups:
         self._closing = threading.Event()
         self._renew_at: float | None = None
         """When to renew the lease; None if this node does not hold it."""
-        self._tell(
-            backup_ms=config.backup_ms, backup_at_ms=0, backup_bytes=0, backups_failed=0, backup_error=""
-        )
+        self._tell(backup_ms=config.backup_ms, backup_at_ms=0, backup_bytes=0, backups_failed=0, backup_error="")
         self._thread = threading.Thread(target=self._run, name="danube-raft-backups", daemon=True)
         self._thread.start()
 
@@ -192,9 +190,7 @@ class Backups:
             self._closing.wait(POLL_S)
             self._go_on()
             _, found = self._ask("snapshot_take", index)
-        return SnapshotMeta(
-            found[0], found[1], self._view.identity.cluster_id, size=found[2], sha256=found[3]
-        )
+        return SnapshotMeta(found[0], found[1], self._view.identity.cluster_id, size=found[2], sha256=found[3])
 
     # ---------------------------------------------------------------- the files
 
@@ -203,9 +199,7 @@ class Backups:
         meta = self._snapshot()
         path = self._directory / name_of(identity.cluster_id, began)
         # The name is fixed per node, so the next backup overwrites a file left by a crash.
-        unfinished = (
-            self._directory / f"danube-raft-{identity.cluster_id}-node-{identity.node_id}{UNFINISHED_SUFFIX}"
-        )
+        unfinished = self._directory / f"danube-raft-{identity.cluster_id}-node-{identity.node_id}{UNFINISHED_SUFFIX}"
         try:
             with guarded(path, "write"):
                 self._copy(Path(self._config.data_dir) / SNAPSHOTS_DIR / meta.name, unfinished)

@@ -59,15 +59,9 @@ def aliases(own: Mapping[str, Metric]) -> Iterator[Metric]:
             yield alias
 
     def values(name: str, label: str = "") -> dict[str, float]:
-        return (
-            {sample.labels.get(label, ""): sample.value for sample in own[name].samples}
-            if name in own
-            else {}
-        )
+        return {sample.labels.get(label, ""): sample.value for sample in own[name].samples} if name in own else {}
 
-    yield _one(
-        "etcd_server_quota_backend_bytes", "gauge", "Size quota of the store, in bytes.", MAX_STATE_BYTES
-    )
+    yield _one("etcd_server_quota_backend_bytes", "gauge", "Size quota of the store, in bytes.", MAX_STATE_BYTES)
     unsent = values("refused", "kind").get(PEER_MESSAGES_UNSENT, 0)
     yield _one(
         "etcd_network_peer_sent_failures",

@@ -80,7 +80,8 @@ class HealthPort(ThreadingMixIn, TCPServer):
         try:
             return super().get_request()
         except OSError:
-            # Usually the process is out of file descriptors. The connection is still queued, so retrying at once would spin.
+            # Usually the process is out of file descriptors. The connection is still queued, so retrying at once would
+            # spin.
             self._closing.wait(ACCEPT_PAUSE_S)
             raise
 

@@ -175,17 +175,11 @@ class NodeCollector(Collector):
         )
         node.add_metric([], {name: str(value) for name, value in identity._asdict().items()})
         yield node
-        yield InfoMetricFamily(
-            PREFIX + "build", "Software version of this node, as a label.", {"version": __version__}
-        )
+        yield InfoMetricFamily(PREFIX + "build", "Software version of this node, as a label.", {"version": __version__})
         has_leader = int(bool(report.get("leader_id")))
-        yield GaugeMetricFamily(
-            PREFIX + "has_leader", "1 if this node has a leader, otherwise 0.", value=has_leader
-        )
+        yield GaugeMetricFamily(PREFIX + "has_leader", "1 if this node has a leader, otherwise 0.", value=has_leader)
         is_leader = int(report.get("role") == "leader")
-        yield GaugeMetricFamily(
-            PREFIX + "is_leader", "1 if this node is the leader, otherwise 0.", value=is_leader
-        )
+        yield GaugeMetricFamily(PREFIX + "is_leader", "1 if this node is the leader, otherwise 0.", value=is_leader)
         lag = GaugeMetricFamily(
             PREFIX + "peer_lag_entries",
             "Number of log entries by which a peer lags the leader. Exported only by the leader.",
@@ -197,9 +191,7 @@ class NodeCollector(Collector):
         yield lag
 
     def _processes(self) -> Iterator[Metric]:
-        restarts = (
-            "Number of restarts of the node's core processes (counted together) or of its etcd process."
-        )
+        restarts = "Number of restarts of the node's core processes (counted together) or of its etcd process."
         yield CounterMetricFamily(PREFIX + "restarts", restarts, value=self._view.restarts)
         last = self._view.last_restart
         yield InfoMetricFamily(

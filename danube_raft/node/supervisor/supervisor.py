@@ -166,9 +166,7 @@ class Supervisor:
             reason = error.message
         if reason is None:
             return None
-        return Ending(
-            reason, self._failed, began, self._ready_at, monotonic_ms(), started, bool(self._first_ready_at)
-        )
+        return Ending(reason, self._failed, began, self._ready_at, monotonic_ms(), started, bool(self._first_ready_at))
 
     def _start(self) -> None:
         boot = next_boot(self._config, self._data_dir, self._cluster, read_only=self._full_disk.read_only)
@@ -269,9 +267,7 @@ class Supervisor:
         for source in (*stop_descriptors, *(edge.socket for edge in edges)):
             poller.register(source, zmq.POLLIN)
         # Do not call `ended()`, which would reap a process whose exit the caller has not seen yet.
-        running = {
-            child.stdin.fileno(): child for child in self._children if child.process.returncode is None
-        }
+        running = {child.stdin.fileno(): child for child in self._children if child.process.returncode is None}
         for descriptor in running:
             poller.register(descriptor, zmq.POLLERR)
         events = dict(poller.poll(wait_ms))
@@ -351,15 +347,11 @@ class Supervisor:
             )
 
     def _dump_stacks(self, child: Child, now: int) -> str:
-        log.warning(
-            "%s (pid %d) is not making progress; dumping its stack traces", child.name, child.process.pid
-        )
+        log.warning("%s (pid %d) is not making progress; dumping its stack traces", child.name, child.process.pid)
         child.process.send_signal(signal.SIGUSR1)
         with contextlib.suppress(subprocess.TimeoutExpired):
             child.process.wait(STACK_DUMP_MS / 1000)
-        return (
-            f"{child.name} (pid {child.process.pid}) made no progress for {now - child.view.progress_at} ms"
-        )
+        return f"{child.name} (pid {child.process.pid}) made no progress for {now - child.view.progress_at} ms"
 
     # ---------------------------------------------------------------- stop
 

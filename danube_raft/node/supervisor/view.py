@@ -96,9 +96,7 @@ class NodeView:
         self.waits_for: Callable[[], str] = str
         """Returns a human-readable description of what a bootstrapping node is waiting for."""
 
-    def started(
-        self, identity: Identity, processes: tuple[ProcessView, ...], keys: NodeKeys | None = None
-    ) -> None:
+    def started(self, identity: Identity, processes: tuple[ProcessView, ...], keys: NodeKeys | None = None) -> None:
         self.identity = identity
         self.keys = keys
         self.processes = processes

@@ -32,9 +32,7 @@ def _numbers(path: Path) -> dict[str, int]:
     with suppress(OSError):
         return {
             name: int(number)
-            for name, number in re.findall(
-                r"^(\w+):?\s+(\d+)", path.read_text(errors="replace"), re.MULTILINE
-            )
+            for name, number in re.findall(r"^(\w+):?\s+(\d+)", path.read_text(errors="replace"), re.MULTILINE)
         }
     return {}
 

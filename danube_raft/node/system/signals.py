@@ -42,9 +42,7 @@ class StopRequest:
         for number in (signal.SIGINT, signal.SIGTERM):
             signal.signal(number, lambda _number, _frame: None)
         if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:
-            signal.signal(
-                signal.SIGHUP, (lambda _number, _frame: None) if _has_terminal() else signal.SIG_IGN
-            )
+            signal.signal(signal.SIGHUP, (lambda _number, _frame: None) if _has_terminal() else signal.SIG_IGN)
         self._requested, self._request = socket.socketpair()
         self.descriptor = self._requested.fileno()
         threading.Thread(target=self._wait, name="danube-raft-stop", daemon=True).start()

@@ -78,9 +78,7 @@ def prove(socket: zmq.Socket[bytes], cluster: ClusterKey, label: str, own: bytes
     socket.curve_serverkey = public(derive(cluster.secret, label)).encode()
 
 
-def connect(
-    socket: zmq.Socket[bytes], address: str, keys: NodeKeys | None, label: str, own: bytes | None
-) -> list[str]:
+def connect(socket: zmq.Socket[bytes], address: str, keys: NodeKeys | None, label: str, own: bytes | None) -> list[str]:
     """Connect to a node's port at a literal address; see `prove`. Returns the endpoints to pass to `disconnect`.
 
     During a cluster key rotation the port uses one of two keys, so this starts two connections, of which only the
@@ -157,9 +155,7 @@ class Authenticator:
     def receive(self) -> Sequence[Any] | None:
         """Serve one ZAP request."""
         try:
-            version, number, _domain, address, _identity, _mechanism, *proof = self.socket.recv_multipart(
-                zmq.NOBLOCK
-            )
+            version, number, _domain, address, _identity, _mechanism, *proof = self.socket.recv_multipart(zmq.NOBLOCK)
         except zmq.Again:
             return None
         key = z85.encode(proof[0]) if proof else b""

@@ -43,7 +43,10 @@ HUNG_UP_MS = 2_500
 """After a longer pause, 0.1.0 clients may have disconnected: they use ZeroMQ heartbeats with a 4 s timeout. The margin
 exists because two readings of the loop's clock may be 1.5 s apart without a pause."""
 UNBIND_S = 3.0
-"""ZeroMQ closes a port within this time, in another thread. It takes a few milliseconds, unless the machine is overloaded."""
+"""ZeroMQ closes a port within this time, in another thread.
+
+It takes a few milliseconds, unless the machine is overloaded.
+"""
 LINGER_MS = 200
 """How long a stopping node waits for its last responses to be sent."""
 
@@ -119,9 +122,7 @@ def listen_again(socket: zmq.Socket[bytes]) -> None:
             socket.bind(address)
         except zmq.ZMQError as error:
             if error.errno != errno.EADDRINUSE or time.monotonic() > until:
-                raise PortInUse(
-                    f"cannot listen on {address} again: {error.strerror}; free the port"
-                ) from None
+                raise PortInUse(f"cannot listen on {address} again: {error.strerror}; free the port") from None
             time.sleep(0.001)
         else:
             log.info(
@@ -275,9 +276,7 @@ class OwnPort:
         self._context = open_context(io_threads=1)
         self._context.socket(zmq.REQ).close()
 
-    def ask(
-        self, body: bytes, timeout_ms: int, keys: NodeKeys | None = None, *, as_admin: bool = False
-    ) -> bytes:
+    def ask(self, body: bytes, timeout_ms: int, keys: NodeKeys | None = None, *, as_admin: bool = False) -> bytes:
         """Send one body of requests and return the first reply. Raises Timeout or NoConnection."""
         literal = self._literal or find(self._address) or self._address
         try:
@@ -290,9 +289,7 @@ class OwnPort:
                     self._literal = literal
                     return answer
         except zmq.ZMQError as error:
-            raise NoConnection(
-                f"cannot send a request to the client port {self._address}: {error.strerror}"
-            ) from None
+            raise NoConnection(f"cannot send a request to the client port {self._address}: {error.strerror}") from None
         self._literal = ""
         raise Timeout(f"the client port {self._address} did not respond within {timeout_ms} ms")
 

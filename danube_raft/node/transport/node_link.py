@@ -100,8 +100,8 @@ def _replies(body: bytes, watches: Container[int]) -> Iterator[Reply]:
         array header, version | request ID | status, cluster ID, node ID, term, revision, result
         ------- head --------                ----------------------- tail ----------------------
 
-    MessagePack is self-delimiting, so the same head, an integer and the same tail are one complete reply with the same contents.
-    Such replies share their immutable result, which makes comparing their events cheap.
+    MessagePack is self-delimiting, so the same head, an integer and the same tail are one complete reply with the same
+    contents. Such replies share their immutable result, which makes comparing their events cheap.
     """
     unpacker = msgpack.Unpacker(use_list=False, max_ext_len=0, max_buffer_size=max(len(body), 1))
     unpacker.feed(body)
@@ -129,9 +129,7 @@ def _replies(body: bytes, watches: Container[int]) -> Iterator[Reply]:
 class NodeLink:
     """Sends requests and delivers the responses to callbacks."""
 
-    def __init__(
-        self, config: Config, address: str, keys: NodeKeys | None, first: NodeLink | None = None
-    ) -> None:
+    def __init__(self, config: Config, address: str, keys: NodeKeys | None, first: NodeLink | None = None) -> None:
         self.cluster_id = self.node_id = self.term = self.revision = 0
         """Taken from the newest response. Only the first connection keeps these values, on behalf of all."""
         self.config, self._address, self._keys = config, address, keys
@@ -197,9 +195,7 @@ class NodeLink:
             return number
         if op in POLLS:
             done = self._counted_as_poll(done)
-        packed = self._pack(
-            (VERSION, op, number, timeout_ms, consistency, None, None, None, None, *arguments)
-        )
+        packed = self._pack((VERSION, op, number, timeout_ms, consistency, None, None, None, None, *arguments))
         self._waiting[number] = done, monotonic() + (min(timeout_ms, REQUEST_MS) + LATE_MS) / 1_000, user
         self._requests[user][number] = packed
         self._queued_bytes += len(packed) + REQUEST_COST

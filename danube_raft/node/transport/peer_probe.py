@@ -74,9 +74,7 @@ class Questions:
                 self._ask(address, literal, frame)
             return ()
         frames[0] = frames[0].partition(_SEPARATOR)[0]
-        return unpacked((frames, key, last), 1, self._counters) or (
-            NoNode(frames[0].decode(errors="replace")),
-        )
+        return unpacked((frames, key, last), 1, self._counters) or (NoNode(frames[0].decode(errors="replace")),)
 
     def send(self, messages: list[Question]) -> list[Any]:
         """Send probes. Those that cannot be sent are dropped, since callers must tolerate lost replies anyway."""

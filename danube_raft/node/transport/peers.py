@@ -173,9 +173,7 @@ class PeerLinks:
       unreachable for `DEAD_MS`. It cannot detect a stalled peer process; only Raft's replies reveal that.
     """
 
-    def __init__(
-        self, context: zmq.Context[Any], counters: Counter[str], keys: NodeKeys | None = None
-    ) -> None:
+    def __init__(self, context: zmq.Context[Any], counters: Counter[str], keys: NodeKeys | None = None) -> None:
         self.socket = context.socket(zmq.PULL)
         self._keys = keys
         self._context = context
@@ -240,9 +238,7 @@ class PeerLinks:
                 self._links.pop(node_id).close()
         for node_id, address in wanted.items():
             if node_id not in self._links:
-                self._links[node_id] = _Link(
-                    self._context, address, self._free_thread(), self.socket, self._keys
-                )
+                self._links[node_id] = _Link(self._context, address, self._free_thread(), self.socket, self._keys)
                 if is_literal(address):
                     self._lead(address, address)
                 else:
@@ -271,9 +267,7 @@ class PeerLinks:
                 for link in links.values():
                     link.lead_to(literal)
             except zmq.ZMQError as error:
-                self._log_once(
-                    address, f"{error.strerror}; check raft_advertise in the configuration of that node"
-                )
+                self._log_once(address, f"{error.strerror}; check raft_advertise in the configuration of that node")
             return ()
         down = [LinkDown(node_id) for node_id, link in links.items() if link.is_down]
         if down:
@@ -398,9 +392,7 @@ class SeedLink:
                 self._dealer.lead_to(address)
         except (zmq.ZMQError, ValueError) as error:
             self.close()
-            raise ConfigInvalid(
-                f"seed_nodes = {address!r}: cannot connect: {error}; correct the address"
-            ) from None
+            raise ConfigInvalid(f"seed_nodes = {address!r}: cannot connect: {error}; correct the address") from None
 
     def receive(self) -> Sequence[FromPeer] | None:
         return unpacked(read_frames(self.socket, 1), 0, self._counters)

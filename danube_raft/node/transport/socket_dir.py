@@ -27,9 +27,7 @@ def clear_run_dir(run_dir: Path) -> None:
             if left.is_socket():
                 left.unlink()
     except OSError as error:
-        raise disk_failed(
-            error, f"cannot clear {run_dir}: {error.strerror or error}; check the disk"
-        ) from None
+        raise disk_failed(error, f"cannot clear {run_dir}: {error.strerror or error}; check the disk") from None
 
 
 def socket_dir(run_dir: Path) -> str:

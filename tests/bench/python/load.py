@@ -1,7 +1,7 @@
 """Load through the asyncio client of danube-raft or through aetcd.
 
-`../clients.py` describes the argument and the output. All tasks share one client. Each client library is installed in its own
-environment, so this program imports only the library that it measures.
+`../clients.py` describes the argument and the output. All tasks share one client. Each client library is installed in
+its own environment, so this program imports only the library that it measures.
 """
 
 import asyncio

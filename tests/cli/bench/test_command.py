@@ -35,9 +35,7 @@ FIGURES = {
     "nodes_cpu_us_per_op",
     "generator_cpu_us_per_op",
 }
-LEFT = (
-    r"warning: cannot delete the keys below (/danube-raft-bench/\w+/) .*; run: danube-raft delete \1 --prefix"
-)
+LEFT = r"warning: cannot delete the keys below (/danube-raft-bench/\w+/) .*; run: danube-raft delete \1 --prefix"
 
 
 @pytest.fixture(autouse=True)
@@ -93,9 +91,7 @@ def test_puts_carry_sessions_and_the_workload_of_the_baseline(ask, node):
         serials = [put[wire.SERIAL] for put in mine]
         assert len(serials) == 12
         assert serials == sorted(set(serials))
-        assert [put[wire.LOW_WATER] for put in mine] == serials, (
-            "one request of a client is in flight at a time"
-        )
+        assert [put[wire.LOW_WATER] for put in mine] == serials, "one request of a client is in flight at a time"
 
 
 @pytest.mark.parametrize("mode", ["put", "get", "watch"])
@@ -103,9 +99,7 @@ def test_it_touches_no_keys_of_others_and_leaves_none(run, mode):
     with Telling() as node, MetadataStore(node.endpoint) as store:
         store.put("/topics/default/t0", "a user's")
         assert bench(run, mode, "--endpoints", node.endpoint).code == 0
-        assert {key: record[1] for key, record in node.records.items()} == {
-            "/topics/default/t0": b'"a user\'s"'
-        }
+        assert {key: record[1] for key, record in node.records.items()} == {"/topics/default/t0": b'"a user\'s"'}
 
 
 def test_kept_keys_are_used_again(ask, node):

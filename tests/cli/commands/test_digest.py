@@ -16,8 +16,7 @@ class Store:
 
     def __init__(self, *hashes, formats=()):
         self.rows = [
-            {"node_id": number, "client_addr": ADDRESS, "kind": "voter"}
-            for number in range(1, len(hashes) + 1)
+            {"node_id": number, "client_addr": ADDRESS, "kind": "voter"} for number in range(1, len(hashes) + 1)
         ]
         self.reports = [
             NodeDigest(number, (formats or (1,) * len(hashes))[number - 1], found)
@@ -116,7 +115,10 @@ def test_a_wrong_time_is_wrong_usage(asked):
 
 
 class TimedStore(Store):
-    """Three nodes in virtual time. Each hashes for its own number of seconds, and skips the digests that are requested in the meantime."""
+    """Three nodes in virtual time.
+
+    Each hashes for its own number of seconds, and skips the digests that are requested in the meantime.
+    """
 
     def __init__(self, *hash_s):
         super().__init__(SAME, SAME, SAME)

@@ -91,9 +91,7 @@ def test_raw_stores_bytes_as_they_are(ask, node, monkeypatch):
     assert ask("get", "/k", "--raw").out == "5 "
 
 
-@pytest.mark.parametrize(
-    "value", ["1e999", '{"a": [-1e999]}', "9" * 5000, "[" * 100_000, "bad\udcff", '"\\ud800"']
-)
+@pytest.mark.parametrize("value", ["1e999", '{"a": [-1e999]}', "9" * 5000, "[" * 100_000, "bad\udcff", '"\\ud800"'])
 def test_a_value_that_cannot_be_written_as_json_is_wrong_usage(ask, node, value):
     assert_wrong_usage(ask("put", "/k", "--", value), "")
     assert not node.requests
@@ -190,10 +188,7 @@ def test_get_prints_what_is_stored(ask):
 
 def test_a_missing_key_is_exit_code_3(ask):
     assert ask("get", "/k") == (3, "", "error: key '/k' does not exist\n")
-    assert (
-        ask("get", "/k/").err
-        == "error: key '/k/' does not exist; for all keys that start with it, use --prefix\n"
-    )
+    assert ask("get", "/k/").err == "error: key '/k/' does not exist; for all keys that start with it, use --prefix\n"
 
 
 def test_a_prefix_lists_in_order_over_all_pages(ask):

@@ -107,10 +107,7 @@ def test_a_change_that_takes_too_long_says_what_it_waits_for(ask, node):
     node.waits.extend([("it does not answer", None, None)] * 10_000)
     done = ask("members", "--timeout", "300ms", "add", "h:1")
     assert (done.code, done.out) == (5, "")
-    assert (
-        "error: Uncertain: membership change not done within 300 ms: host3:7650: it does not answer. "
-        in done.err
-    )
+    assert "error: Uncertain: membership change not done within 300 ms: host3:7650: it does not answer. " in done.err
 
 
 @pytest.mark.parametrize(

@@ -27,9 +27,7 @@ def test_status_summarizes_the_file(run, tmp_path):
     assert found.items() >= wanted.items()
 
 
-@pytest.mark.parametrize(
-    ("options", "revisions"), [((), (4, 11)), (("--bump-revision",), (11 + STEP, 11 + STEP))]
-)
+@pytest.mark.parametrize(("options", "revisions"), [((), (4, 11)), (("--bump-revision",), (11 + STEP, 11 + STEP))])
 def test_the_revisions_of_etcd_continue_unless_they_are_bumped(recover, tmp_path, options, revisions):
     assert recover(real(tmp_path), *options).code == 0
     history = state(tmp_path).history

@@ -62,9 +62,7 @@ FILES = {
 
 
 @pytest.mark.parametrize(("create", "fields", "text"), FILES.values(), ids=FILES)
-def test_the_time_comes_from_the_content_and_never_from_the_mtime(
-    run, recover, tmp_path, create, fields, text
-):
+def test_the_time_comes_from_the_content_and_never_from_the_mtime(run, recover, tmp_path, create, fields, text):
     file = create(tmp_path)
     os.utime(file, (2_000_000_000, 2_000_000_000))
     status = run("snapshot", "status", str(file), "-o", "json").json

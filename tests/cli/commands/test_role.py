@@ -54,9 +54,7 @@ def test_a_user_with_only_a_password_needs_no_key(typed, tmp_path):
     }
     typed("user", "remove", NAME)
     assert f"user {NAME} does not exist" in typed("user", "show", NAME, code=3).err
-    assert (
-        f"user {NAME} does not exist" in typed("user", "password", "set", NAME, given=b"secret", code=3).err
-    )
+    assert f"user {NAME} does not exist" in typed("user", "password", "set", NAME, given=b"secret", code=3).err
     assert "role missing does not exist" in typed("user", "grant-role", "plain", "missing", code=3).err
 
 
@@ -92,9 +90,7 @@ def test_permissions_are_listed_as_they_are_granted(typed):
     assert "exactly that range" in typed("role", "revoke", NAME, "/e/", code=2).err
     for _, *keys in granted[1:]:
         typed("role", "revoke", NAME, *keys)
-    assert typed("role", "show", NAME, "-o", "json").json == {
-        NAME: [{"access": "read", "key": "/a", "end": None}]
-    }
+    assert typed("role", "show", NAME, "-o", "json").json == {NAME: [{"access": "read", "key": "/a", "end": None}]}
     typed("role", "remove", NAME)
     typed("role", "remove", NAME, code=3)
 

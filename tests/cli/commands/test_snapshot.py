@@ -52,9 +52,7 @@ def test_a_file_whose_frames_are_whole_but_whose_state_is_not_is_damaged_too(run
     writer.commit()
     done = run("snapshot", "status", str(writer.path))
     assert done.code == 11
-    assert done.err.startswith(
-        f"error: Corrupt: snapshot {writer.path}: the snapshot matches its checksums, but "
-    )
+    assert done.err.startswith(f"error: Corrupt: snapshot {writer.path}: the snapshot matches its checksums, but ")
 
 
 def test_a_file_that_speaks_of_another_entry_than_its_state_is_damaged(run, tmp_path):

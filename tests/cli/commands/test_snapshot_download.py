@@ -152,15 +152,11 @@ def test_the_command_goes_to_the_next_endpoint_and_says_what_it_has(run, node, s
     assert (done.code, done.err) == (0, "")
     assert done.json["endpoint"] == node.endpoint
     assert done.json["sha256"] == store.found.sha256.hex()
-    nowhere = run(
-        "snapshot", "save", str(tmp_path / "out"), "--endpoints", "127.0.0.1:1", "--timeout", "300ms"
-    )
+    nowhere = run("snapshot", "save", str(tmp_path / "out"), "--endpoints", "127.0.0.1:1", "--timeout", "300ms")
     assert nowhere.code == 4
 
 
-@pytest.mark.parametrize(
-    "error", [NoLeader("not caught up"), NoSpace("the disk is full"), Timeout("made none")]
-)
+@pytest.mark.parametrize("error", [NoLeader("not caught up"), NoSpace("the disk is full"), Timeout("made none")])
 def test_a_node_that_can_make_none_is_passed_over(run, tmp_path, failures, error):
     """Another one may have room, and a leader; the last one's answer is the command's."""
     failures.append(error)

@@ -100,9 +100,7 @@ def test_a_lease_takes_its_keys_with_it(tell):
 
     lease = ask("lease", "grant", "50s").out.strip()
     assert ask("put", "/leased", "1", "--lease", lease).out == "OK\n"
-    assert ask("lease", "keep-alive", lease, "--once", "-o", "json").json == [
-        {"lease": int(lease), "ttl_ms": 50_000}
-    ]
+    assert ask("lease", "keep-alive", lease, "--once", "-o", "json").json == [{"lease": int(lease), "ttl_ms": 50_000}]
     shown = ask("lease", "show", lease, "-o", "json").json
     assert (shown["ttl_ms"], shown["keys"]) == (50_000, 1)
     assert shown["lease"] in [each["lease"] for each in ask("lease", "list", "-o", "json").json]

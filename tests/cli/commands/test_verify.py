@@ -80,9 +80,7 @@ def test_a_sound_directory_is_shown_and_not_touched(run, data):
     assert {state for state, _ in parts.values()} == {"ok"}
     assert parts["identity"][1] == f"node {NODE} of cluster {CLUSTER}"
     assert parts["boot epoch"][1] == "starts so far: 1"
-    assert parts["log"][1].startswith(
-        f"entries 21 to {ENTRIES} after entry 20 of term 3, term 3, vote {NODE};"
-    )
+    assert parts["log"][1].startswith(f"entries 21 to {ENTRIES} after entry 20 of term 3, term 3, vote {NODE};")
     assert parts["mark"][1] == f"covers entries up to {ENTRIES} of term 3; records term 3 and vote {NODE}"
     assert parts["start"][1] == "from the snapshot at entry 30, replaying 10 log entries"
     assert sum(part.startswith("snapshots/") for part in parts) == 2

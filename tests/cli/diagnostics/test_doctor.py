@@ -142,9 +142,7 @@ def test_the_cause_of_an_election_is_the_one_that_the_old_leader_knows(three):
         (4_000, 3, "elected", "this node was elected: host2:7650 (node 2) was silent")
     ]
     assert "host1:7750 was elected: host2:7750 was silent" in troubles(three)[0].text
-    three.nodes[1].diagnostics["elections"] = [
-        (5_000, 2, "lost", "this node lost the leadership: a sync took 1.4 s")
-    ]
+    three.nodes[1].diagnostics["elections"] = [(5_000, 2, "lost", "this node lost the leadership: a sync took 1.4 s")]
     assert "host2:7750 lost the leadership: a sync took 1.4 s" in troubles(three)[0].text
 
 
@@ -192,9 +190,7 @@ def test_top_names_the_busiest_prefix_and_prints_keys_as_text(tell, live, monkey
 
 
 def test_a_crash_soon_after_a_transfer_is_not_taken_for_it(three):
-    three.nodes[0].diagnostics["elections"] = [
-        (9_000, 2, "lost", "this node lost the leadership: it handed over")
-    ]
+    three.nodes[0].diagnostics["elections"] = [(9_000, 2, "lost", "this node lost the leadership: it handed over")]
     three.nodes[2].diagnostics["elections"] = [
         (8_900, 3, "elected", "host2:7650 (node 2) was elected"),
         (1_000, 4, "elected", "this node was elected: the connection was closed"),
@@ -231,9 +227,7 @@ def assert_no_destructive_advice(survey):
 def test_voters_that_the_leader_reaches_count_and_client_advertise_is_named(three, how, silent):
     for at in silent:
         silence(three.nodes[at], how, reachable=True)
-    assert [(each.check, "client_advertise" in each.step) for each in troubles(three)] == [
-        ("nodes", True)
-    ] * 2
+    assert [(each.check, "client_advertise" in each.step) for each in troubles(three)] == [("nodes", True)] * 2
     assert "3 of 3 voters are healthy (quorum is 2): the cluster tolerates 1 failure" in [
         each.text for each in checks.run_all(three)
     ]
@@ -269,10 +263,7 @@ def test_a_follower_with_a_leader_rules_out_quorum_loss(three):
 def test_voters_that_respond_without_a_leader_are_no_quorum(three):
     for node in three.nodes:
         node.status |= {"role": "candidate", "leader_id": 0}
-    assert (
-        troubles(three)[0].text
-        == "3 of 3 voters respond but have no leader: the cluster cannot accept writes"
-    )
+    assert troubles(three)[0].text == "3 of 3 voters respond but have no leader: the cluster cannot accept writes"
 
 
 def test_a_member_with_an_open_raft_port_may_wait_for_its_seeds(three):
@@ -326,9 +317,7 @@ def test_doctor_reports_a_conflict_until_the_member_serves_again(three):
     three.nodes[2].status, three.nodes[2].diagnostics = {}, {}
     (found,) = [each for each in troubles(three) if each.check == "data loss"]
     assert found.level == "problem"
-    assert (
-        "host3:7750 has exited because its log conflicts with the log of host2:7750 at entry 7" in found.text
-    )
+    assert "host3:7750 has exited because its log conflicts with the log of host2:7750 at entry 7" in found.text
     assert "start the node with an empty directory" in found.step
     assert [each.step for each in troubles(three) if each.check == "nodes"] == [
         "leave it stopped until you have chosen a history"

@@ -81,9 +81,7 @@ def test_a_counter_that_cannot_be_reached_is_refused(tell, tmp_path):
     assert (done.code, done.json["imported"], len(done.json["refused"])) == (1, 0, 3)
 
 
-@pytest.mark.parametrize(
-    "prefixes", [(b"/users/",), (b"/danube-raft/users/",), (b"/users/", b"/danube-raft/users/")]
-)
+@pytest.mark.parametrize("prefixes", [(b"/users/",), (b"/danube-raft/users/",), (b"/users/", b"/danube-raft/users/")])
 def test_import_counts_each_user_once_with_or_without_copies(tell, tmp_path, prefixes):
     file = tmp_path / "export.json"
     file.write_text(listing(*(kv(prefix + b"ann", User().to_json()) for prefix in prefixes)))
@@ -99,11 +97,7 @@ def test_an_export_of_a_whole_cluster_is_imported_without_its_users_and_locks(li
         store.allocate_monotonic_id("whole")
         found = tell("export").json["kvs"]
         store.remove_user("fe")
-        mine = [
-            item
-            for item in found
-            if b"whole" in (key := base64.b64decode(item["key"])) or key == b"/users/fe"
-        ]
+        mine = [item for item in found if b"whole" in (key := base64.b64decode(item["key"])) or key == b"/users/fe"]
     file = tmp_path / "export.json"
     file.write_text(listing(*mine))
     done = tell("import", str(file), "--lease-ttl", "1m")
@@ -151,8 +145,7 @@ def test_a_key_that_a_file_has_twice_is_imported_if_its_values_agree(tell, tmp_p
     done = tell("import", str(file))
     assert done.code == 1
     assert (
-        done.out
-        == "imported: 1\nrefused /twice/b: the key appears more than once in the file, with different values\n"
+        done.out == "imported: 1\nrefused /twice/b: the key appears more than once in the file, with different values\n"
     )
 
 

@@ -23,9 +23,7 @@ def etcd(tmp_path_factory):
     """The etcd address of a cluster, and a store for its keys."""
     (port,) = free_ports(1)
     with (
-        own_node(
-            tmp_path_factory.mktemp("etcd") / "data", threads=False, etcd_listen=f"127.0.0.1:{port}"
-        ) as node,
+        own_node(tmp_path_factory.mktemp("etcd") / "data", threads=False, etcd_listen=f"127.0.0.1:{port}") as node,
         MetadataStore(node.endpoint, raw=True) as store,
     ):
         source = EtcdSource(f"127.0.0.1:{port}", 5_000)

@@ -114,9 +114,7 @@ def test_restore_writes_ordinary_revisions_that_a_watch_receives(tell, store, p,
     ("response", "options", "code"),
     [(b"", (), 1), (b"\n", (), 1), (b"no\n", (), 1), (b"y\n", ("--dry-run", "--yes"), 0)],
 )
-def test_nothing_is_written_without_confirmation(
-    tell, store, p, typing, monkeypatch, response, options, code
-):
+def test_nothing_is_written_without_confirmation(tell, store, p, typing, monkeypatch, response, options, code):
     revision, _ = damage(store, p)
     damaged = state(store, p)
     typing(response)
@@ -246,9 +244,7 @@ def test_counters_never_move_back_and_users_stay(run, other):
     assert (store.get("/counters/ordinary").raw, store.users(), store.count("/users/")) == (b"7", {}, 0)
 
 
-def test_an_interrupted_restore_continues_after_its_revision_is_compacted(
-    run, other, monkeypatch, checkpoints
-):
+def test_an_interrupted_restore_continues_after_its_revision_is_compacted(run, other, monkeypatch, checkpoints):
     endpoint, store = other
     revision, before = fill(store, "/k/", 500), state(store, "/k/")
     store.delete_prefix("/k/")
@@ -282,9 +278,7 @@ def test_an_interrupted_restore_continues_after_its_revision_is_compacted(
 def write_legacy_checkpoint(store, prefix, revision, names):
     """Write the file as release 0.3.0 did, with these keys of the revision."""
     records = [store.get(prefix + name, revision=revision) for name in names]
-    content = b"".join(
-        msgpack.packb((bytes_of(each.key), each.raw, 0, each.mod_revision, False)) for each in records
-    )
+    content = b"".join(msgpack.packb((bytes_of(each.key), each.raw, 0, each.mod_revision, False)) for each in records)
     path = Checkpoint(store.status()["cluster_id"], prefix.encode(), False, revision).path
     path.parent.mkdir(parents=True, exist_ok=True)
     path.write_bytes(content + hashlib.sha256(content).digest())
@@ -449,9 +443,7 @@ def test_history_starts_after_the_compaction(run, other):
         (("cas",), ("1",), b""),
     ],
 )
-def test_an_empty_stdin_is_stored_with_a_warning_whose_command_undoes_it(
-    tell, store, typing, key, command, old, given
-):
+def test_an_empty_stdin_is_stored_with_a_warning_whose_command_undoes_it(tell, store, typing, key, command, old, given):
     store.put(key, b"1")
     typing(given)
     done = tell(*command, "--", key, *old, "-")

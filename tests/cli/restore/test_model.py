@@ -93,9 +93,7 @@ class Scenario:
 
     def transact(self, changes=None):
         changes = changes or self._random_changes()
-        steps = [
-            Key(key).put(new[0], lease=new[1]) if new else Key(key).delete() for key, new in changes.items()
-        ]
+        steps = [Key(key).put(new[0], lease=new[1]) if new else Key(key).delete() for key, new in changes.items()]
         self.store.txn(when().then(*steps))
         self.model.write(changes)
 
@@ -252,14 +250,10 @@ class Scenario:
             return
         changes, skipped = model.plan(wanted, prefix, is_same_cluster=is_same_cluster, **flags)
         preview = self._command(*command, "--dry-run").json
-        assert {
-            key: reason for reason, keys in preview["skipped"].items() for key in keys_in(keys)
-        } == skipped
+        assert {key: reason for reason, keys in preview["skipped"].items() for key in keys_in(keys)} == skipped
         assert keys_in(preview["create"] + preview["change"] + preview["delete"]) == set(changes)
         before = model.revision
-        is_undisturbed = self._apply(
-            command, changes, rng.choice((None, None, self.end_lease, self.transact))
-        )
+        is_undisturbed = self._apply(command, changes, rng.choice((None, None, self.end_lease, self.transact)))
         if is_undisturbed and not preview["undo_limits"]:
             self._undo(before)
 

@@ -238,9 +238,7 @@ def test_a_deleted_key_is_listed_and_restored_only_if_it_is_still_as_shown(answe
     assert [(each["kind"], each["value"]["bytes"]) for each in versions] == [
         ("delete", 0), ("put", 1), ("put", len(long)),
     ]  # fmt: skip
-    assert [each["id"] for each in answers.deleted({"prefix": "/ui/", "text": "GONE"})["entries"]] == [
-        key.hex()
-    ]
+    assert [each["id"] for each in answers.deleted({"prefix": "/ui/", "text": "GONE"})["entries"]] == [key.hex()]
     change = name | {"at": str(versions[2]["at"]), "revision": "0"}
     assert answers.version(change)["value"]["text"] == long.decode()
     answers.restore(change)
@@ -308,9 +306,7 @@ def test_a_restore_does_not_move_a_counter_back(answers, store):
     last = store.allocate_monotonic_id("ui")
     newest, older = answers.history({"key": "/counters/ui"})["versions"][:2]
     with pytest.raises(DanubeRaftError, match="counter"):
-        answers.restore(
-            {"key": "/counters/ui", "at": str(older["at"]), "revision": str(newest["mod_revision"])}
-        )
+        answers.restore({"key": "/counters/ui", "at": str(older["at"]), "revision": str(newest["mod_revision"])})
     assert store.allocate_monotonic_id("ui") == last + 1
 
 

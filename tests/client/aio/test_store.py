@@ -177,9 +177,7 @@ async def test_a_request_that_is_cancelled_before_it_left_never_leaves(node):
         assert [put[wire.ARGS + 1] for put in node.of("put")] == [b"9"]
 
 
-async def test_a_task_that_is_cancelled_while_it_waits_for_its_turn_leaves_the_turn_to_others(
-    node, monkeypatch
-):
+async def test_a_task_that_is_cancelled_while_it_waits_for_its_turn_leaves_the_turn_to_others(node, monkeypatch):
     monkeypatch.setattr(async_pool, "WRITES_MAX", 1)
     async with AsyncMetadataStore(node.endpoint) as store:
         node.script.append(HOLD)
@@ -453,9 +451,7 @@ async def test_rubbish_disturbs_nothing_else_in_the_loop(node, monkeypatch):
     assert troubles == []
 
 
-async def test_a_write_that_was_sent_stays_uncertain_when_there_is_no_room_for_another_socket(
-    node, monkeypatch
-):
+async def test_a_write_that_was_sent_stays_uncertain_when_there_is_no_room_for_another_socket(node, monkeypatch):
     monkeypatch.setattr(call, "ATTEMPT_MS", 250)
     node.script += [LOST] * 9
 

@@ -21,9 +21,7 @@ def messages():
     gc.collect()
     with warnings.catch_warnings(record=True) as records:
         warnings.simplefilter("always")
-        yield lambda: [
-            str(record.message) for record in records if "AsyncMetadataStore" in str(record.message)
-        ]
+        yield lambda: [str(record.message) for record in records if "AsyncMetadataStore" in str(record.message)]
 
 
 async def collect_until(condition):

@@ -201,9 +201,7 @@ def test_a_late_refusal_settles_its_own_attempt():
         talk.call.next(talk.now)
 
 
-@pytest.mark.parametrize(
-    "error", [errors.InvalidArgument("bad"), errors.Compacted("gone", 7), errors.LeaseNotFound()]
-)
+@pytest.mark.parametrize("error", [errors.InvalidArgument("bad"), errors.Compacted("gone", 7), errors.LeaseNotFound()])
 def test_a_refusal_of_the_command_itself_is_final_at_once(error):
     talk = Dialogue()
     talk.send()
@@ -458,9 +456,7 @@ def test_a_write_in_flight_is_never_repeated_in_another_cluster():
     session.use(11)
     assert session.token == (11, 0)
     write.wait()
-    with pytest.raises(
-        errors.Uncertain, match="was for cluster 9, but the client has switched to cluster 11"
-    ):
+    with pytest.raises(errors.Uncertain, match="was for cluster 9, but the client has switched to cluster 11"):
         write.call.next(write.now)
     with pytest.raises(errors.ClusterIdMismatch):
         read.call.next(write.now)
@@ -554,7 +550,10 @@ def test_a_request_over_the_limit_is_refused_before_it_is_sent():
 
 
 def test_a_retry_that_has_grown_over_the_limit_does_not_deny_the_first_attempt():
-    """The second attempt is longer by one byte, that of its request id. The write may have been applied, so it must not count as refused."""
+    """The second attempt is longer by one byte, that of its request id.
+
+    The write may have been applied, so it must not count as refused.
+    """
     session = ClientSession(client_id=5)
     while session.request_id() < 125:
         pass
@@ -577,9 +576,7 @@ def refused(talk):
         if send is None:
             talk.now = talk.call.wait_until
         else:
-            talk.call.unreachable(
-                send.endpoint, talk.now, "b:2 needs a key" if send.endpoint == "b:2" else ""
-            )
+            talk.call.unreachable(send.endpoint, talk.now, "b:2 needs a key" if send.endpoint == "b:2" else "")
 
 
 @pytest.mark.parametrize("answered", [False, True])
@@ -603,9 +600,7 @@ def endpoints_with_leader(place):
 
 def sent_to(endpoints, op, now, is_quiet=True):
     """Where a request goes. It is answered 2 ms later."""
-    call = Call(
-        ClientSession(), endpoints, op, ("/k", b"v") if op == "put" else ("/k",), now, is_quiet=is_quiet
-    )
+    call = Call(ClientSession(), endpoints, op, ("/k", b"v") if op == "put" else ("/k",), now, is_quiet=is_quiet)
     attempt = call.next(now)
     call.sent(now)
     call.receive((1, attempt.request_id, 0, 77, 1, 1, 5, 5, 1, None), now + 2)
@@ -616,10 +611,7 @@ def sent_to(endpoints, op, now, is_quiet=True):
 def test_a_quiet_client_writes_at_the_leader_and_reads_at_its_own_node():
     """A read right after the write goes to the leader, too: the other nodes may not have the write yet."""
     endpoints = endpoints_with_leader(1)
-    sent = [
-        (now, op, sent_to(endpoints, op, now))
-        for now, op in [(0, "get"), (0, "put"), (5, "get"), (40, "get")]
-    ]
+    sent = [(now, op, sent_to(endpoints, op, now)) for now, op in [(0, "get"), (0, "put"), (5, "get"), (40, "get")]]
     assert sent == [(0, "get", 0), (0, "put", 1), (5, "get", 1), (40, "get", 0)]
 
 

@@ -87,7 +87,8 @@ class Workload:
         self._written += count
         has_completed = self._timer.run(lambda: send(values))
         for key, value in values.items():
-            # An acknowledged write carries a low-water mark that keeps every interrupted write from being applied later.
+            # An acknowledged write carries a low-water mark that keeps every interrupted write from being applied
+            # later.
             self._possible[key] = {value} if has_completed else {value, *self._possible[key]}
         self.acknowledged.update(values.values() if has_completed else ())
 
@@ -158,9 +159,7 @@ def test_random_operations_with_signals_match_the_model(danube_node, monkeypatch
         with observer.watch("/k/", from_revision=first) as watch:
             history = drain(watch, last)
     assert workload.interrupts > 0
-    assert [(event.revision, event.key) for event in events] == [
-        (each.revision, each.key) for each in history
-    ]
+    assert [(event.revision, event.key) for event in events] == [(each.revision, each.key) for each in history]
     applied = Counter(event.value for event in history)
     assert set(applied.values()) <= {1}
     assert workload.acknowledged <= set(applied)

@@ -89,9 +89,7 @@ def test_a_finalizer_in_the_driver_may_use_the_store(node, threads, monkeypatch)
     assert written[0] == 1
 
 
-def test_an_exception_in_the_driver_fails_the_other_requests_as_uncertain(
-    node, threads, patient, monkeypatch
-):
+def test_an_exception_in_the_driver_fails_the_other_requests_as_uncertain(node, threads, patient, monkeypatch):
     def killed(*_):
         raise SystemExit
 

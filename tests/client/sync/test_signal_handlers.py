@@ -33,7 +33,8 @@ def interrupted(work, handler, every=1, where=""):
     def look(frame, event, argument):
         nonlocal count
         path, line = frame.f_code.co_filename, frame.f_lineno
-        # A `with` is traced once more where its block ends. Python calls no handler between that and the release of a lock.
+        # A `with` is traced once more where its block ends. Python calls no handler between that and the release of a
+        # lock.
         if where not in path or linecache.getline(path, line).lstrip().startswith("with "):
             return look
         # After the outermost return, the result belongs to the caller.
@@ -213,9 +214,7 @@ def test_ctrl_c_in_a_bulk_write_does_not_block_later_writes(node, monkeypatch):
                     raise KeyboardInterrupt
 
             try:
-                interrupted(
-                    partial(store.put_many, {"/a": 1, "/b": 2}), handler, where="/danube_raft/client/"
-                )
+                interrupted(partial(store.put_many, {"/a": 1, "/b": 2}), handler, where="/danube_raft/client/")
             except KeyboardInterrupt:
                 assert [store.put(f"/{at}", 1).version for _ in range(3)] == [1, 2, 3]
             else:

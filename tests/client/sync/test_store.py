@@ -237,7 +237,10 @@ def _held(node, store, threads):
 
 
 def test_writes_go_on_beside_one_without_an_answer_as_far_as_nodes_accept(node, make, monkeypatch, threads):
-    """If the node refused it, it would refuse the retry of the oldest write as well. So the write that is too far ahead waits here."""
+    """If the node refused it, it would refuse the retry of the oldest write as well.
+
+    So the write that is too far ahead waits here.
+    """
     monkeypatch.setattr(limits, "SESSION_SERIALS", 8)
     monkeypatch.setattr(call, "ATTEMPT_MS", 20_000)
     with make(node.endpoint, timeout_ms=20_000) as store:

@@ -57,9 +57,7 @@ def test_it_begins_after_the_revision_at_which_it_was_opened(node, store):
 
 
 def test_the_options_go_to_the_node(node, store):
-    with store.watch(
-        ["/a", "/b"], from_revision=4, prev=True, keys_only=True, puts=False, latest=True
-    ) as watch:
+    with store.watch(["/a", "/b"], from_revision=4, prev=True, keys_only=True, puts=False, latest=True) as watch:
         opened(node, watch)
         prefixes, start, _, *flags = node.of("watch")[0][wire.ARGS :]
         assert (prefixes, start, flags) == (("/a", "/b"), 4, [True, True, False, True, True])

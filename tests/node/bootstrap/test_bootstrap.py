@@ -128,14 +128,8 @@ def test_a_node_with_another_list_is_named_with_both_lists():
     three.start(("h2:1", "h3:1"))
     world.run_for(MINUTE_MS)
     assert not world.completed
-    assert (
-        f"h3:1 (node {three.node_id}) has the seed nodes h2:1,h3:1, but this node has h1:1,h2:1,h3:1"
-        in one.waiting
-    )
-    assert (
-        f"h2:1 (node {two.node_id}) has the seed nodes h1:1,h2:1,h3:1, but this node has h2:1,h3:1"
-        in three.waiting
-    )
+    assert f"h3:1 (node {three.node_id}) has the seed nodes h2:1,h3:1, but this node has h1:1,h2:1,h3:1" in one.waiting
+    assert f"h2:1 (node {two.node_id}) has the seed nodes h1:1,h2:1,h3:1, but this node has h2:1,h3:1" in three.waiting
     three.crash()
     three.start(("h3:1", "h2:1", "h1:1"))
     one_cluster(world)
@@ -218,8 +212,7 @@ def test_two_nodes_with_one_address_for_clients_are_named():
     world.run_for(SOON_MS)
     assert not world.completed
     assert (
-        f"all advertise {one.config.client_address}: waiting for each to have its own client_advertise"
-        in three.waiting
+        f"all advertise {one.config.client_address}: waiting for each to have its own client_advertise" in three.waiting
     )
 
 
@@ -397,9 +390,7 @@ def test_a_lost_initialiser_holds_those_who_promised_until_they_are_emptied():
     world = World(14, node_ids=[10, 20, 30])
     one, two, three = world.hosts
     all_start(world)
-    assert world.run(
-        lambda: two.ledger.founding() is not None and three.ledger.founding() is not None, SOON_MS
-    )
+    assert world.run(lambda: two.ledger.founding() is not None and three.ledger.founding() is not None, SOON_MS)
     one.crash()
     assert not one.cluster_id
     one.wipe(40)
@@ -408,8 +399,7 @@ def test_a_lost_initialiser_holds_those_who_promised_until_they_are_emptied():
     assert not world.completed
     for host in (two, three):
         assert (
-            "waiting for h1:1 (node 10) to bootstrap the cluster; node 40 now responds at that address"
-            in host.waiting
+            "waiting for h1:1 (node 10) to bootstrap the cluster; node 40 now responds at that address" in host.waiting
         )
         assert "empty this node's data directory" in host.waiting
     assert one.waiting == "waiting for node 10 to bootstrap the cluster"
@@ -422,9 +412,7 @@ def test_a_lost_initialiser_holds_those_who_promised_until_they_are_emptied():
 
 def bind_to_own_plan(world, host, cluster_id):
     """Simulate a host that created its plan while the other hosts were unreachable."""
-    members = sorted(
-        Member(other.node_id, VOTER, other.address, other.config.client_address) for other in world.hosts
-    )
+    members = sorted(Member(other.node_id, VOTER, other.address, other.config.client_address) for other in world.hosts)
     packed = pack_configuration(Configuration(tuple(members)))
     host.ledger.promise(Founding(cluster_id, host.node_id, packed, 1))
 
@@ -467,9 +455,7 @@ def trouble(world, steps):
     chance = world.random
     for _ in range(steps):
         host = chance.choice(world.hosts)
-        kind = chance.choices(
-            ["start", "crash", "wipe", "list", "plan", "cut", "heal"], [20, 8, 2, 1, 4, 4, 6]
-        )[0]
+        kind = chance.choices(["start", "crash", "wipe", "list", "plan", "cut", "heal"], [20, 8, 2, 1, 4, 4, 6])[0]
         if kind == "start" and not host.up:
             host.start()
         elif kind == "crash" and host.up:
@@ -529,11 +515,7 @@ def come_to_rest(world, seed, lists):
                 host.start()
     for host in world.hosts:
         # A node with a different list may have split off permanently, in which case the others can only report it.
-        apart = (
-            "danube-raft members add" in host.waiting
-            or " already)" in host.waiting
-            or (lists and host.waiting)
-        )
+        apart = "danube-raft members add" in host.waiting or " already)" in host.waiting or (lists and host.waiting)
         assert host.cluster_id or apart, (seed, host.waiting)
         assert not host.lied
 
@@ -593,9 +575,7 @@ def prepare(node, sender, message):
         (20, pack_configuration(Configuration((ME, OTHER), (10,))), "must contain only voters"),
         (
             20,
-            pack_configuration(
-                Configuration((ME, OTHER, *[Member(n, VOTER, f"h{n}:1", "") for n in range(21, 27)]))
-            ),
+            pack_configuration(Configuration((ME, OTHER, *[Member(n, VOTER, f"h{n}:1", "") for n in range(21, 27)]))),
             "must contain only voters",
         ),
     ],
@@ -697,9 +677,7 @@ def test_only_the_promised_cluster_is_joined_and_only_once_it_runs():
     ledger = MemoryLedger(10)
     ledger.promise(Founding(77, 20, GOOD, 1))
     node = Forming(CONFIG, ledger, random.Random(1).randrange, lambda: 5)
-    for step, (cluster_id, initialised, node_id) in enumerate(
-        [(66, True, 30), (77, False, 20), (77, False, 30)]
-    ):
+    for step, (cluster_id, initialised, node_id) in enumerate([(66, True, 30), (77, False, 20), (77, False, 30)]):
         hears(node, asks(node, 300 * step), cluster_id, initialised=initialised, node_id=node_id)
         assert not node.done
         assert node.waiting.startswith("waiting for h2:1 (node 20) to bootstrap the cluster")

@@ -57,9 +57,7 @@ def test_a_leader_appends_a_forwarded_batch_once_however_often_it_comes():
     for _ in range(3):
         node.hear(3, peer.ForwardBatch((3, 1, 1), b"batch"))
     entries = [entry for write in node.take(local.Write) for entry in write.entries]
-    assert [(entry.kind, entry.origin, entry.payload) for entry in entries] == [
-        (KIND_BATCH, (3, 1, 1), b"batch")
-    ]
+    assert [(entry.kind, entry.origin, entry.payload) for entry in entries] == [(KIND_BATCH, (3, 1, 1), b"batch")]
     node.hear(3, peer.ForwardBatch((3, 2, 1), b"after a restart"), boot_epoch=2)
     assert len(node.take(local.Write)) == 1, "a new boot epoch counts anew"
 

@@ -279,9 +279,7 @@ def test_who_begins_gets_the_one_that_was_made_in_place_of_another(tmp_path, mem
 
 # ---------------------------------------------------------------- three nodes
 
-SMALL = replace(
-    Config(), snapshot_log_bytes=2_000, snapshot_tail_entries=2, snapshot_chunk_bytes=400, digest_ms=0
-)
+SMALL = replace(Config(), snapshot_log_bytes=2_000, snapshot_tail_entries=2, snapshot_chunk_bytes=400, digest_ms=0)
 
 
 def spoilt(node, how):

@@ -68,9 +68,7 @@ def test_follower_accepts_nothing_until_the_check_passes():
 def test_follower_exits_if_the_leader_has_another_history(outline):
     node = follower()
     node.hear_exactly(1, APPEND)
-    with pytest.raises(
-        HistoryConflict, match=r"another history, and conflicts with the log of the leader \(node 1\)"
-    ):
+    with pytest.raises(HistoryConflict, match=r"another history, and conflicts with the log of the leader \(node 1\)"):
         reply(node, read_outline(node), **outline)
     assert node.peek(local.Write) == []
 
@@ -177,9 +175,7 @@ def test_follower_never_accepts_old_leader_with_a_shorter_log_in_its_term(differ
 
 def request_outline(leader, follower_chain):
     """Node 3 compares its log of one entry with the leader's. Returns the leader's reply."""
-    follower_starts, own_starts = (
-        pack_term_starts([TermStart(1, 1, chain)]) for chain in (follower_chain, CHAIN)
-    )
+    follower_starts, own_starts = (pack_term_starts([TermStart(1, 1, chain)]) for chain in (follower_chain, CHAIN))
     for _ in range(2):
         leader.hear(3, peer.CompareLog(7, 1, follower_starts, 1, 1, follower_chain))
     (job,) = leader.take(local.GetOutline)

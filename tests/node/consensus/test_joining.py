@@ -25,9 +25,7 @@ ELSEWHERE = "127.0.0.1:99"
 def written(node):
     """The members of each configuration that the node has appended."""
     entries = [entry for write in node.take(local.Write) for entry in write.entries]
-    return [
-        unpack_configuration(entry.payload).members for entry in entries if entry.kind == KIND_CONFIGURATION
-    ]
+    return [unpack_configuration(entry.payload).members for entry in entries if entry.kind == KIND_CONFIGURATION]
 
 
 def test_a_node_that_joins_finds_a_leader_that_has_moved_meanwhile():
@@ -41,9 +39,7 @@ def test_a_node_that_joins_finds_a_leader_that_has_moved_meanwhile():
     ):
         node.advance(ASK_MS)
         assert asked in {question.address for question in node.take(Question)}
-        info = peer.NodeInfo(
-            sender, CLUSTER, member.raft_addr, member.client_addr, (), True, 3, 1, members, 20
-        )
+        info = peer.NodeInfo(sender, CLUSTER, member.raft_addr, member.client_addr, (), True, 3, 1, members, 20)
         header = peer.Header(CLUSTER, sender, 4, 1, 1)
         node.receive(QUESTIONS, FromPeer((asked.encode(),), header, info))
     node.take(Question)

@@ -22,9 +22,7 @@ def change(node, action, address, *, learner=False):
         node.receive(KV, local.LeaderRequest(request, ("change_members", action, address, learner, "", True)))
         for _ in range(2):  # a change of voters takes two entries
             for other in (1, 3):
-                node.hear(
-                    other, peer.AppendReply(True, node.handler.report(node.now)["last_index"], 0, 0, True)
-                )
+                node.hear(other, peer.AppendReply(True, node.handler.report(node.now)["last_index"], 0, 0, True))
     reply = node.take(local.LeaderResult)[-1]
     code, answer = reply.answer
     assert code == 0, answer
@@ -52,9 +50,7 @@ def test_a_removed_node_that_still_sends_join_does_not_return():
     node = SteppedConsensus()
     node.lead()
     node.hear(1, peer.AppendReply(True, 2, 0, 0, True))
-    node.receive(
-        KV, local.LeaderRequest(1, ("change_members", "remove", MEMBERS[2].raft_addr, False, "", False))
-    )
+    node.receive(KV, local.LeaderRequest(1, ("change_members", "remove", MEMBERS[2].raft_addr, False, "", False)))
     (reply,) = node.take(local.LeaderResult)
     assert reply.answer[0] == 0, reply
     node.hear(1, peer.AppendReply(True, 3, 0, 0, True))
@@ -213,9 +209,7 @@ def test_a_refused_transfer_says_what_a_leader_needs():
     node.receive(KV, local.LeaderRequest(1, ("change_members", "transfer", "1", False, "", False)))
     node.take(local.LeaderResult)
     said = refusal(node, "transfer", "3", False, "", False)
-    assert (
-        said == "a leadership transfer to 127.0.0.1:1 (node 1) is in progress; try again when it has finished"
-    )
+    assert said == "a leadership transfer to 127.0.0.1:1 (node 1) is in progress; try again when it has finished"
 
 
 def request_change(node, action, member, force=False):

@@ -189,7 +189,10 @@ def test_a_leap_of_terms_is_refused(node):
 
 
 def test_a_removed_leader_still_hands_leadership_over(node):
-    """It leads until its removal is committed. Without its last message the others would wait for an election timeout."""
+    """It leads until its removal is committed.
+
+    Without its last message the others would wait for an election timeout.
+    """
     node.follow(3)
     left = pack_configuration(Configuration(KEYED[:2]))
     entry = Entry(2, 2, KIND_CONFIGURATION, 0, 0, NO_ORIGIN, left)

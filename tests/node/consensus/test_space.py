@@ -27,9 +27,7 @@ ROOM = local.FreeSpace(10_000 * MIB)
 def test_the_log_writer_looks_now_and_then_and_sleeps_in_between():
     free = [3 * MIB, 2 * MIB, 1 * MIB]
     stage = SnapshotStage(MemorySnapshots(MemoryFolder(), 7), 7)
-    writer = LogWriter(
-        Boot(Config(), Identity(1, 7, 1)), MemoryLog(), MemoryMark(), stage, free_bytes=lambda: free[0]
-    )
+    writer = LogWriter(Boot(Config(), Identity(1, 7, 1)), MemoryLog(), MemoryMark(), stage, free_bytes=lambda: free[0])
     writer.start(1_000)
     writer.turn(1_000)
     assert writer.outbox[1:] == [(CONSENSUS, local.FreeSpace(3 * MIB))]

@@ -219,8 +219,6 @@ def test_diverged_node_requests_a_snapshot_instead_of_replaying_its_log():
 
 
 def test_diverged_sole_voter_exits():
-    alone = recovered(last=20, term=2)._replace(
-        configurations=((1, pack_configuration(Configuration(MEMBERS[1:2]))),)
-    )
+    alone = recovered(last=20, term=2)._replace(configurations=((1, pack_configuration(Configuration(MEMBERS[1:2]))),))
     with pytest.raises(Corrupt, match=r"diverged at or before entry 18.*only voter"):
         diverged_node(recovered=alone)

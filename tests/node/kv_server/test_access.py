@@ -250,9 +250,7 @@ def test_a_foreign_lease_looks_as_if_there_were_none(node):
             number += 1
             node.ask(op, number, *args, key=key)
             node.settle()
-            assert [(reply[0], reply[3]) for reply in node.replies(number)] == [
-                (errors.LeaseNotFound.code, lease)
-            ]
+            assert [(reply[0], reply[3]) for reply in node.replies(number)] == [(errors.LeaseNotFound.code, lease)]
     node.ask("lease_keep_alive", 2, (*leases, 99), key=key)
     node.ask("lease_list", 3, key=key)
     node.ask("lease_list", 4, key=owner)
@@ -320,8 +318,7 @@ def test_refusals_are_counted_and_logged_but_not_without_end(node, caplog):
     lines = [record.getMessage() for record in caplog.records]
     assert len(lines) == LINES_MAX + 2
     assert (
-        lines[0]
-        == "access denied: user viewer may not write /a\\nforged; it may not access any key (key owner host)"
+        lines[0] == "access denied: user viewer may not write /a\\nforged; it may not access any key (key owner host)"
     )
     assert lines[LINES_MAX] == f"denied access for {100 - LINES_MAX} more requests"
     assert "canary" not in caplog.text

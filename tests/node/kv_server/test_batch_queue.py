@@ -34,9 +34,7 @@ def test_requests_of_one_turn_become_one_batch_of_the_same_bytes():
     put(batches, 1)
     put(batches, 2)
     (propose,) = batches.flush(0)
-    assert propose == Propose(
-        1, pack_batch((command("put", "/k1", b"v" * 10), command("put", "/k2", b"v" * 10)))
-    )
+    assert propose == Propose(1, pack_batch((command("put", "/k1", b"v" * 10), command("put", "/k2", b"v" * 10))))
     assert list(batches.flush(1)) == []
 
 

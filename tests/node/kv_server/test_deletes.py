@@ -220,9 +220,7 @@ def cluster():
 
 def test_several_nodes_that_delete_the_same_return_the_same_total(cluster):
     """The client got no response within a second, and retried on the next node."""
-    numbers = {
-        node: node.send("delete_prefix", "/many/", client_id=7, serial=1) for node in cluster.nodes.values()
-    }
+    numbers = {node: node.send("delete_prefix", "/many/", client_id=7, serial=1) for node in cluster.nodes.values()}
     cluster.advance(300)
     for node, number in numbers.items():
         assert [(reply[2], *reply[7:]) for reply in node.take(number)] == [(0, MANY)]

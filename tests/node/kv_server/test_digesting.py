@@ -44,9 +44,7 @@ def sha(machine):
 
 def proposed(node):
     """Take the (operation, arguments…) that the node has proposed on its own behalf."""
-    commands = [
-        each for proposal in node.take(local.Propose) for each in unpack_batch(proposal.payload) if each
-    ]
+    commands = [each for proposal in node.take(local.Propose) for each in unpack_batch(proposal.payload) if each]
     return [(each[NAME], *each[ARGUMENTS:]) for each in commands]
 
 
@@ -229,9 +227,7 @@ def test_a_new_cluster_does_not_wait_for_its_feature_level(tmp_path):
 def test_a_new_cluster_with_a_large_state_makes_one_digest_at_a_time(tmp_path):
     """Otherwise the level would not rise in the first minute, because only the most recent digests can be compared."""
     node = serving(tmp_path, replace(CONFIG, digest_ms=600_000))
-    digests(node)._worker._begin = partial(
-        Sliced, encode=lambda _: iter(lambda: b"endless", b""), pause_ms=10
-    )
+    digests(node)._worker._begin = partial(Sliced, encode=lambda _: iter(lambda: b"endless", b""), pause_ms=10)
     node.hear(LEADER)
     assert proposed(node) == [("digest",)]
     node.commit(batch(2, payload("digest"), (1, 1, 1)))

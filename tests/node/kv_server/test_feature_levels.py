@@ -229,9 +229,7 @@ def test_joining_node_rejects_anonymous_writes_below_level_3(tmp_path):
 
 
 @pytest.mark.parametrize("level", [2, 3])
-@pytest.mark.parametrize(
-    "command", [("lease_keep_alive", (1,)), ("lease_revoke", 1), ("lease_time_to_live", 1, True)]
-)
+@pytest.mark.parametrize("command", [("lease_keep_alive", (1,)), ("lease_revoke", 1), ("lease_time_to_live", 1, True)])
 def test_lease_keys_are_checked_on_arrival_below_level_4(tmp_path, level, command):
     node = KeyedKv(tmp_path)
     node.machine.use_level(level)

@@ -109,15 +109,16 @@ def test_one_long_entry_reports_its_progress(node, monkeypatch):
     times = iter(range(0, 1_000 * PROGRESS_NS, PROGRESS_NS // 4))
     monkeypatch.setattr(node.kv, "_stopwatch", lambda: next(times))
     node.commit(NOOP, *[put(index, f"/k{index}") for index in range(2, 26)])
-    monkeypatch.setattr(
-        node.kv.snapshots.files, "report", lambda: reports.append(len(node.machine.history.records))
-    )
+    monkeypatch.setattr(node.kv.snapshots.files, "report", lambda: reports.append(len(node.machine.history.records)))
     node.commit(batch(26, payload("delete_prefix", "/k")))
     assert reports == [16, 8, 0]
 
 
 def test_clients_are_heard_while_a_long_entry_is_applied(node):
-    """They are served in order in the next iteration, which follows immediately. Excess messages stay with the sender."""
+    """They are served in order in the next iteration, which follows immediately.
+
+    Excess messages stay with the sender.
+    """
     node.hear(FOLLOWER, local.ReadReady(FIRST_ROUND, 0))
     arrived = [FromClient(ENVELOPE, pack_request("get", number, "/k")) for number in (1, 2)]
     node.kv.postpone(lambda: (arrived.pop(0),) if arrived else None)

@@ -60,7 +60,10 @@ def test_large_answers_to_writes_follow_in_the_next_turns_too(op, arguments):
 
 
 def test_answers_to_writes_wait_in_limited_number():
-    """A write completes when it is applied. If only writes were counted, responses could pile up behind a slow reader."""
+    """A write completes when it is applied.
+
+    If only writes were counted, responses could pile up behind a slow reader.
+    """
     node = node_with(1, size=300_000, turn_reply_max_bytes=1 << 20, waiting_max_commands=40)
     request = pack_request("txn", 1, (), (("get", "/k0000"),))
     waiting = []

@@ -115,9 +115,7 @@ def test_a_session_read_waits_for_the_revision(lines):
     node.settle()
     node.advance(1_300)
     node.ask("put", "/k", b"v")
-    assert lines == [
-        "slow request: get took 1300 ms, 1300 ms of it waiting for the revision that its client has seen"
-    ]
+    assert lines == ["slow request: get took 1300 ms, 1300 ms of it waiting for the revision that its client has seen"]
 
 
 def test_many_are_a_few_lines_and_a_number(lines):

@@ -73,9 +73,7 @@ def test_looking_is_no_load(node):
 
 
 def test_a_late_answer_counts_when_it_leaves_and_waiting_is_not_slow(node):
-    node.send(
-        "watch_poll", "/topics/", node.machine.revision, 60_000, envelope=host("poller"), timeout_ms=60_000
-    )
+    node.send("watch_poll", "/topics/", node.machine.revision, 60_000, envelope=host("poller"), timeout_ms=60_000)
     node.advance(3 * usage.WINDOW_MS)
     node.ask("put", "/topics/a/1", bytes(1_000))
     found = look(node)

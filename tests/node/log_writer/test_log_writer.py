@@ -351,9 +351,7 @@ def test_a_loss_ends_the_start_and_a_new_id_begins_with_what_is_left(log):
     forgetful = CountingLog()
     forgetful.mark = log.mark
     writer = over(forgetful)
-    with pytest.raises(
-        PromisesLost, match="the log is empty, but previously held entries up to 1 and term 4"
-    ):
+    with pytest.raises(PromisesLost, match="the log is empty, but previously held entries up to 1 and term 4"):
         writer.start(1)
     assert writer.outbox == []
     writer.close()
@@ -427,9 +425,7 @@ def test_snapshot_of_another_history_raises_history_conflict(log):
 def test_compare_entry_reports_only_a_stored_entry_that_differs(log):
     writer = started(log)
     turn(writer, write(1, entry(1), entry(2), hard_state=HardState(1, 5)), Purge(1, 0, b""))
-    jobs = [
-        CompareEntry(7, each) for each in (entry(2), entry(2, payload=b"other"), entry(1, payload=b"other"))
-    ]
+    jobs = [CompareEntry(7, each) for each in (entry(2), entry(2, payload=b"other"), entry(1, payload=b"other"))]
     assert turn(writer, *jobs) == [EntryCompared(7, differs) for differs in (False, True, False)]
 
 
@@ -487,9 +483,7 @@ def test_chunks_are_put_together_in_order_and_the_whole_has_its_name(log, source
     store = opened(tmp_path / "target")
     writer = started(log, snapshots=store)
     half = meta.size // 2
-    assert turn(writer, chunk_of(meta, whole, half, meta.size)) == [Staged(9, 1, 0, False)], (
-        "not the next one"
-    )
+    assert turn(writer, chunk_of(meta, whole, half, meta.size)) == [Staged(9, 1, 0, False)], "not the next one"
     assert turn(writer, chunk_of(meta, whole, 0, half)) == [Staged(9, 1, half, False)]
     assert store.newest().candidates == []
     assert turn(writer, chunk_of(meta, whole, 0, half)) == [Staged(9, 1, half, False)], "that is here"

@@ -91,9 +91,7 @@ def test_the_process_that_was_killed_is_named_and_not_those_that_lost_it(family,
     killed = family.add("kv-server", KILLED, None)
     first.process.wait()
     supervisor._children += family.children
-    assert supervisor._why_ended(first) == (
-        f"kv-server (pid {killed.process.pid}) terminated: killed by SIGKILL"
-    )
+    assert supervisor._why_ended(first) == (f"kv-server (pid {killed.process.pid}) terminated: killed by SIGKILL")
     supervisor._children.clear()
 
 

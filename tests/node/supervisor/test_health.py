@@ -115,9 +115,7 @@ def test_a_node_whose_processes_ended_is_neither_until_they_are_back(seen):
 def test_a_node_that_loads_much_data_says_how_far_it_is(seen):
     kv = seen.processes[KV]
     kv.progressed(seen.now, "reading the snapshot: 40 of 900 MiB")
-    assert seen.reasons() == ["kv-server is reading the snapshot: 40 of 900 MiB"], (
-        "a leader's, while the node runs"
-    )
+    assert seen.reasons() == ["kv-server is reading the snapshot: 40 of 900 MiB"], "a leader's, while the node runs"
     kv.ready = False
     assert seen.reasons() == ["kv-server is reading the snapshot: 40 of 900 MiB"]
     assert seen.node.requests == [], "nobody would answer"
@@ -152,9 +150,7 @@ def test_an_overloaded_node_is_ready(seen):
     assert seen.reasons() == []
 
 
-@pytest.mark.parametrize(
-    "error", [NoLeader("no leader confirmed the read"), Timeout("it was not applied here")]
-)
+@pytest.mark.parametrize("error", [NoLeader("no leader confirmed the read"), Timeout("it was not applied here")])
 def test_what_a_client_is_told_is_the_reason(seen, error):
     seen.node.script.append(error)
     assert seen.reasons() == [error.message]
@@ -178,9 +174,7 @@ def test_a_node_without_a_leader_names_the_members_that_it_waits_for(seen):
     seen.processes[KV].ready = True
     report["leader_id"] = 3
     seen.node.script.append(Timeout("it was not applied here"))
-    assert len(seen.reasons()) == 1, (
-        "a member that is missing does not keep a node with a leader from serving"
-    )
+    assert len(seen.reasons()) == 1, "a member that is missing does not keep a node with a leader from serving"
 
 
 def test_a_node_without_room_is_not_ready(seen):

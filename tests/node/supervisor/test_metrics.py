@@ -101,9 +101,7 @@ def test_the_numbers_are_those_of_the_node(watched):
     watched.tell()
     found = watched.samples()
     status = node.status()
-    assert (
-        found["has_leader"] == found["is_leader"] == found["leader_changes_total"] == found["watchers"] == 1
-    )
+    assert found["has_leader"] == found["is_leader"] == found["leader_changes_total"] == found["watchers"] == 1
     assert found["term"] == status["term"]
     assert found["commit_index"] == found["applied_index"] == status["commit_index"]
     assert found["last_index"] == status["commit_index"] + 1
@@ -180,9 +178,7 @@ def test_a_leader_reports_the_lag_of_each_peer(watched):
     watched.tell()
     members = [{"node_id": node_id, "lag_entries": lag} for node_id, lag in ((9, 4), (8, 0), (7, None))]
     watched.processes[1].report = {**watched.processes[1].report, "members": members}
-    found = {
-        labels["peer"]: value for name, labels, value in watched.labelled() if name == "peer_lag_entries"
-    }
+    found = {labels["peer"]: value for name, labels, value in watched.labelled() if name == "peer_lag_entries"}
     assert found == {"9": 4, "8": 0}
 
 
@@ -216,11 +212,7 @@ def test_buckets_are_cumulative_on_the_page(watched):
     for milliseconds in (0, 3, 3, 700, 60_000):
         histogram.observe(milliseconds * 1_000_000)
     watched.processes[0].report = {"log_fsync_seconds": histogram.report()}
-    found = {
-        labels["le"]: value
-        for name, labels, value in watched.labelled()
-        if name == "log_fsync_seconds_bucket"
-    }
+    found = {labels["le"]: value for name, labels, value in watched.labelled() if name == "log_fsync_seconds_bucket"}
     assert (found["0.0001"], found["0.0025"], found["0.005"], found["1.0"], found["10.0"]) == (1, 1, 3, 4, 4)
     assert found["+Inf"] == watched.samples()["log_fsync_seconds_count"] == 5
     assert watched.samples()["log_fsync_seconds_sum"] == pytest.approx(60.706)
@@ -228,8 +220,6 @@ def test_buckets_are_cumulative_on_the_page(watched):
 
 def test_diagnostics_have_the_time_of_the_last_failed_snapshot(watched):
     for wall_ms, failed in enumerate((0, 1, 2, 2), 100):
-        watched.view.reported(
-            watched.processes[2], {"snapshots_failed": failed, "digests_failed": 0}, wall_ms
-        )
+        watched.view.reported(watched.processes[2], {"snapshots_failed": failed, "digests_failed": 0}, wall_ms)
     assert watched.view.diagnostics()["snapshots_failed_at_ms"] == 102
     assert "digests_failed_at_ms" not in watched.view.diagnostics()

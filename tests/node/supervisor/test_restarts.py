@@ -169,9 +169,7 @@ def test_a_disk_that_failed_gets_one_more_chance():
     """The next start verifies the whole log. If the disk soon fails again, continuing would only lose more data."""
     restarts = restarts_of(Config())
     assert restarts.after(ending(10_000, DiskFailed("EIO"))) == 0
-    with pytest.raises(
-        DiskFailed, match="EIO; the disk also failed 250 s earlier, so the node stays down"
-    ) as caught:
+    with pytest.raises(DiskFailed, match="EIO; the disk also failed 250 s earlier, so the node stays down") as caught:
         restarts.after(ending(260_000, DiskFailed("EIO"), ready=11_000))
     assert caught.value.exit_code == 12
 

@@ -108,9 +108,7 @@ def test_a_restart_that_fails_because_the_machine_has_no_processes_left_is_repea
 
 def test_a_restart_that_fails_for_ever_is_a_crash_loop(restarted):
     restarted.refused = range(4, 1_000)
-    with pytest.raises(
-        CrashLoop, match=r"cannot start the log-writer: Resource temporarily unavailable; .*11 times"
-    ):
+    with pytest.raises(CrashLoop, match=r"cannot start the log-writer: Resource temporarily unavailable; .*11 times"):
         restarted.run()
     assert restarted.pauses[:5] == [0, 50, 100, 200, 400]
     assert len(restarted.pauses) == UNREADY_MAX
@@ -134,9 +132,7 @@ def test_a_disk_that_fails_the_supervisor_at_a_restart_gets_one_more_chance(fail
         assert restarted.run()[0] == 0
         assert restarted.pauses == [0, 50]
     else:
-        with pytest.raises(
-            DiskFailed, match=r"boot_epoch.json: Input/output error; .* so the node stays down"
-        ):
+        with pytest.raises(DiskFailed, match=r"boot_epoch.json: Input/output error; .* so the node stays down"):
             restarted.run()
     assert starts == 3
 

@@ -92,12 +92,7 @@ def waiting(saved):
 def settled(job):
     """The child, once it has finished its setup and is waiting."""
     child = psutil.Process(job.pid)
-    until(
-        lambda: (
-            child.name() == "dr-snapshot"
-            and child.nice() == min(psutil.Process().nice() + forked_job.NICE, 19)
-        )
-    )
+    until(lambda: child.name() == "dr-snapshot" and child.nice() == min(psutil.Process().nice() + forked_job.NICE, 19))
     return child
 
 

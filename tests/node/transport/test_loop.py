@@ -268,9 +268,7 @@ def test_a_port_learns_of_a_pause_before_it_is_read(context):
     far.send([local.ReadIndex(0)])
     handler = Reader()
     handler.timer = 1_000
-    readings = itertools.chain(
-        [0, 0], itertools.repeat(4_000)
-    )  # the third reading follows the wait for messages
+    readings = itertools.chain([0, 0], itertools.repeat(4_000))  # the third reading follows the wait for messages
     Loop(handler, {KV: near}, Config(), clock=lambda: next(readings)).run()
     assert calls[:2] == ["resume after 3000", "receive"]
     near.close()

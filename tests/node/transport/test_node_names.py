@@ -41,9 +41,7 @@ def context():
 def listen(context):
     """Opens the port of a node."""
     with ExitStack() as opened:
-        yield lambda address: opened.enter_context(
-            closing(PeerPort(context, Config(raft_listen=address), Counter()))
-        )
+        yield lambda address: opened.enter_context(closing(PeerPort(context, Config(raft_listen=address), Counter())))
 
 
 def arrives(sender, messages, port):
@@ -121,9 +119,7 @@ def test_an_address_that_is_none_is_one_line_in_the_log(context, caplog):
         for _ in range(2):
             assert LinkDown(6) in until(links.receive, "a refused attempt")
     (text,) = caplog.messages
-    assert text.startswith(
-        "cannot connect to no host:1 (node 6): not a valid host name; check raft_advertise"
-    )
+    assert text.startswith("cannot connect to no host:1 (node 6): not a valid host name; check raft_advertise")
 
 
 def test_a_name_server_that_does_not_answer_cuts_off_nobody_else(context, names, listen):
@@ -145,9 +141,7 @@ def listened(listen, address):
 
 @pytest.mark.parametrize("kind", [PeerLinks, SeedLink])
 @pytest.mark.parametrize("meanwhile", [[DEAD], []])
-def test_a_node_is_found_although_another_one_got_its_old_address(
-    context, names, listen, monkeypatch, meanwhile, kind
-):
+def test_a_node_is_found_although_another_one_got_its_old_address(context, names, listen, monkeypatch, meanwhile, kind):
     """Containers may restart in a different order. For a while, DNS may return the old address or none."""
     monkeypatch.setattr("danube_raft.node.transport.peers.LOOK_S", 0.05)
     (number,) = free_ports(1)

@@ -117,9 +117,7 @@ def test_a_stop_ends_the_wait_at_once_and_a_promise_binds_the_next_start(tmp_pat
     with held_data_dir(one, inheritable=False) as data_dir:
         data_dir.promise(Founding(77, 5, b"\x93\x90\x90\x90", 1))
         alone = replace(one, seed_nodes=())
-        with pytest.raises(
-            ConfigInvalid, match="has already agreed to join cluster 77: start it with its seed_nodes"
-        ):
+        with pytest.raises(ConfigInvalid, match="has already agreed to join cluster 77: start it with its seed_nodes"):
             belongs(alone, data_dir, ())
 
 

@@ -27,8 +27,7 @@ class Ballot(NamedTuple):
     def reached(self, values):
         """The highest value that a quorum has reached. A node without a value counts as 0."""
         return min(
-            sorted((values.get(each, 0) for each in half), reverse=True)[len(half) // 2]
-            for half in self._halves
+            sorted((values.get(each, 0) for each in half), reverse=True)[len(half) // 2] for half in self._halves
         )
 
     @property

@@ -19,14 +19,10 @@ def check_lives(events):
         before = alive.get(event[KEY])
         if event[VALUE] is None:
             if before is None:
-                raise Violation(
-                    f"delete event for an absent key: {event[KEY]} in revision {event[MOD_REVISION]}"
-                )
+                raise Violation(f"delete event for an absent key: {event[KEY]} in revision {event[MOD_REVISION]}")
             del alive[event[KEY]]
             continue
-        begun = (
-            (event[MOD_REVISION], 1) if before is None else (before[_CREATE_REVISION], before[VERSION] + 1)
-        )
+        begun = (event[MOD_REVISION], 1) if before is None else (before[_CREATE_REVISION], before[VERSION] + 1)
         if (event[_CREATE_REVISION], event[VERSION]) != begun:
             raise Violation(f"wrong version or create_revision: {event} after {before}")
         alive[event[KEY]] = event

@@ -48,9 +48,7 @@ def check_expiries(operations, archive, revisions, committed_at, drift_ppm):
         key, ttl_ms = operation.key, operation.ttl_ms
         if ttl_ms is not None and operation.outcome != REJECTED:
             shortest_ms[key] = min(ttl_ms, shortest_ms.get(key, ttl_ms))
-            granted = operation.outcome == OK and (
-                operation.kind != "compare_and_swap" or operation.result[0]
-            )
+            granted = operation.outcome == OK and (operation.kind != "compare_and_swap" or operation.result[0])
             if granted and key not in deleted and not key.startswith(prefixes):
                 grants.setdefault(key, []).append(operation)
     looked_at = 0

@@ -59,9 +59,7 @@ class WatchFrames:
 
 def _take_mark(subscription, mark, watch):
     if subscription.goes_on and mark >= subscription.revision:
-        raise Violation(
-            f"{mark} is marked complete before the rest of revision {subscription.revision}: {watch}"
-        )
+        raise Violation(f"{mark} is marked complete before the rest of revision {subscription.revision}: {watch}")
     subscription.complete = max(subscription.complete, mark)
 
 
@@ -69,14 +67,10 @@ def _take_events(subscription, events, last, more, watch):
     for _, record, _ in events:
         key, revision = record[KEY], record[MOD_REVISION]
         if revision <= subscription.complete:
-            raise Violation(
-                f"sent {key} of revision {revision} after {subscription.complete} was complete: {watch}"
-            )
+            raise Violation(f"sent {key} of revision {revision} after {subscription.complete} was complete: {watch}")
         if revision != subscription.revision:
             if subscription.goes_on:
-                raise Violation(
-                    f"revision {subscription.revision} was incomplete when {revision} arrived: {watch}"
-                )
+                raise Violation(f"revision {subscription.revision} was incomplete when {revision} arrived: {watch}")
             subscription.complete, subscription.revision = revision - 1, revision
             subscription.keys.clear()
         if key in subscription.keys:

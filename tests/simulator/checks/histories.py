@@ -30,9 +30,7 @@ EMPTY = State(0, frozenset())
 
 
 def state_of(machine):
-    return State(
-        machine.applied_index, frozenset(key for key in machine.history.records if key.startswith(PREFIX))
-    )
+    return State(machine.applied_index, frozenset(key for key in machine.history.records if key.startswith(PREFIX)))
 
 
 def stored_keys(disk, cluster_id):
@@ -98,9 +96,7 @@ class HistoryChecks:
     def _compare(self, one, other, *states):
         self.comparisons += 1
         older, newer = sorted(states, key=lambda state: state.applied_index)
-        differing = (
-            older.keys - newer.keys if older.applied_index < newer.applied_index else older.keys ^ newer.keys
-        )
+        differing = older.keys - newer.keys if older.applied_index < newer.applied_index else older.keys ^ newer.keys
         if differing:
             raise Violation(
                 f"two serving nodes differ: nodes {one} and {other}, at index {older.applied_index}, in {min(differing)}"

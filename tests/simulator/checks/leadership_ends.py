@@ -88,14 +88,10 @@ class LeadershipEnds:
             leader.ballot, leader.counted_from = ballot, now
         by_quorum = ballot.reached({**leader.heard, node: now})
         if now - max(leader.counted_from, by_quorum) > self._limit_us:
-            raise Violation(
-                f"node {node} is still leader {self._ago(by_quorum)} after a quorum was last heard"
-            )
+            raise Violation(f"node {node} is still leader {self._ago(by_quorum)} after a quorum was last heard")
         oldest = min(self._issued.get(node, {}).values(), default=now)
         if now - max(leader.counted_from, oldest) > self._limit_us:
-            raise Violation(
-                f"node {node} is still leader {self._ago(oldest)} after an unfinished disk write began"
-            )
+            raise Violation(f"node {node} is still leader {self._ago(oldest)} after an unfinished disk write began")
 
     def _ago(self, time):
         return f"{(self._now() - time) // MS} ms"

@@ -55,9 +55,7 @@ class LeaseObserver(Machine):
         holder = self.users.by_key.get(session[0]) if type(session) is tuple else None
         if holder is None or op not in ("put", "lease_keep_alive", "lease_revoke", "lease_time_to_live"):
             return None
-        lease_id = (
-            arguments[3] if op == "put" else arguments[0][0] if op == "lease_keep_alive" else arguments[0]
-        )
+        lease_id = arguments[3] if op == "put" else arguments[0][0] if op == "lease_keep_alive" else arguments[0]
         lease = self.leases.get(lease_id)
         keys = None if lease is None else tuple(lease.keys)
         return LeaseUse(op, holder.user, self.feature_level, keys) if lease_id else None
@@ -174,17 +172,16 @@ def check_logins(exchanges, committed, archive):
             keys = [key for key in PROBES if exchange.args[0] <= key < exchange.args[1]]
             for at, record in exchange.events:
                 counts["guarded_events"] += 1
-                if not any(
-                    each.may_read(exchange, keys) for each in models[indexes[record[MOD_REVISION]] : at + 1]
-                ):
-                    raise Violation(
-                        f"a watch delivers an event without the permission: {record} to {exchange}"
-                    )
+                if not any(each.may_read(exchange, keys) for each in models[indexes[record[MOD_REVISION]] : at + 1]):
+                    raise Violation(f"a watch delivers an event without the permission: {record} to {exchange}")
     return counts
 
 
 def _check_writes(exchanges, committed, counts):
-    """Returns the model at each index, and the index of each revision. The replay supplies only each command's outcome."""
+    """Returns the model at each index, and the index of each revision.
+
+    The replay supplies only each command's outcome.
+    """
     puts = {exchange.args[:2]: exchange for exchange in exchanges if exchange.op == "put"}
     machine, model = LeaseObserver(), Model()
     models, indexes, compacted = [model], {}, 0

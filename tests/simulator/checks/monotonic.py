@@ -52,9 +52,7 @@ class Monotonic:
         term, vote = fact.write.hard_state
         old_term, old_vote = self._stored.get(fact.node, (0, 0))
         if term < old_term or (term == old_term and old_vote not in (0, vote)):
-            raise Violation(
-                f"node {fact.node} replaces (term, vote) {(old_term, old_vote)} by {(term, vote)} on disk"
-            )
+            raise Violation(f"node {fact.node} replaces (term, vote) {(old_term, old_vote)} by {(term, vote)} on disk")
         self._stored[fact.node] = (term, vote)
 
     def _sent(self, fact):

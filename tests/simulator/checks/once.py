@@ -59,9 +59,7 @@ def check_once(operations, events):
         if not most[cause]:
             raise Violation(f"a stored value that no client wrote: {cause}")
         if len(revisions) > most[cause]:
-            raise Violation(
-                f"written {len(revisions)} times for {most[cause]} writes: {cause} in {revisions}"
-            )
+            raise Violation(f"written {len(revisions)} times for {most[cause]} writes: {cause} in {revisions}")
     _check_counters(operations, events)
 
 

@@ -63,9 +63,7 @@ class Overlap:
                     f"node {node} changes the members at {entry.index}, and index {needed} is not on the disks of a quorum"
                 )
         if _are_disjoint(_Side(old, old.all), _Side(new, new.all)):
-            raise Violation(
-                f"node {node} changes the voters from {old} to {new}, which allows disjoint quorums"
-            )
+            raise Violation(f"node {node} changes the voters from {old} to {new}, which allows disjoint quorums")
 
     def _compare(self):
         sides = {side: node for node in self._active for side in self._sides(node)}
@@ -107,8 +105,7 @@ def _are_disjoint(one, other):
         return False
     shared = one.friends & other.friends
     return any(
-        one.ballot.is_won_by(one.friends - set(taken))
-        and other.ballot.is_won_by(other.friends - (shared - set(taken)))
+        one.ballot.is_won_by(one.friends - set(taken)) and other.ballot.is_won_by(other.friends - (shared - set(taken)))
         for count in range(len(shared) + 1)
         for taken in combinations(sorted(shared), count)
     )

@@ -37,9 +37,7 @@ class Promises:
             self._voted(replica, header, header.sender)
         elif isinstance(message, peer.AppendReply) and message.success:
             if replica.hard_state.term < header.term:
-                raise Violation(
-                    f"acks in a term that is not durable: {header}, on disk is {replica.hard_state}"
-                )
+                raise Violation(f"acks in a term that is not durable: {header}, on disk is {replica.hard_state}")
             self._holds(replica, header, message.match_index)
         elif isinstance(message, peer.HeartbeatReply):
             self._holds(replica, header, message.match_index)

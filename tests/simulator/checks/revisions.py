@@ -31,6 +31,4 @@ def check_revisions(archive, transactions=()):
             raise Violation(f"a revision of more than one command: {events}")
         last = revision
     if last != archive.revision:
-        raise Violation(
-            f"revisions without a change: the store is at {archive.revision}, the last change at {last}"
-        )
+        raise Violation(f"revisions without a change: the store is at {archive.revision}, the last change at {last}")

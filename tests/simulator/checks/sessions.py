@@ -25,9 +25,7 @@ class SessionReads:
         self.reads += 1
         shown = read.result[2] if read.kind == "range" else read.revision
         if shown < read.seen_before:
-            raise Violation(
-                f"a client that has seen revision {read.seen_before} read an older revision: {read}"
-            )
+            raise Violation(f"a client that has seen revision {read.seen_before} read an older revision: {read}")
 
 
 def _chooses(read):

@@ -52,9 +52,7 @@ class SnapshotsFit:
         # A snapshot that is ahead of the state machine was not installed, so a restart cannot use it.
         enough = [point for point in fact.good if fact.upto <= point[0] <= handed]
         if len(enough) < 2:
-            raise Violation(
-                f"node {fact.node} purges its log up to {fact.upto}, with the snapshots {fact.good}"
-            )
+            raise Violation(f"node {fact.node} purges its log up to {fact.upto}, with the snapshots {fact.good}")
 
     def _begins(self, fact):
         if (fact.index, fact.term) not in self._good(fact.node):
@@ -67,9 +65,7 @@ class SnapshotsFit:
         done = fact.done
         handed = self._view.replicas[fact.node].handed
         if done.index > handed:
-            raise Violation(
-                f"node {fact.node} has a snapshot of {done.index}, and has applied {handed}: {done}"
-            )
+            raise Violation(f"node {fact.node} has a snapshot of {done.index}, and has applied {handed}: {done}")
         if fact.node in self._view.falsified:
             return
         point = (done.index, done.term)
@@ -80,9 +76,7 @@ class SnapshotsFit:
     def _loads(self, fact):
         replica = self._view.replicas[fact.node]
         if fact.index < replica.purged:
-            raise Violation(
-                f"node {fact.node} loads snapshot {fact.index}, but its log starts after {replica.purged}"
-            )
+            raise Violation(f"node {fact.node} loads snapshot {fact.index}, but its log starts after {replica.purged}")
         if fact.index and replica.durable_term_at(fact.index) != fact.term:
             raise Violation(f"{fact}, which its log does not hold")
         if fact.installed and fact.index <= replica.handed:

@@ -97,9 +97,7 @@ class _Branch:
         events = self._archive.of(self._revision)
         found = {event[KEY]: (event[VALUE], event[LEASE]) for event in events if not begins(event[KEY], OWN)}
         if found != self._changes:
-            raise Violation(
-                f"revision {self._revision} is {found} instead of {self._changes}: {self._operation}"
-            )
+            raise Violation(f"revision {self._revision} is {found} instead of {self._changes}: {self._operation}")
         return True
 
     def _take(self, steps):
@@ -137,9 +135,7 @@ class _Branch:
     def _within(keys, start, end):
         """The keys in [start, end)."""
         return [
-            key
-            for key in keys
-            if bytes_of(start) <= bytes_of(key) and (end is None or bytes_of(key) < bytes_of(end))
+            key for key in keys if bytes_of(start) <= bytes_of(key) and (end is None or bytes_of(key) < bytes_of(end))
         ]
 
     def _present(self, key):
@@ -179,9 +175,7 @@ class _Branch:
         keys = self._within([key for key in keys if begins(key, prefix)], start, end)
         found = [record for record in map(self._present, sorted(keys, key=bytes_of)) if record is not None]
         place = {**_FIELDS, "key": KEY}[order]
-        found.sort(
-            key=lambda record: bytes_of(record[KEY]) if place == KEY else record[place], reverse=descending
-        )
+        found.sort(key=lambda record: bytes_of(record[KEY]) if place == KEY else record[place], reverse=descending)
         shown = tuple([without_value(record) if keys_only else record for record in found[:limit]])
         more = len(shown) < len(found)
         return (shown, more, len(found)) if rest else (shown, more)

@@ -42,9 +42,7 @@ class WatchOrder:
             raise Violation(f"revision {revision} has no event, or one twice: {keys}, {watch}")
         for event in fact.events:
             if event.revision != revision or not _wanted(watch, event.key, event.kind):
-                raise Violation(
-                    f"not an event of revision {revision} that matches the watch: {event}, {watch}"
-                )
+                raise Violation(f"not an event of revision {revision} that matches the watch: {event}, {watch}")
 
 
 def _wanted(watch, key, kind):
@@ -115,9 +113,7 @@ def _check_marks(watch):
     """The events are already verified, so a mark was premature only if an event at or below it came later."""
     for before, revision in watch.marks:
         if before < len(watch.changes) and watch.changes[before][0] <= revision:
-            raise Violation(
-                f"{revision} was marked complete before revision {watch.changes[before][0]} came: {watch}"
-            )
+            raise Violation(f"{revision} was marked complete before revision {watch.changes[before][0]} came: {watch}")
 
 
 def _check_compacted(watch, archive):
@@ -126,9 +122,7 @@ def _check_compacted(watch, archive):
     if watch.compacted not in archive.compactions:
         raise Violation(f"the store was never compacted to {watch.compacted}: {watch}")
     if watch.revision >= watch.compacted:
-        raise Violation(
-            f"a watch failed as compacted after it had reached revision {watch.compacted}: {watch}"
-        )
+        raise Violation(f"a watch failed as compacted after it had reached revision {watch.compacted}: {watch}")
 
 
 def check_progress(watches, revision):

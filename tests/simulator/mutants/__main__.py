@@ -61,9 +61,7 @@ def _parse(arguments):
         metavar="N",
         help="first seed (default: the recorded seed of a mutant, then from 1)",
     )
-    parser.add_argument(
-        "--only", choices=("unit", "simulator"), help="run only the unit tests or only the simulator"
-    )
+    parser.add_argument("--only", choices=("unit", "simulator"), help="run only the unit tests or only the simulator")
     parser.add_argument(
         "--tests", action="append", metavar="PATH", help=f"unit tests to run instead of {' and '.join(UNIT)}"
     )

@@ -37,8 +37,7 @@ def _stepped(scratch, given):
     if not trials:
         return _nothing(f"{age} {kind}" for age in AGES for kind in corrupt_damage.kinds(origin.of(age)[0]))
     others = [
-        ClusterNode(number, CONFIG, origin.truth.now, disk)
-        for number, disk in zip((2, 3), origin.disks, strict=True)
+        ClusterNode(number, CONFIG, origin.truth.now, disk) for number, disk in zip((2, 3), origin.disks, strict=True)
     ]
     return _tell_all(_run(trials, origin, others, scratch, given.jobs))
 
@@ -99,15 +98,11 @@ def _arguments():
         "--seed", type=int, default=1, metavar="N", help="seed for the corrupted positions (default: 1)"
     )
     parser.add_argument("--kind", default="", metavar="NAME", help="only file kinds whose name contains NAME")
-    parser.add_argument(
-        "--damage", default="", metavar="NAME", help="only corruptions whose name contains NAME"
-    )
+    parser.add_argument("--damage", default="", metavar="NAME", help="only corruptions whose name contains NAME")
     parser.add_argument(
         "--real", action="store_true", help="use three real nodes under load, with one trial per corruption"
     )
-    parser.add_argument(
-        "--jobs", type=int, default=2, metavar="N", help="trials to run in parallel (default: 2)"
-    )
+    parser.add_argument("--jobs", type=int, default=2, metavar="N", help="trials to run in parallel (default: 2)")
     given = parser.parse_args()
     if min(given.per_kind, given.every, given.jobs) < 1:
         parser.error("--per-kind, --every and --jobs must be positive")
@@ -175,9 +170,7 @@ def _tell(trial, result):
 
 
 def _table(outcomes):
-    columns = sorted(
-        {name for found in outcomes.values() for name in found}, key=lambda name: (name in BAD, name)
-    )
+    columns = sorted({name for found in outcomes.values() for name in found}, key=lambda name: (name in BAD, name))
     width = max(len(kind) for kind, _ in outcomes) + 2
     wide = max(len(name) for _, name in outcomes) + 2
     lines = [f"{'file':{width}}{'damage':{wide}}" + "".join(f"{name:>{len(name) + 2}}" for name in columns)]

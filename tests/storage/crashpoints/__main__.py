@@ -21,21 +21,15 @@ def main():
         prog="scripts/crashpoints",
         description="Crash a fixed workload at every call that makes data durable, and check that no acknowledged write is lost.",
     )
-    parser.add_argument(
-        "--every", type=int, default=1, metavar="N", help="test only every Nth call (default: 1)"
-    )
-    parser.add_argument(
-        "--call", type=int, default=0, metavar="N", help="test only the call with this number"
-    )
+    parser.add_argument("--every", type=int, default=1, metavar="N", help="test only every Nth call (default: 1)")
+    parser.add_argument("--call", type=int, default=0, metavar="N", help="test only the call with this number")
     given = parser.parse_args()
     if given.every < 1:
         parser.error("--every must be positive")
     with tempfile.TemporaryDirectory() as scratch:
         shim = build_shim(Path(scratch))
         if shim is None:
-            sys.stderr.write(
-                "error: no C compiler (cc) found; it is needed to build the library that counts calls\n"
-            )
+            sys.stderr.write("error: no C compiler (cc) found; it is needed to build the library that counts calls\n")
             return 2
         _, calls = run(shim, Path(scratch) / "whole", None)
         numbers = [given.call] if given.call else list(range(1, calls + 1, given.every))

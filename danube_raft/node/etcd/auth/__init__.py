@@ -4,6 +4,6 @@
     calls.py      etcd's Auth service
     logins.py     hashes passwords in threads, and limits the rate of failed logins
 
-The port verifies certificates and passwords. The kv-server verifies tokens and decides what a user may do (`kv_server/access.py`).
-No password, hash or token appears in a log line or an error.
+The port verifies certificates and passwords. The kv-server verifies tokens and decides what a user may do
+(`kv_server/access.py`). No password, hash or token appears in a log line or an error.
 """

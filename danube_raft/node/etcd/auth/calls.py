@@ -1,8 +1,8 @@
 """etcd's Auth service: logins, users, roles, and enabling authentication.
 
-These calls are rare and may wait for a thread, so they are coroutines and not plans. The kv-server checks the permission for each change.
-A request that the port rejects itself is first checked for the role root, so that errors come in etcd's order and only an admin can make
-the port hash a new password.
+These calls are rare and may wait for a thread, so they are coroutines and not plans. The kv-server checks the
+permission for each change. A request that the port rejects itself is first checked for the role root, so that errors
+come in etcd's order and only an admin can make the port hash a new password.
 """
 
 from __future__ import annotations
@@ -236,9 +236,7 @@ class AuthService:
             raise refused(Status.FAILED_PRECONDITION, "authentication is not enabled")
         self._check_transport()
         has_token = token is not None and hmac.compare_digest(token, credentials.token)
-        if not await self._logins.verify(
-            client.host, name, request.password.encode(), password_hash, has_token
-        ):
+        if not await self._logins.verify(client.host, name, request.password.encode(), password_hash, has_token):
             raise refused(*_FAILED)
         return answered(messages.AuthenticateResponse(token=token), reply)
 

@@ -3,10 +3,10 @@
     attempt ──► lane of (host, user) ──► cached result? ──► one hash per host at a time ──► threads
 
 Rules:
-- Failures slow down only their own lane, so a host cannot lock out another host or another user. A client that presents the user's valid
-  token has a lane apart from those that do not.
-- The cache is consulted only at the head of a lane, and a miss is charged before any wait. Otherwise an attacker could test guesses against
-  the cache at full speed.
+- Failures slow down only their own lane, so a host cannot lock out another host or another user. A client that presents
+  the user's valid token has a lane apart from those that do not.
+- The cache is consulted only at the head of a lane, and a miss is charged before any wait. Otherwise an attacker could
+  test guesses against the cache at full speed.
 - Repeating a wrong password is not charged as a new guess, so a client with an outdated password does not delay others.
 - An unknown user is treated like a known user with another password.
 """
@@ -45,7 +45,10 @@ LANE_MAX: Final = 1_000
 HOST_HASHES_MAX: Final = 256
 """Hashes of one host that wait for a thread."""
 WAITING_MAX: Final = 20_000
-"""Logins that wait in all lanes, and hashes of all hosts. Beyond it, a request is accepted only if its own queue is empty."""
+"""Logins that wait in all lanes, and hashes of all hosts.
+
+Beyond it, a request is accepted only if its own queue is empty.
+"""
 RESULTS_MAX: Final = 10_000
 
 log = logging.getLogger("danube_raft.etcd")
@@ -101,9 +104,7 @@ class Logins:
     ) -> bool:
         """Whether a password matches the user's hash. Raises EtcdError if too many logins wait."""
         lane = host, user, has_token
-        digest = hashlib.blake2b(
-            repr((user, password_hash, password)).encode(), key=self._digest_key
-        ).digest()
+        digest = hashlib.blake2b(repr((user, password_hash, password)).encode(), key=self._digest_key).digest()
         async with self._lanes.head(lane):
             if self._failures.get(lane, 0) >= FREE_FAILURES:
                 await asyncio.sleep(FAILURE_S)

@@ -4,8 +4,8 @@ Protobuf merges concatenated messages, so a response is joined from parts that a
 
     header | watch ID | events
 
-The node sends one frame to all watches with the same keys and position, and these frames arrive back to back. So the header and the
-events are serialized for the first of those watches, and reused for the others.
+The node sends one frame to all watches with the same keys and position, and these frames arrive back to back. So the
+header and the events are serialized for the first of those watches, and reused for the others.
 """
 
 from __future__ import annotations
@@ -29,7 +29,10 @@ _FRAGMENT: Final = messages.WatchResponse(fragment=True).SerializeToString()
 
 
 def _reusing_last(function: Callable[..., T]) -> Callable[..., T]:
-    """Reuse the last result of a pure function while its arguments are equal. `lru_cache` would hash every value, which is slower."""
+    """Reuse the last result of a pure function while its arguments are equal.
+
+    `lru_cache` would hash every value, which is slower.
+    """
     last: tuple[tuple[Any, ...], T] | None = None
 
     def call(*arguments: Any) -> T:
@@ -80,7 +83,10 @@ def events_part(events: Sequence[WireEvent], bare_revision: int) -> bytes:
 
 
 def fragments(events: Sequence[WireEvent], bare_revision: int, max_bytes: int) -> list[bytes]:
-    """Split the events into parts for responses below `max_bytes`, each with at least one event. All but the last are marked as fragments."""
+    """Split the events into parts for responses below `max_bytes`, each with at least one event.
+
+    All but the last are marked as fragments.
+    """
     parts: list[bytes] = []
     taken: list[bytes] = []
     room = max_bytes - ENVELOPE_BYTES

@@ -1,13 +1,14 @@
 """Progress responses of a Watch call: on request for all its watches, and periodically for idle watches that opted in.
 
-A client resumes after the revision R of a progress response. So a response is sent only if, for each watch that it covers:
+A client resumes after the revision R of a progress response. So a response is sent only if, for each watch that it
+covers:
 
     start revision ≤ R,   every event that was sent ≤ R,   every event that was not sent > R
 
 Otherwise there is no response, as in etcd, which is also silent while a watch has not caught up with the store.
 
-One request, `watch_positions`, returns the positions of many watches. Its response follows their frames on the same connection, and
-needs no leader.
+One request, `watch_positions`, returns the positions of many watches. Its response follows their frames on the same
+connection, and needs no leader.
 """
 
 from __future__ import annotations
@@ -30,11 +31,12 @@ ATTEMPTS: Final = 5
 
 
 class _Query:
-    """Fetches the positions of watches. `on_synced` gets those of each response that have caught up, with the store's revision."""
+    """Fetches the positions of watches.
 
-    def __init__(
-        self, on_synced: Callable[[list[RangeWatch], int], None], on_done: Callable[[], None]
-    ) -> None:
+    `on_synced` gets those of each response that have caught up, with the store's revision.
+    """
+
+    def __init__(self, on_synced: Callable[[list[RangeWatch], int], None], on_done: Callable[[], None]) -> None:
         self._on_synced = on_synced
         self._on_done = on_done
         self._in_flight = 0
@@ -76,7 +78,10 @@ class Progress:
         self._stream = stream
         self._requested = _Query(self._collect, self._respond)
         self._waiting = self._serving = 0
-        """The numbers of requests for the next query and for the running one. A response is never older than its request."""
+        """The numbers of requests for the next query and for the running one.
+
+        A response is never older than its request.
+        """
         self._attempts = 0
         self._asked: list[RangeWatch] = []
         self._synced: dict[RangeWatch, int] = {}
@@ -116,9 +121,7 @@ class Progress:
         if asked and all(watch in synced and synced[watch] >= watch.start_revision for watch in asked):
             revision = min(synced[watch] for watch in asked)
             # Clients apply the response to every watch whose `created` they have received.
-            if all(
-                watch in synced and watch.may_report(revision) for watch in by_id.values() if watch.is_created
-            ):
+            if all(watch in synced and watch.may_report(revision) for watch in by_id.values() if watch.is_created):
                 for _ in range(self._serving):
                     self._stream.send(revision)
                 for watch in asked:
@@ -157,13 +160,14 @@ class Progress:
         self.notify_if_due()
 
     def notify_if_due(self) -> None:
-        """Start the notifications of an interval. They wait for the previous ones to leave, so they never pile up for a slow client."""
+        """Start the notifications of an interval.
+
+        They wait for the previous ones to leave, so they never pile up for a slow client.
+        """
         if not self._is_due or self._stream.is_behind or self._periodic.is_running:
             return
         self._is_due = False
-        self._periodic.start(
-            self._stream.client.user, [watch for watch in self._subscribers if watch.is_idle]
-        )
+        self._periodic.start(self._stream.client.user, [watch for watch in self._subscribers if watch.is_idle])
         for watch in self._subscribers:
             watch.is_idle = True
 

@@ -1,13 +1,14 @@
 """One watch of an etcd client, on a key or a range of keys.
 
 The node checks the permission for exactly that key or range, at the start and whenever users change. If the
-connection to the node is lost or the node cannot serve, the watch restarts at the next revision, and the client notices only a pause.
-The node gets its credit back when the client has read the events, so a slow client fills no memory here.
+connection to the node is lost or the node cannot serve, the watch restarts at the next revision, and the client notices
+only a pause. The node gets its credit back when the client has read the events, so a slow client fills no memory here.
 
-Clients resume from the revision in a header. So the client has received all events up to the revision of each header with events.
+Clients resume from the revision in a header. So the client has received all events up to the revision of each header
+with events.
 
-For this port, the node's first frame is always a progress mark with the store's revision, even without a leader. If the watch starts in
-the past, another mark follows as soon as it has caught up with that revision.
+For this port, the node's first frame is always a progress mark with the store's revision, even without a leader. If the
+watch starts in the past, another mark follows as soon as it has caught up with that revision.
 """
 
 from __future__ import annotations
@@ -138,9 +139,7 @@ class RangeWatch:
                 self._has_caught_up = True
                 self.start()
 
-        self._stream.client.link.ask(
-            NODE, BARRIER.op, BARRIER.arguments, passed, BARRIER.consistency, TIMEOUT_MS
-        )
+        self._stream.client.link.ask(NODE, BARRIER.op, BARRIER.arguments, passed, BARRIER.consistency, TIMEOUT_MS)
 
     def close(self) -> None:
         """Close the watch at the node."""
@@ -204,9 +203,7 @@ class RangeWatch:
             self._process(reply)
         elif reply[R_STATUS] in DENIALS and not self._early and not self._has_caught_up:
             self._catch_up()
-        elif (
-            not self._early and reply[R_STATUS] not in (0, Compacted.code) and not self._cancel_reason(reply)
-        ):
+        elif not self._early and reply[R_STATUS] not in (0, Compacted.code) and not self._cancel_reason(reply):
             self._restart_later()
         else:
             self._early.append(reply)
@@ -239,7 +236,8 @@ class RangeWatch:
     def _take_events(self, events: Any, revision: int, more: bool) -> None:
         # The node has charged at most this much. If less were returned, the watch would eventually stall.
         self._owed += encoding.charge(events)
-        # etcd sends past events with the store's revision. So each frame of a replay waits for the next frame or for the mark.
+        # etcd sends past events with the store's revision. So each frame of a replay waits for the next frame or for
+        # the mark.
         if self._is_replaying:
             self._send(self._next - 1)
         self._events += events

@@ -1,7 +1,8 @@
 """Paces the starts of watches at the node.
 
-After a failover, clients resume thousands of watches at once. If all those requests went to the node together, the requests of other
-clients would wait behind them, in the node and again in this process. So only `WINDOW` starts are in flight, and the calls take turns.
+After a failover, clients resume thousands of watches at once. If all those requests went to the node together, the
+requests of other clients would wait behind them, in the node and again in this process. So only `WINDOW` starts are in
+flight, and the calls take turns.
 
 A start is in flight until its first response, which may be an error, or until its watch is closed.
 """

@@ -1,7 +1,8 @@
 """The Watch service: any number of watches on one call. `range_watch.py` has the single watch, `progress.py` the progress responses.
 
-Clients match each `created` to its request by order. The node may respond in another order, because it serves the watches of a call on
-several connections and because a watch may need a retry. So the responses to create and cancel requests wait in one queue.
+Clients match each `created` to its request by order. The node may respond in another order, because it serves the
+watches of a call on several connections and because a watch may need a retry. So the responses to create and cancel
+requests wait in one queue.
 
 As in etcd, a compacted watch keeps its id until the client cancels it.
 """
@@ -142,7 +143,8 @@ class WatchStream:
     def end_for_login(self, text: str) -> None:
         """End the call, because its credentials are no longer valid. A call cannot change them.
 
-        After UNAVAILABLE, etcd's clients log in, open a new call and resume their watches. A canceled watch would stay closed.
+        After UNAVAILABLE, etcd's clients log in, open a new call and resume their watches. A canceled watch would stay
+        closed.
         """
         self.close()
         self.call.finish(status=Status.UNAVAILABLE, text=text)
