@@ -67,10 +67,10 @@ def _print(records: Iterator[Record], total: Callable[[], int]) -> None:
 
 
 def _exported(record: Record) -> dict[str, Any]:
-    from danube_raft.wire.byte_key import bytes_of
+    from danube_raft.wire.byte_key import key_bytes
 
     fields = {
-        "key": base64.b64encode(bytes_of(record.key)).decode(),
+        "key": base64.b64encode(key_bytes(record.key)).decode(),
         "create_revision": record.create_revision,
         "mod_revision": record.mod_revision,
         "version": record.version,

@@ -79,7 +79,10 @@ def _of_nodes(file: Path) -> dict[str, Any]:
     return {
         "file": str(file),
         "for": "the nodes of a cluster",
-        "client_port": [credentials.public(credentials.derive(each.secret, credentials.CLIENT_PORT)) for each in held],
+        "client_port": [
+            credentials.public_key(credentials.derive_secret(each.secret, credentials.CLIENT_PORT_LABEL))
+            for each in held
+        ],
         "admin": [_z85(each.admin) for each in held],
     }
 
@@ -87,7 +90,7 @@ def _of_nodes(file: Path) -> dict[str, Any]:
 def _of_user(file: str | Path | None, zmq: bool) -> dict[str, Any]:
     from danube_raft.client.core.keyring import find
     from danube_raft.errors import ConfigInvalid
-    from danube_raft.wire.credentials import public
+    from danube_raft.wire.credentials import public_key
 
     held, source = find(None, file)
     if not held:
@@ -95,9 +98,9 @@ def _of_user(file: str | Path | None, zmq: bool) -> dict[str, Any]:
     port, secret = held[0]
     if zmq:
         names = ("ZMQ_CURVE_SERVERKEY", "ZMQ_CURVE_PUBLICKEY", "ZMQ_CURVE_SECRETKEY")
-        return dict(zip(names, (_z85(port), public(secret), _z85(secret)), strict=True))
+        return dict(zip(names, (_z85(port), public_key(secret), _z85(secret)), strict=True))
     ports = [_z85(each.port) for each in held]
-    return {"file": source, "for": "a user", "client_port": ports, "public_key": public(secret)}
+    return {"file": source, "for": "a user", "client_port": ports, "public_key": public_key(secret)}
 
 
 @app.command("next")
@@ -193,16 +196,16 @@ def _z85(key: bytes) -> str:
 def _public(secret: bytes) -> bytes:
     from zmq.utils import z85
 
-    from danube_raft.wire.credentials import public
+    from danube_raft.wire.credentials import public_key
 
-    return z85.decode(public(secret))
+    return z85.decode(public_key(secret))
 
 
 def _users(cluster: ClusterKey, secret: bytes) -> UserKey:
     """Build the access key with this secret for the client ports of a cluster."""
-    from danube_raft.wire.credentials import CLIENT_PORT, UserKey, derive
+    from danube_raft.wire.credentials import CLIENT_PORT_LABEL, UserKey, derive_secret
 
-    return UserKey(_public(derive(cluster.secret, CLIENT_PORT)), secret)
+    return UserKey(_public(derive_secret(cluster.secret, CLIENT_PORT_LABEL)), secret)
 
 
 def write_new(files: Mapping[str, Sequence[ClusterKey | UserKey]]) -> None:

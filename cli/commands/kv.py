@@ -198,21 +198,21 @@ def ls(
 
 def _children(store: MetadataStore, prefix: str | bytes) -> list[str | bytes]:
     """List the direct children of `prefix`. If a page ends within a child, the next page skips the rest of it."""
-    from danube_raft.wire.byte_key import bytes_of, key_of, next_key, prefix_end
+    from danube_raft.wire.byte_key import key_bytes, next_key, prefix_end, to_key
 
     found: dict[bytes, bool] = {}  # whether it has keys below it
-    start, end = key_of(bytes_of(prefix)), prefix_end(key_of(bytes_of(prefix)))
+    start, end = to_key(key_bytes(prefix)), prefix_end(to_key(key_bytes(prefix)))
     while records := store.range(start, end, limit=LS_KEYS, keys_only=True):
         for record in records:
             # A leading slash is not a separator.
-            key = bytes_of(record.key)
-            slash = key.find(b"/", max(1, len(bytes_of(prefix))))
+            key = key_bytes(record.key)
+            slash = key.find(b"/", max(1, len(key_bytes(prefix))))
             child = key if slash < 0 else key[:slash]
             found[child] = found.get(child, False) or slash >= 0
         if len(records) < LS_KEYS:
             break
-        start = next_key(record.key) if slash < 0 else key_of(child + AFTER_SLASH)
-    return [key_of(child + b"/" * below) for child, below in sorted(found.items())]
+        start = next_key(record.key) if slash < 0 else to_key(child + AFTER_SLASH)
+    return [to_key(child + b"/" * below) for child, below in sorted(found.items())]
 
 
 @with_settings()

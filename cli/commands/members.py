@@ -22,7 +22,7 @@ from .node import UNKNOWN, ask_all
 
 if TYPE_CHECKING:
     from danube_raft.client.sync.store import MetadataStore
-    from danube_raft.wire.status import MemberAnswer, MemberStatus
+    from danube_raft.wire.status import MemberChangeProgress, MemberStatus
 
     class ListedMember(MemberStatus):
         """A member with the version that it runs, if known."""
@@ -138,7 +138,7 @@ def transfer(
     _change(settings, "is the leader now", lambda store, **wait: store.transfer_leadership(node, **wait))
 
 
-def _change(settings: Settings, outcome: str, change: Callable[..., MemberAnswer]) -> None:
+def _change(settings: Settings, outcome: str, change: Callable[..., MemberChangeProgress]) -> None:
     """Run a membership change with progress output, and print one line when it completes.
 
     `outcome` is the end of that line, and may contain format fields of the response.
@@ -155,7 +155,7 @@ def _change(settings: Settings, outcome: str, change: Callable[..., MemberAnswer
 
 
 @contextmanager
-def _progress() -> Iterator[Callable[[MemberAnswer], None]]:
+def _progress() -> Iterator[Callable[[MemberChangeProgress], None]]:
     """Yield a callback that shows progress responses on stderr.
 
     A terminal gets a single line, which is cleared at the end. Otherwise, each new reason for waiting gets a line.
@@ -170,7 +170,7 @@ def _progress() -> Iterator[Callable[[MemberAnswer], None]]:
         with suppress(OSError):
             print(text, end="", file=sys.stderr, flush=True)
 
-    def progress(answer: MemberAnswer) -> None:
+    def progress(answer: MemberChangeProgress) -> None:
         nonlocal shown
         text = _waiting(answer)
         if terminal:
@@ -186,7 +186,7 @@ def _progress() -> Iterator[Callable[[MemberAnswer], None]]:
             write("\r\x1b[K")
 
 
-def _waiting(answer: MemberAnswer) -> str:
+def _waiting(answer: MemberChangeProgress) -> str:
     """Describe what a change is waiting for, and how much data remains to be sent."""
     parts, entries, size = [f"{_name(answer)}: {answer['waiting']}"], answer["entries"], answer["bytes"]
     if entries is not None:
@@ -196,7 +196,7 @@ def _waiting(answer: MemberAnswer) -> str:
     return printable(", ".join(parts))
 
 
-def _name(answer: MemberAnswer) -> str:
+def _name(answer: MemberChangeProgress) -> str:
     """Format a node as its address and ID. The ID is 0, and omitted, until the node has responded."""
     address, node_id = answer["raft_addr"], answer["node_id"]
     return f"{address} (node {node_id})" if node_id else str(address)

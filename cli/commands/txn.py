@@ -122,12 +122,12 @@ def _items(given: Item, name: str, read: Callable[[Item], Any]) -> list[Any]:
 
 def _key(given: Any) -> Any:
     """Decode a key in the base64 form of `plain_key`. Other values are left for the wire validation to check."""
-    from danube_raft.wire.byte_key import key_of
+    from danube_raft.wire.byte_key import to_key
 
     if not isinstance(given, dict) or given.keys() != {"base64"}:
         return given
     try:
-        return key_of(base64.b64decode(given["base64"], validate=True))
+        return to_key(base64.b64decode(given["base64"], validate=True))
     except (TypeError, ValueError):
         raise typer.BadParameter("a key is not valid base64") from None
 
@@ -157,7 +157,7 @@ def _conditions(item: Item) -> list[Condition]:
     if target == "start":
         end = "" if item.get("end") is None else item["end"]
     elif target == "prefix":
-        arguments.prefix("the prefix", key)
+        arguments.check_prefix("the prefix", key)
         end = prefix_end(key) or ""
     found = []
     for field, value in expected.items():

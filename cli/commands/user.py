@@ -311,11 +311,11 @@ def _add_key(settings: Settings, name: str, holder: str, path: str, begin: Calla
     """
     from danube_raft.client.core.keyring import find
     from danube_raft.errors import ConfigInvalid, Rejected
-    from danube_raft.wire.arguments import user_name
-    from danube_raft.wire.credentials import UserKey, public
+    from danube_raft.wire.arguments import check_user_name
+    from danube_raft.wire.credentials import UserKey, public_key
 
-    user_name("USER", name)
-    user_name("HOLDER", holder)
+    check_user_name("USER", name)
+    check_user_name("HOLDER", holder)
     own, _ = find(None, settings.key_file)
     if not own:
         raise ConfigInvalid(
@@ -328,7 +328,7 @@ def _add_key(settings: Settings, name: str, holder: str, path: str, begin: Calla
     try:
         with settings.store() as store:
             begin(store)
-            store.add_user_key(name, holder, public(secret))
+            store.add_user_key(name, holder, public_key(secret))
     except Rejected:
         Path(path).unlink()
         raise

@@ -18,7 +18,7 @@ from typing import TypeVar, cast
 from danube_raft.client.core.endpoints import Endpoints
 from danube_raft.client.sync.store import MetadataStore
 from danube_raft.errors import DanubeRaftError, NoConnection, Timeout
-from danube_raft.wire.entry import Change
+from danube_raft.wire.entry import MemberChangeRecord
 from danube_raft.wire.status import MemberStatus, NodeDiagnostics, NodeStatus
 
 T = TypeVar("T")
@@ -68,7 +68,7 @@ class Survey:
     """The responses of all nodes."""
 
     nodes: list[SeenNode]
-    history: Sequence[Change] = ()
+    history: Sequence[MemberChangeRecord] = ()
     """Recent membership changes. They are fetched only if the cluster has learners."""
 
     @property

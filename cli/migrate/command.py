@@ -147,7 +147,7 @@ def _report(found: Export, written: int, how: Format) -> None:
 def _write(store: MetadataStore, entries: list[KeyChange], ttl_ms: int, progress: ProgressBar) -> None:
     """Write all keys, starting with the unranked keys in bulk. New leases are renewed until the last key is written."""
     from danube_raft.client.transaction import Key, when
-    from danube_raft.wire.byte_key import key_of
+    from danube_raft.wire.byte_key import to_key
     from danube_raft.wire.limits import MAX_EXPIRED_LEASES
 
     from .revision_order import batches, rank, replay
@@ -158,7 +158,7 @@ def _write(store: MetadataStore, entries: list[KeyChange], ttl_ms: int, progress
     def stop(_: object, error: DanubeRaftError) -> NoReturn:
         raise error
 
-    unordered = ((key_of(entry.key), entry.value) for entry in entries if not rank(entry))
+    unordered = ((to_key(entry.key), entry.value) for entry in entries if not rank(entry))
     store.put_many(unordered, on_result=count, on_error=stop)
     leases: dict[int, int] = {}
     renewed_at = time.monotonic()
@@ -170,7 +170,7 @@ def _write(store: MetadataStore, entries: list[KeyChange], ttl_ms: int, progress
         for lease in {change.lease for change in batch if change.lease and change.lease not in leases}:
             leases[lease] = store.lease_grant(ttl_ms)
         steps = [
-            Key(key_of(key)).delete() if value is None else Key(key_of(key)).put(value, lease=leases.get(lease, 0))
+            Key(to_key(key)).delete() if value is None else Key(to_key(key)).put(value, lease=leases.get(lease, 0))
             for key, value, lease, *_ in batch
         ]
         store.txn(when().then(*steps))

@@ -27,12 +27,12 @@ def advance(settings: Settings, counters: dict[str, int]) -> None:
 async def _advance(settings: Settings, counters: dict[str, int]) -> None:
     import asyncio
 
-    from danube_raft.wire.arguments import COUNTERS
+    from danube_raft.wire.arguments import COUNTERS_PREFIX
     from danube_raft.wire.limits import MAX_IDS
 
     async with settings.async_store() as store:
         for name, last in counters.items():
-            record = await store.get(COUNTERS + name, consistency="linearizable")
+            record = await store.get(COUNTERS_PREFIX + name, consistency="linearizable")
             reached = 0 if record is None else int(record.raw or 0)
             while reached < last:
                 together = min(last, reached + REQUESTS_IN_FLIGHT * MAX_IDS)

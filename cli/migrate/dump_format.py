@@ -49,17 +49,17 @@ class Export:
 
     def take(self, entry: KeyChange) -> None:
         """Classify one key."""
-        from danube_raft.wire.arguments import COUNTERS, MARKS, USER_COPIES, USERS
-        from danube_raft.wire.byte_key import key_of
+        from danube_raft.wire.arguments import COUNTER_MARKS_PREFIX, COUNTERS_PREFIX, USER_COPIES_PREFIX, USERS_PREFIX
+        from danube_raft.wire.byte_key import to_key
 
-        key, value, lease = key_of(entry.key), entry.value or b"", entry.lease
+        key, value, lease = to_key(entry.key), entry.value or b"", entry.lease
         if not isinstance(key, str):
             self._take_entry(key, entry)
-        elif key.startswith(COUNTERS) and _COUNTED.fullmatch(value):
+        elif key.startswith(COUNTERS_PREFIX) and _COUNTED.fullmatch(value):
             self._count(key, value)
-        elif key.startswith(USERS) or (key.startswith(USER_COPIES) and is_user(value)):
-            self.users.add(key.removeprefix(USERS).removeprefix(USER_COPIES))
-        elif key.startswith(MARKS):
+        elif key.startswith(USERS_PREFIX) or (key.startswith(USER_COPIES_PREFIX) and is_user(value)):
+            self.users.add(key.removeprefix(USERS_PREFIX).removeprefix(USER_COPIES_PREFIX))
+        elif key.startswith(COUNTER_MARKS_PREFIX):
             return
         elif lease and key.endswith(f"/{lease}"):
             self.locks += 1
@@ -77,9 +77,9 @@ class Export:
         from danube_raft.errors import Rejected
         from danube_raft.wire import arguments
 
-        name = key.removeprefix(arguments.COUNTERS)
+        name = key.removeprefix(arguments.COUNTERS_PREFIX)
         try:
-            arguments.counter("the counter", name)
+            arguments.check_counter_name("the counter", name)
         except Rejected as error:
             self.refused[key] = error.message
             return
@@ -131,7 +131,7 @@ def refusal(key: str | bytes, size: int) -> str | None:
     from danube_raft.wire import arguments
 
     try:
-        arguments.key("the key", key)
+        arguments.check_key("the key", key)
     except Rejected as error:
         return error.message
     return f"key and value are longer than {RECORD_BYTES} bytes" if size > RECORD_BYTES else None

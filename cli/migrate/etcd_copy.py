@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 from danube_raft.client.transaction import Key
 from danube_raft.errors import InvalidArgument, LeaseNotFound, PermissionDenied, RequestTooLarge
-from danube_raft.wire.byte_key import bytes_of, key_of
+from danube_raft.wire.byte_key import key_bytes, to_key
 from danube_raft.wire.limits import MAX_STEPS
 
 from ..output import shown_key
@@ -92,7 +92,7 @@ class Copy:
         if self._record.covers(self._started_at + 1, self._store.revision(consistency="linearizable")):
             return True
         self._progress.begin("verifying")
-        intact = (bytes_of(each.key) in self.keys and self._is_imported(each) for each in self._listing())
+        intact = (key_bytes(each.key) in self.keys and self._is_imported(each) for each in self._listing())
         return sum(intact) == len(self.keys)
 
     def only_here(self) -> int:
@@ -111,7 +111,7 @@ class Copy:
         self._foreign = set()
         stale = []
         for record in self._listing():
-            key = bytes_of(record.key)
+            key = key_bytes(record.key)
             if key.startswith(_RECORDS):
                 continue
             is_imported = self._is_imported(record)
@@ -166,7 +166,7 @@ class Copy:
         if self.refused:
             self.refused.pop(shown_key(key), None)
         if value is not None:
-            if reason := refusal(key_of(key), len(key) + len(value)) or self.leases.refused.get(lease):
+            if reason := refusal(to_key(key), len(key) + len(value)) or self.leases.refused.get(lease):
                 self.refused[shown_key(key)] = reason
             elif not lease or lease in self.leases.ttl_ms:
                 return change
@@ -174,5 +174,5 @@ class Copy:
 
 
 def _step(change: KeyChange) -> Step[Any]:
-    key = Key(key_of(change.key))
+    key = Key(to_key(change.key))
     return key.delete() if change.value is None else key.put(change.value, lease=change.lease)

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from danube_raft.errors import InvalidArgument, PermissionDenied, ProtocolVersion
 from danube_raft.kv.accounts import ROOT, Permission
-from danube_raft.wire.byte_key import bytes_of
+from danube_raft.wire.byte_key import key_bytes
 
 from ..output import printable
 from .etcd_server import PERMISSION_DENIED, UNIMPLEMENTED, EtcdFailed, EtcdMethod, Message, binary
@@ -107,7 +107,7 @@ class UserCopy:
             raise PermissionDenied("adding them to this cluster requires admin permission; use admin.key")
         roles_here = {
             name: frozenset(
-                Permission(bytes_of(each["key"]), bytes_of(each["end"] or ""), each["access"]) for each in found
+                Permission(key_bytes(each["key"]), key_bytes(each["end"] or ""), each["access"]) for each in found
             )
             for name, found in store.roles().items()
         }

@@ -26,8 +26,8 @@ from danube_raft.errors import (
     PermissionDenied,
     RequestTooLarge,
 )
-from danube_raft.wire.arguments import COUNTERS, MARKS
-from danube_raft.wire.byte_key import AnyKey, begins, bytes_of, key_of, next_key, prefix_end
+from danube_raft.wire.arguments import COUNTER_MARKS_PREFIX, COUNTERS_PREFIX
+from danube_raft.wire.byte_key import AnyKey, has_prefix, key_bytes, next_key, prefix_end, to_key
 
 from ..migrate.revision_order import is_queue_item
 from .plan import Action, KeyRestore, Plan, Skip, Version
@@ -61,7 +61,7 @@ class Tally:
 
 def version_of(record: Record, is_counter: bool = False) -> Version:
     """The fields of a record that a restore needs."""
-    return Version(bytes_of(record.key), record.raw or b"", record.lease, record.mod_revision, is_counter)
+    return Version(key_bytes(record.key), record.raw or b"", record.lease, record.mod_revision, is_counter)
 
 
 class Scope:
@@ -69,7 +69,7 @@ class Scope:
 
     def __init__(self, store: MetadataStore, prefix: str | bytes, exact: bool) -> None:
         self.store = store
-        self.prefix = key_of(bytes_of(prefix))
+        self.prefix = to_key(key_bytes(prefix))
         self.exact = exact
         self.status = store.status()
 
@@ -102,10 +102,13 @@ class Scope:
 
     def _is_counter(self, record: Record) -> bool:
         """An ordinary key may also start with /counters/. Only a counter has a mark."""
-        if not begins(record.key, COUNTERS) or not _COUNTER_VALUE.fullmatch(record.raw or b""):
+        if not has_prefix(record.key, COUNTERS_PREFIX) or not _COUNTER_VALUE.fullmatch(record.raw or b""):
             return False
         try:
-            return self.store.get(MARKS.encode() + bytes_of(record.key)[len(COUNTERS) :]) is not None
+            return (
+                self.store.get(COUNTER_MARKS_PREFIX.encode() + key_bytes(record.key)[len(COUNTERS_PREFIX) :])
+                is not None
+            )
         except PermissionDenied:
             return True
 
@@ -167,7 +170,7 @@ def _groups(changes: list[KeyRestore]) -> Iterator[list[KeyRestore]]:
 
 
 def _guarded(scope: Scope, change: KeyRestore) -> Txn:
-    key, wanted, current = Key(key_of(change.key)), change.wanted, change.current
+    key, wanted, current = Key(to_key(change.key)), change.wanted, change.current
     guard = key.is_absent() if current is None else key.has(mod_revision=current.mod_revision)
     if wanted is None:
         return when(guard).then(key.delete())

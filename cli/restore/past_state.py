@@ -92,10 +92,10 @@ class Backup:
         """Yield the records whose key starts with `prefix`."""
         from danube_raft.client.record import Record
         from danube_raft.kv.reserved import readable
-        from danube_raft.wire.byte_key import below, bytes_of, key_of
+        from danube_raft.wire.byte_key import key_bytes, prefix_range, to_key
 
         history = self._machine.history
-        for key in history.past_keys(*below(key_of(bytes_of(prefix)))):
+        for key in history.past_keys(*prefix_range(to_key(key_bytes(prefix)))):
             if (record := history.at(key, self.revision)) is not None:
                 yield Record(*readable(history, record))  # type: ignore[arg-type]  # a key may be binary
 
@@ -103,12 +103,12 @@ class Backup:
         """Whether `key` is a counter at the revision of the backup. It may have been an ordinary key before."""
         from danube_raft.kv.record import CREATE_REVISION
         from danube_raft.kv.reserved import reserved_at
-        from danube_raft.wire.arguments import COUNTERS
+        from danube_raft.wire.arguments import COUNTERS_PREFIX
 
         history = self._machine.history
         return (
             isinstance(key, str)
-            and key.startswith(COUNTERS)
+            and key.startswith(COUNTERS_PREFIX)
             and reserved_at(self._machine.feature_level).covers(history, key)
             and history.records[key][CREATE_REVISION] <= self.revision
         )

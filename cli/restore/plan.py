@@ -18,13 +18,15 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import NamedTuple
 
-from danube_raft.wire.arguments import COUNTERS, MARKS, USER_COPIES, USERS
-from danube_raft.wire.limits import MAX_LEASE, NEGATIVE_LEASES
+from danube_raft.wire.arguments import COUNTER_MARKS_PREFIX, COUNTERS_PREFIX, USER_COPIES_PREFIX, USERS_PREFIX
+from danube_raft.wire.limits import FIRST_NEGATIVE_LEASE, MAX_LEASE
 
 from ..migrate.counters import COUNTER_MAX
 from ..migrate.dump_format import is_user, refusal
 
-_COUNTERS, _MARKS, _USERS, _USER_COPIES = (each.encode() for each in (COUNTERS, MARKS, USERS, USER_COPIES))
+_COUNTERS, _MARKS, _USERS, _USER_COPIES = (
+    each.encode() for each in (COUNTERS_PREFIX, COUNTER_MARKS_PREFIX, USERS_PREFIX, USER_COPIES_PREFIX)
+)
 
 
 class Version(NamedTuple):
@@ -183,7 +185,7 @@ def _compare_counter(plan: Plan, change: KeyRestore) -> None:
 
 def is_lock_key(key: bytes, lease: int) -> bool:
     """Whether the last segment of `key` is its lease ID: decimal for native locks, signed hexadecimal for etcd's."""
-    signed = lease if lease < NEGATIVE_LEASES else lease - MAX_LEASE - 1
+    signed = lease if lease < FIRST_NEGATIVE_LEASE else lease - MAX_LEASE - 1
     return lease != 0 and key.endswith((b"/%d" % lease, b"/%x" % lease, b"/%x" % signed))
 
 

@@ -6,8 +6,8 @@ from collections.abc import Iterator
 from itertools import chain
 from typing import Any
 
-from danube_raft.wire.arguments import COUNTERS
-from danube_raft.wire.byte_key import key_of
+from danube_raft.wire.arguments import COUNTERS_PREFIX
+from danube_raft.wire.byte_key import to_key
 
 from ..output import cut_to, plain_key, printable, shown_key, text_value
 from .cluster import Tally
@@ -62,7 +62,7 @@ def result_lines(plan: Plan, result: Tally) -> Iterator[str]:
 def interruption_lines(plan: Plan, result: Tally) -> Iterator[str]:
     """List the previewed changes that were not applied, or may not have been, when the restore stopped early."""
     keys = [*result.conflicts, *result.rejected, *(change.key for change in result.unconfirmed)]
-    keys += [(COUNTERS + name).encode() for name in plan.counters]
+    keys += [(COUNTERS_PREFIX + name).encode() for name in plan.counters]
     yield f"{_keys(len(keys))} may not have been restored:"
     yield from (f"  {_shown(key)}" for key in keys[:SAMPLE_KEYS])
     yield from _rest(len(keys), SAMPLE_KEYS, "to restore")
@@ -113,8 +113,8 @@ def _keys(count: int) -> str:
 
 
 def _shown(key: bytes) -> str:
-    return shown_key(key_of(key))
+    return shown_key(to_key(key))
 
 
 def _plain(key: bytes) -> Any:
-    return plain_key(key_of(key))
+    return plain_key(to_key(key))

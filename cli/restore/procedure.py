@@ -12,7 +12,7 @@ import typer
 
 from danube_raft.errors import Compacted, DanubeRaftError
 from danube_raft.kv.gc_tuning import collector_paused
-from danube_raft.wire.byte_key import bytes_of
+from danube_raft.wire.byte_key import key_bytes
 
 from ..exit_codes import FAILED
 from ..migrate import counters
@@ -99,7 +99,7 @@ def _read_source(scope: Scope, options: RestoreOptions) -> RestoreSource:
             unreadable=backup.unreadable,
         )
     assert options.revision is not None
-    checkpoint = Checkpoint(cluster_id, bytes_of(scope.prefix), scope.exact, options.revision)
+    checkpoint = Checkpoint(cluster_id, key_bytes(scope.prefix), scope.exact, options.revision)
     with explained_revision(options.revision):
         try:
             with ProgressBar(f"reading revision {options.revision}", unit="keys") as progress:

@@ -22,7 +22,7 @@ from danube_raft.kv.accounts import Permission
 from danube_raft.kv.permissions import Rights
 from danube_raft.wire import permissions
 from danube_raft.wire.arguments import WRITE_ACCESS
-from danube_raft.wire.byte_key import bytes_of, key_of, prefix_end
+from danube_raft.wire.byte_key import key_bytes, prefix_end, to_key
 from danube_raft.wire.status import CLIENT_CONNECTIONS
 
 from ..diagnostics.checks import HANGS_MS, LEVELS, Result, run_all
@@ -124,7 +124,7 @@ class Answers:
     def _readable(self, prefix: bytes) -> list[bytes] | None:
         """Return the readable key prefixes below `prefix`, or None if the user may read all of it."""
         me, rights = self._rights()
-        if rights.lacks(permissions.read_prefix((key_of(prefix),))) is None:
+        if rights.lacks(permissions.read_prefix((to_key(prefix),))) is None:
             return None
         paths = {path.removesuffix("*").encode() for path in (*me["read"], *me["write"])}
         paths |= {path.encode() + b"/" for path in (*me["read"], *me["write"]) if not path.endswith(("*", "/"))}
@@ -135,10 +135,10 @@ class Answers:
     def _readable_prefixes(self, prefix: bytes) -> list[Any]:
         paths = self._readable(prefix)
         if paths is None:
-            return [key_of(prefix)]
+            return [to_key(prefix)]
         rights = self._rights()[1]
-        whole = [path for path in paths if rights.lacks(permissions.read_prefix((key_of(path),))) is None]
-        return [key_of(path) for path in whole if not any(path.startswith(other) for other in whole if other != path)]
+        whole = [path for path in paths if rights.lacks(permissions.read_prefix((to_key(path),))) is None]
+        return [to_key(path) for path in whole if not any(path.startswith(other) for other in whole if other != path)]
 
     # ---------------------------------------------------------------- the cluster
 
@@ -198,9 +198,9 @@ class Answers:
         prefix = key_field(query, "prefix")
         paths = self._readable(prefix)
         if paths is not None:
-            whole = set(map(bytes_of, self._readable_prefixes(prefix)))
+            whole = set(map(key_bytes, self._readable_prefixes(prefix)))
             entries = [
-                {**key_json(path), "keys": self._store.count(key_of(path)) if path in whole else None} for path in paths
+                {**key_json(path), "keys": self._store.count(to_key(path)) if path in whole else None} for path in paths
             ]
             return {"prefix": key_json(prefix), "entries": entries, "next": None, "keys": None}
         start: bytes | None = max(prefix, key_field(query, "start"))
@@ -212,16 +212,16 @@ class Answers:
             "prefix": key_json(prefix),
             "entries": entries,
             "next": start and start.hex(),
-            "keys": self._store.count(key_of(prefix)),
+            "keys": self._store.count(to_key(prefix)),
         }
 
     def _entries(self, prefix: bytes, start: bytes, limit: int) -> tuple[list[dict[str, Any]], bytes | None]:
         """Group the next keys into entries. Also returns the key to continue from, or None at the end."""
-        records = self._store.range(key_of(start), prefix_end(key_of(prefix)), limit=limit + 1, keys_only=True)
+        records = self._store.range(to_key(start), prefix_end(to_key(prefix)), limit=limit + 1, keys_only=True)
         entries: dict[bytes, int | None] = {}
         """The number of keys in each folder, or None for an entry that is a key."""
         for record in records:
-            key = bytes_of(record.key)
+            key = key_bytes(record.key)
             # A leading slash is not a separator.
             slash = key.find(b"/", max(1, len(prefix)))
             name = key if slash < 0 else key[: slash + 1]
@@ -235,16 +235,16 @@ class Answers:
             start = key + b"\0"
             if slash >= 0:
                 # The last folder may have more keys. Count them and skip to its end: "0" is the byte after "/".
-                entries[name], start = self._store.count(key_of(name)), name[:-1] + b"0"
+                entries[name], start = self._store.count(to_key(name)), name[:-1] + b"0"
         return _listed(entries), start
 
     def key(self, query: Query) -> dict[str, Any]:
         """A record with its lease, and whether the user may write the key."""
-        key = key_of(key_field(query, "key"))
+        key = to_key(key_field(query, "key"))
         record = self._store.get(key)
         found: dict[str, Any] = {
             "key": key_json(key),
-            "may_write": self._rights()[1].lacks((permissions.Need(permissions.WRITE, key),)) is None,
+            "may_write": self._rights()[1].lacks((permissions.RequiredPermission(permissions.WRITE, key),)) is None,
             "record": None if record is None else record_json(record, None),
         }
         if record is not None and record.lease:
@@ -265,11 +265,11 @@ class Answers:
 
     def history(self, query: Query) -> dict[str, Any]:
         """The retained versions and deletes of a key, newest first."""
-        return versions_of(self._store, key_of(key_field(query, "key")))
+        return versions_of(self._store, to_key(key_field(query, "key")))
 
     def version(self, query: Query) -> dict[str, Any]:
         """The whole record of a key at the revision `at`."""
-        key = key_of(key_field(query, "key"))
+        key = to_key(key_field(query, "key"))
         return record_json(version_at(self._store, key, number(query.get("at", ""))), None)
 
     def put(self, change: Query) -> dict[str, Any]:
@@ -278,7 +278,7 @@ class Answers:
         Unless `force` is set, a new key or a key that holds JSON accepts only valid JSON, because a typo would break
         clients that parse the value.
         """
-        key, revision = key_of(key_field(change, "key")), number(change.get("revision", ""))
+        key, revision = to_key(key_field(change, "key")), number(change.get("revision", ""))
         try:
             text = change.get("value", "")
             raw = (
@@ -297,13 +297,13 @@ class Answers:
 
     def delete(self, change: Query) -> dict[str, Any]:
         """Delete a key if its mod_revision still equals `revision`."""
-        key = key_of(key_field(change, "key"))
+        key = to_key(key_field(change, "key"))
         self._change(key, number(change.get("revision", "")), Key(key).delete())
         return {}
 
     def restore(self, change: Query) -> dict[str, Any]:
         """Write the value that a key had at the revision `at`, if its last change is still `revision` (0: it does not exist)."""
-        key, revision = key_of(key_field(change, "key")), number(change.get("revision", ""))
+        key, revision = to_key(key_field(change, "key")), number(change.get("revision", ""))
         old = version_at(self._store, key, number(change.get("at", "")))
         if revision:
             current = self._store.get(key, consistency="linearizable")
@@ -313,7 +313,7 @@ class Answers:
                     "To take it from that lease, run `danube-raft restore` with --include-leased"
                 )
             step = Key(key).put(old.raw or b"", keep_lease=True)
-        elif is_lock_key(bytes_of(key), old.lease):
+        elif is_lock_key(key_bytes(key), old.lease):
             raise InvalidArgument(
                 "cannot restore this version: the key belongs to a lock or an election, and no client would release it"
             )
@@ -340,7 +340,7 @@ class Answers:
         """Yield (revision, batch) for the changes below `prefix` after revision `last`, or from now if it is empty."""
         prefix = key_field(query, "prefix")
         first = number(last) + 1 if number(last) else None
-        with self._store.watch(self._readable_prefixes(prefix) or [key_of(prefix)], from_revision=first) as watch:
+        with self._store.watch(self._readable_prefixes(prefix) or [to_key(prefix)], from_revision=first) as watch:
             sent_at = 0.0
             while not watch.closed:
                 newest: deque[Any] = deque(maxlen=BATCH_EVENTS)

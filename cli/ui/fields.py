@@ -15,7 +15,7 @@ from typing import Any
 
 from danube_raft.client.record import Record
 from danube_raft.errors import InvalidArgument
-from danube_raft.wire.byte_key import bytes_of, key_of
+from danube_raft.wire.byte_key import key_bytes, to_key
 
 from ..output import shown_key
 
@@ -40,7 +40,7 @@ def number(text: str) -> int:
 
 def key_json(key: str | bytes) -> dict[str, str]:
     """A key's id and display text."""
-    return {"id": bytes_of(key).hex(), "text": shown_key(key_of(bytes_of(key)))}
+    return {"id": key_bytes(key).hex(), "text": shown_key(to_key(key_bytes(key)))}
 
 
 def value_json(raw: bytes | None, limit: int | None = None) -> dict[str, Any]:

@@ -13,7 +13,7 @@ from danube_raft.client.sync.store import MetadataStore
 from danube_raft.kv.permissions import Rights, span_of
 from danube_raft.kv.spans import Span, overlap, span_of_prefix
 from danube_raft.wire.arguments import WRITE_ACCESS
-from danube_raft.wire.byte_key import bytes_of, key_of, next_key
+from danube_raft.wire.byte_key import key_bytes, next_key, to_key
 
 from ..output import shown_key
 from .fields import Query, key_field, key_json
@@ -26,7 +26,7 @@ MATCHES = 100
 
 def matches(key: str | bytes, text: str) -> bool:
     """Whether the key, as it is displayed, contains the text. Case is ignored."""
-    return text.casefold() in shown_key(key_of(bytes_of(key))).casefold()
+    return text.casefold() in shown_key(to_key(key_bytes(key))).casefold()
 
 
 def _readable_spans(rights: Rights, within: Span) -> list[Span]:
@@ -44,7 +44,7 @@ def search_page(store: MetadataStore, rights: Rights, query: Query) -> dict[str,
 
     `next` is the following `start`, or None at the end.
     """
-    within = span_of_prefix(key_of(key_field(query, "prefix")), key_of(key_field(query, "start")))
+    within = span_of_prefix(to_key(key_field(query, "prefix")), to_key(key_field(query, "start")))
     spans = _readable_spans(rights, within)
     if not spans:
         return {"entries": [], "scanned": 0, "next": None}
@@ -62,7 +62,7 @@ def search_page(store: MetadataStore, rights: Rights, query: Query) -> dict[str,
                 break
     cursor: bytes | None = None
     if scanned < len(records) or scanned == SCAN_KEYS:
-        cursor = bytes_of(records[scanned - 1].key) + b"\0"
+        cursor = key_bytes(records[scanned - 1].key) + b"\0"
     elif end is not None and len(spans) > 1:
-        cursor = bytes_of(end)
+        cursor = key_bytes(end)
     return {"entries": found, "scanned": scanned, "next": cursor and cursor.hex()}

@@ -27,7 +27,7 @@ from typing import Any, Generic, NamedTuple, Self, SupportsIndex, TypedDict, Typ
 from danube_raft.client.record import Record, Written, lease_id, record_of
 from danube_raft.client.value import Codec
 from danube_raft.errors import InvalidArgument, Uncertain
-from danube_raft.wire.byte_key import bytes_of, key_of, prefix_end
+from danube_raft.wire.byte_key import key_bytes, prefix_end, to_key
 from danube_raft.wire.transactions import EMPTY, EQUAL, EXISTS, STEPS, TXN
 
 T = TypeVar("T")
@@ -342,7 +342,7 @@ class Prefix(Keys):
     """
 
     def __init__(self, name: str | bytes) -> None:
-        super().__init__(name, prefix_end(key_of(bytes_of(name))))
+        super().__init__(name, prefix_end(to_key(key_bytes(name))))
         self.name = name
         """The prefix."""
 

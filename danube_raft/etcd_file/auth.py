@@ -22,14 +22,14 @@ from danube_raft.kv.accounts import NO_END, ROOT, Account, Accounts, Permission
 from danube_raft.kv.permissions import Paths
 from danube_raft.kv.users import User, Users
 from danube_raft.wire.arguments import (
-    ACCESSES,
+    ACCESS_TYPES,
     FULL_ACCESS,
     MAX_NAME_BYTES,
     MAX_PASSWORD_HASH_BYTES,
     READ_ACCESS,
     SECRET_BYTES,
 )
-from danube_raft.wire.byte_key import bytes_of, key_of
+from danube_raft.wire.byte_key import key_bytes, to_key
 from danube_raft.wire.limits import MAX_BOUND_BYTES, MAX_INTEGER
 
 T = TypeVar("T")
@@ -59,7 +59,7 @@ def _of_paths(user: User) -> tuple[Permission, ...]:
     permissions = []
     for paths, access in ((user.read, READ_ACCESS), (user.write, FULL_ACCESS)):
         for start, end in Paths(paths).spans():
-            key, range_end = bytes_of(start), NO_END if end is None else bytes_of(end)
+            key, range_end = key_bytes(start), NO_END if end is None else key_bytes(end)
             is_one_key = key and range_end == key + b"\0"
             permissions.append(Permission(key or b"\0", b"" if is_one_key else range_end, access))
     return _merged(permissions)
@@ -108,7 +108,7 @@ def write_users(accounts: Accounts) -> Iterator[tuple[bytes, bytes]]:
 def write_roles(accounts: Accounts) -> Iterator[tuple[bytes, bytes]]:
     """The items of the bucket `authRoles`."""
     for name, permissions in sorted(accounts.roles.items()):
-        packed = [protobuf.encode(ACCESSES.index(access), key, end) for key, end, access in permissions]
+        packed = [protobuf.encode(ACCESS_TYPES.index(access), key, end) for key, end, access in permissions]
         yield name.encode(), protobuf.encode(name.encode(), packed)
 
 
@@ -138,7 +138,7 @@ def _named(
     """The users or roles that the store can hold. `root` comes first, so that the limit never excludes it."""
     count = 0
     for key, data in sorted(items, key=lambda item: item[0] != ROOT.encode()):
-        name = key_of(key)
+        name = to_key(key)
         if not isinstance(name, str) or len(key) > MAX_NAME_BYTES:
             unsupported.append(f"{kind} {shown(key)}: its name is not UTF-8 or is longer than {MAX_NAME_BYTES} bytes")
         elif count == limit:
@@ -158,13 +158,13 @@ def _permissions(role: str, data: bytes, unsupported: list[str]) -> tuple[Permis
     owner, permissions = f"of role {shown(role.encode())}", []
     for packed in protobuf.decode(data, b"", [])[1]:
         kind, key, end = protobuf.decode(packed, 0, b"", b"")
-        if kind >= len(ACCESSES):
+        if kind >= len(ACCESS_TYPES):
             unsupported.append(f"permission {shown(key)} {owner}: its type is unknown")
         elif max(len(key), len(end)) > MAX_BOUND_BYTES:
             unsupported.append(f"permission {shown(key)} {owner}: it is longer than {MAX_BOUND_BYTES} bytes")
         else:
             # Older versions of etcd accept a range that starts at the empty key. The first possible key is equivalent.
-            permissions.append(Permission(key or (b"\0" if end else b""), end, ACCESSES[kind]))
+            permissions.append(Permission(key or (b"\0" if end else b""), end, ACCESS_TYPES[kind]))
     merged = list(_merged(permissions))
     return tuple(_limited(merged, limits.MAX_PERMISSIONS, f"permissions {owner}", unsupported))
 
@@ -177,7 +177,7 @@ def _account(name: str, data: bytes, known: Mapping[str, object], unsupported: l
         password_hash = b""
     roles = []
     for key in sorted(set(names), key=lambda key: (key != ROOT.encode(), key)):
-        role = key_of(key)
+        role = to_key(key)
         if isinstance(role, str) and (role == ROOT or role in known):
             roles.append(role)
         else:

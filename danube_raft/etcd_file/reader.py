@@ -34,8 +34,8 @@ from danube_raft.kv.record import LEASE, VALUE, successor
 from danube_raft.kv.sessions import Sessions
 from danube_raft.kv.user_copies import keys_to_write
 from danube_raft.kv.users import User, Users
-from danube_raft.wire.arguments import COUNTERS, MARKS, USERS
-from danube_raft.wire.byte_key import AnyKey, below, bytes_of
+from danube_raft.wire.arguments import COUNTER_MARKS_PREFIX, COUNTERS_PREFIX, USERS_PREFIX
+from danube_raft.wire.byte_key import AnyKey, key_bytes, prefix_range
 from danube_raft.wire.limits import MAX_INTEGER, REQUEST_BYTES
 from danube_raft.wire.passwords import COST_MAX, is_usable
 
@@ -123,7 +123,7 @@ class _Reading:
         accounts, leases = auth.read_accounts(file, self._unsupported), self._leases()
         self._warn_about_passwords(accounts)
         self._repair(auth.from_roles(accounts, extra.users), leases)
-        machine.users = Users.of(machine.history, USERS)
+        machine.users = Users.of(machine.history, USERS_PREFIX)
         machine.users.use_accounts(accounts)
         self._attach(leases)
         if self._is_original:
@@ -165,9 +165,9 @@ class _Reading:
 
     def _warn_about_large_values(self) -> None:
         large = sorted(
-            (bytes_of(key), len(value))
+            (key_bytes(key), len(value))
             for key, record in self._machine.history.records.items()
-            if len(value := record[VALUE] or b"") + len(bytes_of(key)) > REWRITABLE_BYTES
+            if len(value := record[VALUE] or b"") + len(key_bytes(key)) > REWRITABLE_BYTES
         )
         consequence = (
             f"can be read and deleted, but not rewritten, because a request is limited to {REQUEST_BYTES} bytes"
@@ -218,7 +218,7 @@ class _Reading:
         for known in self._extra.leases:
             lease = leases.get(known.id)
             if lease is not None and len(lease.keys) == 1:
-                lease.private = known.is_private_to(bytes_of(min(lease.keys)))
+                lease.private = known.is_private_to(key_bytes(min(lease.keys)))
         self._machine.leases = Leases.restore(self._extra.next_lease_id, list(leases.values()))
 
     def _repair(self, users: Mapping[str, User | None], leases: Mapping[int, LeaseState]) -> None:
@@ -228,13 +228,15 @@ class _Reading:
         for key, record in history.records.items():
             if record[LEASE] and record[LEASE] not in leases:
                 wanted[key] = record[VALUE]
-                self._warnings.append(f"key {shown(bytes_of(key))} is rewritten without its lease, which etcd has lost")
+                self._warnings.append(
+                    f"key {shown(key_bytes(key))} is rewritten without its lease, which etcd has lost"
+                )
         for name, last_id in self._extra.counters:
-            counter = history.records.get(COUNTERS + name)
+            counter = history.records.get(COUNTERS_PREFIX + name)
             value = b"" if counter is None else counter[VALUE] or b""
             found = int(value) if re.fullmatch(rb"\d{1,20}", value) else 0
-            wanted[COUNTERS + name] = b"%d" % min(max(last_id, found), MAX_INTEGER)
-            wanted[MARKS + name] = b""
+            wanted[COUNTERS_PREFIX + name] = b"%d" % min(max(last_id, found), MAX_INTEGER)
+            wanted[COUNTER_MARKS_PREFIX + name] = b""
         for name, user in users.items():
             for key in keys_to_write(history, name):
                 wanted[key] = None if user is None else user.to_json()
@@ -248,10 +250,10 @@ class _Reading:
                 history.put(old, successor(old, key, new, revision, 0, 0))
 
     def _check_reserved(self, known: Mapping[AnyKey, object]) -> None:
-        for prefix in (USERS, MARKS):
-            for key in self._machine.history.keys(*below(prefix)):
+        for prefix in (USERS_PREFIX, COUNTER_MARKS_PREFIX):
+            for key in self._machine.history.keys(*prefix_range(prefix)):
                 if key not in known:
-                    raise Corrupt(f"the reserved key {shown(bytes_of(key))} belongs to no user or counter")
+                    raise Corrupt(f"the reserved key {shown(key_bytes(key))} belongs to no user or counter")
 
     def _fit_quota(self, compaction_revision: int) -> None:
         machine, history = self._machine, self._machine.history

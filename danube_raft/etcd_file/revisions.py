@@ -24,8 +24,8 @@ from danube_raft.etcd_file.buckets import REVISION, TOMBSTONE, pack_revision, sh
 from danube_raft.kv import limits
 from danube_raft.kv.history import History
 from danube_raft.kv.record import CREATED_AT_MS, KEY, MOD_REVISION, VALUE, VERSION, Record, tombstone
-from danube_raft.wire.arguments import OWN
-from danube_raft.wire.byte_key import AnyKey, bytes_of, key_of
+from danube_raft.wire.arguments import RESERVED_PREFIXES
+from danube_raft.wire.byte_key import AnyKey, key_bytes, to_key
 from danube_raft.wire.limits import MAX_INTEGER, MAX_KEY_BYTES, MAX_READ_BYTES
 
 MAX_VALUE_BYTES: Final = MAX_READ_BYTES // 2
@@ -33,7 +33,7 @@ MAX_VALUE_BYTES: Final = MAX_READ_BYTES // 2
 
 They are kept as long as a transaction can return them.
 """
-_RESERVED: Final = tuple(map(str.encode, OWN))
+_RESERVED: Final = tuple(map(str.encode, RESERVED_PREFIXES))
 
 
 def _in_order(history: History) -> Iterator[Record]:
@@ -61,9 +61,9 @@ def write_revisions(history: History) -> Iterator[tuple[bytes, bytes]]:
         last = revision
         place = pack_revision(revision, position)
         if value is None:
-            yield place + TOMBSTONE, protobuf.encode(bytes_of(key))
+            yield place + TOMBSTONE, protobuf.encode(key_bytes(key))
         else:
-            yield place, protobuf.encode(bytes_of(key), created, revision, version, value, lease)
+            yield place, protobuf.encode(key_bytes(key), created, revision, version, value, lease)
     newest = max(history.revision, etcd_compaction_revision(history))
     if newest > max(last, 1):
         # etcd derives its revision from the last item. `etcdutl snapshot restore --bump-revision` adds the same empty
@@ -138,16 +138,16 @@ class RevisionReader:
             if self.unsupported and self.unsupported.pop(key, None) == _oversized_reason():
                 self._gap_revision = revision
             if len(place) > REVISION.size:
-                yield tombstone(key_of(key), revision)
+                yield tombstone(to_key(key), revision)
             elif not (key and 0 < created <= modified == revision and 0 < version <= MAX_INTEGER):
                 raise Corrupt(f"the key at revision {revision} is empty or has invalid revisions")
             elif reason := self._why_unsupported(key, value, revision):
                 self.unsupported[key] = reason
                 self.skipped_versions += 1
-                yield tombstone(key_of(key), revision)
+                yield tombstone(to_key(key), revision)
             else:
                 created_ms = self._created_ms.get(created, 0)
-                yield key_of(key), value, created, revision, version, lease, created_ms
+                yield to_key(key), value, created, revision, version, lease, created_ms
 
     def _why_unsupported(self, key: bytes, value: bytes, revision: int) -> str:
         if len(key) > MAX_KEY_BYTES:

@@ -23,8 +23,8 @@ from danube_raft.kv.machine import Machine
 from danube_raft.kv.record import CREATE_REVISION, CREATED_AT_MS, VALUE
 from danube_raft.kv.results import Result, records_in, without_records
 from danube_raft.kv.users import LOGIN
-from danube_raft.wire.arguments import COUNTERS
-from danube_raft.wire.byte_key import below, bytes_of
+from danube_raft.wire.arguments import COUNTERS_PREFIX
+from danube_raft.wire.byte_key import key_bytes, prefix_range
 
 MAX_TTL_S: Final = 9_000_000_000
 """etcd's limit."""
@@ -68,7 +68,7 @@ def _meta(machine: Machine) -> list[Item]:
 
 
 def _lease_details(lease: LeaseState) -> LeaseDetails:
-    key_hash = hash_key(bytes_of(min(lease.keys))) if lease.private else b""
+    key_hash = hash_key(key_bytes(min(lease.keys))) if lease.private else b""
     return LeaseDetails(lease.id, lease.ttl_ms, lease.deadline_ms, lease.owner, key_hash)
 
 
@@ -85,8 +85,8 @@ def _supplement(machine: Machine, cluster_id: int, users: list[auth.RecordedUser
     versions = chain(history.records.values(), chain.from_iterable(history.chains.values()))
     created_ms = {each[CREATE_REVISION]: each[CREATED_AT_MS] for each in versions}
     counters = [
-        (str(key).removeprefix(COUNTERS), int(history.records[key][VALUE] or 0))
-        for key in history.keys(*below(COUNTERS))
+        (str(key).removeprefix(COUNTERS_PREFIX), int(history.records[key][VALUE] or 0))
+        for key in history.keys(*prefix_range(COUNTERS_PREFIX))
         if machine.reserved.covers(history, key)
     ]
     leases = list(map(_lease_details, machine.leases.all()))

@@ -58,7 +58,7 @@ class Permission(NamedTuple):
     range_end: bytes
     """Empty if the permission covers only `key`."""
     access: str
-    """One of `arguments.ACCESSES`."""
+    """One of `arguments.ACCESS_TYPES`."""
 
 
 Names = Iterable[str]

@@ -14,7 +14,7 @@ from collections.abc import Sequence
 from danube_raft.kv.history import History
 from danube_raft.kv.record import CREATE_REVISION
 from danube_raft.kv.reserved import Reserved
-from danube_raft.wire.byte_key import AnyKey, below, next_key, prefix_end
+from danube_raft.wire.byte_key import AnyKey, next_key, prefix_end, prefix_range
 from danube_raft.wire.limits import MAX_STEPS
 from danube_raft.wire.transactions import Step
 
@@ -26,7 +26,7 @@ def deleted_count(history: History, reserved: Reserved, steps: Sequence[Step]) -
     count = 0
     for name, *arguments in steps:
         if name == "delete_prefix":
-            count += reserved.other_count(history, *below(arguments[0]))
+            count += reserved.other_count(history, *prefix_range(arguments[0]))
         elif name == "delete_range":
             count += reserved.other_count(history, arguments[0], arguments[1] if arguments[1:] else None)
         elif name == "txn":
@@ -76,7 +76,7 @@ def _shortest(history: History, reserved: Reserved, key: AnyKey, shortest: int, 
     """
 
     def fits(prefix: str) -> bool:
-        return reserved.other_count(history, *below(prefix)) <= max_keys
+        return reserved.other_count(history, *prefix_range(prefix)) <= max_keys
 
     if not isinstance(key, str) or len(key) < shortest or not fits(key):
         return None

@@ -22,7 +22,7 @@ from danube_raft.kv.record import KEY, MOD_REVISION, VALUE, Record, wire_bytes, 
 from danube_raft.kv.reserved import readable
 from danube_raft.kv.spans import Span, contains, overlap
 from danube_raft.wire import codec
-from danube_raft.wire.byte_key import AnyKey, begins, below, next_key
+from danube_raft.wire.byte_key import AnyKey, has_prefix, next_key, prefix_range
 from danube_raft.wire.client import DELETE_EVENT, FRAME_EVENTS, PUT_EVENT
 
 MAX_SCANNED_EVENTS = 50_000
@@ -75,7 +75,7 @@ class Selection:
     def __init__(self, prefixes: AnyKey | tuple[AnyKey, ...], options: EventOptions = ALL) -> None:
         kept: list[AnyKey] = []
         for prefix in sorted(prefixes) if isinstance(prefixes, tuple) else (prefixes,):
-            if not kept or not begins(prefix, kept[-1]):
+            if not kept or not has_prefix(prefix, kept[-1]):
                 kept.append(prefix)
         self.prefixes = tuple(kept)
         self.is_text = all(isinstance(prefix, str) for prefix in kept)
@@ -99,12 +99,12 @@ class Selection:
         """Whether the key starts with one of the prefixes."""
         if self.is_text and isinstance(key, str):
             return key.startswith(self.prefixes)  # type: ignore[arg-type]  # all of them are strings
-        return begins(key, self.prefixes)
+        return has_prefix(key, self.prefixes)
 
     def spans(self) -> list[Span]:
         """Disjoint spans that contain exactly the selected keys."""
         exact, span = self.options.exact, self.options.span
-        spans = [(prefix, next_key(prefix)) if exact else below(prefix) for prefix in self.prefixes]
+        spans = [(prefix, next_key(prefix)) if exact else prefix_range(prefix) for prefix in self.prefixes]
         return spans if span is None else overlap(spans, span)
 
     def wire_event(self, history: History, event: Record) -> WireEvent:

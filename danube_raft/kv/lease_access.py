@@ -22,7 +22,7 @@ from danube_raft.kv.leases import Leases, LeaseState
 from danube_raft.kv.results import LEASE_DENIED, LEASE_KEYS
 from danube_raft.kv.sessions import Owner
 from danube_raft.kv.users import Holder, Users
-from danube_raft.wire.permissions import READ, WRITE, Need
+from danube_raft.wire.permissions import READ, WRITE, RequiredPermission
 
 KEYS_LEVEL = 4
 """The feature level from which the keys of every lease are checked."""
@@ -104,7 +104,7 @@ class LeaseAccess:
             return
         # A lease may have a million keys, and one entry may check many leases.
         self._progress()
-        if holder.rights.lacks(Need(right, key) for key in lease.keys) is not None:
+        if holder.rights.lacks(RequiredPermission(right, key) for key in lease.keys) is not None:
             raise PermissionDenied(LEASE_DENIED, LEASE_KEYS if self._checks_own else None)
         if right == WRITE:
             lease.writable_with = holder.rights

@@ -22,7 +22,7 @@ from danube_raft.kv.history import History
 from danube_raft.kv.leases import Leases
 from danube_raft.kv.record import CREATE_REVISION, KEY, LEASE, Record
 from danube_raft.kv.results import TOO_MANY_KEYS, explain
-from danube_raft.wire.byte_key import AnyKey, begins, below
+from danube_raft.wire.byte_key import AnyKey, has_prefix, prefix_range
 
 LIST_WORK = 100_000
 """Maximum leases and keys that a listing visits to find locks, and again to read their queues (about 50 ms each)."""
@@ -38,7 +38,7 @@ def place_of(name: str, lease: int) -> str:
 
 def check_room(history: History, name: str) -> None:
     """Raise InvalidArgument if the number of keys under the lock's name has reached the limit."""
-    if history.count(*below(name + "/")) >= limits.MAX_LOCK_KEYS:
+    if history.count(*prefix_range(name + "/")) >= limits.MAX_LOCK_KEYS:
         raise InvalidArgument(explain(InvalidArgument.code, TOO_MANY_KEYS), TOO_MANY_KEYS)
 
 
@@ -74,7 +74,7 @@ def all_held(history: History, leases: Leases, prefix: AnyKey, now_ms: int) -> t
     found, spent = [], 0
     for name in sorted(names):
         # Read the whole queue, not only the entries found through leases, because the holder's key may have no lease.
-        keys = list(islice(history.keys(*below(name + "/")), LIST_WORK + 1 - spent))
+        keys = list(islice(history.keys(*prefix_range(name + "/")), LIST_WORK + 1 - spent))
         spent += len(keys)
         if spent > LIST_WORK:
             break
@@ -99,15 +99,15 @@ def _names(history: History, leases: Leases, prefix: AnyKey) -> tuple[set[str], 
         work += 1
         if lease and isinstance(key, str) and key.endswith((f"/{lease}", f"/{lease:x}")):
             name = key.rpartition("/")[0]
-            if begins(name + "/", prefix):
+            if has_prefix(name + "/", prefix):
                 names.add(name)
     return names, work
 
 
 def _leased(history: History, leases: Leases, prefix: AnyKey) -> Iterator[tuple[AnyKey, int]]:
     """Yield (key, ID of its non-private lease or 0), scanning the prefix or all leases, whichever is smaller."""
-    if history.count(*below(prefix)) <= len(leases):
-        for key in history.keys(*below(prefix)):
+    if history.count(*prefix_range(prefix)) <= len(leases):
+        for key in history.keys(*prefix_range(prefix)):
             own = leases.get(history.records[key][LEASE])
             yield key, 0 if own is None or own.private else own.id
         return
@@ -126,4 +126,4 @@ def _is_place(record: Record, name: str) -> bool:
 
 def _keys(history: History, name: str) -> list[AnyKey]:
     """Return the keys under the lock's name, up to one more than the limit."""
-    return list(islice(history.keys(*below(name + "/")), limits.MAX_LOCK_KEYS + 1))
+    return list(islice(history.keys(*prefix_range(name + "/")), limits.MAX_LOCK_KEYS + 1))

@@ -61,7 +61,7 @@ from danube_raft.kv.transaction import Draft, next_block, read_limits
 from danube_raft.kv.user_copies import create_copies, find_copies, keys_to_write
 from danube_raft.kv.users import User, Users
 from danube_raft.wire import arguments
-from danube_raft.wire.byte_key import AnyKey, below, bytes_of, key_of, size_of
+from danube_raft.wire.byte_key import AnyKey, key_bytes, key_size, prefix_range, to_key
 from danube_raft.wire.client import STATUS_OK
 from danube_raft.wire.commands import (
     ARGUMENTS,
@@ -201,7 +201,7 @@ class Machine:
         """
         reader = command[SESSION][0]
         # A result that was unpacked, for example from a snapshot, has plain bytes in place of each ByteKey.
-        keys = (key_of(bytes_of(record[KEY])) for record in records_in(kept[2]))
+        keys = (to_key(key_bytes(record[KEY])) for record in records_in(kept[2]))
         return kept if all(self.users.may_read(reader, key) for key in keys) else without_records(kept)
 
     # ---------------------------------------------------------------- commands
@@ -240,7 +240,7 @@ class Machine:
         return 1, old if prev else None
 
     def _delete_prefix(self, command: Command) -> tuple[Any, ...]:
-        keys = self.reserved.other_keys(self.history, *below(command[ARGUMENTS]))
+        keys = self.reserved.other_keys(self.history, *prefix_range(command[ARGUMENTS]))
         self._remove(keys, self.history.revision + 1)
         return (len(keys),)
 
@@ -266,7 +266,7 @@ class Machine:
     def _allocate_id(self, command: Command) -> tuple[Any, ...]:
         counter, count = command[ARGUMENTS:]
         key, mark, records = (
-            arguments.COUNTERS + counter,
+            arguments.COUNTERS_PREFIX + counter,
             self.reserved.mark_of(counter),
             self.history.records,
         )
@@ -314,7 +314,7 @@ class Machine:
         name, lease, _, value, seen = command[ARGUMENTS:]
         self._leases_of(command).check_joinable(lease)
         key = place_of(name, lease)
-        if size_of(key) > MAX_KEY_BYTES:
+        if key_size(key) > MAX_KEY_BYTES:
             # The limit on the name's length leaves space only for lease IDs that the store generates.
             raise RequestTooLarge
         self._check_free(key)
@@ -424,7 +424,7 @@ class Machine:
         if not any(with_keys):
             return fields
         _, max_bytes = read_limits(self.feature_level)
-        if any(size > max_bytes for size in accumulate(map(size_of, lease.keys))):
+        if any(size > max_bytes for size in accumulate(map(key_size, lease.keys))):
             raise RequestTooLarge
         return *fields, tuple(sorted(lease.keys))
 
@@ -515,7 +515,7 @@ class Machine:
     def _keys_of_user(self, name: str) -> list[AnyKey]:
         if self.feature_level < 4:
             return self.reserved.keys_of_user(self.history, name)
-        return keys_to_write(self.history, name) if self.copies_users else [arguments.USERS + name]
+        return keys_to_write(self.history, name) if self.copies_users else [arguments.USERS_PREFIX + name]
 
     def _write_user(self, name: str, user: User) -> int:
         """Write a user's record and return the revision. A full store allows this, so permissions can be revoked."""

@@ -22,8 +22,8 @@ from danube_raft.kv.accounts import NO_END, ROOT, Permission
 from danube_raft.kv.spans import Span, overlap, span_of_prefix
 from danube_raft.wire import permissions
 from danube_raft.wire.arguments import READ_ACCESS, WRITE_ACCESS
-from danube_raft.wire.byte_key import AnyKey, begins, below, key_of, next_key
-from danube_raft.wire.permissions import Need
+from danube_raft.wire.byte_key import AnyKey, has_prefix, next_key, prefix_range, to_key
+from danube_raft.wire.permissions import RequiredPermission
 
 _FIRST_KEY = "\0"
 _start = itemgetter(0)
@@ -47,30 +47,30 @@ class Paths:
         self._prefixes = tuple(prefixes)
         self._keys = frozenset(keys)
 
-    def cover(self, need: Need) -> bool:
+    def cover(self, need: RequiredPermission) -> bool:
         """Whether a single path covers the key, or the whole prefix, that `need` requires."""
         key = need.key
-        is_below = key.startswith(self._prefixes) if isinstance(key, str) else begins(key, self._prefixes)
-        return is_below or (not need.below and key in self._keys)
+        is_below = key.startswith(self._prefixes) if isinstance(key, str) else has_prefix(key, self._prefixes)
+        return is_below or (not need.is_prefix and key in self._keys)
 
     def spans(self) -> Iterator[Span]:
         """Yield the covered keys as spans."""
-        yield from map(below, self._prefixes)
+        yield from map(prefix_range, self._prefixes)
         yield from ((key, next_key(key)) for key in self._keys)
 
 
 def span_of(permission: Permission) -> Span:
     """Return the key span of a role's permission."""
-    start = key_of(permission.key)
+    start = to_key(permission.key)
     if not permission.range_end:
         return start, next_key(start)
-    return start, None if permission.range_end == NO_END else key_of(permission.range_end)
+    return start, None if permission.range_end == NO_END else to_key(permission.range_end)
 
 
-def _covers(spans: Sequence[Span], need: Need) -> bool:
+def _covers(spans: Sequence[Span], need: RequiredPermission) -> bool:
     """Whether `spans` cover a required permission. They must be sorted, disjoint and non-adjacent."""
     start: AnyKey = need.key
-    if need.below:
+    if need.is_prefix:
         start, end = span_of_prefix(start, *(need.span or ()))
     after = bisect_right(spans, start or _FIRST_KEY, key=_start)
     if not after:
@@ -78,7 +78,7 @@ def _covers(spans: Sequence[Span], need: Need) -> bool:
     limit = spans[after - 1][1]
     if limit is None:
         return True
-    return end is not None and end <= limit if need.below else start < limit
+    return end is not None and end <= limit if need.is_prefix else start < limit
 
 
 class Rights:
@@ -113,18 +113,18 @@ class Rights:
         granted = [span_of(each) for role in self.roles.values() for each in role if each.access != excluded]
         return overlap([*paths.spans(), *granted], ("", None))
 
-    def lacks(self, wanted: Iterable[Need], may_lease: bool = False) -> Need | None:
+    def lacks(self, wanted: Iterable[RequiredPermission], may_lease: bool = False) -> RequiredPermission | None:
         """Return the first required permission that is missing. With `may_lease`, leases need no write permission."""
         for need in wanted:
-            if not self._cover(need) and not (may_lease and need.right == permissions.ANY_WRITE):
+            if not self._cover(need) and not (may_lease and need.permission == permissions.ANY_WRITE):
                 return need
         return None
 
-    def _cover(self, need: Need) -> bool:
+    def _cover(self, need: RequiredPermission) -> bool:
         if self.admin:
-            return need.right != permissions.NODE
-        if need.right == permissions.READ:
+            return need.permission != permissions.NODE
+        if need.permission == permissions.READ:
             return self.read.cover(need) or _covers(self._readable, need)
-        if need.right == permissions.WRITE:
+        if need.permission == permissions.WRITE:
             return self.write.cover(need) or _covers(self._writable, need)
-        return need.right == permissions.ANY_WRITE and (self.has_write_paths or bool(self._writable))
+        return need.permission == permissions.ANY_WRITE and (self.has_write_paths or bool(self._writable))

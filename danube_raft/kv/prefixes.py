@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Hashable, Iterable
 from typing import Generic, TypeVar
 
-from danube_raft.wire.byte_key import AnyKey, bytes_of
+from danube_raft.wire.byte_key import AnyKey, key_bytes
 
 T = TypeVar("T", bound=Hashable)
 
@@ -20,7 +20,7 @@ def spelled(key: AnyKey) -> str:
 
     ASCII keys are returned unchanged.
     """
-    return key if isinstance(key, str) and key.isascii() else bytes_of(key).decode("latin-1")
+    return key if isinstance(key, str) and key.isascii() else key_bytes(key).decode("latin-1")
 
 
 class PrefixTable(Generic[T]):

@@ -28,7 +28,7 @@ from danube_raft.kv.reserved import readable
 from danube_raft.kv.spans import contains, span_of_prefix
 from danube_raft.kv.transaction import ReadDraft
 from danube_raft.wire import codec, transactions
-from danube_raft.wire.byte_key import AnyKey, key_of, next_key
+from danube_raft.wire.byte_key import AnyKey, next_key, to_key
 from danube_raft.wire.client import ARGS, OP, Request
 from danube_raft.wire.permissions import children_prefix
 
@@ -183,7 +183,7 @@ def _position(span: Wanted) -> tuple[int, AnyKey]:
 
 
 def _key(field: str | bytes) -> AnyKey:
-    return field if isinstance(field, str) else key_of(field)
+    return field if isinstance(field, str) else to_key(field)
 
 
 # ---------------------------------------------------------------- request handlers
@@ -217,7 +217,7 @@ def _get(history: History, arguments: tuple[Any, ...], bounds: Bounds) -> Answer
 def _read_txn(history: History, arguments: tuple[Any, ...], bounds: Bounds) -> Answer:
     draft = ReadDraft(history, bounds.max_count_keys)
     fields = draft.nested(*arguments)
-    return fields, draft.records_spent + sum(map(transactions.size, arguments[1:])), draft.bytes_spent, None
+    return fields, draft.records_spent + sum(map(transactions.count_items, arguments[1:])), draft.bytes_spent, None
 
 
 def _range(history: History, arguments: tuple[Any, ...], bounds: Bounds) -> Answer:

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from typing import Final, TypeAlias
 
-from danube_raft.wire.byte_key import AnyKey, size_of
+from danube_raft.wire.byte_key import AnyKey, key_size
 
 Record: TypeAlias = tuple[AnyKey, bytes | None, int, int, int, int, int]
 """(key, value, create_revision, mod_revision, version, lease, created_at_ms)"""
@@ -57,7 +57,7 @@ def cost(record: Record) -> int:
 def wire_bytes(record: Record) -> int:
     """Upper bound of the size of `record` in a message."""
     key, value = record[KEY], record[VALUE]
-    size = len(key) if key.isascii() else size_of(key)
+    size = len(key) if key.isascii() else key_size(key)
     return _WIRE_OVERHEAD_BYTES + size + (0 if value is None else len(value))
 
 

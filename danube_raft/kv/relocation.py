@@ -29,8 +29,8 @@ from danube_raft.kv.history import History
 from danube_raft.kv.machine import Machine
 from danube_raft.kv.record import Record
 from danube_raft.kv.reserved import is_level_held
-from danube_raft.wire.arguments import COUNTERS
-from danube_raft.wire.byte_key import below
+from danube_raft.wire.arguments import COUNTERS_PREFIX
+from danube_raft.wire.byte_key import prefix_range
 from danube_raft.wire.limits import MAX_INTEGER
 
 STEP: Final = 1 << 32
@@ -48,7 +48,7 @@ def relocate(machine: Machine, configuration: bytes) -> None:
     if max(revision, next_lease_id) > MAX_INTEGER - STEP:
         raise InvalidArgument("the store has been recovered too often: its revisions or lease IDs are exhausted")
     records = {key: old.records[key] for key in old.keys("", None)}
-    for key in old.keys(*below(COUNTERS)):
+    for key in old.keys(*prefix_range(COUNTERS_PREFIX)):
         if machine.reserved.covers(old, key):
             records[key] = _moved(records[key], revision)
     machine.history = History.restore(revision, revision, records, {}, [])

@@ -22,10 +22,17 @@ from danube_raft.errors import InvalidArgument
 from danube_raft.kv.history import History
 from danube_raft.kv.record import KEY, LEASE, VALUE, Record, successor
 from danube_raft.kv.results import RESERVED_KEY
-from danube_raft.wire.arguments import COUNTERS, HOLD_FEATURE_LEVEL, MARKS, OWN, USER_COPIES, USERS
-from danube_raft.wire.byte_key import AnyKey, begins, below, bytes_of, key_of, prefix_end
+from danube_raft.wire.arguments import (
+    COUNTER_MARKS_PREFIX,
+    COUNTERS_PREFIX,
+    HOLD_FEATURE_LEVEL_KEY,
+    RESERVED_PREFIXES,
+    USER_COPIES_PREFIX,
+    USERS_PREFIX,
+)
+from danube_raft.wire.byte_key import AnyKey, has_prefix, key_bytes, prefix_end, prefix_range, to_key
 
-_MAY_BE: Final = (*OWN, COUNTERS, USER_COPIES)
+_MAY_BE: Final = (*RESERVED_PREFIXES, COUNTERS_PREFIX, USER_COPIES_PREFIX)
 """Only keys with one of these prefixes can be reserved."""
 _MAY_BE_BYTES: Final = tuple(map(str.encode, _MAY_BE))
 
@@ -50,25 +57,25 @@ class Reserved:
         """Whether this key is reserved."""
         if not (key.startswith(_MAY_BE) if isinstance(key, str) else key.startswith(_MAY_BE_BYTES)):
             return False
-        if begins(key, self._roots):
+        if has_prefix(key, self._roots):
             return True
-        if not self._marks or not isinstance(key, str) or not key.startswith(COUNTERS):
+        if not self._marks or not isinstance(key, str) or not key.startswith(COUNTERS_PREFIX):
             return False
-        return self._marks + key.removeprefix(COUNTERS) in history.records
+        return self._marks + key.removeprefix(COUNTERS_PREFIX) in history.records
 
     def count(self, history: History, start: AnyKey, end: AnyKey | None) -> int:
         """Count the reserved keys in [start, end)."""
         found = sum([history.count(*_within(root, start, end)) for root in self._roots])
         if self._marks:
-            first, last = _within(COUNTERS, start, end)
+            first, last = _within(COUNTERS_PREFIX, start, end)
             found += history.count(self._mark_at(first), self._mark_at(last)) if first < last else 0
         return found
 
     def _mark_at(self, bound: AnyKey) -> AnyKey:
         """Map a range bound under the counters' prefix to the corresponding bound under the marks' prefix."""
-        if not begins(bound, COUNTERS):
+        if not has_prefix(bound, COUNTERS_PREFIX):
             return prefix_end(self._marks) or ""
-        return key_of(self._marks.encode() + bytes_of(bound)[len(COUNTERS) :])
+        return to_key(self._marks.encode() + key_bytes(bound)[len(COUNTERS_PREFIX) :])
 
     def other_keys(self, history: History, start: AnyKey, end: AnyKey | None) -> list[AnyKey]:
         """The keys in this span that are not reserved."""
@@ -87,7 +94,7 @@ class Reserved:
 
     def keys_of_user(self, history: History, name: str) -> list[AnyKey]:
         """Return a user's record key and the key of its copy, sorted. A copy that a client changed is omitted."""
-        own, copy = self.users + name, USER_COPIES + name
+        own, copy = self.users + name, USER_COPIES_PREFIX + name
         mine, theirs = history.records.get(own), history.records.get(copy)
         if mine is None or theirs is None:
             is_copied = mine is theirs
@@ -102,8 +109,8 @@ class Reserved:
         if own_count(history):
             raise InvalidArgument(details=RESERVED_KEY)
         made = {self.users + name: history.records[before.users + name][VALUE] for name in users}
-        for key in history.keys(*below(COUNTERS)):
-            mark = self.mark_of(str(key).removeprefix(COUNTERS))
+        for key in history.keys(*prefix_range(COUNTERS_PREFIX)):
+            mark = self.mark_of(str(key).removeprefix(COUNTERS_PREFIX))
             if mark is not None:
                 made[mark] = b""
         revision = history.revision + 1
@@ -117,19 +124,23 @@ def readable(history: History, record: Record) -> Record:
     The value is replaced on reading, because the marks in stored histories and on nodes of release 0.2.0 cannot be
     changed."""
     key = record[KEY]
-    if record[VALUE] != b"" or not isinstance(key, str) or not key.startswith(MARKS):
+    if record[VALUE] != b"" or not isinstance(key, str) or not key.startswith(COUNTER_MARKS_PREFIX):
         return record
-    return (key, b"{}", *record[2:]) if COUNTERS + key.removeprefix(MARKS) in history.records else record
+    return (
+        (key, b"{}", *record[2:])
+        if COUNTERS_PREFIX + key.removeprefix(COUNTER_MARKS_PREFIX) in history.records
+        else record
+    )
 
 
 def own_count(history: History) -> int:
     """Count the keys under the prefixes that feature level 2 reserves. At level 1, any such key blocks the upgrade."""
-    return sum([history.count(*below(root)) for root in OWN])
+    return sum([history.count(*prefix_range(root)) for root in RESERVED_PREFIXES])
 
 
 def is_level_held(history: History, level: int) -> bool:
     """Whether keys keep the cluster at its feature level `level`."""
-    return HOLD_FEATURE_LEVEL in history.records or (level == 1 and own_count(history) > 0)
+    return HOLD_FEATURE_LEVEL_KEY in history.records or (level == 1 and own_count(history) > 0)
 
 
 def _within(root: str, start: AnyKey, end: AnyKey | None) -> tuple[AnyKey, AnyKey]:
@@ -139,8 +150,8 @@ def _within(root: str, start: AnyKey, end: AnyKey | None) -> tuple[AnyKey, AnyKe
     return max(start, root), above if end is None else min(end, above)
 
 
-_LEVEL_1 = Reserved((COUNTERS, USER_COPIES), USER_COPIES, "")
-_LEVEL_2 = Reserved(OWN, USERS, MARKS)
+_LEVEL_1 = Reserved((COUNTERS_PREFIX, USER_COPIES_PREFIX), USER_COPIES_PREFIX, "")
+_LEVEL_2 = Reserved(RESERVED_PREFIXES, USERS_PREFIX, COUNTER_MARKS_PREFIX)
 
 
 def reserved_at(level: int) -> Reserved:

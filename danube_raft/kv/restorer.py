@@ -55,12 +55,12 @@ def restore(chunks: Iterable[bytes], report: Callable[[int], None] = lambda _: N
     first = next(pieces, b"\0")
     if first[0] != FORMAT:
         _refuse_format(first[0])
-    row = codec.Row(BLOCK_ITEMS, MAX_ITEM_BYTES)
+    row = codec.StreamDecoder(BLOCK_ITEMS, MAX_ITEM_BYTES)
     try:
         objects = list(chain.from_iterable(map(row.feed, chain((first[1:],), pieces))))
         row.finish()
     except Malformed as error:
-        raise Corrupt(f"the snapshot is corrupt at byte {row.end + 1}: {error}") from None
+        raise Corrupt(f"the snapshot is corrupt at byte {row.consumed_bytes + 1}: {error}") from None
     try:
         return _machine(objects, report)
     except (ValueError, TypeError, LookupError) as error:

@@ -33,10 +33,10 @@ from danube_raft.kv.reserved import readable, reserved_at
 from danube_raft.kv.results import NO_COUNTER, NO_SUCH_KEY, RESERVED_KEY, TOO_MUCH_READ
 from danube_raft.kv.spans import Span, contains, overlap, span_of_prefix
 from danube_raft.wire import level_2
-from danube_raft.wire.arguments import COUNTERS
-from danube_raft.wire.byte_key import AnyKey, below, next_key
-from danube_raft.wire.limits import MAX_INTEGER, MAX_READ_BYTES, MAX_READ_RECORDS, MAX_STEPS, NEGATIVE_LEASES
-from danube_raft.wire.transactions import EMPTY, EQUAL, EXISTS, RELATIONS, SHORT, TXN, Step, flattened, full
+from danube_raft.wire.arguments import COUNTERS_PREFIX
+from danube_raft.wire.byte_key import AnyKey, next_key, prefix_range
+from danube_raft.wire.limits import FIRST_NEGATIVE_LEASE, MAX_INTEGER, MAX_READ_BYTES, MAX_READ_RECORDS, MAX_STEPS
+from danube_raft.wire.transactions import EMPTY, EQUAL, EXISTS, RELATIONS, SHORT, TXN, Step, full, iter_steps
 
 _PLACES = {
     "key": KEY,
@@ -62,7 +62,7 @@ def read_limits(feature_level: int) -> tuple[int, int]:
 
 def visits(history: History, conditions: tuple[Step, ...], *branches: tuple[Step, ...]) -> int | None:
     """Estimate how many records a transaction's ranges would visit now. Returns None if it uses only single keys."""
-    steps = list(flattened(*branches))
+    steps = list(iter_steps(*branches))
     compared = [*conditions, *(condition for step in steps if step[0] == TXN for condition in step[1])]
     spans = [(each[2], each[3] or None) for each in compared if len(each) > SHORT and each[3] is not None]
     counts = [history.count(*span) for span in spans]
@@ -106,7 +106,7 @@ def _holds(record: Record | None, field: str, relation: str, expected: Any) -> b
     found: Any = 0 if record is None else record[_PLACES[field]]
     if field == "lease":
         # Flipping the sign bit orders the IDs as etcd's signed ones.
-        found, expected = found ^ NEGATIVE_LEASES, expected ^ NEGATIVE_LEASES
+        found, expected = found ^ FIRST_NEGATIVE_LEASE, expected ^ FIRST_NEGATIVE_LEASE
     return RELATIONS[relation](found, expected)
 
 
@@ -142,7 +142,7 @@ class Draft:
         if len(condition) == SHORT:
             field, key, expected = condition
             if field == EMPTY:
-                return (next(self._history.keys(*below(key)), None) is None) is expected
+                return (next(self._history.keys(*prefix_range(key)), None) is None) is expected
             record = self._records.get(key)
             return (record is not None) is expected if field == EXISTS else _holds(record, field, EQUAL, expected)
         field, relation, key, end, expected = condition
@@ -202,7 +202,7 @@ class Draft:
         return 1, self._returned(old) if prev and old is not None else None
 
     def _delete_prefix(self, prefix: AnyKey) -> tuple[Any, ...]:
-        return (self._delete_span(below(prefix)),)
+        return (self._delete_span(prefix_range(prefix)),)
 
     def _delete_range(self, start: AnyKey, end: AnyKey | None, prev: bool) -> tuple[Any, ...]:
         span = start, end
@@ -239,7 +239,7 @@ class Draft:
         return count
 
     def _allocate_id(self, counter: str, count: int) -> tuple[Any, ...]:
-        key, mark = COUNTERS + counter, self._reserved.mark_of(counter)
+        key, mark = COUNTERS_PREFIX + counter, self._reserved.mark_of(counter)
         old = self._records.get(key)
         if mark is not None and mark not in self._records:
             if old is not None or self.changes.get(key) is not None:
@@ -257,8 +257,8 @@ class Draft:
         """Whether the key is reserved, or has become a counter in an earlier step."""
         return self._reserved.covers(self._history, key) or (
             isinstance(key, str)
-            and key.startswith(COUNTERS)
-            and self._reserved.mark_of(key.removeprefix(COUNTERS)) in self.changes
+            and key.startswith(COUNTERS_PREFIX)
+            and self._reserved.mark_of(key.removeprefix(COUNTERS_PREFIX)) in self.changes
         )
 
     def _write(self, key: AnyKey, value: bytes, lease: int) -> tuple[Record | None, Record]:

@@ -14,19 +14,19 @@ from collections.abc import Iterable
 
 from danube_raft.kv.history import History
 from danube_raft.kv.record import LEASE, MOD_REVISION, VALUE, successor
-from danube_raft.wire.arguments import USER_COPIES, USERS
+from danube_raft.wire.arguments import USER_COPIES_PREFIX, USERS_PREFIX
 from danube_raft.wire.byte_key import AnyKey
 
 
 def keys_to_write(history: History, name: str) -> list[AnyKey]:
     """Return the keys that a change of this user writes or deletes while copies are enabled, sorted."""
-    keys: list[AnyKey] = [USERS + name, USER_COPIES + name]
+    keys: list[AnyKey] = [USERS_PREFIX + name, USER_COPIES_PREFIX + name]
     is_copied = _has_copy(history, name) if keys[0] in history.records else keys[1] not in history.records
     return keys if is_copied else keys[:1]
 
 
 def _has_copy(history: History, name: str) -> bool:
-    record, copy = history.records[USERS + name], history.records.get(USER_COPIES + name)
+    record, copy = history.records[USERS_PREFIX + name], history.records.get(USER_COPIES_PREFIX + name)
     if copy is None or copy[MOD_REVISION] > record[MOD_REVISION]:
         return False
     return (copy[VALUE], copy[LEASE]) == (record[VALUE], 0)
@@ -34,7 +34,7 @@ def _has_copy(history: History, name: str) -> bool:
 
 def find_copies(history: History, names: Iterable[str]) -> list[str]:
     """Return the keys of the copies of these users' records, sorted."""
-    return [USER_COPIES + name for name in sorted(names) if _has_copy(history, name)]
+    return [USER_COPIES_PREFIX + name for name in sorted(names) if _has_copy(history, name)]
 
 
 def create_copies(history: History, names: Iterable[str], wall_ms: int) -> int:
@@ -43,11 +43,11 @@ def create_copies(history: History, names: Iterable[str], wall_ms: int) -> int:
     Each record is rewritten in that revision too, so that its copy is not newer.
     """
     revision = history.revision + 1
-    free = [name for name in sorted(names) if USER_COPIES + name not in history.records]
+    free = [name for name in sorted(names) if USER_COPIES_PREFIX + name not in history.records]
     for name in free:
-        record = history.records[USERS + name]
+        record = history.records[USERS_PREFIX + name]
         value = record[VALUE]
         assert value is not None
-        history.put(record, successor(record, USERS + name, value, revision, 0, wall_ms))
-        history.put(None, successor(None, USER_COPIES + name, value, revision, 0, wall_ms))
+        history.put(record, successor(record, USERS_PREFIX + name, value, revision, 0, wall_ms))
+        history.put(None, successor(None, USER_COPIES_PREFIX + name, value, revision, 0, wall_ms))
     return len(free)

@@ -26,11 +26,11 @@ from danube_raft.kv.history import History
 from danube_raft.kv.permissions import Rights
 from danube_raft.kv.record import VALUE
 from danube_raft.wire import permissions
-from danube_raft.wire.byte_key import AnyKey, below
+from danube_raft.wire.byte_key import AnyKey, prefix_range
 from danube_raft.wire.commands import ANONYMOUS
 from danube_raft.wire.declarations import INTERNAL
 from danube_raft.wire.operations import OPERATIONS
-from danube_raft.wire.permissions import Need
+from danube_raft.wire.permissions import RequiredPermission
 
 HOLDER_HAS_KEY = "holder has key"
 KEY_IN_USE = "key in use"
@@ -98,7 +98,7 @@ class Holder(NamedTuple):
     follows_etcd: bool = False
     """Whether etcd's rules for leases apply (`lease_access.py`): a certificate or a token, from feature level 3 on."""
 
-    def lacks(self, op: str, arguments: tuple[Any, ...]) -> Need | None:
+    def lacks(self, op: str, arguments: tuple[Any, ...]) -> RequiredPermission | None:
         """Return the first permission that a client operation requires and this credential lacks, or None."""
         operation = OPERATIONS[op]
         if self.rights.admin and operation.kind != INTERNAL:
@@ -126,7 +126,7 @@ class Users:
     def of(cls, history: History, prefix: str) -> Users:
         """Build the users from the current records under `prefix`."""
         users = cls()
-        for key in history.keys(*below(prefix)):
+        for key in history.keys(*prefix_range(prefix)):
             value = history.records[key][VALUE]
             assert value is not None
             users.replace(str(key).removeprefix(prefix), User.from_json(value))
@@ -224,4 +224,4 @@ class Users:
     def may_read(self, reader: str, key: AnyKey) -> bool:
         """Whether the credential `reader` currently permits reading `key`."""
         holder = self.by_key.get(reader)
-        return holder is not None and holder.rights.lacks((Need(permissions.READ, key),)) is None
+        return holder is not None and holder.rights.lacks((RequiredPermission(permissions.READ, key),)) is None

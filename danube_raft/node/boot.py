@@ -16,7 +16,7 @@ from danube_raft.errors import DiskFailed
 from danube_raft.storage.data_dir import DataDir
 from danube_raft.wire import codec, peer
 from danube_raft.wire.credentials import ClusterKey, NodeKeys, read_file
-from danube_raft.wire.entry import Founding
+from danube_raft.wire.entry import FoundingRecord
 
 
 class Identity(NamedTuple):
@@ -34,7 +34,7 @@ class Boot(NamedTuple):
 
     config: Config
     identity: Identity
-    founding: Founding | None = None
+    founding: FoundingRecord | None = None
     """The promise that the node made during bootstrapping; None if it started its cluster alone."""
     pid: int = 0
     """The PID of the process that holds this object. As received by a child process, the supervisor's PID."""
@@ -60,18 +60,18 @@ class Boot(NamedTuple):
         if keys is not None:
             cluster, own = keys
             keys = NodeKeys(tuple(ClusterKey(*key) for key in cluster), own)
-        founding = founding and Founding(*founding)
+        founding = founding and FoundingRecord(*founding)
         return cls(Config(**config), Identity(*identity), founding, pid, read_only, replaces, keys, sockets)
 
 
-def asked_for(header: peer.Header, message: peer.PrepareInit) -> Founding:
+def asked_for(header: peer.Header, message: peer.PrepareInit) -> FoundingRecord:
     """The promise that a PrepareInit requests."""
-    return Founding(message.cluster_id, header.sender, message.configuration, message.wall_ms)
+    return FoundingRecord(message.cluster_id, header.sender, message.configuration, message.wall_ms)
 
 
 def answer_prepare_init(
     identity: Identity,
-    founding: Founding | None,
+    founding: FoundingRecord | None,
     header: peer.Header,
     message: peer.PrepareInit | peer.Invite,
 ) -> peer.PrepareInitReply:

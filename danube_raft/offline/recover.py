@@ -39,9 +39,9 @@ from danube_raft.storage.recovery import Beginning, Point
 from danube_raft.storage.snapshot_file import NAME
 from danube_raft.storage.snapshot_store import SnapshotDir
 from danube_raft.wire import local
-from danube_raft.wire.arguments import COUNTERS
-from danube_raft.wire.byte_key import below
-from danube_raft.wire.entry import VOTER, Configuration, Founding, HardState, Member, pack_configuration
+from danube_raft.wire.arguments import COUNTERS_PREFIX
+from danube_raft.wire.byte_key import prefix_range
+from danube_raft.wire.entry import VOTER, Configuration, FoundingRecord, HardState, Member, pack_configuration
 from danube_raft.wire.limits import MAX_INTEGER
 
 _OTHER_WAYS = "Use the data directory of another node, or a snapshot (--from)"
@@ -195,7 +195,7 @@ def begin_cluster(
             node_id, *_, key = new.load_or_create_identity(random_below)
             cluster_id = 1 + random_below(NODE_ID_LIMIT - 1)
             members = pack_configuration(Configuration((Member(node_id, VOTER, raft_address, client_address, key),)))
-            new.promise(Founding(cluster_id, node_id, members, left.time.wall_ms))
+            new.promise(FoundingRecord(cluster_id, node_id, members, left.time.wall_ms))
             identity = new.join_cluster(cluster_id)
             if left.keeps_revisions:
                 _take_over(left.machine, members)
@@ -216,7 +216,7 @@ def _take_over(machine: Machine, configuration: bytes) -> None:
     """
     history = machine.history
     revision = history.revision + 1
-    for key in list(history.keys(*below(COUNTERS))):
+    for key in list(history.keys(*prefix_range(COUNTERS_PREFIX))):
         if machine.reserved.covers(history, key):
             old = history.records[key]
             last_id = min(int(old[VALUE] or 0) + STEP, MAX_INTEGER)

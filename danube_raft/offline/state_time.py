@@ -20,8 +20,8 @@ from typing import NamedTuple
 
 from danube_raft.kv.machine import Machine
 from danube_raft.kv.record import CREATED_AT_MS, KEY
-from danube_raft.wire.arguments import OWN
-from danube_raft.wire.byte_key import begins
+from danube_raft.wire.arguments import RESERVED_PREFIXES
+from danube_raft.wire.byte_key import has_prefix
 from danube_raft.wire.entry import Configuration
 
 
@@ -64,6 +64,6 @@ def time_of(machine: Machine, configuration: Configuration) -> StateTime:
         return StateTime(machine.wall_ms, True)
     versions = chain(machine.history.records.values(), machine.history.events)
     # Reserved keys do not count, because the reader of etcd's format may have created them just now.
-    created = (each[CREATED_AT_MS] for each in versions if not begins(each[KEY], OWN))
+    created = (each[CREATED_AT_MS] for each in versions if not has_prefix(each[KEY], RESERVED_PREFIXES))
     changed = (change.wall_ms for change in configuration.history)
     return StateTime(max(chain((0,), created, changed)))

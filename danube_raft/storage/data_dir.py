@@ -42,8 +42,8 @@ from danube_raft.storage.held_dir import HeldDir
 from danube_raft.storage.ownership import is_shared
 from danube_raft.storage.set_aside import NAME as SET_ASIDE
 from danube_raft.storage.set_aside import UNFINISHED, set_aside
-from danube_raft.wire.credentials import KEY_BYTES, public
-from danube_raft.wire.entry import Configuration, Founding, pack_configuration
+from danube_raft.wire.credentials import KEY_BYTES, public_key
+from danube_raft.wire.entry import Configuration, FoundingRecord, pack_configuration
 
 FORMAT = 3
 """Formats 1 and 2, in which members have no keys, were never released."""
@@ -216,7 +216,7 @@ class DataDir(HeldDir):
         fields, identity = self._read("node.key"), self.identity()
         assert identity is not None, "the key of a node is made with its identity"
         secret = b"" if fields is None else bytes.fromhex(fields["secret"])
-        if not secret or public(secret) != identity.key:
+        if not secret or public_key(secret) != identity.key:
             raise self._damaged("node.key", "is missing or does not belong to this node")
         return secret
 
@@ -224,7 +224,7 @@ class DataDir(HeldDir):
         """Write a new secret key and return its public key. The caller then saves that in the identity."""
         secret = random_below(1 << 8 * KEY_BYTES).to_bytes(KEY_BYTES)
         self._write("node.key", {"secret": secret.hex()})
-        return public(secret)
+        return public_key(secret)
 
     def last_identity(self) -> SavedIdentity | None:
         """The node and cluster that this directory belongs to, from its identity or, failing that, its durable mark.
@@ -271,7 +271,7 @@ class DataDir(HeldDir):
             learner = before is not None and before.learner
         # Save the new ID first, because under the old ID this promise would make the node initialize an empty log.
         self._save(found, promised=True)
-        self._write_founding(Founding(old.cluster_id, old.node_id, packed, wall_ms, learner))
+        self._write_founding(FoundingRecord(old.cluster_id, old.node_id, packed, wall_ms, learner))
         # A mark with a previous ID signals to the log-writer that the new ID has not voted or acknowledged anything. If
         # a crash prevents this write, the next start finds no such mark and assigns yet another ID.
         mark = self._mark().known()
@@ -306,7 +306,7 @@ class DataDir(HeldDir):
             self._save(joined, promised=promise is not None)
         return joined
 
-    def founding(self) -> Founding | None:
+    def founding(self) -> FoundingRecord | None:
         """Read the promise that this node made during bootstrap, or return None if it made none. Raises Corrupt."""
         fields = self._read("founding.json")
         if fields is None:
@@ -318,11 +318,11 @@ class DataDir(HeldDir):
                 )
             return None
         configuration = base64.b64decode(fields["configuration"])
-        return Founding(
+        return FoundingRecord(
             fields["cluster_id"], fields["initialiser"], configuration, fields["wall_ms"], fields["learner"]
         )
 
-    def promise(self, founding: Founding) -> None:
+    def promise(self, founding: FoundingRecord) -> None:
         """Save the founding promise, replacing any earlier promise. Durable on return.
 
         The node must not belong to a cluster yet.
@@ -332,7 +332,7 @@ class DataDir(HeldDir):
         assert found.cluster_id == 0, "a node that belongs to a cluster gives no promise"
         self._write_founding(founding)
 
-    def _write_founding(self, founding: Founding) -> None:
+    def _write_founding(self, founding: FoundingRecord) -> None:
         assert len(founding.configuration) <= FOUNDING_MAX_BYTES
         text = base64.b64encode(founding.configuration).decode()
         self._write("founding.json", {**founding._asdict(), "configuration": text})

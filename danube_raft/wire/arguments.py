@@ -14,7 +14,7 @@ from collections.abc import Callable
 from typing import Any, TypeAlias
 
 from danube_raft.errors import InvalidArgument, KeyEmpty, RequestTooLarge
-from danube_raft.wire.byte_key import AnyKey, ByteKey, key_of
+from danube_raft.wire.byte_key import AnyKey, ByteKey, to_key
 from danube_raft.wire.limits import (
     MAX_BOUND_BYTES,
     MAX_EXPIRED_LEASES,
@@ -23,75 +23,75 @@ from danube_raft.wire.limits import (
     MAX_KEY_BYTES,
     MAX_LEASE,
     MAX_PATHS,
-    MAX_POSITIONS,
     MAX_PREFIXES,
+    MAX_WATCH_POSITIONS,
 )
 
-Check: TypeAlias = Callable[[str, Any], Any]
+Validator: TypeAlias = Callable[[str, Any], Any]
 
-COUNTERS = "/counters/"
+COUNTERS_PREFIX = "/counters/"
 """The counter NAME is the key `/counters/NAME`, which only `allocate_id` writes."""
-USERS = "/danube-raft/users/"
-MARKS = "/danube-raft/counters/"
-OWN = (USERS, MARKS)
+USERS_PREFIX = "/danube-raft/users/"
+COUNTER_MARKS_PREFIX = "/danube-raft/counters/"
+RESERVED_PREFIXES = (USERS_PREFIX, COUNTER_MARKS_PREFIX)
 """Prefixes reserved for the store's own records. The rest of /danube-raft/ is available to clients;
 Danube's brokers use it for leader election.
 """
-HOLD_FEATURE_LEVEL = "/danube-raft/hold-feature-level"
+HOLD_FEATURE_LEVEL_KEY = "/danube-raft/hold-feature-level"
 """While this key exists, the feature level does not rise, so an operator can still roll back."""
-USER_COPIES = "/users/"
+USER_COPIES_PREFIX = "/users/"
 """Holds the user records at feature level 1, and copies of them at higher levels (see `kv/reserved.py`)."""
-MAX_TEXT = 300
+MAX_TEXT_CHARS = 300
 """Longer than the longest valid address."""
-ACTIONS = ("add", "promote", "demote", "remove", "transfer")
+MEMBER_ACTIONS = ("add", "promote", "demote", "remove", "transfer")
 
 NO_SPACE_ALARM = "nospace"
 CORRUPT_ALARM = "corrupt"
 
-READ_ACCESS, WRITE_ACCESS, FULL_ACCESS = ACCESSES = ("read", "write", "readwrite")
+READ_ACCESS, WRITE_ACCESS, FULL_ACCESS = ACCESS_TYPES = ("read", "write", "readwrite")
 """What a role may permit on a range of keys, in the order of etcd's permission types."""
 MAX_NAME_BYTES = 512
 MAX_PASSWORD_HASH_BYTES = 256
 SECRET_BYTES = 32
 
-_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,99}")
-_Z85 = re.compile(r"[0-9A-Za-z.:+=^!/*?&<>()\[\]{}@%$#-]{40}")
+_USER_NAME_PATTERN = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,99}")
+_PUBLIC_KEY_PATTERN = re.compile(r"[0-9A-Za-z.:+=^!/*?&<>()\[\]{}@%$#-]{40}")
 
 
-def key(name: str, value: Any) -> AnyKey | None:
+def check_key(name: str, value: Any) -> AnyKey | None:
     """A key."""
     # Fast paths for common keys, because every replica validates the key of every write.
     if type(value) is bytes and 0 < len(value) <= MAX_KEY_BYTES:
-        return key_of(value)
+        return to_key(value)
     if type(value) is str and 0 < len(value) <= MAX_KEY_BYTES and value.isascii():
         return None
-    made = prefix(name, value)
+    canonical_key = check_prefix(name, value)
     if not value:
         raise KeyEmpty(f"{name} must not be empty")
-    return made
+    return canonical_key
 
 
-def counter(name: str, value: Any) -> None:
-    """A counter name. Prefixed with `COUNTERS`, it forms a key that clients can read."""
-    _text_key(name, value, MAX_KEY_BYTES - len(COUNTERS))
+def check_counter_name(name: str, value: Any) -> None:
+    """A counter name. Prefixed with `COUNTERS_PREFIX`, it forms a key that clients can read."""
+    _check_text_key(name, value, MAX_KEY_BYTES - len(COUNTERS_PREFIX))
 
 
-def lock(name: str, value: Any) -> None:
+def check_lock_name(name: str, value: Any) -> None:
     """A lock name. Followed by a slash and a lease ID, it forms a key that clients may write."""
-    _text_key(name, value, MAX_KEY_BYTES - len(f"/{MAX_INTEGER}"))
+    _check_text_key(name, value, MAX_KEY_BYTES - len(f"/{MAX_INTEGER}"))
 
 
-def _text_key(name: str, value: Any, max_bytes: int) -> None:
+def _check_text_key(name: str, value: Any, max_bytes: int) -> None:
     if type(value) is not str:
         raise InvalidArgument(f"{name} must be a string")
-    prefix(name, value, max_bytes)
-    key(name, value)
+    check_prefix(name, value, max_bytes)
+    check_key(name, value)
 
 
-def prefix(name: str, value: Any, max_bytes: int = MAX_KEY_BYTES) -> AnyKey | None:
+def check_prefix(name: str, value: Any, max_bytes: int = MAX_KEY_BYTES) -> AnyKey | None:
     """A key prefix. The empty prefix matches all keys."""
     if type(value) is not str:
-        return _bytes(name, value, max_bytes)
+        return _check_key_bytes(name, value, max_bytes)
     try:
         size = len(value) if value.isascii() else len(value.encode())
     except UnicodeEncodeError:
@@ -102,20 +102,20 @@ def prefix(name: str, value: Any, max_bytes: int = MAX_KEY_BYTES) -> AnyKey | No
     return None
 
 
-def bound(name: str, value: Any) -> AnyKey | None:
+def check_bound(name: str, value: Any) -> AnyKey | None:
     """The start or the end of a range."""
-    return prefix(name, value, MAX_BOUND_BYTES)
+    return check_prefix(name, value, MAX_BOUND_BYTES)
 
 
-def _bytes(name: str, value: Any, max_bytes: int) -> AnyKey | None:
+def _check_key_bytes(name: str, value: Any, max_bytes: int) -> AnyKey | None:
     if not isinstance(value, bytes):
         raise InvalidArgument(f"{name} must be a string or bytes")
     if len(value) > max_bytes:
         raise RequestTooLarge(f"{name} is longer than {max_bytes} bytes")
-    return None if type(value) is ByteKey else key_of(value)
+    return None if type(value) is ByteKey else to_key(value)
 
 
-def optional(check: Check) -> Check:
+def optional(check: Validator) -> Validator:
     """Return a validator that accepts nil as well as everything that `check` accepts."""
 
     def check_unless_nil(name: str, value: Any) -> Any:
@@ -124,93 +124,93 @@ def optional(check: Check) -> Check:
     return check_unless_nil
 
 
-def prefixes(name: str, value: Any) -> Any:
+def check_prefixes(name: str, value: Any) -> Any:
     """One prefix, or a list of them."""
     if type(value) is not tuple:
-        return prefix(name, value)
+        return check_prefix(name, value)
     if len(value) > MAX_PREFIXES:
         raise InvalidArgument(f"{name} must list up to {MAX_PREFIXES} prefixes")
-    return replaced(value, [prefix(name, item) for item in value])
+    return apply_replacements(value, [check_prefix(name, item) for item in value])
 
 
-def replaced(items: tuple[Any, ...], made: list[Any]) -> tuple[Any, ...] | None:
-    """Return `items` with each replacement in `made` that is not None applied, or None if there are none."""
-    if made.count(None) == len(made):
+def apply_replacements(items: tuple[Any, ...], replacements: list[Any]) -> tuple[Any, ...] | None:
+    """Return `items` with each replacement in `replacements` that is not None applied, or None if there are none."""
+    if replacements.count(None) == len(replacements):
         return None
-    return tuple([item if new is None else new for item, new in zip(items, made, strict=True)])
+    return tuple([item if new is None else new for item, new in zip(items, replacements, strict=True)])
 
 
-def binary(name: str, value: Any) -> None:
+def check_bytes(name: str, value: Any) -> None:
     """A value."""
     if type(value) is not bytes:
         raise InvalidArgument(f"{name} must be bytes (MessagePack bin)")
 
 
-def flag(name: str, value: Any) -> None:
+def check_bool(name: str, value: Any) -> None:
     """True or false."""
     if type(value) is not bool:
         raise InvalidArgument(f"{name} must be true or false")
 
 
-def natural(name: str, value: Any) -> None:
+def check_non_negative(name: str, value: Any) -> None:
     """An integer from 0 to 2^53."""
     if type(value) is not int or not 0 <= value <= MAX_INTEGER:
         raise InvalidArgument(f"{name} must be an integer from 0 to 2^53")
 
 
-def watches(name: str, value: Any) -> None:
+def check_watch_ids(name: str, value: Any) -> None:
     """An array of watch IDs."""
-    if type(value) is not tuple or len(value) > MAX_POSITIONS:
-        raise InvalidArgument(f"{name} must be an array of at most {MAX_POSITIONS} IDs")
-    for each in value:
-        natural(name, each)
+    if type(value) is not tuple or len(value) > MAX_WATCH_POSITIONS:
+        raise InvalidArgument(f"{name} must be an array of at most {MAX_WATCH_POSITIONS} IDs")
+    for watch_id in value:
+        check_non_negative(name, watch_id)
 
 
-def positive(name: str, value: Any) -> None:
+def check_positive(name: str, value: Any) -> None:
     """An integer from 1 to 2^53."""
     if type(value) is not int or not 1 <= value <= MAX_INTEGER:
         raise InvalidArgument(f"{name} must be an integer from 1 to 2^53")
 
 
-def lease(name: str, value: Any) -> None:
+def check_lease_id(name: str, value: Any) -> None:
     """A lease ID from 1 to 2^64 - 1."""
     if type(value) is not int or not 1 <= value <= MAX_LEASE:
         raise InvalidArgument(f"{name} must be an integer from 1 to 2^64 - 1")
 
 
-def member(name: str, value: Any) -> None:
+def check_member_id(name: str, value: Any) -> None:
     """Validate an etcd member ID. The member does not have to exist."""
     if type(value) is not int or not 0 <= value < 2**64:
         raise InvalidArgument(f"{name} must be an integer from 0 to 2^64 - 1")
 
 
-def lease_or_none(name: str, value: Any) -> None:
+def check_lease_id_or_zero(name: str, value: Any) -> None:
     """A lease ID, or 0 for no lease."""
     if type(value) is not int or value:
-        lease(name, value)
+        check_lease_id(name, value)
 
 
-def block(name: str, value: Any) -> None:
+def check_id_count(name: str, value: Any) -> None:
     """The number of IDs to allocate at once."""
     if type(value) is not int or not 1 <= value <= MAX_IDS:
         raise InvalidArgument(f"{name} must be an integer from 1 to {MAX_IDS}")
 
 
-def leases(name: str, value: Any) -> None:
+def check_lease_ids(name: str, value: Any) -> None:
     """An array of lease IDs."""
     if type(value) is not tuple or not 1 <= len(value) <= MAX_EXPIRED_LEASES:
         raise InvalidArgument(f"{name} must be a list of 1 to {MAX_EXPIRED_LEASES} leases")
-    for each in value:
-        lease(name, each)
+    for lease_id in value:
+        check_lease_id(name, lease_id)
 
 
-def expected(name: str, value: Any) -> None:
+def check_expectation(name: str, value: Any) -> None:
     """The expectation of a compare-and-swap: nil (the key is absent), an integer (mod_revision) or bytes (value)."""
     if value is not None and type(value) is not bytes:
-        positive(name, value)
+        check_positive(name, value)
 
 
-def one_of(*names: str) -> Check:
+def one_of(*names: str) -> Validator:
     """Return a validator that accepts only `names`."""
 
     def check_name(name: str, value: Any) -> None:
@@ -220,15 +220,15 @@ def one_of(*names: str) -> Check:
     return check_name
 
 
-def text(name: str, value: Any) -> None:
+def check_text(name: str, value: Any) -> None:
     """A short string, such as an address or a node ID."""
-    if type(value) is not str or len(value) > MAX_TEXT:
-        raise InvalidArgument(f"{name} must be a string of at most {MAX_TEXT} characters")
+    if type(value) is not str or len(value) > MAX_TEXT_CHARS:
+        raise InvalidArgument(f"{name} must be a string of at most {MAX_TEXT_CHARS} characters")
 
 
-def user_name(name: str, value: Any) -> None:
+def check_user_name(name: str, value: Any) -> None:
     """The name of a user or of a key owner (`holder`). It appears in logs and file names."""
-    if type(value) is not str or not _NAME.fullmatch(value):
+    if type(value) is not str or not _USER_NAME_PATTERN.fullmatch(value):
         raise InvalidArgument(
             f"{name} must be 1 to 100 letters, digits or any of . _ - and must start with a letter or digit"
         )
@@ -236,76 +236,76 @@ def user_name(name: str, value: Any) -> None:
 
 def is_user_name(value: str) -> bool:
     """Whether a user with this name can have access keys and paths."""
-    return _NAME.fullmatch(value) is not None
+    return _USER_NAME_PATTERN.fullmatch(value) is not None
 
 
-def name_or_empty(name: str, value: Any) -> None:
+def check_etcd_name_or_empty(name: str, value: Any) -> None:
     """The name of a user or role as etcd allows it, or an empty string."""
     if type(value) is not str:
         raise InvalidArgument(f"{name} must be a string")
-    prefix(name, value, MAX_NAME_BYTES)
+    check_prefix(name, value, MAX_NAME_BYTES)
 
 
-def any_name(name: str, value: Any) -> None:
+def check_etcd_name(name: str, value: Any) -> None:
     """The name of a user or role as etcd allows it: any text."""
-    name_or_empty(name, value)
+    check_etcd_name_or_empty(name, value)
     if not value:
         raise InvalidArgument(f"{name} must not be empty")
 
 
-def password_hash(name: str, value: Any) -> None:
+def check_password_hash(name: str, value: Any) -> None:
     """A bcrypt hash; nil: no password. An empty or malformed hash matches no password."""
     if value is not None and (type(value) is not bytes or len(value) > MAX_PASSWORD_HASH_BYTES):
         raise InvalidArgument(f"{name} must be nil or a bcrypt hash of at most {MAX_PASSWORD_HASH_BYTES} bytes")
 
 
-def secret(name: str, value: Any) -> None:
+def check_secret(name: str, value: Any) -> None:
     """Random bytes from which tokens are derived."""
     if type(value) is not bytes or len(value) != SECRET_BYTES:
         raise InvalidArgument(f"{name} must be {SECRET_BYTES} random bytes")
 
 
-def permission_bound(name: str, value: Any) -> None:
+def check_permission_bound(name: str, value: Any) -> None:
     """The key or the range end of a permission. It stays bytes, exactly as it was granted."""
-    binary(name, value)
-    _bytes(name, value, MAX_BOUND_BYTES)
+    check_bytes(name, value)
+    _check_key_bytes(name, value, MAX_BOUND_BYTES)
 
 
-def public_key(name: str, value: Any) -> None:
+def check_public_key(name: str, value: Any) -> None:
     """A public key, in Z85."""
-    if type(value) is not str or not _Z85.fullmatch(value):
+    if type(value) is not str or not _PUBLIC_KEY_PATTERN.fullmatch(value):
         raise InvalidArgument(f"{name} must be a Z85-encoded public key of 40 characters")
 
 
-def paths(name: str, value: Any) -> None:
+def check_paths(name: str, value: Any) -> None:
     """The paths of a permission, as strings: `/a` covers that key and all keys under `/a/`; `/a*` is a plain prefix."""
     if type(value) is not tuple or len(value) > MAX_PATHS:
         raise InvalidArgument(f"{name} must be a list of at most {MAX_PATHS} paths")
     for path in value:
-        _text_key(name, path, MAX_KEY_BYTES)
+        _check_text_key(name, path, MAX_KEY_BYTES)
 
 
-def token(name: str, value: Any) -> None:
+def check_continue_token(name: str, value: Any) -> None:
     """A continue token, or nil."""
     if value is not None and type(value) is not bytes:
         raise InvalidArgument(f"{name} must be a continue token from an earlier page")
 
 
-def sha256(name: str, value: Any) -> None:
+def check_sha256(name: str, value: Any) -> None:
     """A SHA-256 hash."""
     if type(value) is not bytes or len(value) != 32:
         raise InvalidArgument(f"{name} must be a SHA-256 hash of 32 bytes")
 
 
-def pairs(name: str, value: Any) -> None:
+def check_lease_generations(name: str, value: Any) -> None:
     """(lease, generation) pairs."""
     if type(value) is not tuple or len(value) > MAX_EXPIRED_LEASES:
         raise InvalidArgument(f"{name} must be a list of at most {MAX_EXPIRED_LEASES} (lease, generation) pairs")
     for pair in value:
         if type(pair) is not tuple or len(pair) != 2:
             raise InvalidArgument(f"{name} must be a list of (lease, generation) pairs")
-        lease(name, pair[0])
-        natural(name, pair[1])
+        check_lease_id(name, pair[0])
+        check_non_negative(name, pair[1])
 
 
-optional_positive = optional(positive)
+check_optional_positive = optional(check_positive)

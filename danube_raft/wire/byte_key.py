@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from typing import Any, TypeAlias
 
-LAST_CONTINUATION = 0x3F
+LAST_CONTINUATION_BITS = 0x3F
 """The low bits of a character whose UTF-8 ends with the highest continuation byte."""
 
 
@@ -22,22 +22,22 @@ class ByteKey(bytes):
     __slots__ = ()
 
     def __lt__(self, other: Any) -> bool:
-        return bytes(self) < bytes_of(other)
+        return bytes(self) < key_bytes(other)
 
     def __le__(self, other: Any) -> bool:
-        return bytes(self) <= bytes_of(other)
+        return bytes(self) <= key_bytes(other)
 
     def __gt__(self, other: Any) -> bool:
-        return bytes(self) > bytes_of(other)
+        return bytes(self) > key_bytes(other)
 
     def __ge__(self, other: Any) -> bool:
-        return bytes(self) >= bytes_of(other)
+        return bytes(self) >= key_bytes(other)
 
 
 AnyKey: TypeAlias = str | ByteKey
 
 
-def key_of(data: bytes) -> AnyKey:
+def to_key(data: bytes) -> AnyKey:
     """Convert bytes to a key: a string if they are valid UTF-8, or else a ByteKey."""
     try:
         return data.decode()
@@ -54,23 +54,23 @@ def unpacked_key(value: Any) -> AnyKey:
     raise TypeError("a key must be a string or bytes")
 
 
-def bytes_of(key: str | bytes) -> bytes:
+def key_bytes(key: str | bytes) -> bytes:
     """The bytes of a key."""
     return key.encode() if isinstance(key, str) else bytes(key)
 
 
-def size_of(key: AnyKey) -> int:
+def key_size(key: AnyKey) -> int:
     """The size of a key in bytes."""
     return len(key.encode()) if isinstance(key, str) and not key.isascii() else len(key)
 
 
-def begins(key: str | bytes, prefixes: str | bytes | tuple[str | bytes, ...]) -> bool:
+def has_prefix(key: str | bytes, prefixes: str | bytes | tuple[str | bytes, ...]) -> bool:
     """Whether the key begins with a prefix, or with one of several."""
     if isinstance(prefixes, tuple):
-        return any(begins(key, prefix) for prefix in prefixes)
+        return any(has_prefix(key, prefix) for prefix in prefixes)
     if isinstance(key, str) and isinstance(prefixes, str):
         return key.startswith(prefixes)
-    return bytes_of(key).startswith(bytes_of(prefixes))
+    return key_bytes(key).startswith(key_bytes(prefixes))
 
 
 def next_key(key: AnyKey) -> AnyKey:
@@ -83,13 +83,15 @@ def prefix_end(prefix: AnyKey) -> AnyKey | None:
     if isinstance(prefix, str):
         if not prefix:
             return None
-        last = ord(prefix[-1])
-        if last < 0x7F or (last > 0x7F and last & LAST_CONTINUATION != LAST_CONTINUATION):
-            return prefix[:-1] + chr(last + 1)
-    stripped = bytes_of(prefix).rstrip(b"\xff")
-    return key_of(stripped[:-1] + bytes((stripped[-1] + 1,))) if stripped else None
+        last_code_point = ord(prefix[-1])
+        if last_code_point < 0x7F or (
+            last_code_point > 0x7F and last_code_point & LAST_CONTINUATION_BITS != LAST_CONTINUATION_BITS
+        ):
+            return prefix[:-1] + chr(last_code_point + 1)
+    stripped = key_bytes(prefix).rstrip(b"\xff")
+    return to_key(stripped[:-1] + bytes((stripped[-1] + 1,))) if stripped else None
 
 
-def below(prefix: AnyKey) -> tuple[AnyKey, AnyKey | None]:
+def prefix_range(prefix: AnyKey) -> tuple[AnyKey, AnyKey | None]:
     """The half-open range [start, end) of the keys with `prefix`. An end of None means unbounded."""
     return prefix, prefix_end(prefix)

@@ -53,7 +53,7 @@ STALE = "stale"
 PUT_EVENT = 0
 DELETE_EVENT = 1
 
-READ_NOTHING = ("range", ("", None, None, None, False, False, False, "", ""))
+EMPTY_READ = ("range", ("", None, None, None, False, False, False, "", ""))
 """A read of an empty range, which every user may send. The response has the revision and shows that reads work."""
 
 # Watch frames: the first item of a stream reply's result.
@@ -78,8 +78,8 @@ def check(request: Any) -> Request:
     op = request[OP]
     operation = OPERATIONS.get(op) if type(op) is str else None
     if operation is None:
-        quoted = ascii(op[:60]) if type(op) is str else "that is not a string"
-        raise ProtocolVersion(f"unknown operation {quoted}")
+        quoted_op = ascii(op[:60]) if type(op) is str else "that is not a string"
+        raise ProtocolVersion(f"unknown operation {quoted_op}")
     if len(request) < ARGS:
         request += (None,) * (ARGS - len(request))
     _check_header(request)
@@ -87,18 +87,18 @@ def check(request: Any) -> Request:
         # Drop the serial: deduplication could return another write's result, and would store a result needlessly.
         request = (*request[:CLIENT_ID], None, None, None, *request[ARGS:])
     declared = operation.arguments
-    given = len(request) - ARGS
-    if given != len(declared):
-        if not operation.required <= given <= len(declared):
-            raise InvalidArgument(f"{op} takes {operation.required} to {len(declared)} arguments, got {given}")
-        request += operation.defaults[given:]
-    place = ARGS
-    for name, verify, default in operation.checks:
-        if request[place] is not default:
-            made = verify(name, request[place])
-            if made is not None:
-                request = (*request[:place], made, *request[place + 1 :])
-        place += 1
+    argument_count = len(request) - ARGS
+    if argument_count != len(declared):
+        if not operation.required <= argument_count <= len(declared):
+            raise InvalidArgument(f"{op} takes {operation.required} to {len(declared)} arguments, got {argument_count}")
+        request += operation.defaults[argument_count:]
+    position = ARGS
+    for name, validate, default in operation.checks:
+        if request[position] is not default:
+            replacement = validate(name, request[position])
+            if replacement is not None:
+                request = (*request[:position], replacement, *request[position + 1 :])
+        position += 1
     checked: Request = request
     return checked
 
@@ -108,21 +108,21 @@ def _check_header(request: Request) -> None:
     if type(request_id) is not int or not 0 <= request_id <= MAX_INTEGER:
         raise InvalidArgument("request ID must be an integer from 0 to 2^53")
     if timeout_ms is not None:
-        arguments.positive("timeout_ms", timeout_ms)
+        arguments.check_positive("timeout_ms", timeout_ms)
     if consistency is not None and consistency not in (SESSION, LINEARIZABLE, STALE):
         raise InvalidArgument("consistency must be session, linearizable or stale")
     if min_revision is not None:
         if type(min_revision) is not tuple or len(min_revision) != 2:
             raise InvalidArgument("min_revision must be [cluster id, revision]")
-        arguments.natural("cluster id", min_revision[0])
-        arguments.natural("min_revision", min_revision[1])
+        arguments.check_non_negative("cluster id", min_revision[0])
+        arguments.check_non_negative("min_revision", min_revision[1])
     if client_id is not None or serial is not None or low_water is not None:
-        lowest = 0 if low_water is None else low_water
+        low_water_or_zero = 0 if low_water is None else low_water
         if not (
-            type(client_id) is type(serial) is type(lowest) is int
+            type(client_id) is type(serial) is type(low_water_or_zero) is int
             and 1 <= client_id <= MAX_INTEGER
             and 1 <= serial <= MAX_INTEGER
-            and 0 <= lowest <= MAX_INTEGER
+            and 0 <= low_water_or_zero <= MAX_INTEGER
         ):
             raise InvalidArgument(
                 "client ID and serial must be integers from 1 to 2^53, and low_water must be nil or an integer from 0 to "
@@ -135,7 +135,7 @@ def check_call(op: str, args: tuple[Any, ...], timeout_ms: int | None = None, co
     check((VERSION, op, 0, timeout_ms, consistency, None, None, None, None, *args))
 
 
-def kind_of(op: Any) -> str | None:
+def operation_kind(op: Any) -> str | None:
     """Kind of an operation; None if there is no such operation."""
     operation = OPERATIONS.get(op) if type(op) is str else None
     return None if operation is None else operation.kind

@@ -16,22 +16,22 @@ from typing import Any
 
 import msgpack
 
-PIECE_BYTES = 1 << 20
-"""`Row` passes its input to the decoder in parts of this size."""
+FEED_CHUNK_BYTES = 1 << 20
+"""`StreamDecoder` passes its input to the decoder in chunks of this size."""
 
 
 class Malformed(ValueError):
     """The bytes are not a valid message. The text says why."""
 
 
-_FAILURES = (ValueError, TypeError, msgpack.UnpackException, RecursionError)
+_DECODE_ERRORS = (ValueError, TypeError, msgpack.UnpackException, RecursionError)
 
 
-def _refuse(_: object) -> None:
+def _reject_map(_: object) -> None:
     raise Malformed("maps are not allowed here")
 
 
-NO_MAPS: dict[str, Any] = {"max_map_len": 0, "object_hook": _refuse}
+NO_MAPS: dict[str, Any] = {"max_map_len": 0, "object_hook": _reject_map}
 """Decoder arguments that reject maps. The hook is needed to reject empty maps."""
 
 
@@ -58,7 +58,7 @@ def unpack_with_maps(data: bytes) -> Any:
 def _unpack(data: bytes, **limits: Any) -> Any:
     try:
         return msgpack.unpackb(data, use_list=False, max_ext_len=0, **limits)
-    except _FAILURES as error:
+    except _DECODE_ERRORS as error:
         raise Malformed(f"invalid MessagePack, expected exactly one object: {type(error).__name__}") from None
 
 
@@ -66,20 +66,20 @@ def unpack_stream(data: bytes) -> Iterator[Any]:
     """Yield the concatenated objects in `data`. Raises `Malformed` at the first invalid object."""
     unpacker = msgpack.Unpacker(use_list=False, max_ext_len=0, max_buffer_size=max(len(data), 1))
     unpacker.feed(data)
-    end = 0
-    while end < len(data):
+    consumed_bytes = 0
+    while consumed_bytes < len(data):
         try:
             value = unpacker.unpack()
-        except _FAILURES as error:
-            raise Malformed(f"invalid MessagePack after byte {end}: {type(error).__name__}") from None
-        end = unpacker.tell()
+        except _DECODE_ERRORS as error:
+            raise Malformed(f"invalid MessagePack after byte {consumed_bytes}: {type(error).__name__}") from None
+        consumed_bytes = unpacker.tell()
         yield value
 
 
 def packer() -> Callable[[object], bytes]:
     """Return a faster `pack` for many values in a row."""
-    packed: Callable[[object], bytes] = msgpack.Packer().pack
-    return packed
+    pack_value: Callable[[object], bytes] = msgpack.Packer().pack
+    return pack_value
 
 
 def array_header(size: int) -> bytes:
@@ -88,7 +88,7 @@ def array_header(size: int) -> bytes:
     return header
 
 
-class Row:
+class StreamDecoder:
     """Incrementally decodes concatenated objects from input that arrives in chunks of any size.
 
     An array may have at most `max_items` items, and a single value at most `max_value_bytes`. These limits bound the
@@ -100,48 +100,54 @@ class Row:
             use_list=False,
             max_ext_len=0,
             max_array_len=max_items,
-            max_buffer_size=max_value_bytes + PIECE_BYTES,
+            max_buffer_size=max_value_bytes + FEED_CHUNK_BYTES,
             **NO_MAPS,
         )
-        self._fed = 0
-        self._end = 0
+        self._fed_bytes = 0
+        self._consumed_bytes = 0
 
     @property
-    def end(self) -> int:
+    def consumed_bytes(self) -> int:
         """The number of bytes consumed by the objects yielded so far."""
-        return self._end
+        return self._consumed_bytes
 
-    def feed(self, piece: bytes) -> Iterator[Any]:
-        """Add input and yield the completed objects. Raises `Malformed` on invalid input; the Row is then unusable."""
-        for start in range(0, len(piece), PIECE_BYTES):
-            part = piece[start : start + PIECE_BYTES]
+    def feed(self, data: bytes) -> Iterator[Any]:
+        """Add input and yield the completed objects.
+
+        Raises `Malformed` on invalid input; the decoder is then unusable.
+        """
+        for start in range(0, len(data), FEED_CHUNK_BYTES):
+            chunk = data[start : start + FEED_CHUNK_BYTES]
             try:
-                self._unpacker.feed(part)
-            except _FAILURES as error:
-                raise self._broken(error) from None
-            self._fed += len(part)
-            yield from self._whole()
+                self._unpacker.feed(chunk)
+            except _DECODE_ERRORS as error:
+                raise self._malformed_error(error) from None
+            self._fed_bytes += len(chunk)
+            yield from self._decode_complete_objects()
 
     def finish(self) -> None:
         """Raise `Malformed` if the last object is incomplete."""
-        expect(self._end == self._fed, f"the object that starts at byte {self._end} is truncated")
+        expect(
+            self._consumed_bytes == self._fed_bytes,
+            f"the object that starts at byte {self._consumed_bytes} is truncated",
+        )
 
-    def _whole(self) -> Iterator[Any]:
-        while self._end < self._fed:
+    def _decode_complete_objects(self) -> Iterator[Any]:
+        while self._consumed_bytes < self._fed_bytes:
             try:
                 value = self._unpacker.unpack()
             except msgpack.OutOfData:
                 return
-            except _FAILURES as error:
-                raise self._broken(error) from None
-            self._end = self._unpacker.tell()
+            except _DECODE_ERRORS as error:
+                raise self._malformed_error(error) from None
+            self._consumed_bytes = self._unpacker.tell()
             yield value
 
-    def _broken(self, error: Exception) -> Malformed:
-        return Malformed(f"invalid MessagePack after byte {self._end}: {type(error).__name__}")
+    def _malformed_error(self, error: Exception) -> Malformed:
+        return Malformed(f"invalid MessagePack after byte {self._consumed_bytes}: {type(error).__name__}")
 
 
-def expect(condition: bool, what: str) -> None:
-    """Raise `Malformed(what)` unless `condition` holds."""
+def expect(condition: bool, message: str) -> None:
+    """Raise `Malformed(message)` unless `condition` holds."""
     if not condition:
-        raise Malformed(what)
+        raise Malformed(message)

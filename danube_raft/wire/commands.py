@@ -59,15 +59,15 @@ def command_of(request: client.Request) -> Command:
     session, serial, low_water = request[client.CLIENT_ID : client.ARGS]
     op, arguments = request[client.OP], request[client.ARGS :]
     if op in _EXTENDED:
-        arguments = _shortened(_EXTENDED[op], arguments)
+        arguments = _omit_default_arguments(_EXTENDED[op], arguments)
     if session is None:
         return op, NO_SESSION, 0, 0, *arguments
     return op, session, serial, serial if low_water is None else low_water, *arguments
 
 
-def _shortened(operation: Operation, arguments: tuple[Any, ...]) -> tuple[Any, ...]:
-    least = len(operation.arguments) - operation.added
-    while len(arguments) > least and arguments[-1] == operation.defaults[len(arguments) - 1]:
+def _omit_default_arguments(operation: Operation, arguments: tuple[Any, ...]) -> tuple[Any, ...]:
+    min_count = len(operation.arguments) - operation.added
+    while len(arguments) > min_count and arguments[-1] == operation.defaults[len(arguments) - 1]:
         arguments = arguments[:-1]
     return arguments
 
@@ -85,10 +85,10 @@ def unpack_batch(payload: bytes) -> list[Command | None]:
         return [None]
     if type(commands) is not tuple:
         return [None]
-    return list(map(_checked, commands))
+    return list(map(_validate_command, commands))
 
 
-def _checked(command: Any) -> Command | None:
+def _validate_command(command: Any) -> Command | None:
     """Return the command with its keys in the state machine's representation, or None if it is invalid."""
     if type(command) is not tuple or len(command) < ARGUMENTS:
         return None
@@ -100,7 +100,7 @@ def _checked(command: Any) -> Command | None:
     if missing and not 0 < missing <= operation.added:
         return None
     if not type(session) is type(serial) is type(low_water) is int:
-        if not (_is_of_key(session) and type(serial) is type(low_water) is int):
+        if not (_is_keyed_session(session) and type(serial) is type(low_water) is int):
             return None
         session = session[1]
     if not (0 <= session <= MAX_INTEGER and 0 <= serial <= MAX_INTEGER and 0 <= low_water <= MAX_INTEGER):
@@ -108,17 +108,17 @@ def _checked(command: Any) -> Command | None:
     checked: Command = command
     checks = operation.checks[:-missing] if missing else operation.checks
     try:
-        for place, (argument, check, default) in enumerate(checks, ARGUMENTS):
-            if command[place] is not default:
-                made = check(argument, command[place])
-                if made is not None:
-                    checked = (*checked[:place], made, *checked[place + 1 :])
+        for position, (argument, check, default) in enumerate(checks, ARGUMENTS):
+            if command[position] is not default:
+                replacement = check(argument, command[position])
+                if replacement is not None:
+                    checked = (*checked[:position], replacement, *checked[position + 1 :])
     except Rejected:
         return None
     return checked
 
 
-def _is_of_key(session: Any) -> bool:
+def _is_keyed_session(session: Any) -> bool:
     if type(session) is not tuple or tuple(map(type, session)) != (str, int):
         return False
     return len(session[0]) == PUBLIC_KEY_CHARS or session[0] == ANONYMOUS

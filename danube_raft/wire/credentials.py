@@ -27,13 +27,13 @@ from danube_raft.errors import ConfigInvalid
 
 VERSION = 1
 KEY_BYTES = 32
-LINES_MAX = 2
+MAX_KEYS_PER_FILE = 2
 
-CLIENT_PORT = "danube-raft client port"
+CLIENT_PORT_LABEL = "danube-raft client port"
 """Derivation label of the key that authenticates every client port as part of the cluster."""
-PEER_PORT = "danube-raft peer port"
+PEER_PORT_LABEL = "danube-raft peer port"
 """Derivation label of the corresponding key for Raft ports. Keys are derived from the labels: never reword them."""
-JOINING = "danube-raft joining"
+JOINING_LABEL = "danube-raft joining"
 """Derivation label of the key that a node uses until it is a member."""
 
 
@@ -56,18 +56,18 @@ class UserKey(NamedTuple):
 Key = TypeVar("Key", ClusterKey, UserKey)
 
 _PREFIXES: dict[type, str] = {ClusterKey: "danube-cluster:", UserKey: "danube-user:"}
-_WRONG_KIND: dict[type, str] = {
+_WRONG_KIND_HINTS: dict[type, str] = {
     ClusterKey: "a node needs the cluster key, see `danube-raft key new`",
     UserKey: "a client needs an access key, see `danube-raft user key add`",
 }
 
 
-def derive(secret: bytes, label: str) -> bytes:
+def derive_secret(secret: bytes, label: str) -> bytes:
     """Derive the secret key for the purpose `label` from a cluster's secret."""
     return blake2b(label.encode(), key=secret, digest_size=KEY_BYTES).digest()
 
 
-def public(secret: bytes) -> str:
+def public_key(secret: bytes) -> str:
     """The public key of a secret key, in Z85."""
     return zmq.curve_public(z85.encode(secret)).decode()
 
@@ -78,14 +78,14 @@ def to_line(key: ClusterKey | UserKey) -> str:
     return _PREFIXES[type(key)] + base64.urlsafe_b64encode(data + crc32(data).to_bytes(4)).decode()
 
 
-def read(text: str, kind: type[Key], source: str) -> tuple[Key, ...]:
+def parse_keys(text: str, kind: type[Key], source: str) -> tuple[Key, ...]:
     """Parse the text of a key file. The active key comes first. `source` names it in errors. Raises ConfigInvalid."""
     # Some editors start a file with a byte order mark.
     lines = [line.strip() for line in text.removeprefix("\ufeff").splitlines()]
-    found = tuple(_parse(line, kind, source) for line in lines if line and not line.startswith("#"))
-    if not 1 <= len(found) <= LINES_MAX:
+    keys = tuple(_parse_line(line, kind, source) for line in lines if line and not line.startswith("#"))
+    if not 1 <= len(keys) <= MAX_KEYS_PER_FILE:
         raise ConfigInvalid(f"{source} must contain one key, or two during a rotation of the cluster key")
-    return found
+    return keys
 
 
 def read_file(path: str | Path, kind: type[Key]) -> tuple[Key, ...]:
@@ -98,17 +98,17 @@ def read_file(path: str | Path, kind: type[Key]) -> tuple[Key, ...]:
         text = path.read_text(errors="replace")
     except OSError as error:
         raise ConfigInvalid(f"cannot read key file {path}: {error.strerror or error}") from None
-    return read(text, kind, str(path))
+    return parse_keys(text, kind, str(path))
 
 
-def _parse(line: str, kind: type[Key], source: str) -> Key:
+def _parse_line(line: str, kind: type[Key], source: str) -> Key:
     prefix = _PREFIXES[kind]
     if not line.startswith(prefix):
-        other = next((each for each, start in _PREFIXES.items() if line.startswith(start)), None)
-        if other is None:
+        actual_kind = next((each for each, start in _PREFIXES.items() if line.startswith(start)), None)
+        if actual_kind is None:
             raise ConfigInvalid(f"{source} is not in key file format: expected a line that starts with {prefix}")
-        name = "a cluster key" if other is ClusterKey else "an access key"
-        raise ConfigInvalid(f"{source} is {name}; {_WRONG_KIND[kind]}")
+        name = "a cluster key" if actual_kind is ClusterKey else "an access key"
+        raise ConfigInvalid(f"{source} is {name}; {_WRONG_KIND_HINTS[kind]}")
     try:
         data = base64.b64decode(line.removeprefix(prefix), altchars=b"-_", validate=True)
     except (binascii.Error, ValueError):
@@ -125,20 +125,20 @@ class NodeKeys(NamedTuple):
 
     cluster: tuple[ClusterKey, ...]
     """The first is used, all are accepted."""
-    own: bytes
+    node_secret: bytes
     """The node's own secret key."""
 
     @property
-    def joining(self) -> frozenset[str]:
+    def joining_keys(self) -> frozenset[str]:
         """The public keys that nodes use until they are members, in Z85."""
-        return frozenset(public(derive(key.secret, JOINING)) for key in self.cluster)
+        return frozenset(public_key(derive_secret(key.secret, JOINING_LABEL)) for key in self.cluster)
 
     @property
-    def admins(self) -> frozenset[str]:
+    def admin_keys(self) -> frozenset[str]:
         """The public keys of admins, in Z85."""
         return frozenset(z85.encode(key.admin).decode() for key in self.cluster)
 
     @property
-    def client_ports(self) -> tuple[str, ...]:
+    def client_port_keys(self) -> tuple[str, ...]:
         """The public keys of the client ports, in Z85: the active key, then any next or previous key."""
-        return tuple(public(derive(key.secret, CLIENT_PORT)) for key in self.cluster)
+        return tuple(public_key(derive_secret(key.secret, CLIENT_PORT_LABEL)) for key in self.cluster)

@@ -23,7 +23,7 @@ class Argument(NamedTuple):
     """An argument's name, validator and default. An argument without a default is required."""
 
     name: str
-    check: arguments.Check
+    check: arguments.Validator
     default: Any = REQUIRED
 
 
@@ -69,14 +69,14 @@ class Operation:
         """Number of required arguments; they come first."""
 
 
-KEY = Argument("key", arguments.key)
-VALUE = Argument("value", arguments.binary)
-PREV = Argument("prev", arguments.flag, False)
-KEYS_ONLY = Argument("keys_only", arguments.flag, False)
-LIMIT = Argument("limit", arguments.optional_positive, None)
-WATCHABLE = Argument("watchable", arguments.flag, False)
+KEY = Argument("key", arguments.check_key)
+VALUE = Argument("value", arguments.check_bytes)
+PREV = Argument("prev", arguments.check_bool, False)
+KEYS_ONLY = Argument("keys_only", arguments.check_bool, False)
+LIMIT = Argument("limit", arguments.check_optional_positive, None)
+WATCHABLE = Argument("watchable", arguments.check_bool, False)
 """Treat a past revision as compacted unless a watch can start at it. etcd's reads and watches share one compaction revision."""
-START = Argument("start", arguments.optional(arguments.bound), None)
-END = Argument("end", arguments.optional(arguments.bound), None)
-LEASE = Argument("lease", arguments.lease_or_none, 0)
+START = Argument("start", arguments.optional(arguments.check_bound), None)
+END = Argument("end", arguments.optional(arguments.check_bound), None)
+LEASE = Argument("lease", arguments.check_lease_id_or_zero, 0)
 """0 means no lease."""

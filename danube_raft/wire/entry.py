@@ -23,7 +23,7 @@ VOTER = "voter"
 LEARNER = "learner"
 LEAVING = "leaving"
 """A voter of the old configuration that is not in the new configuration. It is removed when joint consensus ends."""
-KINDS_OF_MEMBERS = (VOTER, LEARNER, LEAVING)
+MEMBER_KINDS = (VOTER, LEARNER, LEAVING)
 
 NO_ORIGIN = (0, 0, 0)
 
@@ -70,7 +70,7 @@ class Member(NamedTuple):
     """The node's public key, in Z85."""
 
 
-class Change(NamedTuple):
+class MemberChangeRecord(NamedTuple):
     """A membership change, recorded for operators. `action` is added, removed, replaced, promoted, demoted or moved.
 
     `wall_ms` is the leader's wall clock.
@@ -83,7 +83,7 @@ class Change(NamedTuple):
     reason: str
 
 
-HISTORY_MAX = 32
+MAX_MEMBER_HISTORY = 32
 
 
 class Configuration(NamedTuple):
@@ -95,7 +95,7 @@ class Configuration(NamedTuple):
 
     members: tuple[Member, ...] = ()
     outgoing: tuple[int, ...] = ()
-    history: tuple[Change, ...] = ()
+    history: tuple[MemberChangeRecord, ...] = ()
 
     def member(self, node_id: int) -> Member | None:
         """The member with this ID, or None."""
@@ -107,7 +107,7 @@ class Configuration(NamedTuple):
         return tuple(m.node_id for m in self.members if m.kind == VOTER)
 
 
-class Founding(NamedTuple):
+class FoundingRecord(NamedTuple):
     """A node's founding promise to join this cluster and no other.
 
     `configuration` (packed) is the configuration known at that time; only the initialiser writes it to the log.
@@ -138,8 +138,8 @@ def unpack_configuration(payload: bytes) -> Configuration:
     members, outgoing, history = fields[:3]
     codec.expect(
         isinstance(members, tuple)
-        and all(_has_types(member, _MEMBER_TYPES) and member[1] in KINDS_OF_MEMBERS for member in members)
-        and _ids(outgoing)
+        and all(_has_types(member, _MEMBER_TYPES) and member[1] in MEMBER_KINDS for member in members)
+        and _is_id_list(outgoing)
         and isinstance(history, tuple)
         and all(_has_types(change, _CHANGE_TYPES) for change in history),
         "a configuration must list members, outgoing voters and recent changes",
@@ -147,11 +147,11 @@ def unpack_configuration(payload: bytes) -> Configuration:
     return Configuration(
         tuple([Member(*member[:5]) for member in members]),
         outgoing,
-        tuple([Change(*change[:5]) for change in history]),
+        tuple([MemberChangeRecord(*change[:5]) for change in history]),
     )
 
 
-def _ids(value: object) -> bool:
+def _is_id_list(value: object) -> bool:
     return isinstance(value, tuple) and all(type(item) is int for item in value)
 
 

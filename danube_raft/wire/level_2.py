@@ -11,9 +11,9 @@ from typing import Any
 from danube_raft.errors import ProtocolVersion
 from danube_raft.wire import transactions
 from danube_raft.wire.arguments import is_user_name
-from danube_raft.wire.byte_key import size_of
+from danube_raft.wire.byte_key import key_size
 from danube_raft.wire.client import ARGS, OP, Request
-from danube_raft.wire.limits import MAX_KEY_BYTES, MAX_STEPS, NEGATIVE_LEASES
+from danube_raft.wire.limits import FIRST_NEGATIVE_LEASE, MAX_KEY_BYTES, MAX_STEPS
 from danube_raft.wire.transactions import TXN, Step
 
 MAX_NESTED = 10
@@ -32,34 +32,34 @@ def check(request: Request) -> None:
     """Raise ProtocolVersion if a node of release 0.2.0 would not accept this write."""
     op, arguments = request[OP], request[ARGS:]
     if op in OPERATIONS:
-        raise _later(f"the operation {op}")
+        raise _needs_level_3(f"the operation {op}")
     if op == "compact" and arguments[1]:
-        raise _later("a strict compaction")
+        raise _needs_level_3("a strict compaction")
     if op == "user_remove" and not is_user_name(arguments[0]):
-        raise _later("this user name")
+        raise _needs_level_3("this user name")
     if _has_large_lease(arguments):
-        raise _later("a lease ID of 2^63 or higher")
+        raise _needs_level_3("a lease ID of 2^63 or higher")
     if op == TXN:
-        if max(map(transactions.size, arguments[1:])) > MAX_STEPS:
-            raise _later(f"a branch with more than {MAX_STEPS} nested items")
+        if max(map(transactions.count_items, arguments[1:])) > MAX_STEPS:
+            raise _needs_level_3(f"a branch with more than {MAX_STEPS} nested items")
         _check_txn(0, *arguments)
 
 
-def _later(what: str) -> ProtocolVersion:
+def _needs_level_3(feature: str) -> ProtocolVersion:
     return ProtocolVersion(
-        f"{what} needs feature level 3, which the cluster reaches after all nodes run this version; `danube-raft node status -o simple` shows the level"
+        f"{feature} needs feature level 3, which the cluster reaches after all nodes run this version; `danube-raft node status -o simple` shows the level"
     )
 
 
 def _has_large_lease(value: Any) -> bool:
     if type(value) is tuple:
         return any(map(_has_large_lease, value))
-    return type(value) is int and value >= NEGATIVE_LEASES
+    return type(value) is int and value >= FIRST_NEGATIVE_LEASE
 
 
 def _check_txn(depth: int, conditions: tuple[Step, ...], *branches: tuple[Step, ...]) -> None:
     if depth > MAX_NESTED:
-        raise _later(f"nesting transactions more than {MAX_NESTED} deep")
+        raise _needs_level_3(f"nesting transactions more than {MAX_NESTED} deep")
     for condition in conditions:
         _check_bounds(*transactions.full_condition(condition)[2:4])
     for name, *arguments in (step for branch in branches for step in branch):
@@ -70,9 +70,9 @@ def _check_txn(depth: int, conditions: tuple[Step, ...], *branches: tuple[Step, 
         elif name == "range":
             _check_bounds(*arguments[3:5])
             if len(arguments) > _RANGE_ARGUMENTS:
-                raise _later("the argument watchable in a transaction")
+                raise _needs_level_3("the argument watchable in a transaction")
 
 
 def _check_bounds(*bounds: Any) -> None:
-    if any(bound is not None and size_of(bound) > MAX_KEY_BYTES for bound in bounds):
-        raise _later(f"a range bound of more than {MAX_KEY_BYTES} bytes")
+    if any(bound is not None and key_size(bound) > MAX_KEY_BYTES for bound in bounds):
+        raise _needs_level_3(f"a range bound of more than {MAX_KEY_BYTES} bytes")

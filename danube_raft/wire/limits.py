@@ -11,14 +11,14 @@ MAX_INTEGER = 2**53
 
 MAX_LEASE = 2**64 - 1
 """The highest lease ID. etcd's clients choose signed 64-bit IDs, and the store holds them as unsigned numbers."""
-NEGATIVE_LEASES = 2**63
+FIRST_NEGATIVE_LEASE = 2**63
 """The first of the lease IDs that are negative for etcd's clients."""
 MAX_KEY_BYTES = 4_096
 MAX_BOUND_BYTES = MAX_KEY_BYTES + 1
 """The longest start or end of a range. The successor of a key is that key followed by a zero byte."""
 MAX_PREFIXES = 64
 """Prefixes of one watch."""
-MAX_POSITIONS = 1_000
+MAX_WATCH_POSITIONS = 1_000
 """Watches in one `watch_positions`."""
 MAX_PATHS = 64
 """Paths in a user's read or write permission."""

@@ -64,15 +64,18 @@ class StatusRequest(NamedTuple):
     diagnostics: bool = False
 
 
-class HandOver(NamedTuple):
-    """The node is shutting down and should transfer leadership if it is the leader. The reply is HandingOver."""
+class TransferLeadership(NamedTuple):
+    """The node is shutting down and should transfer leadership if it is the leader.
+
+    The reply is TransferLeadershipReply.
+    """
 
 
 class LeaderRequest(NamedTuple):
     """A request for the leader's consensus process: a name and its arguments. The reply is LeaderResult."""
 
     id: int
-    question: tuple[Any, ...]
+    request: tuple[Any, ...]
 
 
 class SnapshotsFound(NamedTuple):
@@ -147,10 +150,10 @@ class ProposeRejected(NamedTuple):
     by_other_node: bool = False
 
 
-class HandingOver(NamedTuple):
-    """Reply to HandOver. `begun` is false if this node is not the leader or no other node can take over."""
+class TransferLeadershipReply(NamedTuple):
+    """Reply to HandOver. `started` is false if this node is not the leader or no other node can become the leader."""
 
-    begun: bool
+    started: bool
 
 
 class ReadReady(NamedTuple):
@@ -175,7 +178,7 @@ class Role(NamedTuple):
     is_member: bool = True
 
 
-class Space(NamedTuple):
+class DiskSpaceStatus(NamedTuple):
     """Disk space status.
 
     `low` means that this node's disk is nearly full, or that the leader's is and it cannot transfer leadership. If
@@ -197,7 +200,7 @@ class LeaderResult(NamedTuple):
     """Reply to a LeaderRequest: (0, result), or code and message of an error."""
 
     id: int
-    answer: tuple[int, Any]
+    response: tuple[int, Any]
 
 
 class LoadSnapshot(NamedTuple):
@@ -220,7 +223,7 @@ class SnapshotInstalled(NamedTuple):
     term: int
 
 
-class WantSnapshot(NamedTuple):
+class RequestSnapshot(NamedTuple):
     """Request a new snapshot that includes `index`, for a follower that has no state."""
 
     index: int  # type: ignore[assignment]  # a field, not tuple.index
@@ -443,13 +446,13 @@ class Ready(NamedTuple):
 
 
 class ProgressReport(NamedTuple):
-    """Sent every `progress_ms`, and during long operations. `turns` counts event-loop iterations.
+    """Sent every `progress_ms`, and during long operations. `iterations` counts event-loop iterations.
 
-    `doing` is a human-readable description of the long operation and its progress.
+    `activity` is a human-readable description of the long operation and its progress.
     """
 
-    turns: int
-    doing: str = ""
+    iterations: int
+    activity: str = ""
 
 
 class StatusReport(NamedTuple):
@@ -486,46 +489,46 @@ class Stop(NamedTuple):
 
 
 Message = (
-    Propose | ReadIndex | Applied | SnapshotDone | WantSnapshot | StatusRequest | Committed | ProposeRejected
+    Propose | ReadIndex | Applied | SnapshotDone | RequestSnapshot | StatusRequest | Committed | ProposeRejected
     | ReadReady | Role | SnapshotInstalled | StatusReply | Write | ReadLog | Purge
     | InstallPoint | Recovered | Durable | LogChunk | Ready | ProgressReport | StatusReport | FailureReport | Stop
-    | CheckSnapshot | SnapshotUnusable | SnapshotsFound | GetChain | LoadSnapshot | ReadChunk | StageChunk | Chain | Chunk | Staged | Space | FreeSpace
-    | LeaderRequest | LeaderResult | HandOver | HandingOver | CommitIndex | SupervisorReport | MetricsRequest | MetricsReply
+    | CheckSnapshot | SnapshotUnusable | SnapshotsFound | GetChain | LoadSnapshot | ReadChunk | StageChunk | Chain | Chunk | Staged | DiskSpaceStatus | FreeSpace
+    | LeaderRequest | LeaderResult | TransferLeadership | TransferLeadershipReply | CommitIndex | SupervisorReport | MetricsRequest | MetricsReply
     | GetOutline | Outline | CompareEntry | EntryCompared
 )  # fmt: skip
 """All messages. The position of a class is its kind on the wire."""
 
 KINDS: tuple[type[Message], ...] = get_args(Message)
 
-_KIND_OF: dict[type, int] = {cls: kind for kind, cls in enumerate(KINDS)}
+_KIND_BY_TYPE: dict[type, int] = {cls: kind for kind, cls in enumerate(KINDS)}
 
 
-_entry = partial(tuple.__new__, Entry)
+_build_entry = partial(tuple.__new__, Entry)
 """Builds an Entry from its seven fields, skipping the validation that is needed only for messages from peers."""
 
 
-def _entries(raw: tuple[Any, ...]) -> tuple[Entry, ...]:
-    return tuple(map(_entry, raw))
+def _build_entries(raw: tuple[Any, ...]) -> tuple[Entry, ...]:
+    return tuple(map(_build_entry, raw))
 
 
-_REBUILD: dict[type, Callable[..., Message]] = {
-    Committed: lambda entries, *rest: Committed(_entries(entries), *rest),
-    CompareEntry: lambda request_id, entry: CompareEntry(request_id, _entry(entry)),
-    LogChunk: lambda first, entries: LogChunk(first, _entries(entries)),
+_NESTED_BUILDERS: dict[type, Callable[..., Message]] = {
+    Committed: lambda entries, *rest: Committed(_build_entries(entries), *rest),
+    CompareEntry: lambda request_id, entry: CompareEntry(request_id, _build_entry(entry)),
+    LogChunk: lambda first, entries: LogChunk(first, _build_entries(entries)),
     Write: lambda seq, truncate_from, entries, hard_state: Write(
-        seq, truncate_from, _entries(entries), None if hard_state is None else HardState(*hard_state)
+        seq, truncate_from, _build_entries(entries), None if hard_state is None else HardState(*hard_state)
     ),
     Recovered: lambda hard_state, *rest: Recovered(HardState(*hard_state), *rest),
 }
-_MAKERS: list[Callable[..., Message]] = [_REBUILD.get(cls, cls) for cls in KINDS]
+_BUILDERS: list[Callable[..., Message]] = [_NESTED_BUILDERS.get(cls, cls) for cls in KINDS]
 
 
 def pack(boot_epoch: int, messages: Sequence[Message]) -> bytes:
     """Pack messages into one frame."""
-    return codec.pack((boot_epoch, *[(_KIND_OF[type(message)], *message) for message in messages]))
+    return codec.pack((boot_epoch, *[(_KIND_BY_TYPE[type(message)], *message) for message in messages]))
 
 
 def unpack(frame: bytes) -> tuple[int, list[Message]]:
     """Unpack a frame into the boot epoch of its sender, and its messages."""
     boot_epoch, *messages = codec.unpack_with_maps(frame)
-    return boot_epoch, [_MAKERS[kind](*fields) for kind, *fields in messages]
+    return boot_epoch, [_BUILDERS[kind](*fields) for kind, *fields in messages]

@@ -28,37 +28,40 @@ from danube_raft.wire.declarations import (
 from danube_raft.wire.limits import WATCH_CREDIT_BYTES
 from danube_raft.wire.transactions import STEPS
 
-_REVISION = Argument("revision", arguments.optional_positive, None)
+_REVISION = Argument("revision", arguments.check_optional_positive, None)
 _PAGE = (
     LIMIT,
-    Argument("token", arguments.token, None),
+    Argument("token", arguments.check_continue_token, None),
     _REVISION,
 )
-_PREFIXES = Argument("prefixes", arguments.prefixes)
+_PREFIXES = Argument("prefixes", arguments.check_prefixes)
 _EVENTS = (
     PREV,
     KEYS_ONLY,
-    Argument("puts", arguments.flag, True),
-    Argument("deletes", arguments.flag, True),
-    Argument("latest", arguments.flag, False),
+    Argument("puts", arguments.check_bool, True),
+    Argument("deletes", arguments.check_bool, True),
+    Argument("latest", arguments.check_bool, False),
 )
 _STREAM = (
-    Argument("from_revision", arguments.optional_positive, None),
-    Argument("credit_bytes", arguments.natural, WATCH_CREDIT_BYTES),
+    Argument("from_revision", arguments.check_optional_positive, None),
+    Argument("credit_bytes", arguments.check_non_negative, WATCH_CREDIT_BYTES),
     *_EVENTS,
 )
-_WATCH = Argument("watch", arguments.natural)
-_WAIT_MS = Argument("wait_ms", arguments.natural, 0)
-_TTL = Argument("ttl_ms", arguments.positive)
-_LEASE = Argument("lease", arguments.lease)
-_USER = Argument("name", arguments.user_name)
-_HOLDER = Argument("holder", arguments.user_name)
-_NAME = Argument("name", arguments.any_name)
-_ANY_NAME = Argument("name", arguments.name_or_empty, "")
-_ROLE = Argument("role", arguments.any_name)
-_PASSWORD = (Argument("password_hash", arguments.password_hash), Argument("secret", arguments.secret))
-_PERMITTED = (Argument("key", arguments.permission_bound), Argument("range_end", arguments.permission_bound))
-_INDEX = Argument("index", arguments.natural, 0)
+_WATCH = Argument("watch", arguments.check_non_negative)
+_WAIT_MS = Argument("wait_ms", arguments.check_non_negative, 0)
+_TTL = Argument("ttl_ms", arguments.check_positive)
+_LEASE = Argument("lease", arguments.check_lease_id)
+_USER = Argument("name", arguments.check_user_name)
+_HOLDER = Argument("holder", arguments.check_user_name)
+_NAME = Argument("name", arguments.check_etcd_name)
+_ANY_NAME = Argument("name", arguments.check_etcd_name_or_empty, "")
+_ROLE = Argument("role", arguments.check_etcd_name)
+_PASSWORD = (Argument("password_hash", arguments.check_password_hash), Argument("secret", arguments.check_secret))
+_PERMITTED = (
+    Argument("key", arguments.check_permission_bound),
+    Argument("range_end", arguments.check_permission_bound),
+)
+_INDEX = Argument("index", arguments.check_non_negative, 0)
 
 POLLS = frozenset(("watch_poll", "leadership_poll"))
 """Long-poll operations, which wait until something changes."""
@@ -82,9 +85,9 @@ OPERATIONS: dict[str, Operation] = {
         WRITE,
         (
             KEY,
-            Argument("expected", arguments.expected),
-            Argument("new", arguments.binary),
-            Argument("ttl_ms", arguments.optional_positive, None),
+            Argument("expected", arguments.check_expectation),
+            Argument("new", arguments.check_bytes),
+            Argument("ttl_ms", arguments.check_optional_positive, None),
         ),
         "whether the swap succeeded, mod_revision, version, current record if the swap failed or nil",
         permissions.change_key,
@@ -103,14 +106,14 @@ OPERATIONS: dict[str, Operation] = {
     ),
     "lease_grant": Operation(
         WRITE,
-        (_TTL, Argument("id", arguments.lease_or_none, 0)),
+        (_TTL, Argument("id", arguments.check_lease_id_or_zero, 0)),
         "lease ID: `id` if given, otherwise the next free ID",
         permissions.write_anything,
         added=1,
     ),
     "lease_keep_alive": Operation(
         WRITE,
-        (Argument("leases", arguments.leases),),
+        (Argument("leases", arguments.check_lease_ids),),
         "ttl_ms of each lease, counted from now; 0 if the lease does not exist",
         permissions.write_anything,
         repeatable=True,
@@ -118,7 +121,7 @@ OPERATIONS: dict[str, Operation] = {
     "lease_revoke": Operation(WRITE, (_LEASE,), "number of keys removed", permissions.write_anything),
     "lease_time_to_live": Operation(
         WRITE,
-        (_LEASE, Argument("keys", arguments.flag, False)),
+        (_LEASE, Argument("keys", arguments.check_bool, False)),
         "ttl_ms, remaining milliseconds, number of attached keys, and the keys if `keys` is set",
         permissions.write_anything,
         repeatable=True,
@@ -126,7 +129,7 @@ OPERATIONS: dict[str, Operation] = {
     ),
     "lease_list": Operation(
         WRITE,
-        (Argument("first", arguments.lease_or_none, 0),),
+        (Argument("first", arguments.check_lease_id_or_zero, 0),),
         "[lease, ttl_ms, remaining milliseconds, number of attached keys] for each lease in the page that starts "
         "at ID `first`; empty after the last lease. IDs of 2^53 and above are listed only if `first` is in that "
         "range",
@@ -136,11 +139,11 @@ OPERATIONS: dict[str, Operation] = {
     "lock": Operation(
         WRITE,
         (
-            Argument("name", arguments.lock),
+            Argument("name", arguments.check_lock_name),
             _LEASE,
             _WAIT_MS,
-            Argument("value", arguments.binary, b""),
-            Argument("seen", arguments.natural, 0),
+            Argument("value", arguments.check_bytes, b""),
+            Argument("seen", arguments.check_non_negative, 0),
         ),
         "fencing token, queue position: 0 if the lock was acquired",
         permissions.write_lock,
@@ -148,7 +151,7 @@ OPERATIONS: dict[str, Operation] = {
     ),
     "compact": Operation(
         WRITE,
-        (Argument("revision", arguments.positive), Argument("strict", arguments.flag, False)),
+        (Argument("revision", arguments.check_positive), Argument("strict", arguments.check_bool, False)),
         "compaction revision. With `strict`, a request for the current compaction revision fails with `Compacted`",
         permissions.admin,
         added=1,
@@ -156,9 +159,9 @@ OPERATIONS: dict[str, Operation] = {
     "alarm": Operation(
         WRITE,
         (
-            Argument("member", arguments.member),
+            Argument("member", arguments.check_member_id),
             Argument("kind", arguments.one_of(arguments.NO_SPACE_ALARM, arguments.CORRUPT_ALARM)),
-            Argument("active", arguments.flag),
+            Argument("active", arguments.check_bool),
         ),
         "whether the alarm has changed. `nospace` blocks writes that need space, and `corrupt` blocks all writes of keys and leases",
         permissions.admin,
@@ -174,9 +177,9 @@ OPERATIONS: dict[str, Operation] = {
         WRITE,
         (
             _USER,
-            Argument("read", arguments.paths),
-            Argument("write", arguments.paths),
-            Argument("admin", arguments.flag, False),
+            Argument("read", arguments.check_paths),
+            Argument("write", arguments.check_paths),
+            Argument("admin", arguments.check_bool, False),
         ),
         "mod_revision of the user's record",
         permissions.admin,
@@ -184,14 +187,14 @@ OPERATIONS: dict[str, Operation] = {
     "user_remove": Operation(WRITE, (_NAME,), "number removed", permissions.admin),
     "user_key_add": Operation(
         WRITE,
-        (_USER, _HOLDER, Argument("key", arguments.public_key)),
+        (_USER, _HOLDER, Argument("key", arguments.check_public_key)),
         "mod_revision of the user's record",
         permissions.admin,
     ),
     "user_key_remove": Operation(WRITE, (_USER, _HOLDER), "number removed", permissions.admin),
     "user_copies": Operation(
         WRITE,
-        (Argument("enabled", arguments.flag),),
+        (Argument("enabled", arguments.check_bool),),
         "number of copies of user records that were created or deleted under `/users/`",
         permissions.admin,
     ),
@@ -205,7 +208,7 @@ OPERATIONS: dict[str, Operation] = {
     "role_remove": Operation(WRITE, (_ROLE,), "nothing. Its users lose the role", permissions.admin),
     "role_grant": Operation(
         WRITE,
-        (_ROLE, *_PERMITTED, Argument("access", arguments.one_of(*arguments.ACCESSES))),
+        (_ROLE, *_PERMITTED, Argument("access", arguments.one_of(*arguments.ACCESS_TYPES))),
         "nothing. As in etcd, an empty `range_end` means the single key, and a zero byte means no upper bound",
         permissions.admin,
     ),
@@ -214,35 +217,37 @@ OPERATIONS: dict[str, Operation] = {
     "auth_disable": Operation(WRITE, (), "nothing", permissions.admin),
     "expire": Operation(
         INTERNAL,
-        (Argument("leases", arguments.pairs),),
+        (Argument("leases", arguments.check_lease_generations),),
         "number of leases that had expired",
         permissions.node,
     ),
     "digest_report": Operation(
         INTERNAL,
         (
-            Argument("index", arguments.positive),
-            Argument("format", arguments.natural),
-            Argument("sha256", arguments.sha256),
-            Argument("feature_level", arguments.positive),
+            Argument("index", arguments.check_positive),
+            Argument("format", arguments.check_non_negative),
+            Argument("sha256", arguments.check_sha256),
+            Argument("feature_level", arguments.check_positive),
         ),
         "nothing",
         permissions.node,
     ),
     "announce": Operation(
         INTERNAL,
-        (Argument("etcd_url", arguments.text), Argument("exposed", arguments.flag, False)),
+        (Argument("etcd_url", arguments.check_text), Argument("exposed", arguments.check_bool, False)),
         "nothing. Publishes the sending node's etcd URL (empty: none), and whether other hosts can reach the "
         "node without an access key",
         permissions.node,
         added=1,
     ),
-    "raise_feature_level": Operation(INTERNAL, (Argument("level", arguments.positive),), "nothing", permissions.node),
+    "raise_feature_level": Operation(
+        INTERNAL, (Argument("level", arguments.check_positive),), "nothing", permissions.node
+    ),
     "confirm_feature_level": Operation(
         INTERNAL, (), "nothing. The sending node has applied the rise of the level", permissions.node
     ),
     "get": Operation(
-        READ, (Argument("key", arguments.key), _REVISION, WATCHABLE), "record or nil", permissions.read_key
+        READ, (Argument("key", arguments.check_key), _REVISION, WATCHABLE), "record or nil", permissions.read_key
     ),
     "read_txn": Operation(
         READ,
@@ -257,14 +262,14 @@ OPERATIONS: dict[str, Operation] = {
     "range": Operation(
         READ,
         (
-            Argument("prefix", arguments.prefix, ""),
+            Argument("prefix", arguments.check_prefix, ""),
             *_PAGE,
             KEYS_ONLY,
-            Argument("count_only", arguments.flag, False),
-            Argument("reverse", arguments.flag, False),
+            Argument("count_only", arguments.check_bool, False),
+            Argument("reverse", arguments.check_bool, False),
             START,
             END,
-            Argument("total", arguments.flag, False),
+            Argument("total", arguments.check_bool, False),
             WATCHABLE,
         ),
         "records, continue token or nil, revision of the page, number of keys in the page; with `total`, also "
@@ -273,13 +278,13 @@ OPERATIONS: dict[str, Operation] = {
     ),
     "get_children": Operation(
         READ,
-        (Argument("path", arguments.key), *_PAGE),
+        (Argument("path", arguments.check_key), *_PAGE),
         "keys, continue token or nil, revision of the page",
         permissions.read_children,
     ),
     "get_bulk": Operation(
         READ,
-        (Argument("prefix", arguments.prefix), *_PAGE),
+        (Argument("prefix", arguments.check_prefix), *_PAGE),
         "[key, value, version] of each match, continue token or nil, revision of the page",
         permissions.read_prefix,
     ),
@@ -313,13 +318,17 @@ OPERATIONS: dict[str, Operation] = {
     "watch_key": Operation(WATCH, (KEY, *_STREAM), "same as watch, for exactly this key", permissions.read_key),
     "watch_range": Operation(
         WATCH,
-        (Argument("start", arguments.bound), Argument("end", arguments.optional(arguments.bound)), *_STREAM),
+        (
+            Argument("start", arguments.check_bound),
+            Argument("end", arguments.optional(arguments.check_bound)),
+            *_STREAM,
+        ),
         "same as watch, for the keys from `start` (inclusive) to `end` (exclusive; nil: unbounded)",
         permissions.read_span,
     ),
     "watch_credit": Operation(
         WATCH,
-        (_WATCH, Argument("credit_bytes", arguments.natural, 0)),
+        (_WATCH, Argument("credit_bytes", arguments.check_non_negative, 0)),
         "no response; keeps the watch alive",
         permissions.nothing,
     ),
@@ -327,14 +336,14 @@ OPERATIONS: dict[str, Operation] = {
     "watch_progress": Operation(WATCH, (_WATCH,), "a progress frame on the stream", permissions.nothing),
     "watch_positions": Operation(
         WATCH,
-        (Argument("watches", arguments.watches),),
+        (Argument("watches", arguments.check_watch_ids),),
         "for each watch, the revision up to which all its events were sent, or nil for an unknown watch; does "
         "not require a leader",
         permissions.nothing,
     ),
     "watch_poll": Operation(
         WATCH,
-        (_PREFIXES, Argument("after_revision", arguments.natural), _WAIT_MS, *_EVENTS),
+        (_PREFIXES, Argument("after_revision", arguments.check_non_negative), _WAIT_MS, *_EVENTS),
         "events, after_revision for the next request, whether more events are pending",
         permissions.read_prefixes,
     ),
@@ -355,7 +364,7 @@ OPERATIONS: dict[str, Operation] = {
     ),
     "lock_list": Operation(
         ADMIN,
-        (Argument("prefix", arguments.prefix, ""),),
+        (Argument("prefix", arguments.check_prefix, ""),),
         "[name, holder's record, remaining milliseconds of its lease, number of waiters] for each lock, and "
         "whether the list is complete",
         permissions.read_prefix,
@@ -382,11 +391,11 @@ OPERATIONS: dict[str, Operation] = {
     "change_members": Operation(
         ADMIN,
         (
-            Argument("action", arguments.one_of(*arguments.ACTIONS)),
-            Argument("node", arguments.text, ""),
-            Argument("learner", arguments.flag, False),
-            Argument("replace", arguments.text, ""),
-            Argument("force", arguments.flag, False),
+            Argument("action", arguments.one_of(*arguments.MEMBER_ACTIONS)),
+            Argument("node", arguments.check_text, ""),
+            Argument("learner", arguments.check_bool, False),
+            Argument("replace", arguments.check_text, ""),
+            Argument("force", arguments.check_bool, False),
         ),
         "map: node_id, raft_addr, done, and until it is done: waiting (the reason, as text) and the remaining "
         "entries and bytes or nil. Repeat the request until it is done. After add, also the kind of the member: "
@@ -410,10 +419,10 @@ OPERATIONS: dict[str, Operation] = {
     "snapshot_chunk": Operation(
         ADMIN,
         (
-            Argument("index", arguments.positive),
-            Argument("term", arguments.positive),
-            Argument("offset", arguments.natural),
-            Argument("max_bytes", arguments.positive, 1_048_576),
+            Argument("index", arguments.check_positive),
+            Argument("term", arguments.check_positive),
+            Argument("offset", arguments.check_non_negative),
+            Argument("max_bytes", arguments.check_positive, 1_048_576),
         ),
         "bytes of the snapshot file, empty past its end; nil if a newer snapshot has replaced it",
         permissions.admin,
@@ -421,8 +430,8 @@ OPERATIONS: dict[str, Operation] = {
     "leadership_poll": Operation(
         ADMIN,
         (
-            Argument("known_term", arguments.natural, 0),
-            Argument("known_leader", arguments.natural, 0),
+            Argument("known_term", arguments.check_non_negative, 0),
+            Argument("known_leader", arguments.check_non_negative, 0),
             _WAIT_MS,
         ),
         "leader's node ID or 0, term, role of this node; waits until the term or leader differs from "

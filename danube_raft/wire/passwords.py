@@ -17,8 +17,8 @@ COST_MAX: Final = 15
 """A hash with a higher cost matches no password. Verifying the highest cost, 31, would occupy a thread for days."""
 PASSWORD_BYTES: Final = 72
 """bcrypt ignores the rest of a longer password."""
-_HASH: Final = re.compile(rb"\$2[abxy]\$(\d\d)\$[./A-Za-z0-9]{21}[.Oeu][./A-Za-z0-9]{31}")
-_DECOY: Final = b"$2a$%02d$%b" % (COST, b"." * 53)
+_HASH_PATTERN: Final = re.compile(rb"\$2[abxy]\$(\d\d)\$[./A-Za-z0-9]{21}[.Oeu][./A-Za-z0-9]{31}")
+_DECOY_HASH: Final = b"$2a$%02d$%b" % (COST, b"." * 53)
 
 
 def hash_password(password: bytes) -> bytes:
@@ -32,8 +32,8 @@ def hash_password(password: bytes) -> bytes:
 
 def is_usable(password_hash: bytes | None) -> bool:
     """Whether a password can match this hash: it is well-formed, and its cost is at most `COST_MAX`."""
-    found = _HASH.fullmatch(password_hash or b"")
-    return found is not None and 4 <= int(found[1]) <= COST_MAX
+    match = _HASH_PATTERN.fullmatch(password_hash or b"")
+    return match is not None and 4 <= int(match[1]) <= COST_MAX
 
 
 def verify_password(password: bytes, password_hash: bytes | None) -> bool:
@@ -45,6 +45,6 @@ def verify_password(password: bytes, password_hash: bytes | None) -> bool:
     import bcrypt  # noqa: PLC0415
 
     if password_hash is None or not is_usable(password_hash):
-        bcrypt.checkpw(password[:PASSWORD_BYTES], _DECOY)
+        bcrypt.checkpw(password[:PASSWORD_BYTES], _DECOY_HASH)
         return False
     return bcrypt.checkpw(password[:PASSWORD_BYTES], password_hash)

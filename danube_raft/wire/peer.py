@@ -347,13 +347,13 @@ Message = (
 
 KINDS: tuple[type[Message], ...] = get_args(Message)
 
-_KIND_OF: dict[type, int] = {cls: kind for kind, cls in enumerate(KINDS)}
+_KIND_BY_TYPE: dict[type, int] = {cls: kind for kind, cls in enumerate(KINDS)}
 _HEADER_FIELDS = 2 + len(Header._fields)
-_LIMIT = 1 << 63
+_INTEGER_LIMIT = 1 << 63
 """All integers are below this limit. MessagePack allows larger ones, which would overflow in sums and in the log."""
 
 
-class _Shape(NamedTuple):
+class _Schema(NamedTuple):
     """The fields of one kind of message by position, including the header."""
 
     message: type[Message]
@@ -365,50 +365,50 @@ class _Shape(NamedTuple):
     """(position, validator) of each array field except entries."""
 
 
-def _triple(value: tuple[Any, ...]) -> bool:
-    # Written out for speed, as in `_entries`: every follower runs this for every entry.
+def _is_integer_triple(value: tuple[Any, ...]) -> bool:
+    # Written out for speed, as in `_unpack_entries`: every follower runs this for every entry.
     return (
         len(value) == 3
         and type(value[0]) is type(value[1]) is type(value[2]) is int
-        and 0 <= value[0] < _LIMIT
-        and 0 <= value[1] < _LIMIT
-        and 0 <= value[2] < _LIMIT
+        and 0 <= value[0] < _INTEGER_LIMIT
+        and 0 <= value[1] < _INTEGER_LIMIT
+        and 0 <= value[2] < _INTEGER_LIMIT
     )
 
 
-def _strings(value: tuple[Any, ...]) -> bool:
+def _is_string_array(value: tuple[Any, ...]) -> bool:
     return all(type(item) is str for item in value)
 
 
-def _integers(value: tuple[Any, ...]) -> bool:
-    return all(type(item) is int and 0 <= item < _LIMIT for item in value)
+def _is_integer_array(value: tuple[Any, ...]) -> bool:
+    return all(type(item) is int and 0 <= item < _INTEGER_LIMIT for item in value)
 
 
-_ARRAYS: dict[Any, Callable[[tuple[Any, ...]], bool]] = {
-    tuple[int, int, int]: _triple,
-    tuple[str, ...]: _strings,
-    tuple[int, ...]: _integers,
+_ARRAY_VALIDATORS: dict[Any, Callable[[tuple[Any, ...]], bool]] = {
+    tuple[int, int, int]: _is_integer_triple,
+    tuple[str, ...]: _is_string_array,
+    tuple[int, ...]: _is_integer_array,
 }
 
 
-def _shape(message: type[Message]) -> _Shape:
+def _build_schema(message: type[Message]) -> _Schema:
     hints = (int,) * _HEADER_FIELDS + tuple(get_type_hints(message).values())
     defaults = [message._field_defaults.get(name, ...) for name in message._fields]
-    return _Shape(
+    return _Schema(
         message,
         tuple(get_origin(hint) or hint for hint in hints),
         (...,) * _HEADER_FIELDS + tuple(defaults),
-        itemgetter(*[place for place, hint in enumerate(hints) if hint is int]),
-        tuple((place, _ARRAYS[hint]) for place, hint in enumerate(hints) if hint in _ARRAYS),
+        itemgetter(*[position for position, hint in enumerate(hints) if hint is int]),
+        tuple((position, _ARRAY_VALIDATORS[hint]) for position, hint in enumerate(hints) if hint in _ARRAY_VALIDATORS),
     )
 
 
-_SHAPES = tuple(map(_shape, KINDS))
+_SCHEMAS = tuple(map(_build_schema, KINDS))
 
 
 def pack(header: Header, message: Message) -> bytes:
     """Pack a message into its frame."""
-    return codec.pack((VERSION, _KIND_OF[type(message)], *header, *message))
+    return codec.pack((VERSION, _KIND_BY_TYPE[type(message)], *header, *message))
 
 
 def unpack(frame: bytes) -> tuple[Header, Message]:
@@ -419,45 +419,45 @@ def unpack(frame: bytes) -> tuple[Header, Message]:
     kind = fields[1]
     if fields[0] != VERSION or type(kind) is not int or not 0 <= kind < len(KINDS):
         raise Malformed("the peer message has an unknown version or kind")
-    message, types, defaults, integers, arrays = _SHAPES[kind]
+    message_type, types, defaults, integers, arrays = _SCHEMAS[kind]
     if len(fields) != len(types):
         fields = fields[: len(types)] + defaults[len(fields) :]
-    if tuple(map(type, fields)) != types or max(integers(fields)) >= _LIMIT:
-        raise Malformed(f"a field of {message.__name__} is missing or of the wrong type")
-    for place, fits in arrays:
-        if not fits(fields[place]):
-            raise Malformed(f"an array in {message.__name__} has invalid items")
+    if tuple(map(type, fields)) != types or max(integers(fields)) >= _INTEGER_LIMIT:
+        raise Malformed(f"a field of {message_type.__name__} is missing or of the wrong type")
+    for position, is_valid in arrays:
+        if not is_valid(fields[position]):
+            raise Malformed(f"an array in {message_type.__name__} has invalid items")
     header = Header._make(fields[2:_HEADER_FIELDS])
     if min(header) < 0 or header.term >= TERM_LIMIT:
         raise Malformed("a number in the header is out of range")
     body = fields[_HEADER_FIELDS:]
-    if message is AppendEntries:
-        body = (*body[:4], _entries(body, header.term), *body[5:])
-    made = message._make(body)
-    if isinstance(made, NodeInfo | Invite) and made.configuration:
-        unpack_configuration(made.configuration)
-    elif isinstance(made, CompareLog | CompareLogReply):
+    if message_type is AppendEntries:
+        body = (*body[:4], _unpack_entries(body, header.term), *body[5:])
+    message = message_type._make(body)
+    if isinstance(message, NodeInfo | Invite) and message.configuration:
+        unpack_configuration(message.configuration)
+    elif isinstance(message, CompareLog | CompareLogReply):
         expect(
-            unpack_term_starts(made.term_starts)[-1].index <= made.last_index,
+            unpack_term_starts(message.term_starts)[-1].index <= message.last_index,
             "a term must not start after the end of the log",
         )
-        expect(min(integers(fields)) >= 0, f"a number in {message.__name__} is negative")
-    elif isinstance(made, AskLeader):
-        question = codec.unpack(made.question)
+        expect(min(integers(fields)) >= 0, f"a number in {message_type.__name__} is negative")
+    elif isinstance(message, AskLeader):
+        request = codec.unpack(message.question)
         expect(
-            type(question) is tuple and len(question) > 0,
+            type(request) is tuple and len(request) > 0,
             "an AskLeader request must have a name and arguments",
         )
-    elif isinstance(made, LeaderReply):
-        answer = codec.unpack_with_maps(made.answer)
+    elif isinstance(message, LeaderReply):
+        response = codec.unpack_with_maps(message.answer)
         expect(
-            type(answer) is tuple and len(answer) == 2 and type(answer[0]) is int,
+            type(response) is tuple and len(response) == 2 and type(response[0]) is int,
             "a LeaderReply must have a code and a result",
         )
-    return header, made
+    return header, message
 
 
-def _entries(body: tuple[Any, ...], term: int) -> tuple[Entry, ...]:
+def _unpack_entries(body: tuple[Any, ...], term: int) -> tuple[Entry, ...]:
     """Unpack entries, which must follow `prev_index` without gaps. Terms never decrease or exceed the sender's."""
     last_index, last_term = body[:2]
     expect(last_index >= 0 <= last_term, "prev_index and prev_term of an AppendEntries must not be negative")
@@ -472,10 +472,10 @@ def _entries(body: tuple[Any, ...], term: int) -> tuple[Entry, ...]:
             and type(payload) is bytes
             and index == last_index + 1
             and last_term <= entry_term <= term
-            and 0 <= kind < _LIMIT
-            and 0 <= stamp_ms < _LIMIT
-            and 0 <= wall_ms < _LIMIT
-            and _triple(origin)
+            and 0 <= kind < _INTEGER_LIMIT
+            and 0 <= stamp_ms < _INTEGER_LIMIT
+            and 0 <= wall_ms < _INTEGER_LIMIT
+            and _is_integer_triple(origin)
         ):
             raise Malformed("an entry of an AppendEntries is malformed or out of order")
         if kind == KIND_CONFIGURATION:

@@ -3,7 +3,7 @@
     LogStatus, EtcdStatus ──────────────────┐
     ConsensusStatus, KvStatus ─ CoreStatus ─┼─ ProcessStatus    /metrics, /health, /ready
                                             └─ NodeStatus       `status`
-    ConsensusDiagnostics, SupervisorDiagnostics, HostFacts ─ NodeDiagnostics    `diagnostics`
+    ConsensusDiagnostics, SupervisorDiagnostics, HostDiagnostics ─ NodeDiagnostics    `diagnostics`
 
 The keys are part of the client protocol and of the JSON output, and many are also metric names, so they must not be
 renamed. Reports are not validated at runtime: the receiver casts a decoded map to its type.
@@ -53,7 +53,7 @@ class MemberStatus(TypedDict):
     """Only in the result of `members`, and not from 0.1.0 nodes. Empty if the member has no etcd port."""
 
 
-class MemberAnswer(TypedDict):
+class MemberChangeProgress(TypedDict):
     """The progress of a membership change."""
 
     node_id: int
@@ -260,7 +260,7 @@ class SupervisorDiagnostics(JobFailures, BackupStatus, CertificateStatus, total=
     """Why the etcd port keeps the node from being ready; empty if it does not."""
 
 
-class HostFacts(TypedDict, total=False):
+class HostDiagnostics(TypedDict, total=False):
     """The kv-server's wall clock and resource usage."""
 
     wall_ms: int
@@ -270,7 +270,7 @@ class HostFacts(TypedDict, total=False):
     descriptors_max: int
 
 
-class NodeDiagnostics(ConsensusDiagnostics, SupervisorDiagnostics, HostFacts, total=False):
+class NodeDiagnostics(ConsensusDiagnostics, SupervisorDiagnostics, HostDiagnostics, total=False):
     """The result of `diagnostics`: a node's recent activity, elections, restarts, backups and resource usage."""
 
     requests: Sequence[Sequence[float]]

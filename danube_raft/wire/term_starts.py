@@ -41,8 +41,8 @@ def pack_term_starts(starts: Sequence[TermStart]) -> bytes:
 
 def unpack_term_starts(packed: bytes) -> list[TermStart]:
     """Unpack at least one row. Raises `codec.Malformed`."""
-    count, rest = divmod(len(packed), _ROW.size)
-    expect(0 < count <= MAX_TERM_STARTS and not rest, "the term starts have an invalid size")
+    count, remainder = divmod(len(packed), _ROW.size)
+    expect(0 < count <= MAX_TERM_STARTS and not remainder, "the term starts have an invalid size")
     starts = [TermStart(*row) for row in _ROW.iter_unpack(packed)]
     expect(
         all(older.index < newer.index and older.term < newer.term for older, newer in pairwise(starts)),

@@ -33,7 +33,7 @@ from typing import Any, Final, NamedTuple
 
 from danube_raft.errors import DuplicateKey, InvalidArgument, TooManyOperations
 from danube_raft.wire import arguments, permissions
-from danube_raft.wire.byte_key import AnyKey, below
+from danube_raft.wire.byte_key import AnyKey, prefix_range
 from danube_raft.wire.declarations import (
     END,
     KEY,
@@ -50,18 +50,18 @@ from danube_raft.wire.declarations import (
     Operation,
 )
 from danube_raft.wire.limits import MAX_NESTED, MAX_NESTED_STEPS, MAX_STEPS
-from danube_raft.wire.permissions import Need
+from danube_raft.wire.permissions import RequiredPermission
 
 EXISTS: Final = "exists"
 EMPTY: Final = "empty"
-FIELDS: dict[str, arguments.Check] = {
-    "value": arguments.binary,
-    "version": arguments.natural,
-    "mod_revision": arguments.natural,
-    "create_revision": arguments.natural,
-    "lease": arguments.lease_or_none,
-    EXISTS: arguments.flag,
-    EMPTY: arguments.flag,
+FIELDS: dict[str, arguments.Validator] = {
+    "value": arguments.check_bytes,
+    "version": arguments.check_non_negative,
+    "mod_revision": arguments.check_non_negative,
+    "create_revision": arguments.check_non_negative,
+    "lease": arguments.check_lease_id_or_zero,
+    EXISTS: arguments.check_bool,
+    EMPTY: arguments.check_bool,
 }
 """The validator of the expected value, by field name."""
 EQUAL: Final = "="
@@ -71,7 +71,7 @@ RELATIONS: dict[str, Callable[[Any, Any], bool]] = {
     "<": operator.lt,
     ">": operator.gt,
 }
-ORDERS = ("key", "value", "version", "create_revision", "mod_revision")
+SORT_TARGETS = ("key", "value", "version", "create_revision", "mod_revision")
 """What a range can be sorted by."""
 
 STEPS: dict[str, Operation] = {
@@ -82,8 +82,8 @@ STEPS: dict[str, Operation] = {
             VALUE,
             PREV,
             LEASE,
-            Argument("keep_value", arguments.flag, False),
-            Argument("keep_lease", arguments.flag, False),
+            Argument("keep_value", arguments.check_bool, False),
+            Argument("keep_lease", arguments.check_bool, False),
         ),
         "mod_revision, version, previous record or nil",
         permissions.write_key_with_prev(2),
@@ -91,36 +91,38 @@ STEPS: dict[str, Operation] = {
     "delete": Operation(
         WRITE, (KEY, PREV), "number removed, previous record or nil", permissions.write_key_with_prev(1)
     ),
-    "delete_prefix": Operation(WRITE, (Argument("prefix", arguments.key),), "number removed", permissions.write_prefix),
+    "delete_prefix": Operation(
+        WRITE, (Argument("prefix", arguments.check_key),), "number removed", permissions.write_prefix
+    ),
     "delete_range": Operation(
         WRITE,
-        (Argument("start", arguments.bound), END, PREV),
+        (Argument("start", arguments.check_bound), END, PREV),
         "number removed, their previous records or nil",
         permissions.write_span,
     ),
     "allocate_id": Operation(
         WRITE,
-        (Argument("counter", arguments.counter), Argument("count", arguments.block, 1)),
+        (Argument("counter", arguments.check_counter_name), Argument("count", arguments.check_id_count, 1)),
         "first id of the block",
         permissions.write_counter,
     ),
-    "get": Operation(READ, (Argument("key", arguments.key),), "record or nil", permissions.read_key),
+    "get": Operation(READ, (Argument("key", arguments.check_key),), "record or nil", permissions.read_key),
     "range": Operation(
         READ,
         (
-            Argument("prefix", arguments.prefix),
+            Argument("prefix", arguments.check_prefix),
             LIMIT,
             KEYS_ONLY,
             START,
             END,
-            Argument("revision", arguments.optional_positive, None),
-            Argument("order", arguments.one_of(*ORDERS), "key"),
-            Argument("descending", arguments.flag, False),
-            Argument("min_mod_revision", arguments.natural, 0),
-            Argument("max_mod_revision", arguments.optional_positive, None),
-            Argument("min_create_revision", arguments.natural, 0),
-            Argument("max_create_revision", arguments.optional_positive, None),
-            Argument("total", arguments.flag, False),
+            Argument("revision", arguments.check_optional_positive, None),
+            Argument("order", arguments.one_of(*SORT_TARGETS), "key"),
+            Argument("descending", arguments.check_bool, False),
+            Argument("min_mod_revision", arguments.check_non_negative, 0),
+            Argument("max_mod_revision", arguments.check_optional_positive, None),
+            Argument("min_create_revision", arguments.check_non_negative, 0),
+            Argument("max_create_revision", arguments.check_optional_positive, None),
+            Argument("total", arguments.check_bool, False),
             WATCHABLE,
         ),
         "records, whether more follow; with `total`, also the number of keys in the range, ignoring the limit "
@@ -156,7 +158,7 @@ def full_condition(condition: Step) -> Step:
 
 def conditions(name: str, value: Any) -> Any:
     """The conditions of a transaction."""
-    return arguments.replaced(value, [_condition(name, each) for each in _items(name, value)])
+    return arguments.apply_replacements(value, [_condition(name, each) for each in _items(name, value)])
 
 
 def _condition(name: str, condition: Any) -> Any:
@@ -174,9 +176,11 @@ def _condition(name: str, condition: Any) -> Any:
             f"{name} has a relation other than {', '.join(RELATIONS)}, or a relation or range end that {field} does "
             "not support"
         )
-    check_key = arguments.bound if end is not None else arguments.prefix if field == EMPTY else arguments.key
+    check_key = (
+        arguments.check_bound if end is not None else arguments.check_prefix if field == EMPTY else arguments.check_key
+    )
     made = check_key(f"a key in {name}", key)
-    made_end = None if end is None else arguments.bound(f"a range end in {name}", end)
+    made_end = None if end is None else arguments.check_bound(f"a range end in {name}", end)
     check(f"the expected {field}", expected)
     if made is None and made_end is None:
         return None
@@ -188,7 +192,7 @@ def steps(name: str, value: Any) -> Any:
     """The steps of a branch. Raises DuplicateKey if two of them write the same key."""
     made = _branch(name, value, 0)
     checked = value if made is None else made
-    if any(step[0] == TXN for step in checked) and size(checked) > MAX_NESTED_STEPS:
+    if any(step[0] == TXN for step in checked) and count_items(checked) > MAX_NESTED_STEPS:
         raise TooManyOperations(f"{name} has more than {MAX_NESTED_STEPS} items, including nested ones")
     _written(name, checked)
     return made
@@ -197,21 +201,21 @@ def steps(name: str, value: Any) -> Any:
 def reads(name: str, value: Any) -> Any:
     """The steps of a branch that writes nothing."""
     made = steps(name, value)
-    if any(step[0] != TXN and STEPS[step[0]].kind != READ for step in flattened(value)):
+    if any(step[0] != TXN and STEPS[step[0]].kind != READ for step in iter_steps(value)):
         raise InvalidArgument(f"{name} must not contain a write")
     return made
 
 
-def flattened(*branches: tuple[Step, ...]) -> Iterator[Step]:
+def iter_steps(*branches: tuple[Step, ...]) -> Iterator[Step]:
     """All steps of the branches, including those in both branches of nested transactions."""
     for step in chain.from_iterable(branches):
         yield step
         if step[0] == TXN:
-            yield from flattened(*step[2:])
+            yield from iter_steps(*step[2:])
 
 
 def _branch(name: str, value: Any, depth: int) -> Any:
-    return arguments.replaced(value, [_step(name, step, depth) for step in _items(name, value)])
+    return arguments.apply_replacements(value, [_step(name, step, depth) for step in _items(name, value)])
 
 
 def _step(name: str, step: Any, depth: int) -> Any:
@@ -230,7 +234,7 @@ def _step(name: str, step: Any, depth: int) -> Any:
         argument.check(f"{argument.name} of {step[0]} in {name}", given)
         for argument, given in zip(declared.arguments, step[1:], strict=False)
     ]
-    return arguments.replaced(step, [None, *made])
+    return arguments.apply_replacements(step, [None, *made])
 
 
 def _nested(name: str, step: Step, depth: int) -> Any:
@@ -239,7 +243,7 @@ def _nested(name: str, step: Step, depth: int) -> Any:
     if depth == MAX_NESTED:
         raise TooManyOperations(f"{name} has transactions nested more than {MAX_NESTED} deep")
     branches = [_branch(name, branch, depth + 1) for branch in step[2:]]
-    return arguments.replaced(step, [None, conditions(name, step[1]), *branches])
+    return arguments.apply_replacements(step, [None, conditions(name, step[1]), *branches])
 
 
 def _items(name: str, value: Any) -> tuple[Any, ...]:
@@ -250,9 +254,9 @@ def _items(name: str, value: Any) -> tuple[Any, ...]:
     return value
 
 
-def size(branch: tuple[Step, ...]) -> int:
+def count_items(branch: tuple[Step, ...]) -> int:
     """The number of steps, including the conditions and steps of nested transactions."""
-    return len(branch) + sum([len(step[1]) + sum(map(size, step[2:])) for step in branch if step[0] == TXN])
+    return len(branch) + sum([len(step[1]) + sum(map(count_items, step[2:])) for step in branch if step[0] == TXN])
 
 
 class _Written(NamedTuple):
@@ -295,7 +299,7 @@ def _written(name: str, branch: tuple[Step, ...]) -> _Written:
     """
     put = [step[1] for step in branch if step[0] == "put"]
     counters = [step[1] for step in branch if step[0] == "allocate_id"]
-    spans = [below(step[1]) for step in branch if step[0] == "delete_prefix"]
+    spans = [prefix_range(step[1]) for step in branch if step[0] == "delete_prefix"]
     spans += [(step[1], step[2] if step[2:] else None) for step in branch if step[0] == "delete_range"]
     deleted = {step[1] for step in branch if step[0] == "delete"}
     written = _Written(set(put), set(counters), deleted, spans)
@@ -315,25 +319,25 @@ def _written(name: str, branch: tuple[Step, ...]) -> _Written:
 # ---------------------------------------------------------------- permissions
 
 
-def needed(given: permissions.Arguments) -> tuple[Need, ...]:
+def needed(given: permissions.Arguments) -> tuple[RequiredPermission, ...]:
     """The needs of all conditions and of the steps of both branches, regardless of which branch is executed.
 
     ANY_WRITE is also required, because a transaction goes through the log even if it only reads.
     """
-    return *_needs(given), Need(permissions.ANY_WRITE)
+    return *_needs(given), RequiredPermission(permissions.ANY_WRITE)
 
 
-def needed_to_read(given: permissions.Arguments) -> tuple[Need, ...]:
+def needed_to_read(given: permissions.Arguments) -> tuple[RequiredPermission, ...]:
     """The needs of a read-only transaction, which does not go through the log."""
     return tuple(_needs(given))
 
 
-def _needs(given: permissions.Arguments) -> Iterator[Need]:
+def _needs(given: permissions.Arguments) -> Iterator[RequiredPermission]:
     compare, *branches = given
     for condition in compare:
         field, _, key, end, _ = full_condition(condition)
         if end is None:
-            yield Need(permissions.READ, key, below=field == EMPTY)
+            yield RequiredPermission(permissions.READ, key, is_prefix=field == EMPTY)
         else:
             yield from permissions.span(permissions.READ, key, end or None)
     for name, *rest in chain.from_iterable(branches):

@@ -31,7 +31,10 @@ AT_ONCE_S = 5.0
 def line(cluster, secret=BROKER):
     """The text of a user's key for that cluster."""
     return credentials.to_line(
-        UserKey(z85.decode(credentials.public(credentials.derive(cluster, credentials.CLIENT_PORT))), secret)
+        UserKey(
+            z85.decode(credentials.public_key(credentials.derive_secret(cluster, credentials.CLIENT_PORT_LABEL))),
+            secret,
+        )
     )
 
 
@@ -45,7 +48,7 @@ def write(path, *lines):
 @pytest.fixture
 def keyed():
     """A fake node that speaks with keys and knows one user."""
-    with FakeNode(secrets=[OLD], known=[credentials.public(BROKER)]) as node:
+    with FakeNode(secrets=[OLD], known=[credentials.public_key(BROKER)]) as node:
         yield node
 
 
@@ -92,7 +95,7 @@ REFUSALS = {
 @pytest.mark.parametrize("case", REFUSALS)
 def test_a_key_that_does_not_fit_is_told_at_once(case, make):
     secrets, key, said = REFUSALS[case]
-    with FakeNode(secrets=secrets, known=[credentials.public(BROKER)]) as node:
+    with FakeNode(secrets=secrets, known=[credentials.public_key(BROKER)]) as node:
         begun = time.monotonic()
         for endpoints in (node.endpoint, f"{NOWHERE},{node.endpoint}"):
             with (
@@ -140,7 +143,7 @@ def test_a_store_waits_for_the_endpoint_that_knows_it(keyed, make, broker):
 def test_a_store_waits_for_room_at_a_full_port(make):
     """A full port closes a connection as one of another cluster does."""
     with (
-        FakeNode(secrets=[OLD], known=[credentials.public(BROKER)], full=True) as node,
+        FakeNode(secrets=[OLD], known=[credentials.public_key(BROKER)], full=True) as node,
         make(node.endpoint, key=line(OLD), timeout_ms=LIMIT_MS) as store,
     ):
 
@@ -158,7 +161,7 @@ def test_a_connection_that_breaks_says_nothing_about_keys(make, broker):
     """A node that just stops, or a proxy without a node behind it, closes connections in the same way as one that needs a key."""
     for secrets, key_file in (((), ""), ([OLD], str(broker))):
         with (
-            FakeNode(secrets=secrets, known=[credentials.public(BROKER)]) as node,
+            FakeNode(secrets=secrets, known=[credentials.public_key(BROKER)]) as node,
             Proxy(node.endpoint) as proxy,
         ):
             proxy.cut()
@@ -215,7 +218,7 @@ def test_a_store_that_is_refused_reads_its_key_file_again(keyed, make, broker):
 
         change([NEW], line(NEW, STRANGER), line(NEW))
         store.put("/a", 2)
-        keyed.known = {credentials.public(STRANGER)}
+        keyed.known = {credentials.public_key(STRANGER)}
         change([NEW], line(NEW, STRANGER))
         # A write may have left over the old connection, and would be uncertain.
         with pytest.raises(errors.Unauthenticated, match="rejected the access key"):

@@ -6,7 +6,7 @@ from fake_node import LOST, OK
 from danube_raft import errors
 from danube_raft.client.core import operation
 from danube_raft.wire.client import ARGS
-from danube_raft.wire.entry import Change
+from danube_raft.wire.entry import MemberChangeRecord
 
 
 @pytest.fixture(autouse=True)
@@ -72,7 +72,7 @@ def test_a_refusal_ends_the_wait(store, node):
 
 
 def test_the_history_lists_what_the_configuration_keeps(store):
-    assert store.member_history() == [Change(1_700_000_000_000, "added", 3, "host3:7650", "members add")]
+    assert store.member_history() == [MemberChangeRecord(1_700_000_000_000, "added", 3, "host3:7650", "members add")]
 
 
 @pytest.mark.parametrize("error", [errors.Rejected, errors.MembersChanging, errors.InvalidArgument])

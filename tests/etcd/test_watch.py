@@ -77,7 +77,7 @@ async def test_progress_is_not_ahead_of_events_that_wait_in_the_port():
 
 
 async def test_a_query_that_an_event_has_overtaken_is_repeated(monkeypatch):
-    monkeypatch.setattr(progress, "MAX_POSITIONS", 1)
+    monkeypatch.setattr(progress, "MAX_WATCH_POSITIONS", 1)
     call = watching(2)
     call.send(progress_request={})
     positions(call, 5, 5)

@@ -39,7 +39,7 @@ class Identity(NamedTuple):
     def connect(self, socket, address, peer_port=False):
         if self.secret:
             socket.curve_secretkey = z85.encode(self.secret)
-            socket.curve_publickey = credentials.public(self.secret).encode()
+            socket.curve_publickey = credentials.public_key(self.secret).encode()
             socket.curve_serverkey = self.ports[peer_port].encode()
         socket.connect(f"tcp://{address}")
 
@@ -69,18 +69,19 @@ def make_keys(directory):
     ((secret, _),) = credentials.read_file(directory / "cluster.key", credentials.ClusterKey)
     ((_, own),) = credentials.read_file(directory / "admin.key", credentials.UserKey)
     client_port, peer_port = (
-        credentials.derive(secret, label) for label in (credentials.CLIENT_PORT, credentials.PEER_PORT)
+        credentials.derive_secret(secret, label)
+        for label in (credentials.CLIENT_PORT_LABEL, credentials.PEER_PORT_LABEL)
     )
-    ports = (credentials.public(client_port), credentials.public(peer_port))
+    ports = (credentials.public_key(client_port), credentials.public_key(peer_port))
     return Identity("admin", own, ports), Identity(
-        "joining node", credentials.derive(secret, credentials.JOINING), ports
+        "joining node", credentials.derive_secret(secret, credentials.JOINING_LABEL), ports
     )
 
 
 def attackers(cluster, admin):
     """Those who attack a cluster with keys, but the joining node. Removes the last node of the cluster."""
     stranger, user = (Identity(name, secrets.token_bytes(32), admin.ports) for name in ("stranger", "user"))
-    public = credentials.public(user.secret)
+    public = credentials.public_key(user.secret)
     admin.ask(cluster.endpoints[0], [("user_set", "guest", (), ()), ("user_key_add", "guest", "fuzzer", public)])
     removed = cluster.nodes.pop()
     cluster.endpoints.remove(removed.endpoint)

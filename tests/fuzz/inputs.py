@@ -26,7 +26,7 @@ from wire_samples import PEER
 
 from danube_raft.errors import DanubeRaftError
 from danube_raft.wire import client, codec, peer, permissions
-from danube_raft.wire.byte_key import begins
+from danube_raft.wire.byte_key import has_prefix
 from danube_raft.wire.declarations import READ, WATCH, WRITE
 from danube_raft.wire.limits import FRAME_BYTES, FRAME_REQUESTS
 from danube_raft.wire.operations import OPERATIONS
@@ -138,7 +138,7 @@ class Inputs:
     def _spares(self, op, arguments):
         """Whether it leaves alone what others have written, also in the steps of a transaction."""
         return not any(
-            need.right == permissions.WRITE and any(begins(prefix, need.key) for prefix in OTHERS)
+            need.permission == permissions.WRITE and any(has_prefix(prefix, need.key) for prefix in OTHERS)
             for need in (OPERATIONS[op].needs(arguments) if OPERATIONS[op].kind == WRITE else ())
         )
 

@@ -99,7 +99,7 @@ class Values:
         """Some conditions, or as many as there may be."""
         found = []
         for field in rng.choices(list(transactions.FIELDS), k=rng.choice(SIZES)):
-            key = arguments.prefix if field == transactions.EMPTY else arguments.key
+            key = arguments.check_prefix if field == transactions.EMPTY else arguments.check_key
             condition = field, self._choose(key, rng), self._choose(transactions.FIELDS[field], rng)
             if field not in (transactions.EXISTS, transactions.EMPTY) and rng.random() < 0.5:
                 end = rng.choice((None, ROOT, ""))

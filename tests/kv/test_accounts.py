@@ -13,7 +13,7 @@ from danube_raft.kv.permissions import Rights
 from danube_raft.kv.restorer import restore
 from danube_raft.kv.users import INVALID_TOKEN, NO_CREDENTIALS, key_of_login, key_of_user
 from danube_raft.wire import level_2
-from danube_raft.wire.byte_key import key_of
+from danube_raft.wire.byte_key import to_key
 from danube_raft.wire.commands import ANONYMOUS
 from danube_raft.wire.permissions import READ, span
 
@@ -173,7 +173,7 @@ def test_a_range_is_permitted_exactly_if_each_of_its_keys_is(seed):
 
     for start in bounds:
         for end in (None, *bounds):
-            wanted = span(READ, key_of(start), end and key_of(end))
+            wanted = span(READ, to_key(start), end and to_key(end))
             inside = [key for key in keys if start <= key and (end is None or key < end)]
             assert (rights.lacks(wanted) is None) == all(map(is_permitted, inside)), (granted, start, end)
 

@@ -105,9 +105,9 @@ def test_ids_are_unique_and_increasing_and_begin_at_1(store):
 
 def test_the_longest_name_of_a_counter_makes_a_key_that_can_be_read(store):
     """The limit includes the prefix below which counters are stored."""
-    name = "é" * ((MAX_KEY_BYTES - len(arguments.COUNTERS)) // 2)
+    name = "é" * ((MAX_KEY_BYTES - len(arguments.COUNTERS_PREFIX)) // 2)
     assert store.do("allocate_id", name) == (1,)
-    assert store.value(arguments.COUNTERS + name) == b"1"
+    assert store.value(arguments.COUNTERS_PREFIX + name) == b"1"
     with pytest.raises(RequestTooLarge, match="counter is longer than 4086 bytes"):
         store.do("allocate_id", name + "c")
     with pytest.raises(KeyEmpty):

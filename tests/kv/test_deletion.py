@@ -6,7 +6,7 @@ import pytest
 from kv_driver import Driver
 
 from danube_raft.kv.deletion import next_piece
-from danube_raft.wire.byte_key import below
+from danube_raft.wire.byte_key import prefix_range
 from danube_raft.wire.limits import MAX_STEPS
 
 ALPHABETS = ("01", "0123456789abcdef", "/a", "aé€😀\U0010ffff")
@@ -14,7 +14,7 @@ ALPHABETS = ("01", "0123456789abcdef", "/a", "aé€😀\U0010ffff")
 
 def left(store, prefix):
     """The keys that `delete_prefix` would delete."""
-    return store.machine.reserved.other_keys(store.machine.history, *below(prefix))
+    return store.machine.reserved.other_keys(store.machine.history, *prefix_range(prefix))
 
 
 def piece(store, prefix, max_keys):

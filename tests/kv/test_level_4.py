@@ -20,7 +20,7 @@ from danube_raft.kv.relocation import relocate
 from danube_raft.kv.restorer import restore
 from danube_raft.kv.users import key_of_user
 from danube_raft.wire import level_3
-from danube_raft.wire.arguments import HOLD_FEATURE_LEVEL
+from danube_raft.wire.arguments import HOLD_FEATURE_LEVEL_KEY
 
 ACCESS_KEY = "k" * 40
 CERTIFICATE = key_of_user("app")
@@ -143,7 +143,7 @@ def test_every_rise_to_level_4_needs_confirmation(level):
 @pytest.mark.parametrize("level", [1, 2, 3])
 @pytest.mark.parametrize("is_held", [False, True])
 def test_recovered_cluster_has_the_highest_level_unless_held(level, is_held):
-    key = HOLD_FEATURE_LEVEL if is_held else "/a"
+    key = HOLD_FEATURE_LEVEL_KEY if is_held else "/a"
     writes = ("user_set", "app", (), ("/a",)), ("raise_feature_level", level), ("put", key, b"1")
     machine = state(members(1, 1, 2), *(batch(index, payload(*write)) for index, write in enumerate(writes, 2)))
     relocate(machine, members(1, 9).payload)

@@ -185,7 +185,7 @@ def test_a_lease_with_too_many_keys_to_list_is_not_walked_to_its_end(store, monk
     store.batch([request("put", f"/{number:03}", b"", False, 1) for number in range(100)])
     measured = []
     monkeypatch.setattr(transaction, "MAX_READ_BYTES", 10)
-    monkeypatch.setattr(machine, "size_of", lambda key: measured.append(key) or len(key))
+    monkeypatch.setattr(machine, "key_size", lambda key: measured.append(key) or len(key))
     with pytest.raises(errors.RequestTooLarge):
         store.do("lease_time_to_live", 1, True)
     assert len(set(measured)) == 3

@@ -13,7 +13,7 @@ from danube_raft.kv.record import KEY, LEASE, MOD_REVISION, VALUE, VERSION
 from danube_raft.kv.relocation import STEP, relocate
 from danube_raft.kv.restorer import restore
 from danube_raft.kv.snapshot import encode
-from danube_raft.wire.arguments import COUNTERS
+from danube_raft.wire.arguments import COUNTERS_PREFIX
 from danube_raft.wire.commands import pack_batch
 from danube_raft.wire.entry import KIND_BATCH, Entry
 from danube_raft.wire.limits import MAX_INTEGER
@@ -55,7 +55,7 @@ def test_any_state_moves_and_is_a_state_again(seed, count):
     assert list(after.history.records) == sorted(before.history.records)
     for key, record in before.history.records.items():
         there = after.history.records[key]
-        if not key.startswith(COUNTERS):
+        if not key.startswith(COUNTERS_PREFIX):
             assert there == record
             continue
         assert there[VALUE] is not None
@@ -81,7 +81,7 @@ def test_no_revision_and_no_id_of_the_old_cluster_is_given_out_again(seed):
     for entry in stream[150:]:
         old.apply(entry)
     first_id = there.do("allocate_id", "ids")[0]
-    counter = old.history.records[COUNTERS + "ids"][VALUE]
+    counter = old.history.records[COUNTERS_PREFIX + "ids"][VALUE]
     assert counter is not None
     assert first_id > int(counter)
     revision, _ = there.do("put", "/a/1", b"")[:2]
@@ -161,7 +161,7 @@ def test_a_counter_that_has_no_ids_left_hands_out_none():
     driver = Driver()
     for _ in range(2):
         driver.do("allocate_id", "n", 1_000_000)
-    key = COUNTERS + "n"
+    key = COUNTERS_PREFIX + "n"
     for machine in (driver.machine, driver.twin):
         record = machine.history.records[key]
         full = b"%d" % (MAX_INTEGER - 5)

@@ -20,9 +20,9 @@ from danube_raft.kv.relocation import relocate
 from danube_raft.kv.restorer import restore
 from danube_raft.kv.users import Users, key_of_user
 from danube_raft.wire import permissions
-from danube_raft.wire.arguments import USERS
+from danube_raft.wire.arguments import USERS_PREFIX
 from danube_raft.wire.entry import Configuration, pack_configuration
-from danube_raft.wire.permissions import Need
+from danube_raft.wire.permissions import RequiredPermission
 
 KEY, OTHER_KEY = "k" * 40, "o" * 40
 
@@ -32,7 +32,7 @@ def store():
     driver = Driver()
     yield driver
     driver.check_equal()
-    users = Users.of(driver.machine.history, USERS)
+    users = Users.of(driver.machine.history, USERS_PREFIX)
     assert users.by_name == driver.machine.users.by_name, "the records are the truth"
     assert users.by_key.keys() == driver.machine.users.by_key.keys()
 
@@ -63,8 +63,8 @@ def denied(result):
 )  # fmt: skip
 def test_a_path_covers_its_key_and_what_is_below(path, covered, not_covered):
     paths = Paths((path,))
-    assert all(paths.cover(Need(permissions.READ, *each)) for each in covered)
-    assert not any(paths.cover(Need(permissions.READ, *each)) for each in not_covered)
+    assert all(paths.cover(RequiredPermission(permissions.READ, *each)) for each in covered)
+    assert not any(paths.cover(RequiredPermission(permissions.READ, *each)) for each in not_covered)
 
 
 TEXT = st.text("/ab0\U0010ffff", max_size=5)
@@ -99,18 +99,18 @@ def test_a_range_over_what_is_below_a_path_is_granted():
 def test_users_are_records_that_nothing_else_writes(store):
     assert store.do("user_set", "u", ("/topics",), ("/cluster*",)) == (2,)
     assert store.do("user_key_add", "u", "host7", KEY) == (3,)
-    value = store.value(USERS + "u")
+    value = store.value(USERS_PREFIX + "u")
     assert value == (
         b'{"admin": false, "keys": {"host7": "' + KEY.encode() + b'"}, "read": ["/topics"], "write": ["/cluster*"]}'
     )
     store.do("delete", "/users/u")
     for prefix in ("/", "/danube-raft", "/danube-raft/", "/d"):
         assert store.do("delete_prefix", prefix) == (0,)
-    assert store.value(USERS + "u") == value
+    assert store.value(USERS_PREFIX + "u") == value
     for command in (
-        ("delete", USERS + "u"),
-        ("txn", (), (("put", USERS + "u", b"{}"),)),
-        ("lock", USERS + "u", 1),
+        ("delete", USERS_PREFIX + "u"),
+        ("txn", (), (("put", USERS_PREFIX + "u", b"{}"),)),
+        ("lock", USERS_PREFIX + "u", 1),
     ):
         store.do("lease_grant", 10_000, 1) if command[0] == "lock" else None
         with pytest.raises(InvalidArgument, match="the key is reserved"):

@@ -13,7 +13,7 @@ from danube_raft.node.rejoin import identify, renew
 from danube_raft.storage.data_dir import DataDir, SavedIdentity
 from danube_raft.storage.set_aside import NAME
 from danube_raft.wire.credentials import ClusterKey, NodeKeys
-from danube_raft.wire.entry import Configuration, Founding, pack_configuration, unpack_configuration
+from danube_raft.wire.entry import Configuration, FoundingRecord, pack_configuration, unpack_configuration
 
 LOST = "the log ends with entry 7, but held entry 9 of term 3"
 SEED = "127.0.0.1:9"
@@ -66,7 +66,7 @@ def test_the_processes_learn_of_the_earlier_ids(held):
 def test_members_that_the_node_knows_are_as_good_as_seeds(held):
     """A node that started its cluster alone has no seeds, even if other nodes have joined since."""
     members = Configuration((MEMBER, MEMBER._replace(node_id=9)))
-    founding = Founding(CLUSTER, NODE, pack_configuration(members), 1)
+    founding = FoundingRecord(CLUSTER, NODE, pack_configuration(members), 1)
     held._write_founding(founding)
     (held.path / "log" / "CURRENT").write_text("damaged")
     renew(settings(held), held, LOST)

@@ -34,7 +34,7 @@ from danube_raft.errors import (
     Uncertain,
 )
 from danube_raft.wire import level_2
-from danube_raft.wire.limits import NEGATIVE_LEASES
+from danube_raft.wire.limits import FIRST_NEGATIVE_LEASE
 from danube_raft_cli.migrate.import_record import ImportRecord
 from tests.bench.upgrade import (
     await_level,
@@ -407,7 +407,7 @@ def check_level_3_is_rejected(node):
         with pytest.raises(RequestTooLarge):
             store.txn(LARGE_READ)
         with pytest.raises(Rejected):
-            store.lease_grant(CHANGE_MS, lease=NEGATIVE_LEASES)
+            store.lease_grant(CHANGE_MS, lease=FIRST_NEGATIVE_LEASE)
         with pytest.raises(Rejected):
             store._send(ALARM)
 
@@ -453,7 +453,7 @@ def test_level_3_waits_for_the_last_node_and_for_the_operator(released, tmp_path
 
         raise_level(cluster)
         assert store.txn(LARGE_READ)
-        assert store.lease_grant(CHANGE_MS, lease=NEGATIVE_LEASES) == NEGATIVE_LEASES
+        assert store.lease_grant(CHANGE_MS, lease=FIRST_NEGATIVE_LEASE) == FIRST_NEGATIVE_LEASE
         store._send(ALARM)
         check_digests(cluster)
 

@@ -17,7 +17,7 @@ from tests.simulator.settings import HOLDERS, HOLDING
 from tests.simulator.snapshot_faults import NOTHING
 
 KEYS = NodeKeys((ClusterKey(bytes(32), b"a" * 32),), b"n" * 32)
-(ADMIN,) = KEYS.admins
+(ADMIN,) = KEYS.admin_keys
 USER = "held"
 HELD = "/held/"
 """Each holder writes the key of its name below this."""

@@ -10,7 +10,7 @@ No change may cause permanent quorum loss, which no consensus algorithm survives
 
 from collections import Counter
 
-from danube_raft.wire.entry import LEARNER, VOTER, Configuration, Founding, pack_configuration
+from danube_raft.wire.entry import LEARNER, VOTER, Configuration, FoundingRecord, pack_configuration
 from tests.simulator.schedule import SECOND
 from tests.simulator.settings import NODES_MAX
 from tests.simulator.snapshot_faults import NOTHING
@@ -95,7 +95,7 @@ class MemberChanges:
         node = self._fleet.start_on(host)
         present = self._members()
         knows = pack_configuration(Configuration(tuple(present)))
-        node.founding = Founding(self._cluster_id, present[0].node_id, knows, 1, learner)
+        node.founding = FoundingRecord(self._cluster_id, present[0].node_id, knows, 1, learner)
         self._schedule.after(source.randrange(DOWN_MAX_US), node.boot_again, 0)
         return node
 

@@ -359,7 +359,7 @@ class Node:
             tell(ReadAnswered(self.node_id, message.id, message.index))
         elif isinstance(message, local.LogChunk):
             self.counts["log_chunks"] += 1
-        elif isinstance(message, local.Space):
+        elif isinstance(message, local.DiskSpaceStatus):
             self.low_space = message.low
             self.counts["low_on_space"] += message.low
         else:

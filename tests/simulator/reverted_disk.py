@@ -18,7 +18,7 @@ from itertools import count
 from danube_raft.config import Config
 from danube_raft.node.handler import PROCESSES
 from danube_raft.wire.client import LINEARIZABLE
-from danube_raft.wire.entry import Configuration, Founding, pack_configuration
+from danube_raft.wire.entry import Configuration, FoundingRecord, pack_configuration
 from tests.simulator.checks.facts import Violation
 from tests.simulator.checks.histories import PREFIX, HistoryChecks, state_of
 from tests.simulator.client import Client
@@ -63,7 +63,9 @@ class RevertedDiskWorld:
         self.schedule, self.trace, self.effects = Schedule(), Trace(echo), Counter()
         ids = tuple(range(1, self._random.choice((3, 3, 5)) + 1))
         self._config = choose_config(self._random, len(ids))
-        self._founding = Founding(CLUSTER_ID, 1, pack_configuration(Configuration(tuple(map(member, ids, ids)))), 1)
+        self._founding = FoundingRecord(
+            CLUSTER_ID, 1, pack_configuration(Configuration(tuple(map(member, ids, ids)))), 1
+        )
         self._network = Network(
             self.schedule,
             self._source("network"),

@@ -11,7 +11,7 @@ from danube_raft.kv.machine import Machine
 from danube_raft.kv.record import tombstone
 from danube_raft.kv.snapshot import FORMAT
 from danube_raft.wire import local, peer
-from danube_raft.wire.arguments import USERS
+from danube_raft.wire.arguments import USERS_PREFIX
 from danube_raft.wire.client import DELETE_EVENT, FRAME_EVENTS, LINEARIZABLE
 from danube_raft.wire.entry import (
     KIND_BATCH,
@@ -222,7 +222,7 @@ MOVE = (
 IDS = [done("allocate_id", "ids", 3, result=(1,)), done("allocate_id", "ids", 1, result=(3,), at=(3, 4))]
 SILENT = WatchLog(1, WatchOptions(("/k",)), 2)
 SILENT.revision = 2
-READER = (f"{USERS}{USER}", b'{"keys": {"1": "key"}, "write": false}', 2, 2, 1, 0, 0)
+READER = (f"{USERS_PREFIX}{USER}", b'{"keys": {"1": "key"}, "write": false}', 2, 2, 1, 0, 0)
 
 
 BY_HISTORIES = {

@@ -39,7 +39,7 @@ import pytest
 from danube_raft.client.core import link
 from danube_raft.kv import limits
 from danube_raft.wire.client import LINEARIZABLE
-from danube_raft.wire.entry import Configuration, Founding, pack_configuration
+from danube_raft.wire.entry import Configuration, FoundingRecord, pack_configuration
 from tests.simulator.bare_client import BareClient
 from tests.simulator.brokers import Brokers
 from tests.simulator.checks.all import Checks
@@ -166,7 +166,7 @@ class World:
             self._renew if settings.changes else None,
         )
         members = tuple(member(i, i) for i in ids)
-        self._founding = Founding(CLUSTER_ID, ids[0], pack_configuration(Configuration(members)), 1)
+        self._founding = FoundingRecord(CLUSTER_ID, ids[0], pack_configuration(Configuration(members)), 1)
         spare_hosts = SPARE_HOSTS if settings.changes else 0
         self._config = config
         if settings.changes:

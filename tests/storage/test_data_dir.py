@@ -24,8 +24,8 @@ from danube_raft.storage import ownership
 from danube_raft.storage.data_dir import NODE_ID_LIMIT, DataDir
 from danube_raft.storage.durable_mark import Mark, MarkFile, slots_of
 from danube_raft.storage.files import Files
-from danube_raft.wire.credentials import public
-from danube_raft.wire.entry import VOTER, Configuration, Founding, Member, pack_configuration
+from danube_raft.wire.credentials import public_key
+from danube_raft.wire.entry import VOTER, Configuration, FoundingRecord, Member, pack_configuration
 
 
 @pytest.fixture
@@ -154,13 +154,13 @@ def test_a_node_joins_one_cluster_for_ever(held, path):
 def test_the_secret_key_belongs_to_the_node_id(held):
     """The members hold the public key, so a lost key file or another node's key file forces a new ID."""
     first = held.load_or_create_identity(secrets.randbelow)
-    assert public(held.secret_key()) == first.key
+    assert public_key(held.secret_key()) == first.key
     file = held.path / "node.key"
     assert file.stat().st_mode & 0o777 == 0o600
     before = file.read_bytes()
     held.renew(first._replace(cluster_id=9), Configuration(), secrets.randbelow, 1)
     renewed = held.identity()
-    assert public(held.secret_key()) == renewed.key != first.key
+    assert public_key(held.secret_key()) == renewed.key != first.key
     file.write_bytes(before)
     with pytest.raises(Corrupt, match=r"node\.key"):
         held.secret_key()
@@ -172,7 +172,9 @@ def test_the_secret_key_belongs_to_the_node_id(held):
 def founding_of(count, cluster_id=99):
     name = "h" * 250
     members = [Member(NODE_ID_LIMIT - n, VOTER, f"{name}:6500{n}", f"{name}:6510{n}") for n in range(1, count + 1)]
-    return Founding(cluster_id, NODE_ID_LIMIT - 1, pack_configuration(Configuration(tuple(members))), 1_795_477_972_376)
+    return FoundingRecord(
+        cluster_id, NODE_ID_LIMIT - 1, pack_configuration(Configuration(tuple(members))), 1_795_477_972_376
+    )
 
 
 @pytest.mark.parametrize("count", [1, 3, 7])

@@ -4,7 +4,7 @@ import secrets
 
 from zmq.utils import z85
 
-from danube_raft.wire.credentials import CLIENT_PORT, ClusterKey, UserKey, derive, public, to_line
+from danube_raft.wire.credentials import CLIENT_PORT_LABEL, ClusterKey, UserKey, derive_secret, public_key, to_line
 
 
 class ClusterKeys:
@@ -13,15 +13,15 @@ class ClusterKeys:
     def __init__(self, path):
         self.path = path
         self.admin = secrets.token_bytes(32)
-        self.cluster = ClusterKey(secrets.token_bytes(32), z85.decode(public(self.admin).encode()))
+        self.cluster = ClusterKey(secrets.token_bytes(32), z85.decode(public_key(self.admin).encode()))
         self.write(self.cluster)
 
     def write_admin(self, path, *lines):
         """Write the admin's key file, for the given cluster keys or the current one."""
-        ports = [derive(line.secret, CLIENT_PORT) for line in lines or (self.cluster,)]
+        ports = [derive_secret(line.secret, CLIENT_PORT_LABEL) for line in lines or (self.cluster,)]
         path.touch(0o600)
         path.write_text(
-            "".join(f"{to_line(UserKey(z85.decode(public(port).encode()), self.admin))}\n" for port in ports)
+            "".join(f"{to_line(UserKey(z85.decode(public_key(port).encode()), self.admin))}\n" for port in ports)
         )
         return path
 
@@ -29,7 +29,7 @@ class ClusterKeys:
         self.path.touch(0o600)
         self.path.write_text("".join(f"{to_line(line)}\n" for line in lines))
 
-    def prove(self, socket, secret, label=CLIENT_PORT):
+    def prove(self, socket, secret, label=CLIENT_PORT_LABEL):
         """Configure `socket` to authenticate with this secret key to ports that use the key `label`."""
-        socket.curve_secretkey, socket.curve_publickey = secret, public(secret).encode()
-        socket.curve_serverkey = public(derive(self.cluster.secret, label)).encode()
+        socket.curve_secretkey, socket.curve_publickey = secret, public_key(secret).encode()
+        socket.curve_serverkey = public_key(derive_secret(self.cluster.secret, label)).encode()

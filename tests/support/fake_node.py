@@ -102,7 +102,7 @@ class FakeNode:
             socket.setsockopt(zmq.HANDSHAKE_IVL, HANDSHAKE_MS)
         if self.secrets:
             socket.curve_server = True
-            socket.curve_secretkey = credentials.derive(self.secrets[0], credentials.CLIENT_PORT)
+            socket.curve_secretkey = credentials.derive_secret(self.secrets[0], credentials.CLIENT_PORT_LABEL)
             socket.setsockopt(zmq.ZAP_DOMAIN, b"clients")
         return socket
 
@@ -299,7 +299,7 @@ class FakeNode:
         answer: tuple[Any, ...]
         if op == "leadership_poll":
             return self._leadership_poll(connection, request[wire.REQUEST_ID], *args)
-        if wire.kind_of(op) != WRITE:
+        if wire.operation_kind(op) != WRITE:
             answer = getattr(self, f"_{op}")(*args)
             return answer
         once = (request[wire.CLIENT_ID], request[wire.SERIAL])
@@ -343,7 +343,10 @@ class FakeNode:
         return (first,)
 
     def _whoami(self):
-        ports = [credentials.public(credentials.derive(secret, credentials.CLIENT_PORT)) for secret in self.secrets]
+        ports = [
+            credentials.public_key(credentials.derive_secret(secret, credentials.CLIENT_PORT_LABEL))
+            for secret in self.secrets
+        ]
         return ({"client_port": ports},)
 
     def _compact(self, revision, strict):

@@ -10,7 +10,7 @@ from danube_raft.wire import local
 from danube_raft.wire.credentials import ClusterKey, NodeKeys
 
 KEYS = NodeKeys((ClusterKey(b"c" * 32, b"a" * 32),), b"n" * 32)
-(ADMIN,) = KEYS.admins
+(ADMIN,) = KEYS.admin_keys
 """The admin's public key, which every node accepts."""
 
 

@@ -12,7 +12,7 @@ from danube_raft.kv.machine import Machine
 from danube_raft.kv.results import explain
 from danube_raft.kv.watches import Watches
 from danube_raft.wire import client, codec
-from danube_raft.wire.byte_key import key_of
+from danube_raft.wire.byte_key import to_key
 from danube_raft.wire.commands import command_of, command_of_key, pack_batch
 from danube_raft.wire.entry import KIND_BATCH, KIND_NOOP, NO_ORIGIN, Entry
 
@@ -31,7 +31,7 @@ def request(op, *args, **header):
 def keys_of(given):
     """One or several keys, normalized from bytes and strings as request validation does."""
     return (
-        tuple(map(keys_of, given)) if isinstance(given, tuple) else given if isinstance(given, str) else key_of(given)
+        tuple(map(keys_of, given)) if isinstance(given, tuple) else given if isinstance(given, str) else to_key(given)
     )
 
 

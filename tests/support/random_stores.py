@@ -4,7 +4,7 @@ import random
 
 from kv_driver import Driver
 
-from danube_raft.wire.byte_key import bytes_of
+from danube_raft.wire.byte_key import key_bytes
 
 KEY_MARK, VALUE_MARK = b"/key-", b"value-"
 """Every key and every value contains its mark, so that a test can search a file for them."""
@@ -96,4 +96,4 @@ class RandomStore:
 
 def as_model(record):
     """A record or an event of the state machine, in the form of the model."""
-    return bytes_of(record[0]), *record[1:5]
+    return key_bytes(record[0]), *record[1:5]

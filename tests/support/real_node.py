@@ -16,7 +16,7 @@ from ports import free_ports
 from stepped_kv import members, planted, put, state
 
 from danube_raft import MetadataStore, Node
-from danube_raft.wire.arguments import HOLD_FEATURE_LEVEL
+from danube_raft.wire.arguments import HOLD_FEATURE_LEVEL_KEY
 
 WAIT_S = 20.0
 START_S = 30.0
@@ -99,7 +99,7 @@ class RealNode:
 
     def hold_level_1(self):
         """Create the data directory of a cluster that is held at feature level 1. Returns the node."""
-        machine = state(members(1, 1), put(2, HOLD_FEATURE_LEVEL, b"true"))
+        machine = state(members(1, 1), put(2, HOLD_FEATURE_LEVEL_KEY, b"true"))
         directory = self.data_dir.with_suffix(".saved")
         planted(directory, machine)
         (file,) = directory.glob("*.snap")

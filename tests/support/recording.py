@@ -140,7 +140,7 @@ def main():
         with node, node.store() as store:
             _fill(store)
             for op in REQUESTS:
-                if client.kind_of(op) != INTERNAL and op != "watch_credit":  # which has no reply
+                if client.operation_kind(op) != INTERNAL and op != "watch_credit":  # which has no reply
                     frames["reply", op] = _reply(node.endpoint, op, frames)
             node.kill_all()
         shutil.rmtree(folder, ignore_errors=True)

@@ -19,10 +19,10 @@ from danube_raft.storage.durable_mark import NAME, MarkFile
 from danube_raft.storage.log_store import RocksLogStore
 from danube_raft.storage.snapshot_store import SnapshotDir
 from danube_raft.wire import local, peer
-from danube_raft.wire.entry import VOTER, Configuration, Founding, Member, pack_configuration
+from danube_raft.wire.entry import VOTER, Configuration, FoundingRecord, Member, pack_configuration
 
 MEMBERS = tuple(Member(node, VOTER, f"127.0.0.1:{node}", f"127.0.0.1:{node + 10}") for node in (1, 2, 3))
-FOUNDING = Founding(CLUSTER_ID, 2, pack_configuration(Configuration(MEMBERS)), 1_700_000_000_000)
+FOUNDING = FoundingRecord(CLUSTER_ID, 2, pack_configuration(Configuration(MEMBERS)), 1_700_000_000_000)
 
 SEEDED = Config(raft_advertise="127.0.0.1:9", seed_nodes=tuple(member.raft_addr for member in MEMBERS))
 """The settings of a node that has seed nodes to query."""

@@ -18,7 +18,7 @@ from danube_raft.wire.entry import (
     VOTER,
     Configuration,
     Entry,
-    Founding,
+    FoundingRecord,
     HardState,
     Member,
     pack_configuration,
@@ -27,7 +27,7 @@ from danube_raft.wire.term_starts import TermStart, pack_term_starts
 
 CLUSTER = 7
 MEMBERS = tuple(Member(node, VOTER, f"127.0.0.1:{node}", f"127.0.0.1:{node + 10}") for node in (1, 2, 3, 4))
-FOUNDING = Founding(CLUSTER, 1, pack_configuration(Configuration(MEMBERS[:3])), 5)
+FOUNDING = FoundingRecord(CLUSTER, 1, pack_configuration(Configuration(MEMBERS[:3])), 5)
 OTHERS = pack_configuration(Configuration(MEMBERS))
 """A later configuration, with one more member."""
 CHAIN = bytes(range(16))

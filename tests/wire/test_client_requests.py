@@ -145,7 +145,7 @@ def test_an_answer_to_a_broken_request_still_finds_its_id():
 
 
 def test_kinds_say_which_way_a_request_goes():
-    kinds = {op: client.kind_of(op) for op in OPERATIONS}
+    kinds = {op: client.operation_kind(op) for op in OPERATIONS}
     assert [op for op, kind in kinds.items() if kind == INTERNAL] == [
         "expire", "digest_report", "announce", "raise_feature_level", "confirm_feature_level",
     ]  # fmt: skip
@@ -160,7 +160,7 @@ def test_kinds_say_which_way_a_request_goes():
         "user_login",
     }
     assert set(kinds.values()) == {WRITE, INTERNAL, READ, WATCH, ADMIN}
-    assert client.kind_of("nonsense") is client.kind_of(5) is client.kind_of(("put",)) is None
+    assert client.operation_kind("nonsense") is client.operation_kind(5) is client.operation_kind(("put",)) is None
 
 
 def _value(rng, depth):

@@ -25,8 +25,8 @@ def test_the_text_of_a_key_stays_as_it_is():
 def test_derived_keys_stay_as_they_are():
     """Nodes of two versions derive the same keys. A derived key is a key for ZeroMQ."""
     assert [
-        credentials.public(credentials.derive(CLUSTER.secret, label))
-        for label in (credentials.CLIENT_PORT, credentials.PEER_PORT, credentials.JOINING)
+        credentials.public_key(credentials.derive_secret(CLUSTER.secret, label))
+        for label in (credentials.CLIENT_PORT_LABEL, credentials.PEER_PORT_LABEL, credentials.JOINING_LABEL)
     ] == [
         "{VyNAKe!Pg}^$v2@{K3NlU>Mmiw8!U>TlO9n8Oq6",
         ":J!mou96vHgFWU6SjQSzIpYQ7<VbRQ3UjvrhU/@J",
@@ -36,9 +36,9 @@ def test_derived_keys_stay_as_they_are():
 
 def test_a_key_file_is_read_as_it_was_written():
     text = f"\ufeff# made for a test\r\n\r\n  {credentials.to_line(CLUSTER)}\r\n"
-    assert credentials.read(text, ClusterKey, "a.key") == (CLUSTER,)
-    assert credentials.read(text + text[1:], ClusterKey, "a.key") == (CLUSTER, CLUSTER)
-    assert credentials.read(credentials.to_line(USER), UserKey, "a.key") == (USER,)
+    assert credentials.parse_keys(text, ClusterKey, "a.key") == (CLUSTER,)
+    assert credentials.parse_keys(text + text[1:], ClusterKey, "a.key") == (CLUSTER, CLUSTER)
+    assert credentials.parse_keys(credentials.to_line(USER), UserKey, "a.key") == (USER,)
 
 
 @pytest.mark.parametrize(
@@ -54,7 +54,7 @@ def test_a_key_file_is_read_as_it_was_written():
 )
 def test_a_wrong_key_file_is_refused_without_being_quoted(text, said):
     with pytest.raises(ConfigInvalid, match=said) as raised:
-        credentials.read(text, ClusterKey, "cluster.key")
+        credentials.parse_keys(text, ClusterKey, "cluster.key")
     assert raised.value.message.startswith("cluster.key")
     assert text.strip()[20:] not in raised.value.message or not text[20:]
 
@@ -74,4 +74,4 @@ def test_a_key_file_that_others_may_read_is_refused(tmp_path):
 
 def test_the_public_key_is_that_of_zeromq():
     secret = secrets.token_bytes(32)
-    assert credentials.public(secret) == zmq.curve_public(z85.encode(secret)).decode()
+    assert credentials.public_key(secret) == zmq.curve_public(z85.encode(secret)).decode()

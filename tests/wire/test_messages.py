@@ -14,10 +14,10 @@ from danube_raft.wire.codec import Malformed, pack, unpack, unpack_stream
 from danube_raft.wire.entry import (
     LEARNER,
     VOTER,
-    Change,
     Configuration,
     HardState,
     Member,
+    MemberChangeRecord,
     pack_configuration,
     unpack_configuration,
 )
@@ -25,7 +25,7 @@ from danube_raft.wire.entry import (
 CONFIGURATION = Configuration(
     (Member(1, VOTER, "a:1", "a:2"), Member(2, LEARNER, "b:1", "b:2")),
     (3,),
-    (Change(5, "removed", 4, "c:1", "why"),),
+    (MemberChangeRecord(5, "removed", 4, "c:1", "why"),),
 )
 
 LOCAL = [
@@ -33,7 +33,7 @@ LOCAL = [
     local.ReadIndex(4),
     local.Applied(9),
     local.SnapshotDone(9, 3, b"c", 100, b"s", 70, b"k"),
-    local.WantSnapshot(9),
+    local.RequestSnapshot(9),
     local.StatusRequest(6),
     local.Committed((ENTRY,), 900),
     local.ProposeRejected(1, "no-leader", 0, True),
@@ -63,12 +63,12 @@ LOCAL = [
     local.Chain(9, 3, b"c"),
     local.Chunk(9, 3, 4, b"data"),
     local.Staged(9, 3, 8, False),
-    local.Space(True, 9),
+    local.DiskSpaceStatus(True, 9),
     local.FreeSpace(9),
     local.LeaderRequest(9, ("remove", 4)),
     local.LeaderResult(9, (0, "x")),
-    local.HandOver(),
-    local.HandingOver(True),
+    local.TransferLeadership(),
+    local.TransferLeadershipReply(True),
     local.CommitIndex(9),
     local.SupervisorReport({"restarts": 1}),
     local.MetricsRequest(),

@@ -4,7 +4,7 @@ import msgpack
 import pytest
 
 from danube_raft.wire import codec
-from danube_raft.wire.codec import Malformed, Row
+from danube_raft.wire.codec import Malformed, StreamDecoder
 
 OBJECTS = [1, ("a", b"b" * 300, None), (), (True, (2**64 - 1, -1, 1.5)), "é" * 20]
 
@@ -17,10 +17,10 @@ def fed(row, data, size):
 @pytest.mark.parametrize("size", [1, 2, 3, 50, 10_000])
 def test_objects_come_out_whole_however_the_bytes_are_cut(size):
     data = b"".join(map(codec.pack, OBJECTS))
-    row = Row(10, 1_000)
+    row = StreamDecoder(10, 1_000)
     assert list(fed(row, data, size)) == OBJECTS
     row.finish()
-    assert row.end == len(data)
+    assert row.consumed_bytes == len(data)
 
 
 def test_the_packer_for_many_and_the_header_of_an_array_make_the_same_bytes():
@@ -31,7 +31,7 @@ def test_the_packer_for_many_and_the_header_of_an_array_make_the_same_bytes():
 
 
 def test_an_object_is_given_out_with_the_piece_that_ends_it():
-    row = Row(10, 1_000)
+    row = StreamDecoder(10, 1_000)
     packed = codec.pack((1, 2))
     assert list(row.feed(packed[:-1])) == []
     with pytest.raises(Malformed, match="starts at byte 0 is truncated"):
@@ -52,10 +52,10 @@ def test_an_object_is_given_out_with_the_piece_that_ends_it():
 @pytest.mark.parametrize("size", [1, 10_000])
 def test_what_no_row_has_is_refused_with_its_place(data, size):
     with pytest.raises(Malformed, match="after byte 1"):
-        list(fed(Row(10, 1_000), b"\x07" + data, size))
+        list(fed(StreamDecoder(10, 1_000), b"\x07" + data, size))
 
 
 def test_a_value_that_never_ends_is_not_collected_for_ever():
-    row = Row(10, 1_000)
+    row = StreamDecoder(10, 1_000)
     with pytest.raises(Malformed, match="after byte 0"):
-        list(fed(row, b"\xc6\xff\xff\xff\xff" + bytes(8 << 20), codec.PIECE_BYTES))
+        list(fed(row, b"\xc6\xff\xff\xff\xff" + bytes(8 << 20), codec.FEED_CHUNK_BYTES))

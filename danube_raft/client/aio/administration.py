@@ -31,8 +31,8 @@ from danube_raft.errors import (
     Uncertain,
 )
 from danube_raft.wire.client import LINEARIZABLE
-from danube_raft.wire.entry import Change
-from danube_raft.wire.status import MemberAnswer, MemberStatus, NodeDiagnostics, NodeStatus, NodeUsage
+from danube_raft.wire.entry import MemberChangeRecord
+from danube_raft.wire.status import MemberChangeProgress, MemberStatus, NodeDiagnostics, NodeStatus, NodeUsage
 
 
 class AsyncAdministration(AsyncRequests):
@@ -129,9 +129,11 @@ class AsyncAdministration(AsyncRequests):
         """
         return await self._send(Request("members", (), lambda result: list(result[0])))
 
-    async def member_history(self) -> list[Change]:
+    async def member_history(self) -> list[MemberChangeRecord]:
         """List recent membership changes, oldest first, with the time, action, node and reason of each."""
-        return await self._send(Request("member_history", (), lambda result: [Change(*row[:5]) for row in result[0]]))
+        return await self._send(
+            Request("member_history", (), lambda result: [MemberChangeRecord(*row[:5]) for row in result[0]])
+        )
 
     # ---------------------------------------------------------------- membership changes
 
@@ -143,7 +145,7 @@ class AsyncAdministration(AsyncRequests):
         replace: NodeName | None = None,
         timeout_ms: int | None = None,
         progress: Progress | None = None,
-    ) -> MemberAnswer:
+    ) -> MemberChangeProgress:
         """Add a node to the cluster, and wait until it has caught up and the change is complete.
 
         Args:
@@ -167,7 +169,7 @@ class AsyncAdministration(AsyncRequests):
 
     async def promote_member(
         self, node: NodeName, *, timeout_ms: int | None = None, progress: Progress | None = None
-    ) -> MemberAnswer:
+    ) -> MemberChangeProgress:
         """Promote a learner, given by its Raft address or node ID, to a voter.
 
         `timeout_ms`, `progress`, the result and the errors are as in `add_member`.
@@ -181,7 +183,7 @@ class AsyncAdministration(AsyncRequests):
         *,
         timeout_ms: int | None = None,
         progress: Progress | None = None,
-    ) -> MemberAnswer:
+    ) -> MemberChangeProgress:
         """Demote a voter, given by its Raft address or node ID, to a learner.
 
         With `force`, demote it even if too few healthy voters would remain for a quorum. `timeout_ms`, `progress`, the
@@ -196,7 +198,7 @@ class AsyncAdministration(AsyncRequests):
         *,
         timeout_ms: int | None = None,
         progress: Progress | None = None,
-    ) -> MemberAnswer:
+    ) -> MemberChangeProgress:
         """Permanently remove a member, given by its Raft address or node ID.
 
         With `force`, remove it even if too few healthy voters would remain for a quorum. `timeout_ms`, `progress`, the
@@ -206,7 +208,7 @@ class AsyncAdministration(AsyncRequests):
 
     async def transfer_leadership(
         self, node: NodeName | None = None, *, timeout_ms: int | None = None, progress: Progress | None = None
-    ) -> MemberAnswer:
+    ) -> MemberChangeProgress:
         """Transfer leadership to a voter, given by its Raft address or node ID.
 
         Without `node`, the leader chooses its successor. `timeout_ms`, `progress`, the result and the errors are as in
@@ -215,8 +217,8 @@ class AsyncAdministration(AsyncRequests):
         return await self._change(operation.change_members("transfer", node), timeout_ms, progress)
 
     async def _change(
-        self, request: Request[MemberAnswer], timeout_ms: int | None, progress: Progress | None
-    ) -> MemberAnswer:
+        self, request: Request[MemberChangeProgress], timeout_ms: int | None, progress: Progress | None
+    ) -> MemberChangeProgress:
         timeout_ms = self._timeout_ms if timeout_ms is None else timeout_ms
         deadline = now_ms() + timeout_ms
         call = await self._call(request, None, None, min(timeout_ms, self._timeout_ms))

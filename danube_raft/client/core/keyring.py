@@ -82,7 +82,7 @@ class Keyring:
         raise TypeError("a store cannot be pickled: open a new store in the other process")
 
     def _usable(self, held: Sequence[UserKey]) -> list[CurveKey | None]:
-        public, secret = credentials.public(self._user).encode() if held else b"", z85.encode(self._user)
+        public, secret = credentials.public_key(self._user).encode() if held else b"", z85.encode(self._user)
         return [CurveKey(z85.encode(key.port), public, secret) for key in held if key.secret == self._user]
 
     def key_for(self, endpoint: str) -> CurveKey | None:
@@ -167,7 +167,7 @@ def find(key: str | None, key_file: str | Path | None) -> tuple[Sequence[UserKey
         source, key = KEY_VARIABLE, os.environ.get(KEY_VARIABLE, "").strip(QUOTES) or None
         key_file = os.environ.get(FILE_VARIABLE)
     if key is not None:
-        return credentials.read(key, UserKey, source), source
+        return credentials.parse_keys(key, UserKey, source), source
     if key_file is None:
         if not os.access(DEFAULT_FILE, os.F_OK):
             return (), ""

@@ -43,7 +43,7 @@ from danube_raft.client.core.claim_lock import ClaimLock
 from danube_raft.client.core.link import AT_ONCE, BEFORE_A_FORK, turn
 from danube_raft.client.record import DELETE, PUT, Event, Record
 from danube_raft.errors import DanubeRaftError, Rejected, RequestTooLarge
-from danube_raft.wire.byte_key import begins, key_of
+from danube_raft.wire.byte_key import has_prefix, to_key
 from danube_raft.wire.permissions import children_prefix
 
 
@@ -203,7 +203,7 @@ class Mirrored(Mapping[str, Record]):
         self._contents = contents
 
     def __getitem__(self, key: str | bytes) -> Record:
-        record = self._contents.records.get(key_of(key) if isinstance(key, bytes) else key)
+        record = self._contents.records.get(to_key(key) if isinstance(key, bytes) else key)
         if record is None:
             self._contents.check()
             raise KeyError(key)
@@ -227,14 +227,14 @@ class Mirrored(Mapping[str, Record]):
 
     def copy(self, prefix: str | bytes = "") -> dict[str, Record]:
         """Return a dict of the records whose keys start with `prefix`, in key order and from a single revision."""
-        prefix = key_of(prefix) if isinstance(prefix, bytes) else prefix
+        prefix = to_key(prefix) if isinstance(prefix, bytes) else prefix
         contents = self._contents
 
         def snapshot() -> tuple[list[str], Mapping[Any, Record | None]]:
             contents.check()
-            if begins(contents.prefix, prefix):
+            if has_prefix(contents.prefix, prefix):
                 return list(contents.keys), contents.records.copy()
-            keys = list(takewhile(lambda key: begins(key, prefix), contents.keys.irange(prefix)))
+            keys = list(takewhile(lambda key: has_prefix(key, prefix), contents.keys.irange(prefix)))
             return keys, dict(zip(keys, map(contents.records.get, keys), strict=True))
 
         ordered, records = contents.lock.run(snapshot)

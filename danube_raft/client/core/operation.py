@@ -28,11 +28,11 @@ from danube_raft.client.transaction import Outcome, Txn
 from danube_raft.client.value import JSON, Codec
 from danube_raft.errors import InvalidArgument, LeaseNotFound, ProtocolVersion, Rejected, Uncertain
 from danube_raft.wire import arguments
-from danube_raft.wire.byte_key import key_of, prefix_end
-from danube_raft.wire.client import READ_NOTHING
-from danube_raft.wire.limits import MAX_INTEGER, MAX_LEASE, NEGATIVE_LEASES
+from danube_raft.wire.byte_key import prefix_end, to_key
+from danube_raft.wire.client import EMPTY_READ
+from danube_raft.wire.limits import FIRST_NEGATIVE_LEASE, MAX_INTEGER, MAX_LEASE
 from danube_raft.wire.passwords import hash_password
-from danube_raft.wire.status import MemberAnswer, NodeStatus
+from danube_raft.wire.status import MemberChangeProgress, NodeStatus
 
 T = TypeVar("T")
 Result = tuple[Any, ...]
@@ -41,7 +41,7 @@ NodeName = int | str
 Paths = str | Sequence[str]
 """One or more paths. `/a` matches that key and all keys under `/a/`, `/a*` all keys that start with `/a`, and `*` all
 keys."""
-Progress = Callable[[MemberAnswer], object]
+Progress = Callable[[MemberChangeProgress], object]
 """A callback that receives every response until the change is done."""
 
 CHANGE_AGAIN_MS = 50
@@ -175,12 +175,12 @@ def next_lease(first: int, page: list[LeaseInfo]) -> int | None:
     """
     if page:
         return page[-1].lease + 1 if page[-1].lease < MAX_LEASE else None
-    return next((start for start in (MAX_INTEGER, NEGATIVE_LEASES) if first < start), None)
+    return next((start for start in (MAX_INTEGER, FIRST_NEGATIVE_LEASE) if first < start), None)
 
 
 def is_end_of_leases(first: int, error: Rejected) -> bool:
     """Whether a page was rejected only because the cluster is below feature level 3, and has no such lease IDs."""
-    return first >= NEGATIVE_LEASES and isinstance(error, InvalidArgument | ProtocolVersion)
+    return first >= FIRST_NEGATIVE_LEASE and isinstance(error, InvalidArgument | ProtocolVersion)
 
 
 def encode_lock_value(codec: Codec, value: Any) -> bytes:
@@ -213,12 +213,12 @@ def get(codec: Codec, key: str | bytes, revision: int | None) -> Request[Record 
 
 def users_prefix(status: NodeStatus) -> str:
     """Return the key prefix of the user records, which depends on the feature level in the node's status."""
-    return arguments.USERS if status.get("feature_level", 1) > 1 else arguments.USER_COPIES
+    return arguments.USERS_PREFIX if status.get("feature_level", 1) > 1 else arguments.USER_COPIES_PREFIX
 
 
 def present() -> Request[None]:
     """Send an empty read, to obtain the store revision that every reply carries."""
-    return Request(*READ_NOTHING, lambda _: None)
+    return Request(*EMPTY_READ, lambda _: None)
 
 
 class Range(NamedTuple):
@@ -306,10 +306,10 @@ def change_members(
     learner: bool = False,
     replace: NodeName | None = None,
     force: bool = False,
-) -> Request[MemberAnswer]:
+) -> Request[MemberChangeProgress]:
     """Request a membership change. The caller repeats the request until the response has `done`."""
     args = (action, _node(node), learner, _node(replace), force)
-    return Request("change_members", args, lambda result: cast("MemberAnswer", result[0]))
+    return Request("change_members", args, lambda result: cast("MemberChangeProgress", result[0]))
 
 
 def _node(node: NodeName | None) -> str:
@@ -319,7 +319,7 @@ def _node(node: NodeName | None) -> str:
     return text
 
 
-def repeated(request: Request[MemberAnswer], answer: MemberAnswer) -> Request[MemberAnswer]:
+def repeated(request: Request[MemberChangeProgress], answer: MemberChangeProgress) -> Request[MemberChangeProgress]:
     """Return the request to send after this response.
 
     If the leader chose the node, as it may for a transfer, the request now names that node, because the next leader
@@ -331,7 +331,7 @@ def repeated(request: Request[MemberAnswer], answer: MemberAnswer) -> Request[Me
     return request._replace(args=(action, str(answer["node_id"]), *others))
 
 
-def not_done(answer: MemberAnswer, timeout_ms: int) -> Uncertain:
+def not_done(answer: MemberChangeProgress, timeout_ms: int) -> Uncertain:
     """Return the error for a membership change that is incomplete at its deadline."""
     return Uncertain(
         f"membership change not done within {timeout_ms} ms: {answer['raft_addr']}: {answer['waiting']}. The cluster may still "
@@ -386,7 +386,7 @@ def bounds(key: str | bytes, end: str | bytes | None, prefix: bool) -> tuple[byt
     if prefix:
         if end is not None:
             raise InvalidArgument("end and prefix are mutually exclusive")
-        end = prefix_end(key_of(start)) or b"\0"
+        end = prefix_end(to_key(start)) or b"\0"
     if end is None:
         return start, b""
     if not end:
@@ -414,7 +414,7 @@ def role_list(role: str) -> Request[dict[str, list[dict[str, Any]]]]:
     """List roles with their permissions."""
 
     def described(key: bytes, end: bytes, access: str, *_: Any) -> dict[str, Any]:
-        return {"access": access, "key": key_of(key), "end": key_of(end) if end else None}
+        return {"access": access, "key": to_key(key), "end": to_key(end) if end else None}
 
     return Request(
         "role_list",

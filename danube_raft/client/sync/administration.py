@@ -34,8 +34,8 @@ from danube_raft.errors import (
     Uncertain,
 )
 from danube_raft.wire.client import LINEARIZABLE
-from danube_raft.wire.entry import Change
-from danube_raft.wire.status import MemberAnswer, MemberStatus, NodeDiagnostics, NodeStatus, NodeUsage
+from danube_raft.wire.entry import MemberChangeRecord
+from danube_raft.wire.status import MemberChangeProgress, MemberStatus, NodeDiagnostics, NodeStatus, NodeUsage
 
 
 class Administration(Requests):
@@ -130,9 +130,11 @@ class Administration(Requests):
         """
         return self._send(Request("members", (), lambda result: list(result[0])))
 
-    def member_history(self) -> list[Change]:
+    def member_history(self) -> list[MemberChangeRecord]:
         """List recent membership changes, oldest first, with the time, action, node and reason of each."""
-        return self._send(Request("member_history", (), lambda result: [Change(*row[:5]) for row in result[0]]))
+        return self._send(
+            Request("member_history", (), lambda result: [MemberChangeRecord(*row[:5]) for row in result[0]])
+        )
 
     # ---------------------------------------------------------------- membership changes
 
@@ -144,7 +146,7 @@ class Administration(Requests):
         replace: NodeName | None = None,
         timeout_ms: int | None = None,
         progress: Progress | None = None,
-    ) -> MemberAnswer:
+    ) -> MemberChangeProgress:
         """Add a node to the cluster, and wait until it has caught up and the change is complete.
 
         Args:
@@ -168,7 +170,7 @@ class Administration(Requests):
 
     def promote_member(
         self, node: NodeName, *, timeout_ms: int | None = None, progress: Progress | None = None
-    ) -> MemberAnswer:
+    ) -> MemberChangeProgress:
         """Promote a learner, given by its Raft address or node ID, to a voter.
 
         `timeout_ms`, `progress`, the result and the errors are as in `add_member`.
@@ -182,7 +184,7 @@ class Administration(Requests):
         *,
         timeout_ms: int | None = None,
         progress: Progress | None = None,
-    ) -> MemberAnswer:
+    ) -> MemberChangeProgress:
         """Demote a voter, given by its Raft address or node ID, to a learner.
 
         With `force`, demote it even if too few healthy voters would remain for a quorum. `timeout_ms`, `progress`, the
@@ -197,7 +199,7 @@ class Administration(Requests):
         *,
         timeout_ms: int | None = None,
         progress: Progress | None = None,
-    ) -> MemberAnswer:
+    ) -> MemberChangeProgress:
         """Permanently remove a member, given by its Raft address or node ID.
 
         With `force`, remove it even if too few healthy voters would remain for a quorum. `timeout_ms`, `progress`, the
@@ -207,7 +209,7 @@ class Administration(Requests):
 
     def transfer_leadership(
         self, node: NodeName | None = None, *, timeout_ms: int | None = None, progress: Progress | None = None
-    ) -> MemberAnswer:
+    ) -> MemberChangeProgress:
         """Transfer leadership to a voter, given by its Raft address or node ID.
 
         Without `node`, the leader chooses its successor. `timeout_ms`, `progress`, the result and the errors are as in
@@ -216,8 +218,8 @@ class Administration(Requests):
         return self._change(operation.change_members("transfer", node), timeout_ms, progress)
 
     def _change(
-        self, request: Request[MemberAnswer], timeout_ms: int | None, progress: Progress | None
-    ) -> MemberAnswer:
+        self, request: Request[MemberChangeProgress], timeout_ms: int | None, progress: Progress | None
+    ) -> MemberChangeProgress:
         timeout_ms = self._timeout_ms if timeout_ms is None else timeout_ms
         deadline = now_ms() + timeout_ms
         call = self._call(request, None, None, min(timeout_ms, self._timeout_ms))

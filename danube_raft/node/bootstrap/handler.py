@@ -41,7 +41,7 @@ from danube_raft.wire.entry import (
     LEARNER,
     VOTER,
     Configuration,
-    Founding,
+    FoundingRecord,
     Member,
     pack_configuration,
     unpack_configuration,
@@ -78,7 +78,7 @@ class Forming(Handler):
         self._me = Member(identity.node_id, VOTER, config.raft_address, config.client_address, identity.key)
         self._seeds = Seeds(config.seed_nodes, self._me, has_keys=bool(config.cluster_key_file))
         self._joins = config.join and not config.cluster_key_file
-        self._bound: Founding | None = None
+        self._bound: FoundingRecord | None = None
         self._members: tuple[Member, ...] = ()
         self._promised: set[int] = set()
         self._refusals: dict[int, str] = {}
@@ -170,7 +170,7 @@ class Forming(Handler):
 
     def _invited(self, header: peer.Header, message: peer.Invite) -> peer.PrepareInitReply:
         """Process an invitation from the leader of a running cluster. The node joins after a seed's next reply."""
-        promise = Founding(
+        promise = FoundingRecord(
             message.cluster_id,
             header.sender,
             message.configuration,
@@ -183,7 +183,7 @@ class Forming(Handler):
             log.info("invited to cluster %d by node %d", message.cluster_id, header.sender)
         return peer.PrepareInitReply(not reason, reason, message.cluster_id)
 
-    def _unfit_to_join(self, promise: Founding) -> str | None:
+    def _unfit_to_join(self, promise: FoundingRecord) -> str | None:
         """Why this node cannot join a running cluster on invitation; None: it can."""
         if self._bound is not None and self._bound.cluster_id != promise.cluster_id:
             return f"node {self._me.node_id} has already agreed to join cluster {self._bound.cluster_id}"
@@ -192,7 +192,7 @@ class Forming(Handler):
             return "the configuration is too large or does not include the leader"
         return None
 
-    def _unfit(self, asked: Founding) -> str | None:
+    def _unfit(self, asked: FoundingRecord) -> str | None:
         """Why this node cannot promise to join such a cluster; None: it can."""
         if len(asked.configuration) > FOUNDING_MAX_BYTES or asked.cluster_id == 0 or asked.initialiser == 0:
             return "the bootstrap request is invalid"
@@ -218,7 +218,7 @@ class Forming(Handler):
             return f"the initialiser, node {asked.initialiser}, is not another member of the configuration"
         return None
 
-    def _bound_otherwise(self, asked: Founding) -> str | None:
+    def _bound_otherwise(self, asked: FoundingRecord) -> str | None:
         bound = self._bound
         if bound is None or bound == asked:
             return None
@@ -294,7 +294,7 @@ class Forming(Handler):
             )
             return [reason]
         packed = pack_configuration(Configuration(configuration.members))
-        promise = Founding(newest.cluster_id, newest.node_id, packed, self._wall_clock_ms())
+        promise = FoundingRecord(newest.cluster_id, newest.node_id, packed, self._wall_clock_ms())
         self._bind(promise)
         self._join(promise)
         return []
@@ -319,7 +319,7 @@ class Forming(Handler):
     def _plan(self, now: int) -> None:
         cluster_id = 1 + self._random_below(NODE_ID_LIMIT - 1)
         packed = pack_configuration(Configuration(self._seeds.members()))
-        self._bind(Founding(cluster_id, self._me.node_id, packed, self._wall_clock_ms()))
+        self._bind(FoundingRecord(cluster_id, self._me.node_id, packed, self._wall_clock_ms()))
         self._prepare_at = now
         log.info("bootstrapping cluster %d with %s", cluster_id, ", ".join(map(_name, self._members)))
 
@@ -340,18 +340,18 @@ class Forming(Handler):
                     self._send(seed.edge, member.node_id, prepare)
         return [self._unpromised(member, now) for member in missing]
 
-    def _bind(self, founding: Founding) -> None:
+    def _bind(self, founding: FoundingRecord) -> None:
         self._ledger.promise(founding)
         self._take_on(founding)
         self._seeds.forget_questions(self._now)
 
-    def _take_on(self, founding: Founding) -> None:
+    def _take_on(self, founding: FoundingRecord) -> None:
         self._bound = founding
         self._members = unpack_configuration(founding.configuration).members
         self._promised.clear()
         self._refusals.clear()
 
-    def _join(self, founding: Founding) -> None:
+    def _join(self, founding: FoundingRecord) -> None:
         self._ledger.join_cluster(founding.cluster_id)
         self.done = True
         self.waiting = ""
@@ -369,7 +369,7 @@ class Forming(Handler):
         refusal = self._refusals.get(member.node_id)
         return f"waiting for {_name(member)} to agree to join" + (f" ({refusal})" if refusal else "")
 
-    def _initialiser_of(self, bound: Founding, now: int) -> str:
+    def _initialiser_of(self, bound: FoundingRecord, now: int) -> str:
         member = next(member for member in self._members if member.node_id == bound.initialiser)
         seed = self._seeds.of_node(member.node_id)
         waiting = f"waiting for {_name(member)} to bootstrap the cluster"

@@ -20,7 +20,7 @@ from collections.abc import Callable
 
 from danube_raft.config import MIB, Config
 from danube_raft.raft.core import Core
-from danube_raft.wire.local import Space
+from danube_raft.wire.local import DiskSpaceStatus
 
 HAND_OVER_MS = 60_000
 TRY_AGAIN_MS = 1_000
@@ -65,7 +65,7 @@ class DiskSpace:
                     extra={"fields": fields},
                 )
 
-    def turn(self, core: Core, now: int) -> list[Space]:
+    def turn(self, core: Core, now: int) -> list[DiskSpaceStatus]:
         """Transfer leadership if necessary. Returns an update for the kv-server if the space status has changed."""
         core.low_space = self.low
         if self.low and core.role == "leader" and now >= self._hand_over_at:
@@ -78,4 +78,4 @@ class DiskSpace:
         if news == self._last_reported:
             return []
         self._last_reported = news
-        return [Space(*news)]
+        return [DiskSpaceStatus(*news)]

@@ -71,11 +71,11 @@ class Forwarding:
                 core.read_index(read, now)
         elif isinstance(message, local.LeaderRequest):
             if leader_id:
-                self._send(leader_id, peer.AskLeader((*self._me, message.id), codec.pack(message.question)))
+                self._send(leader_id, peer.AskLeader((*self._me, message.id), codec.pack(message.request)))
                 return
             answer: tuple[int, Any] = (NoLeader.code, "no leader is known; try again shortly")
             if core is not None:
-                answer = self._answer(core, message.question, now)
+                answer = self._answer(core, message.request, now)
             self._for_kv.append(local.LeaderResult(message.id, answer))
 
     # ---------------------------------------------------------------- peers

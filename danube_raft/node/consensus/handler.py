@@ -147,7 +147,7 @@ class Consensus(Handler):
             # From the kv-server.
             local.Applied: self._applied,
             local.StatusRequest: self._status_requested,
-            local.HandOver: self._hand_over,
+            local.TransferLeadership: self._hand_over,
             **dict.fromkeys((local.Propose, local.ReadIndex, local.LeaderRequest), self._for_leader),
             local.SnapshotDone: self._snapshot_done,
             **dict.fromkeys((local.SnapshotsFound, local.SnapshotUnusable, local.GetChain), self._about_snapshots),
@@ -320,11 +320,11 @@ class Consensus(Handler):
         found = self._diagnostics(now) if message.diagnostics else self.report(now)
         self.outbox.append((KV, local.StatusReply(message.id, found)))
 
-    def _hand_over(self, message: local.HandOver, now: int) -> None:  # noqa: ARG002
+    def _hand_over(self, message: local.TransferLeadership, now: int) -> None:  # noqa: ARG002
         begun = self._core is not None and self._core.transfer(0, now) is None
         if begun:
             self._elections.handing_over("because it is shutting down", now)
-        self._for_kv.append(local.HandingOver(begun))
+        self._for_kv.append(local.TransferLeadershipReply(begun))
 
     def _snapshot_done(self, message: local.SnapshotDone, now: int) -> None:
         self._space.snapshot_bytes = message.size_bytes

@@ -24,7 +24,7 @@ from danube_raft.node.handler import FromPeer, Peers
 from danube_raft.raft.core import Core
 from danube_raft.wire import peer
 from danube_raft.wire.credentials import NodeKeys
-from danube_raft.wire.entry import Configuration, Founding, Member, unpack_configuration
+from danube_raft.wire.entry import Configuration, FoundingRecord, Member, unpack_configuration
 from danube_raft.wire.status import MemberStatus
 
 FORMER_LINK_MS = 5_000
@@ -42,9 +42,9 @@ class KnownNodes:
     """The members' addresses, public keys and liveness. Their role in Raft is in `raft/membership.py`."""
 
     def __init__(
-        self, config: Config, identity: Identity, founding: Founding | None, keys: NodeKeys | None = None
+        self, config: Config, identity: Identity, founding: FoundingRecord | None, keys: NodeKeys | None = None
     ) -> None:
-        self._joining_keys = None if keys is None else keys.joining
+        self._joining_keys = None if keys is None else keys.joining_keys
         """The public keys that show only possession of the cluster key; None if this node has no cluster key."""
         self._config = config
         self._me = identity

@@ -28,7 +28,7 @@ from danube_raft.raft.core import Core
 from danube_raft.raft.output import Refusal
 from danube_raft.raft.transfer import TRANSFERRING
 from danube_raft.wire import peer
-from danube_raft.wire.entry import HISTORY_MAX, LEARNER, VOTER, Change, Configuration, Member
+from danube_raft.wire.entry import LEARNER, MAX_MEMBER_HISTORY, VOTER, Configuration, Member, MemberChangeRecord
 
 JOINING_MAX = 8
 """The maximum number of nodes that catch up concurrently. Each needs its own connections."""
@@ -206,9 +206,10 @@ class MemberChanges:
         members = tuple([member for member in core.configuration.members if member not in old])
         reason = f"in place of node {old[0].node_id}" if old else "it joined"
         changes = [
-            Change(0, "removed", member.node_id, member.raft_addr, f"replaced by node {new.node_id}") for member in old
+            MemberChangeRecord(0, "removed", member.node_id, member.raft_addr, f"replaced by node {new.node_id}")
+            for member in old
         ]
-        changes.append(Change(0, "added", new.node_id, new.raft_addr, reason))
+        changes.append(MemberChangeRecord(0, "added", new.node_id, new.raft_addr, reason))
         try:
             self.change(core, (*members, new), changes, force=False, now=now)
         except (MembersChanging, NoLeader):
@@ -225,19 +226,21 @@ class MemberChanges:
         if old == new or core.is_changing:
             return
         members = tuple([new if member == old else member for member in core.configuration.members])
-        change = Change(0, "moved", new.node_id, new.raft_addr, f"it was {old.raft_addr}")
+        change = MemberChangeRecord(0, "moved", new.node_id, new.raft_addr, f"it was {old.raft_addr}")
         with suppress(MembersChanging, NoLeader):  # the node will retry
             self.change(core, members, [change], force=True, now=now)
 
     # ---------------------------------------------------------------- the change itself
 
-    def change(self, core: Core, members: tuple[Member, ...], changes: list[Change], *, force: bool, now: int) -> None:
+    def change(
+        self, core: Core, members: tuple[Member, ...], changes: list[MemberChangeRecord], *, force: bool, now: int
+    ) -> None:
         """Start a membership change. Raises MembersChanging, NoLeader, or Rejected with the reason."""
         if not force:
             self._check_health(core, members, now)
         wall_ms = self._wall_clock_ms()
         changes = [change._replace(wall_ms=wall_ms) for change in changes]
-        history = (*core.configuration.history, *changes)[-HISTORY_MAX:]
+        history = (*core.configuration.history, *changes)[-MAX_MEMBER_HISTORY:]
         refusal = core.change(Configuration(members, (), history), wall_ms, now)
         if refusal is not None:
             raise _error(refusal)

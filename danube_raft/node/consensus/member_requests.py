@@ -30,9 +30,17 @@ from danube_raft.node.consensus.snapshot_coordinator import SnapshotCoordinator
 from danube_raft.raft.core import Core
 from danube_raft.raft.transfer import TRANSFERRING
 from danube_raft.wire import peer
-from danube_raft.wire.entry import LEARNER, LEAVING, VOTER, Change, Configuration, Member, pack_configuration
+from danube_raft.wire.entry import (
+    LEARNER,
+    LEAVING,
+    VOTER,
+    Configuration,
+    Member,
+    MemberChangeRecord,
+    pack_configuration,
+)
 from danube_raft.wire.operations import OPERATIONS
-from danube_raft.wire.status import MemberAnswer
+from danube_raft.wire.status import MemberChangeProgress
 
 COMMITTING = "waiting for the change to be committed"
 JOINING = "waiting for it to join"
@@ -73,7 +81,7 @@ class MemberRequests:
         present = [member for member in core.configuration.members if member.kind != LEAVING]
         return next((member for member in present if _is_named(member, node)), None)
 
-    def _alter(self, core: Core, action: str, node: str, *, force: bool, now: int) -> MemberAnswer:
+    def _alter(self, core: Core, action: str, node: str, *, force: bool, now: int) -> MemberChangeProgress:
         """Remove, promote or demote a member."""
         member = self._find(core, node)
         if member is None:
@@ -97,11 +105,11 @@ class MemberRequests:
         others = [each for each in core.configuration.members if each != member]
         if wanted is not None:
             others.append(member._replace(kind=wanted))
-        change = Change(0, _DONE[action], member.node_id, member.raft_addr, "by an operator")
+        change = MemberChangeRecord(0, _DONE[action], member.node_id, member.raft_addr, "by an operator")
         self._changes.change(core, tuple(others), [change], force=force, now=now)
         return _state(member.node_id, member.raft_addr, COMMITTING)
 
-    def _transfer(self, core: Core, node: str, now: int) -> MemberAnswer:
+    def _transfer(self, core: Core, node: str, now: int) -> MemberChangeProgress:
         """Transfer leadership. If `node` is empty, the leader chooses; the reply names the target for retries."""
         if node:
             member = self._find(core, node)
@@ -128,7 +136,9 @@ class MemberRequests:
 
     # ---------------------------------------------------------------- adding a node
 
-    def _add(self, core: Core, address: str, replace: str, *, learner: bool, force: bool, now: int) -> MemberAnswer:
+    def _add(
+        self, core: Core, address: str, replace: str, *, learner: bool, force: bool, now: int
+    ) -> MemberChangeProgress:
         """Invite the node at `address`, and report its progress."""
         member = self._find(core, address)
         if member is not None:
@@ -160,7 +170,7 @@ class MemberRequests:
             self._lookup.send(address, info.node_id, invitation)
         return _state(info.node_id, address, JOINING)
 
-    def _await_response(self, core: Core, address: str) -> MemberAnswer:
+    def _await_response(self, core: Core, address: str) -> MemberChangeProgress:
         """The reply for a silent address. An invited node is silent while it starts its processes, and then joins."""
         for node_id, invited_at in reversed(self._changes.invited.items()):
             if invited_at == address and not was_removed(node_id, core.configuration):
@@ -173,7 +183,7 @@ class MemberRequests:
 
     def _added(
         self, core: Core, member: Member, address: str, replace: str, *, learner: bool, force: bool, now: int
-    ) -> MemberAnswer:
+    ) -> MemberChangeProgress:
         """Complete an add request for an existing member: promote it, or remove the member that it replaces."""
         if address == member.client_addr != member.raft_addr:
             raise InvalidArgument(
@@ -233,7 +243,7 @@ def _is_named(member: Member, text: str) -> bool:
     return text in (member.raft_addr, member.client_addr, str(member.node_id))
 
 
-def _state(node_id: int, address: str, waiting: str, entries: int | None = None) -> MemberAnswer:
+def _state(node_id: int, address: str, waiting: str, entries: int | None = None) -> MemberChangeProgress:
     """Build the reply to a request. The request is done if `waiting` is empty."""
     return {
         "node_id": node_id,

@@ -249,7 +249,7 @@ class SnapshotCoordinator:
             if core.role == "leader":
                 self._sender.asked(header.sender, message.index, now)
                 if self.newest_index < message.index:
-                    self._outbox.append((KV, local.WantSnapshot(message.index)))
+                    self._outbox.append((KV, local.RequestSnapshot(message.index)))
             return True
         assert isinstance(message, peer.SnapshotChunk)
         wanted = None if self._has_state else self._wanted_index(core)

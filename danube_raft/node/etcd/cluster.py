@@ -18,8 +18,8 @@ from danube_raft.node.etcd import messages
 from danube_raft.node.etcd.records import EtcdError, answered, refused
 from danube_raft.node.etcd.service import TIMEOUT_MS, Ask, Client, Plan, serve_once
 from danube_raft.node.transport.node_link import Reply
-from danube_raft.wire.client import LINEARIZABLE, R_RESULT, READ_NOTHING
-from danube_raft.wire.status import MemberAnswer, MemberStatus
+from danube_raft.wire.client import EMPTY_READ, LINEARIZABLE, R_RESULT
+from danube_raft.wire.status import MemberChangeProgress, MemberStatus
 
 ATTEMPTS = 30
 PAUSE_MS = 100
@@ -69,7 +69,7 @@ def _listed(answer: Any, reply: Reply) -> Any:
 def members(request: Any) -> Plan:
     """Serve MemberList. Only a linearizable request needs a quorum."""
     if request.linearizable:
-        yield Ask(*READ_NOTHING, LINEARIZABLE)
+        yield Ask(*EMPTY_READ, LINEARIZABLE)
     return _listed(messages.MemberListResponse(), (yield from _of_leader(Ask("members"))))
 
 
@@ -135,7 +135,7 @@ class _Change:
                 self._check_progress(reply[R_RESULT])
             yield from _pause()
 
-    def _check_progress(self, state: MemberAnswer) -> None:
+    def _check_progress(self, state: MemberChangeProgress) -> None:
         """Raise EtcdError with the reason if an unfinished change has waited long enough."""
         if self._first_reply_at is None:
             self._first_reply_at = monotonic()

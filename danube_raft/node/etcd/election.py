@@ -13,7 +13,7 @@ from danube_raft.node.etcd.locks import LOOK_MS, Record, await_change, await_tur
 from danube_raft.node.etcd.records import FINAL, EtcdError, answered, clamped, fill, unsigned
 from danube_raft.node.etcd.service import Ask, Client, Plan
 from danube_raft.node.transport.node_link import Reply
-from danube_raft.wire.byte_key import bytes_of
+from danube_raft.wire.byte_key import key_bytes
 from danube_raft.wire.client import DELETE_EVENT, R_RESULT, R_REVISION
 
 AGAIN_S = 0.2
@@ -102,7 +102,7 @@ class Observer:
         queue, reply = yield from places(self._name)
         self._revision = reply[R_REVISION]
         if queue:
-            self._key = bytes_of(queue[0][0])
+            self._key = key_bytes(queue[0][0])
             self._tell(queue[0], reply, self._revision)
         else:
             yield from await_change(self._name + b"/", self._revision)
@@ -115,7 +115,7 @@ class Observer:
             return
         events, self._revision, _ = reply[R_RESULT:]
         for kind, record, _ in events:
-            if bytes_of(record[0]) != key:
+            if key_bytes(record[0]) != key:
                 continue
             if kind == DELETE_EVENT:
                 self._key = None

@@ -24,8 +24,8 @@ from danube_raft.node.etcd.records import (
 from danube_raft.node.etcd.service import PATIENT, Ask, Plan, require_admin, status_of
 from danube_raft.node.transport.node_link import Reply
 from danube_raft.wire.arguments import CORRUPT_ALARM
-from danube_raft.wire.byte_key import bytes_of, key_of, prefix_end
-from danube_raft.wire.client import LINEARIZABLE, R_RESULT, R_REVISION, READ_NOTHING, STALE
+from danube_raft.wire.byte_key import key_bytes, prefix_end, to_key
+from danube_raft.wire.client import EMPTY_READ, LINEARIZABLE, R_RESULT, R_REVISION, STALE
 from danube_raft.wire.limits import MAX_INTEGER, MAX_KEY_BYTES
 
 RESULT: Final = R_RESULT
@@ -138,7 +138,7 @@ def _sorted(request: Any, records: list[tuple[Any, ...]]) -> list[tuple[Any, ...
     place = itemgetter(_PLACES[request.sort_target])
     return sorted(
         (record for record in records if _is_chosen(request, record)),
-        key=place if request.sort_target else lambda record: bytes_of(record[0]),
+        key=place if request.sort_target else lambda record: key_bytes(record[0]),
         reverse=request.sort_order == DESCEND,
     )
 
@@ -201,7 +201,7 @@ def delete(request: Any) -> Plan:
         records = [] if previous is None else [previous]
     elif not request.prev_kv and _is_prefix(request):
         # Without a quorum, this read fails promptly. The delete itself may take minutes.
-        yield Ask(*READ_NOTHING, LINEARIZABLE)
+        yield Ask(*EMPTY_READ, LINEARIZABLE)
         reply = yield Ask("delete_prefix", (request.key,), None, PATIENT)
         answer.deleted, records = reply[RESULT], []
     else:
@@ -213,8 +213,8 @@ def delete(request: Any) -> Plan:
 
 
 def _is_prefix(request: Any) -> bool:
-    end = prefix_end(key_of(request.key))
-    return len(request.key) <= MAX_KEY_BYTES and end is not None and bytes_of(end) == request.range_end
+    end = prefix_end(to_key(request.key))
+    return len(request.key) <= MAX_KEY_BYTES and end is not None and key_bytes(end) == request.range_end
 
 
 def compact(request: Any) -> Plan:
@@ -222,7 +222,7 @@ def compact(request: Any) -> Plan:
     it. The node therefore keeps one more revision."""
     # The status comes from this node, which may lag. After a linearizable read, it has every revision that the client
     # has seen.
-    yield Ask(*READ_NOTHING, LINEARIZABLE)
+    yield Ask(*EMPTY_READ, LINEARIZABLE)
     yield from require_admin()
     reply = yield Ask("status")
     status = status_of(reply)

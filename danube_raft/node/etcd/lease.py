@@ -17,7 +17,7 @@ from danube_raft.node.etcd import messages
 from danube_raft.node.etcd.records import EtcdError, answered, refused, signed, unsigned
 from danube_raft.node.etcd.service import TIMEOUT_MS, Ask, Client, Plan
 from danube_raft.node.transport.node_link import Reply
-from danube_raft.wire.byte_key import bytes_of
+from danube_raft.wire.byte_key import key_bytes
 from danube_raft.wire.client import R_RESULT
 from danube_raft.wire.limits import MAX_INTEGER
 
@@ -84,7 +84,7 @@ def time_to_live(request: Any) -> Plan:
     ttl_ms, left_ms, _, *keys = reply[R_RESULT:]
     answer.grantedTTL, answer.TTL = ttl_ms // 1_000, left_ms // 1_000
     if keys:
-        answer.keys.extend(map(bytes_of, keys[0]))
+        answer.keys.extend(map(key_bytes, keys[0]))
     return answered(answer, reply)
 
 

@@ -23,7 +23,7 @@ from danube_raft.node.etcd.pages import Pages
 from danube_raft.node.etcd.records import EtcdError, answered, refused, unsigned
 from danube_raft.node.etcd.service import WAIT, Ask, Plan
 from danube_raft.node.transport.node_link import Reply
-from danube_raft.wire.byte_key import bytes_of
+from danube_raft.wire.byte_key import key_bytes
 from danube_raft.wire.client import LINEARIZABLE, R_RESULT, R_REVISION, STALE
 
 TTL_MS = 60_000
@@ -84,7 +84,7 @@ def await_turn(name: bytes, lease: int, value: bytes | None) -> Generator[Ask, R
 def _first_of(name: bytes, key: bytes) -> Generator[Ask, Reply, tuple[Record, Reply]]:
     while True:
         queue, reply = yield from places(name)
-        keys = [bytes_of(record[0]) for record in queue]
+        keys = [key_bytes(record[0]) for record in queue]
         if key not in keys:
             raise refused(Status.NOT_FOUND, "requested lease not found")
         ahead = keys.index(key)
@@ -93,7 +93,7 @@ def _first_of(name: bytes, key: bytes) -> Generator[Ask, Reply, tuple[Record, Re
         # Release the queue, because each of many waiters would otherwise hold a full copy while it waits.
         before, queue, keys = queue[ahead - 1], [], []
         while True:
-            yield from await_change(bytes_of(before[0]), reply[R_REVISION])
+            yield from await_change(key_bytes(before[0]), reply[R_REVISION])
             reply = yield Ask("get", (before[0],))
             if not _is_same_place(reply[R_RESULT], before) or (yield Ask("get", (key,)))[R_RESULT] is None:
                 break

@@ -13,7 +13,7 @@ from danube_raft.node.etcd.kv import positive
 from danube_raft.node.etcd.records import answered, refused
 from danube_raft.node.etcd.service import NODE, Ask, Plan, require_admin, status_of
 from danube_raft.node.transport.node_link import Reply
-from danube_raft.wire.byte_key import bytes_of
+from danube_raft.wire.byte_key import key_bytes
 from danube_raft.wire.client import R_NODE_ID, R_RESULT, R_TERM, STALE
 
 VERSION: Final = "3.6.0"
@@ -123,5 +123,5 @@ def hash_kv(request: Any) -> Plan:
 
 def _hashed(records: Iterable[tuple[Any, ...]], found: int) -> int:
     for key, value, *numbers in records:
-        found = crc32(b"%d %b %d %b %d %d %d" % (len(key), bytes_of(key), len(value), value, *numbers[:3]), found)
+        found = crc32(b"%d %b %d %b %d %d %d" % (len(key), key_bytes(key), len(value), value, *numbers[:3]), found)
     return found

@@ -25,7 +25,7 @@ from danube_raft.wire.client import (
     R_TERM,
     UNCONFIRMED_LEVEL,
 )
-from danube_raft.wire.limits import MAX_INTEGER, MAX_KEY_BYTES, MAX_LEASE, NEGATIVE_LEASES
+from danube_raft.wire.limits import FIRST_NEGATIVE_LEASE, MAX_INTEGER, MAX_KEY_BYTES, MAX_LEASE
 
 M = TypeVar("M")
 CHUNK_BYTES: Final = 32 << 10
@@ -222,7 +222,7 @@ def unsigned(lease: int) -> int:
 
 def signed(lease: int) -> int:
     """The etcd client's ID for a lease ID of the node."""
-    return lease if lease < NEGATIVE_LEASES else lease - MAX_LEASE - 1
+    return lease if lease < FIRST_NEGATIVE_LEASE else lease - MAX_LEASE - 1
 
 
 def check_key(key: bytes) -> None:

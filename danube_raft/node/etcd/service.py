@@ -26,7 +26,7 @@ from danube_raft.kv.users import NO_CREDENTIALS
 from danube_raft.node.etcd.records import DENIALS, EtcdError, plaintext_refusal, refusal_of, refused
 from danube_raft.node.handler import EVERYBODY, Credentials, on_behalf
 from danube_raft.node.transport.node_link import LOST, NodeLink, Reply
-from danube_raft.wire.client import LINEARIZABLE, R_RESULT, R_STATUS, READ_NOTHING
+from danube_raft.wire.client import EMPTY_READ, LINEARIZABLE, R_RESULT, R_STATUS
 from danube_raft.wire.limits import REQUEST_MS
 from danube_raft.wire.status import NodeStatus
 
@@ -58,7 +58,7 @@ class Ask(NamedTuple):
 
 NODE = on_behalf(EVERYBODY)
 """The user for the port's own requests. It has unrestricted access."""
-BARRIER = Ask(*READ_NOTHING, LINEARIZABLE, user=NODE)
+BARRIER = Ask(*EMPTY_READ, LINEARIZABLE, user=NODE)
 """After its response, the node has applied every change that was acknowledged before."""
 
 Plan: TypeAlias = Generator[Ask, Reply, Any]

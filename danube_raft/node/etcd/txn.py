@@ -25,7 +25,7 @@ from danube_raft.node.etcd.records import (
 from danube_raft.node.etcd.service import Ask, Plan, status_of
 from danube_raft.wire.client import LINEARIZABLE, R_RESULT, R_REVISION, STALE
 from danube_raft.wire.limits import MAX_INTEGER, MAX_STEPS
-from danube_raft.wire.transactions import TXN, Step, flattened
+from danube_raft.wire.transactions import TXN, Step, iter_steps
 
 FIELDS: Final = ("version", "create_revision", "mod_revision", "value", "lease")
 """The field name of each comparison target."""
@@ -37,7 +37,7 @@ _REVISION: Final = 6
 def txn(request: Any) -> Plan:
     """Serve Txn."""
     arguments = _arguments(request, MAX_STEPS)
-    steps = [step for step in flattened(*arguments[1:]) if step[0] != TXN]
+    steps = [step for step in iter_steps(*arguments[1:]) if step[0] != TXN]
     if all(step[0] == "range" for step in steps):
         operations = (*request.success, *request.failure)
         # etcd serves a transaction without operations as a serializable read. Here it is linearizable, because it may

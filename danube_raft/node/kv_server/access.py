@@ -37,7 +37,7 @@ from danube_raft.wire.client import ARGS, CLIENT_ID, OP, SERIAL, needs_serial
 from danube_raft.wire.commands import ANONYMOUS, Command, command_of, command_of_key
 from danube_raft.wire.credentials import NodeKeys
 from danube_raft.wire.entry import unpack_configuration
-from danube_raft.wire.permissions import Need
+from danube_raft.wire.permissions import RequiredPermission
 
 PATHS_NAMED = 5
 """Maximum number of a user's paths or roles that a permission error lists."""
@@ -66,8 +66,8 @@ class Access(Service):
         self.operations = {"whoami": self._whoami}
         self._replica = replica
         self.has_keys = keys is not None
-        self._admins = frozenset[str]() if keys is None else keys.admins
-        self._client_ports = () if keys is None else keys.client_ports
+        self._admins = frozenset[str]() if keys is None else keys.admin_keys
+        self._client_ports = () if keys is None else keys.client_port_keys
         self._caught_up = caught_up
         self._refusals: list[str] = []
         """Rejections to log in this event-loop iteration."""
@@ -239,7 +239,7 @@ class Access(Service):
         self.wake(self._lines.due_at)
 
 
-def _denial(holder: Holder, user: User, op: str, lacking: Need) -> str:
+def _denial(holder: Holder, user: User, op: str, lacking: RequiredPermission) -> str:
     """Build the message of a permission error: what was denied, and what the user is permitted to do."""
     who = f"user {holder.user}" if holder.user else "a node"
     right, needed, below, span = lacking
@@ -251,7 +251,11 @@ def _denial(holder: Holder, user: User, op: str, lacking: Need) -> str:
     if holder.rights.roles:
         what = f"the key range [{span[0]!r}, {span[1]!r})" if span else f"the prefix {key}" if below else key
         return f"{who} may not {right} {what}; its roles are {_listed(tuple(holder.rights.roles))}"
-    if below and holder.rights.lacks((Need(right, key), Need(right, key + "/", below=True))) is None:
+    if (
+        below
+        and holder.rights.lacks((RequiredPermission(right, key), RequiredPermission(right, key + "/", is_prefix=True)))
+        is None
+    ):
         return f"{who} may {right} {key} and the keys below it, but the prefix {key} also matches {key}2: use {key}/"
     what = (f"the prefix {key}" if key else "all keys") if below else key
     granted = [f"{name} {_listed(paths)}" for name, paths in (("read", user.read), ("write", user.write)) if paths]

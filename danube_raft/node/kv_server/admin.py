@@ -24,8 +24,8 @@ from danube_raft.node.kv_server.watches import WatchService
 from danube_raft.node.kv_server.writes import WriteService
 from danube_raft.node.system.host import Host
 from danube_raft.version import __version__, interpreter
-from danube_raft.wire.arguments import USER_COPIES
-from danube_raft.wire.byte_key import below
+from danube_raft.wire.arguments import USER_COPIES_PREFIX
+from danube_raft.wire.byte_key import prefix_range
 from danube_raft.wire.client import ARGS, OP
 from danube_raft.wire.limits import REQUEST_MS
 from danube_raft.wire.local import LeaderRequest, LeaderResult, StatusReply, StatusRequest
@@ -147,7 +147,7 @@ class StatusService(Service):
         copies = len(find_copies(machine.history, machine.users.by_name)) if machine.copies_users else 0
         return {
             "user_copies": copies,
-            "other_users_keys": machine.history.count(*below(USER_COPIES)) - copies,
+            "other_users_keys": machine.history.count(*prefix_range(USER_COPIES_PREFIX)) - copies,
         }
 
     def _answer_status(self, requests: list[ClientRequest], theirs: ConsensusStatus, now: int) -> None:
@@ -230,7 +230,7 @@ class MemberService(Service):
 
     def _answer(self, message: LeaderResult, now: int) -> None:  # noqa: ARG002
         for _, request in self._waiting.take(lambda wanted: wanted.id == message.id):
-            code, result = message.answer
+            code, result = message.response
             if code:
                 self._replica.refuse(request, from_wire(code, result))
             else:
@@ -253,7 +253,7 @@ class MemberService(Service):
         due = list(self._new.values())
         if now >= self._again_at:
             pending = self._waiting.keys()
-            due += [each for each in pending if each.question[0] != "change_members" and each not in due]
+            due += [each for each in pending if each.request[0] != "change_members" and each not in due]
             self._again_at = now + AGAIN_MS
         self._replica.send(*due)
         self._new.clear()

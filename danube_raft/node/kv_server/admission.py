@@ -44,14 +44,14 @@ from danube_raft.wire.client import CONSISTENCY, MIN_REVISION, OP, STALE
 from danube_raft.wire.commands import ANONYMOUS, command_of
 from danube_raft.wire.declarations import READ, WATCH, WRITE
 from danube_raft.wire.limits import REQUEST_BYTES
-from danube_raft.wire.local import HandingOver, HandOver, ReadIndex, ReadReady, Space
+from danube_raft.wire.local import DiskSpaceStatus, ReadIndex, ReadReady, TransferLeadership, TransferLeadershipReply
 from danube_raft.wire.operations import OPERATIONS
 
 ASK_MS = 20
 """Retry delay after a ReadIndex request that no leader confirmed."""
 LEAVE_MS = 500
 """Maximum time that a stopping node waits for its pending writes and for a new leader."""
-PLENTY = Space(low=False)
+PLENTY = DiskSpaceStatus(low=False)
 UNKNOWN = -1
 FIRST_ROUND = 1 << 40
 """First ReadIndex ID of this module. The IDs of `reads.py` start at 1."""
@@ -65,8 +65,8 @@ class Admission(Service):
     def __init__(self, replica: Replica) -> None:
         self.messages = {
             ReadReady: self._confirmed,
-            Space: self._space_changed,
-            HandingOver: self._handing_over,
+            DiskSpaceStatus: self._space_changed,
+            TransferLeadershipReply: self._handing_over,
         }
         self.caught_up = False
         self._replica = replica
@@ -79,7 +79,7 @@ class Admission(Service):
         self._open_at = NEVER
         self._space = PLENTY
         self._leave_by = NEVER
-        self._hand_over: HandingOver | None = None
+        self._hand_over: TransferLeadershipReply | None = None
 
     def start(self, now: int) -> None:
         self._open_at = now + self._replica.config.election_max_ms
@@ -160,7 +160,7 @@ class Admission(Service):
             self._ask_at = now + ASK_MS
         self.wake()
 
-    def _space_changed(self, space: Space, now: int) -> None:  # noqa: ARG002
+    def _space_changed(self, space: DiskSpaceStatus, now: int) -> None:  # noqa: ARG002
         self._space = space
         if space.read_only_index >= 0:
             # This node never stores anything after that index.
@@ -187,18 +187,18 @@ class Admission(Service):
         """Drive a graceful shutdown and return whether the process may exit. Call this after every iteration."""
         if self._leave_by == NEVER:
             self._leave_by = now + LEAVE_MS
-            self._replica.send(HandOver())
+            self._replica.send(TransferLeadership())
         if now >= self._leave_by:
             return True
         self.wake(self._leave_by)
         if self._hand_over is None or waiting_writes:
             return False
-        return not self._hand_over.begun or self._replica.role.leader_id not in (
+        return not self._hand_over.started or self._replica.role.leader_id not in (
             0,
             self._replica.identity.node_id,
         )
 
-    def _handing_over(self, reply: HandingOver, now: int) -> None:  # noqa: ARG002
+    def _handing_over(self, reply: TransferLeadershipReply, now: int) -> None:  # noqa: ARG002
         self._hand_over = reply
 
 

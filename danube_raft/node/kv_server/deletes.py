@@ -33,7 +33,7 @@ from danube_raft.node.kv_server.housekeeping import EXPIRE
 from danube_raft.node.kv_server.requests import ClientRequest
 from danube_raft.node.kv_server.service import Pace, Quota, Replica, Service, Waiting
 from danube_raft.node.kv_server.writes import WriteService
-from danube_raft.wire.byte_key import below
+from danube_raft.wire.byte_key import prefix_range
 from danube_raft.wire.client import ARGS, OP, REQUEST_ID, STATUS_OK
 from danube_raft.wire.commands import NO_SESSION, SERIAL, SESSION, Command
 from danube_raft.wire.limits import SESSION_SERIALS
@@ -155,7 +155,7 @@ class DeleteService(Service):
     def _size_of(self, request: ClientRequest) -> int:
         machine, fields = self._replica.machine, request.fields
         if fields[OP] == DELETE_PREFIX:
-            return machine.reserved.other_count(machine.history, *below(fields[ARGS]))
+            return machine.reserved.other_count(machine.history, *prefix_range(fields[ARGS]))
         if fields[OP] == "lease_revoke":
             lease = machine.leases.get(fields[ARGS])
             return 0 if lease is None else len(lease.keys)
@@ -221,7 +221,7 @@ class DeleteService(Service):
         pieces.update(machine)
         result = machine.sessions.kept(sender, serial) if serial else None
         is_seen = bool(serial) and machine.sessions.has_seen(sender, serial)
-        left = 0 if is_seen else machine.reserved.other_count(machine.history, *below(prefix))
+        left = 0 if is_seen else machine.reserved.other_count(machine.history, *prefix_range(prefix))
         if result is not None or (not serial and not left):
             self._answer(delete, pieces, result or (STATUS_OK, machine.revision, (0,)))
         elif delete.is_closing or 1 < pieces.next <= pieces.proposed:

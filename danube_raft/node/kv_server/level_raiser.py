@@ -21,7 +21,7 @@ from danube_raft.kv.machine import Machine
 from danube_raft.kv.reserved import is_level_held, own_count
 from danube_raft.node.kv_server.service import Replica, Service
 from danube_raft.node.kv_server.writes import WriteService
-from danube_raft.wire.arguments import HOLD_FEATURE_LEVEL, OWN
+from danube_raft.wire.arguments import HOLD_FEATURE_LEVEL_KEY, RESERVED_PREFIXES
 from danube_raft.wire.entry import unpack_configuration
 from danube_raft.wire.status import KvStatus
 
@@ -115,11 +115,11 @@ class LevelRaiser(Service):
 
     def _can_raise(self, level: int) -> bool:
         machine = self._replica.machine
-        if HOLD_FEATURE_LEVEL in machine.history.records:
+        if HOLD_FEATURE_LEVEL_KEY in machine.history.records:
             log.debug(
                 "the feature level stays at %d because the key %s exists",
                 machine.feature_level,
-                HOLD_FEATURE_LEVEL,
+                HOLD_FEATURE_LEVEL_KEY,
             )
             return False
         blocking_keys = own_count(machine.history) if machine.feature_level == 1 else 0
@@ -127,7 +127,7 @@ class LevelRaiser(Service):
             log.warning(
                 "the feature level stays at %d: level %d reserves %s for internal records, but %d user keys exist "
                 "there; move them",
-                machine.feature_level, level, " and ".join(OWN), blocking_keys,
+                machine.feature_level, level, " and ".join(RESERVED_PREFIXES), blocking_keys,
             )  # fmt: skip
         self._blocking_keys = blocking_keys
         return not blocking_keys

@@ -136,7 +136,7 @@ class SnapshotService(Service):
         self.messages = {
             local.LoadSnapshot: self._load,
             local.SnapshotInstalled: self._install,
-            local.WantSnapshot: self._wanted,
+            local.RequestSnapshot: self._wanted,
             local.CheckSnapshot: self._check,
             Chain: self._chain_read,
         }
@@ -217,7 +217,7 @@ class SnapshotService(Service):
         self._due_at = max(now, self._paused_until)
         self.wake(self._due_at)
 
-    def _wanted(self, want: local.WantSnapshot, now: int) -> None:
+    def _wanted(self, want: local.RequestSnapshot, now: int) -> None:
         """Take a snapshot that covers `want.index` for a follower without a state, unless one exists.
 
         If the snapshot in progress turns out to be too old, the next request triggers another.

@@ -18,7 +18,7 @@ import hmac
 
 from danube_raft.kv.accounts import Account
 from danube_raft.kv.users import LOGIN, Users, key_of_login
-from danube_raft.wire.credentials import NodeKeys, derive
+from danube_raft.wire.credentials import NodeKeys, derive_secret
 
 LABEL = "danube-raft tokens"
 VERIFIED_MAX = 10_000
@@ -30,7 +30,7 @@ class Tokens:
 
     def __init__(self, cluster_id: int, keys: NodeKeys | None) -> None:
         self._cluster_id = cluster_id
-        self._signing = [b""] if keys is None else [derive(key.secret, LABEL) for key in keys.cluster]
+        self._signing = [b""] if keys is None else [derive_secret(key.secret, LABEL) for key in keys.cluster]
         """The first key signs. During a rotation of the cluster key, both keys are accepted."""
         self._verified: dict[bytes, str] = {}
 

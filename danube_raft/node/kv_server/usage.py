@@ -19,7 +19,7 @@ from random import Random
 from typing import Any, Final, NamedTuple
 
 from danube_raft.node.handler import Envelope, behalf_of
-from danube_raft.wire.arguments import COUNTERS
+from danube_raft.wire.arguments import COUNTERS_PREFIX
 from danube_raft.wire.client import ARGS, OP, Request
 from danube_raft.wire.declarations import WATCH, WRITE
 from danube_raft.wire.operations import OPERATIONS, POLLS
@@ -106,7 +106,7 @@ def key_of(request: Request) -> str:
     elif op == "watch_range":
         key = request[ARGS] or ALL_KEYS
     elif op == "allocate_id":
-        key = COUNTERS + request[ARGS]
+        key = COUNTERS_PREFIX + request[ARGS]
     elif op in ("txn", "read_txn"):
         firsts = (first for step in (*request[ARGS + 1], *request[ARGS + 2]) for first in step[1:2])
         keys = (first for first in firsts if isinstance(first, str | bytes))

@@ -43,7 +43,7 @@ from danube_raft.wire import codec
 from danube_raft.wire.client import ARGS, OP, REQUEST_ID, STATUS_OK
 from danube_raft.wire.commands import NAME, NO_SESSION, Command, command_of, pack_batch
 from danube_raft.wire.entry import Entry
-from danube_raft.wire.limits import MAX_INTEGER, NEGATIVE_LEASES, REQUEST_MS
+from danube_raft.wire.limits import FIRST_NEGATIVE_LEASE, MAX_INTEGER, REQUEST_MS
 from danube_raft.wire.local import Propose, ProposeRejected
 from danube_raft.wire.status import KvStatus
 
@@ -339,7 +339,7 @@ def _page_of_leases(request: ClientRequest, rows: tuple[Any, ...]) -> tuple[Any,
     """
     if any(behalf_of(request.envelope)):
         return rows
-    end = next((end for end in (MAX_INTEGER, NEGATIVE_LEASES) if request.fields[ARGS] < end), None)
+    end = next((end for end in (MAX_INTEGER, FIRST_NEGATIVE_LEASE) if request.fields[ARGS] < end), None)
     return rows if end is None else tuple([row for row in rows if row[0] < end])
 
 

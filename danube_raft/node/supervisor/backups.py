@@ -180,7 +180,7 @@ class Backups:
 
     def _snapshot(self) -> SnapshotMeta:
         """Return a snapshot of this node that contains every write acknowledged so far."""
-        op, arguments = client.READ_NOTHING
+        op, arguments = client.EMPTY_READ
         self._ask(op, *arguments, consistency=client.LINEARIZABLE)
         until = time.monotonic() + self._config.snapshot_max_ms / 1_000
         index, found = self._ask("snapshot_take")

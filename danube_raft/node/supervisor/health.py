@@ -76,7 +76,7 @@ def _starting(view: NodeView) -> list[str]:
 
 def _refused_read(port: OwnPort, keys: NodeKeys | None) -> list[str]:
     """Return why the readiness read failed. An overloaded node counts as ready, because it is serving at capacity."""
-    op, arguments = client.READ_NOTHING
+    op, arguments = client.EMPTY_READ
     read = client.pack_request(op, 1, *arguments, timeout_ms=READ_MS, consistency=client.LINEARIZABLE)
     try:
         (reply,) = client.unpack_replies(port.ask(read, ANSWER_MS, keys))

@@ -278,7 +278,7 @@ class Supervisor:
     def _receive(self, child: Child, now: int) -> None:
         for message in drained(child.edge):
             if isinstance(message, ProgressReport):
-                child.view.progressed(now, message.doing)
+                child.view.progressed(now, message.activity)
             elif isinstance(message, StatusReport):
                 self._view.reported(child.view, cast("ProcessStatus", message.status), _wall_ms())
             elif isinstance(message, Ready):

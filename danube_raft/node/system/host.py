@@ -15,7 +15,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from danube_raft.wire.status import HostFacts
+from danube_raft.wire.status import HostDiagnostics
 
 CGROUPS = Path("/sys/fs/cgroup")
 
@@ -23,7 +23,7 @@ CGROUPS = Path("/sys/fs/cgroup")
 class Host(NamedTuple):
     """The kv-server's interface to the host."""
 
-    facts: Callable[[], HostFacts] = HostFacts
+    facts: Callable[[], HostDiagnostics] = HostDiagnostics
     address_of: Callable[[int], tuple[str, int]] = lambda _: ("", 0)
 
 
@@ -62,7 +62,7 @@ def _own_group() -> Path:
     return CGROUPS
 
 
-def facts() -> HostFacts:
+def facts() -> HostDiagnostics:
     """Return this process's clock and resource usage, for `diagnostics`."""
     limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
     try:

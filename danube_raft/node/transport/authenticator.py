@@ -30,7 +30,7 @@ from zmq.utils import z85
 
 from danube_raft.errors import Fatal
 from danube_raft.node.transport.loop import monotonic_ms
-from danube_raft.wire.credentials import JOINING, ClusterKey, NodeKeys, derive, public
+from danube_raft.wire.credentials import JOINING_LABEL, ClusterKey, NodeKeys, derive_secret, public_key
 
 HANDSHAKE_MS = 3_000
 """A connection that has not completed the handshake within this time is closed."""
@@ -65,7 +65,7 @@ def guard(port: zmq.Socket[bytes], keys: NodeKeys | None, label: str) -> None:
         # Fail closed: reject all connections if there is no authenticator.
         port.setsockopt(zmq.ZAP_ENFORCE_DOMAIN, 1)
         port.curve_server = True
-        port.curve_secretkey = derive(keys.cluster[0].secret, label)
+        port.curve_secretkey = derive_secret(keys.cluster[0].secret, label)
 
 
 def prove(socket: zmq.Socket[bytes], cluster: ClusterKey, label: str, own: bytes | None) -> None:
@@ -73,9 +73,9 @@ def prove(socket: zmq.Socket[bytes], cluster: ClusterKey, label: str, own: bytes
 
     If the secret key `own` is None, they show only possession of the cluster key.
     """
-    own = own or derive(cluster.secret, JOINING)
-    socket.curve_secretkey, socket.curve_publickey = own, public(own).encode()
-    socket.curve_serverkey = public(derive(cluster.secret, label)).encode()
+    own = own or derive_secret(cluster.secret, JOINING_LABEL)
+    socket.curve_secretkey, socket.curve_publickey = own, public_key(own).encode()
+    socket.curve_serverkey = public_key(derive_secret(cluster.secret, label)).encode()
 
 
 def connect(socket: zmq.Socket[bytes], address: str, keys: NodeKeys | None, label: str, own: bytes | None) -> list[str]:

@@ -27,7 +27,7 @@ from danube_raft.node.handler import (
 from danube_raft.node.transport.authenticator import connect, guard
 from danube_raft.node.transport.local_edge import FIRST_THREAD, attach, open_context
 from danube_raft.node.transport.loop import monotonic_ms
-from danube_raft.wire.credentials import CLIENT_PORT, NodeKeys
+from danube_raft.wire.credentials import CLIENT_PORT_LABEL, NodeKeys
 from danube_raft.wire.status import CLIENT_CONNECTIONS
 
 _MORE_FOLLOWS = int(zmq.NOBLOCK | zmq.SNDMORE)
@@ -148,7 +148,7 @@ class ClientPort:
         for_etcd: str = "",
     ) -> None:
         self.socket = context.socket(zmq.ROUTER)
-        guard(self.socket, keys, CLIENT_PORT)
+        guard(self.socket, keys, CLIENT_PORT_LABEL)
         self.socket.affinity = FIRST_THREAD
         self.socket.linger = LINGER_MS
         self.socket.setsockopt(zmq.MAXMSGSIZE, config.client_frame_max_bytes)
@@ -282,7 +282,7 @@ class OwnPort:
         try:
             with self._context.socket(zmq.DEALER) as socket:
                 socket.linger = 0
-                connect(socket, literal, keys, CLIENT_PORT, keys and keys.own)
+                connect(socket, literal, keys, CLIENT_PORT_LABEL, keys and keys.node_secret)
                 socket.send_multipart([on_behalf(EVERYBODY), b"", body] if as_admin else [body])
                 if socket.poll(timeout_ms):
                     answer: bytes = socket.recv_multipart()[-1]

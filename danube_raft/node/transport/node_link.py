@@ -34,7 +34,7 @@ from danube_raft.node.transport.batch_window import BatchWindow
 from danube_raft.node.transport.local_edge import open_context
 from danube_raft.wire import codec
 from danube_raft.wire.client import R_REQUEST_ID, R_RESULT, R_STATUS, TIMEOUT_MS, VERSION
-from danube_raft.wire.credentials import CLIENT_PORT, NodeKeys
+from danube_raft.wire.credentials import CLIENT_PORT_LABEL, NodeKeys
 from danube_raft.wire.limits import FRAME_BYTES, FRAME_REQUESTS, REQUEST_MS, WATCH_SILENCE_MS
 from danube_raft.wire.operations import POLLS
 
@@ -146,7 +146,7 @@ class NodeLink:
         self._socket.reconnect_ivl = RECONNECT_MS
         self._monitor = self._socket.get_monitor_socket(zmq.EVENT_DISCONNECTED)
         if keys is not None:
-            prove(self._socket, keys.cluster[0], CLIENT_PORT, keys.own)
+            prove(self._socket, keys.cluster[0], CLIENT_PORT_LABEL, keys.node_secret)
         self._socket.connect(address)
         self._numbers = itertools.count(1)
         self._waiting: dict[int, tuple[Done, float, bytes]] = {}

@@ -21,7 +21,7 @@ from danube_raft.node.transport.client_port import read_frames
 from danube_raft.node.transport.local_edge import FIRST_THREAD, end_context, open_context
 from danube_raft.node.transport.peers import PEER_FRAMES_MAX, reconnect, unpacked
 from danube_raft.wire import peer
-from danube_raft.wire.credentials import PEER_PORT, ClusterKey
+from danube_raft.wire.credentials import PEER_PORT_LABEL, ClusterKey
 from danube_raft.wire.status import PEER_MESSAGES_UNSENT
 
 QUESTIONS_MAX = 2
@@ -118,7 +118,7 @@ class Questions:
         names = []
         for cluster in self._cluster or (None,):
             if cluster is not None:
-                prove(self.socket, cluster, PEER_PORT, None)
+                prove(self.socket, cluster, PEER_PORT_LABEL, None)
             names.append(address.encode() + _SEPARATOR + str(next(_numbers)).encode())
             self.socket.setsockopt(zmq.CONNECT_ROUTING_ID, names[-1])
             self.socket.connect(f"tcp://{literal}")

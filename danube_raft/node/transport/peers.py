@@ -42,7 +42,7 @@ from danube_raft.node.transport.local_edge import (
 from danube_raft.node.transport.loop import Endpoint
 from danube_raft.wire import peer
 from danube_raft.wire.codec import Malformed
-from danube_raft.wire.credentials import PEER_PORT, NodeKeys
+from danube_raft.wire.credentials import PEER_PORT_LABEL, NodeKeys
 from danube_raft.wire.status import PEER_MESSAGES_UNSENT
 
 QUEUE_MESSAGES = 96
@@ -85,7 +85,7 @@ class _Dealer:
         self.socket.setsockopt(zmq.MAXMSGSIZE, frame_max_bytes)
         self.socket.setsockopt(zmq.IMMEDIATE, 1)
         reconnect(self.socket)
-        self._proof = keys, PEER_PORT, own
+        self._proof = keys, PEER_PORT_LABEL, own
         self._ends: list[str] = []
 
     def lead_to(self, literal: str) -> None:
@@ -127,7 +127,7 @@ class _Link:
         self.thread = thread
         self.literal = ""
         """The resolved address; empty until there is one."""
-        own = keys and keys.own
+        own = keys and keys.node_secret
         self.control = _Dealer(context, thread, keys, own)
         self.bulk = _Dealer(context, thread, keys, own)
         # ZeroMQ reports a retry whenever a connection is lost or refused. It documents a PAIR socket for these
@@ -314,7 +314,7 @@ class PeerPort:
     ) -> None:
         self.socket = context.socket(zmq.ROUTER)
         self._has_keys = keys is not None
-        guard(self.socket, keys, PEER_PORT)
+        guard(self.socket, keys, PEER_PORT_LABEL)
         self.socket.affinity = FIRST_THREAD
         self.socket.linger = 0
         self.socket.rcvhwm = RECEIVED_MAX
@@ -436,7 +436,7 @@ def forming_endpoints(config: Config, keys: NodeKeys | None = None) -> Iterator[
     endpoints: dict[str, Endpoint] = {}
     try:
         if keys is not None:
-            endpoints[AUTHENTICATOR] = Authenticator(context, counters, keys.joining.__contains__)
+            endpoints[AUTHENTICATOR] = Authenticator(context, counters, keys.joining_keys.__contains__)
         endpoints[PEERS] = PeerPort(context, config, counters, keys)
         for address in config.seed_nodes:
             if address != config.raft_address:

@@ -36,8 +36,8 @@ def admin(directory):
 
 def fits(user, nodes):
     """Whether the nodes are proven to that user, and know it as their admin."""
-    port = credentials.public(credentials.derive(nodes.secret, credentials.CLIENT_PORT))
-    return (z85.encode(user.port).decode(), credentials.public(user.secret)) == (
+    port = credentials.public_key(credentials.derive_secret(nodes.secret, credentials.CLIENT_PORT_LABEL))
+    return (z85.encode(user.port).decode(), credentials.public_key(user.secret)) == (
         port,
         z85.encode(nodes.admin).decode(),
     )
@@ -89,7 +89,7 @@ def test_a_users_file_follows_the_nodes(run, made):
     (user,) = admin(made)
     run("key", "next", "cluster.key")
     old, new = cluster(made)
-    with FakeNode(secrets=[old.secret], known=[credentials.public(user.secret)]) as node:
+    with FakeNode(secrets=[old.secret], known=[credentials.public_key(user.secret)]) as node:
         for nodes in ([old], [old, new], [new, old], [new]):
             node.down()
             node.secrets = [each.secret for each in nodes]
@@ -126,7 +126,7 @@ def test_show_tells_what_a_file_is_for_and_keeps_its_secrets(run, made):
     of_admin = run("--key-file", "admin.key", "key", "show", "--output", "json").json
     assert of_admin == run("key", "show", "admin.key", "--output", "json").json
     assert of_nodes["client_port"] == of_admin["client_port"]
-    assert of_nodes["admin"] == [of_admin["public_key"]] == [credentials.public(user.secret)]
+    assert of_nodes["admin"] == [of_admin["public_key"]] == [credentials.public_key(user.secret)]
     assert z85.encode(nodes.secret).decode() not in str(of_nodes)
     assert z85.encode(user.secret).decode() not in str(of_admin)
     assert run("key", "show", "admin.key", "--zmq").out.splitlines() == [
@@ -139,7 +139,7 @@ def test_show_tells_what_a_file_is_for_and_keeps_its_secrets(run, made):
 
 def test_every_command_takes_a_key(run, made, monkeypatch):
     (nodes,), (user,) = cluster(made), admin(made)
-    with FakeNode(secrets=[nodes.secret], known=[credentials.public(user.secret)]) as node:
+    with FakeNode(secrets=[nodes.secret], known=[credentials.public_key(user.secret)]) as node:
         at = ("--endpoints", node.endpoint)
         assert run("put", "/a", "1", *at, "--key-file", "admin.key").code == 0
         assert run("--key-file", "admin.key", "get", "/a", *at).out == "1\n"

@@ -18,7 +18,7 @@ from real_node import own_node
 from danube_raft import Key, MetadataStore, when
 from danube_raft.errors import NoLeader
 from danube_raft.offline.saved_snapshot import load_any
-from danube_raft.wire.byte_key import bytes_of
+from danube_raft.wire.byte_key import key_bytes
 from danube_raft_cli.restore import procedure
 from danube_raft_cli.restore.checkpoint import Checkpoint
 
@@ -278,7 +278,7 @@ def test_an_interrupted_restore_continues_after_its_revision_is_compacted(run, o
 def write_legacy_checkpoint(store, prefix, revision, names):
     """Write the file as release 0.3.0 did, with these keys of the revision."""
     records = [store.get(prefix + name, revision=revision) for name in names]
-    content = b"".join(msgpack.packb((bytes_of(each.key), each.raw, 0, each.mod_revision, False)) for each in records)
+    content = b"".join(msgpack.packb((key_bytes(each.key), each.raw, 0, each.mod_revision, False)) for each in records)
     path = Checkpoint(store.status()["cluster_id"], prefix.encode(), False, revision).path
     path.parent.mkdir(parents=True, exist_ok=True)
     path.write_bytes(content + hashlib.sha256(content).digest())
@@ -369,7 +369,7 @@ def test_a_snapshot_of_etcd_is_restored_and_exported(run, other, tmp_path):
     records = load_any(file).machine.history.records.values()
     exported = run("export", "--from", str(file)).json
     assert {base64.b64decode(each["key"]): base64.b64decode(each["value"]) for each in exported["kvs"]} == {
-        bytes_of(key): value for key, value, *_ in records
+        key_bytes(key): value for key, value, *_ in records
     }
     assert run("restore", "", "--from", str(file), "-y", "--endpoints", endpoint).code == 0
     expected = {key: (value, 0) for key, value, _, _, _, lease, _ in records if not lease}

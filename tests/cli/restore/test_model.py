@@ -19,7 +19,7 @@ from danube_raft import Key, MetadataStore, when
 from danube_raft.errors import Compacted
 from danube_raft.offline.recover import begin_cluster, read_snapshot
 from danube_raft.storage.recovered_dir import RecoveredDir
-from danube_raft.wire.byte_key import bytes_of
+from danube_raft.wire.byte_key import key_bytes
 from danube_raft_cli.restore import procedure
 
 SEEDS = int(os.environ.get("RESTORE_SEEDS", "8"))
@@ -39,7 +39,7 @@ class SavedBackup(NamedTuple):
 
 
 def contents_of(records):
-    return {bytes_of(record.key): (record.raw, record.lease) for record in records}
+    return {key_bytes(record.key): (record.raw, record.lease) for record in records}
 
 
 def keys_in(names):
@@ -212,7 +212,7 @@ class Scenario:
             assert revision < model.oldest
             return
         assert revision >= model.oldest, f"watch after revision {revision}; the oldest is {model.oldest}"
-        previous = model.states[revision].get(bytes_of(event.key))
+        previous = model.states[revision].get(key_bytes(event.key))
         assert (event.previous and event.previous.raw) == (previous and previous.value)
 
     def export(self):
@@ -277,7 +277,7 @@ class Scenario:
         assert self.store.revision(consistency="linearizable") == self.model.revision + len(changes)
         with self.store.watch("/", from_revision=self.model.revision + 1) as watch:
             for event in islice(watch, len(changes)):
-                key = bytes_of(event.key)
+                key = key_bytes(event.key)
                 self.model.write({key: changes.pop(key)})
 
     def _undo(self, revision):

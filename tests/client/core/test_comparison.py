@@ -34,7 +34,7 @@ def follow(driver, plan, between=lambda op: None):
             return end.value
         between(request.op)
         try:
-            answer = driver.do if wire.kind_of(request.op) == WRITE else driver.read
+            answer = driver.do if wire.operation_kind(request.op) == WRITE else driver.read
             fields = answer(request.op, *request.args)
         except Compacted as error:
             proceed = partial(plan.throw, error)

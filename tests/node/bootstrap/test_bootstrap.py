@@ -23,7 +23,7 @@ from danube_raft.wire.entry import (
     LEARNER,
     VOTER,
     Configuration,
-    Founding,
+    FoundingRecord,
     Member,
     pack_configuration,
     unpack_configuration,
@@ -414,7 +414,7 @@ def bind_to_own_plan(world, host, cluster_id):
     """Simulate a host that created its plan while the other hosts were unreachable."""
     members = sorted(Member(other.node_id, VOTER, other.address, other.config.client_address) for other in world.hosts)
     packed = pack_configuration(Configuration(tuple(members)))
-    host.ledger.promise(Founding(cluster_id, host.node_id, packed, 1))
+    host.ledger.promise(FoundingRecord(cluster_id, host.node_id, packed, 1))
 
 
 @pytest.mark.parametrize("seed", range(40))
@@ -593,7 +593,7 @@ def test_a_promise_is_given_once_repeated_and_never_to_another():
     node = forming(ledger)
     for _ in range(2):
         assert prepare(node, 20, peer.PrepareInit(77, GOOD, 1)) == peer.PrepareInitReply(True, "", 77)
-    assert ledger.founding() == Founding(77, 20, GOOD, 1)
+    assert ledger.founding() == FoundingRecord(77, 20, GOOD, 1)
     for message in (peer.PrepareInit(78, GOOD, 1), peer.PrepareInit(77, GOOD, 2)):
         reply = prepare(node, 20, message)
         assert not reply.promised
@@ -637,7 +637,7 @@ def asks(node, now):
 
 def test_an_answer_to_a_question_of_an_earlier_start_releases_nothing():
     ledger = MemoryLedger(10)
-    ledger.promise(Founding(77, 20, GOOD, 1))
+    ledger.promise(FoundingRecord(77, 20, GOOD, 1))
     chance = random.Random(1)
     earlier, later = (Forming(CONFIG, ledger, chance.randrange, lambda: 5) for _ in range(2))
     old, new = asks(earlier, 0), asks(later, 0)
@@ -659,7 +659,7 @@ def hears(node, nonce, cluster_id, *, initialised=False, node_id=20):
 @pytest.mark.parametrize("cluster_id", [0, 66])
 def test_an_initialiser_that_is_bound_to_nothing_or_something_else_releases_the_promise(cluster_id):
     ledger = MemoryLedger(10)
-    ledger.promise(Founding(77, 20, GOOD, 1))
+    ledger.promise(FoundingRecord(77, 20, GOOD, 1))
     node = Forming(CONFIG, ledger, random.Random(1).randrange, lambda: 5)
     hears(node, asks(node, 0), 77)
     assert not prepare(node, 20, peer.PrepareInit(78, GOOD, 1)).promised
@@ -675,7 +675,7 @@ def test_an_initialiser_that_is_bound_to_nothing_or_something_else_releases_the_
 
 def test_only_the_promised_cluster_is_joined_and_only_once_it_runs():
     ledger = MemoryLedger(10)
-    ledger.promise(Founding(77, 20, GOOD, 1))
+    ledger.promise(FoundingRecord(77, 20, GOOD, 1))
     node = Forming(CONFIG, ledger, random.Random(1).randrange, lambda: 5)
     for step, (cluster_id, initialised, node_id) in enumerate([(66, True, 30), (77, False, 20), (77, False, 30)]):
         hears(node, asks(node, 300 * step), cluster_id, initialised=initialised, node_id=node_id)
@@ -712,7 +712,7 @@ def test_promises_count_for_one_plan_and_one_member():
 
 
 def test_a_node_that_belongs_to_a_cluster_repeats_its_promise_and_gives_no_other():
-    founding = Founding(77, 20, GOOD, 1)
+    founding = FoundingRecord(77, 20, GOOD, 1)
     identity = Identity(10, 77, 3)
     message, header = peer.PrepareInit(77, GOOD, 1), peer.Header(0, 20, 10, 0, 0)
     assert answer_prepare_init(identity, founding, header, message) == peer.PrepareInitReply(True, "", 77)

@@ -217,12 +217,12 @@ def test_a_follower_whose_connection_to_the_leader_closes_soon_campaigns():
 
 def test_a_leader_that_stops_hands_over_to_a_member_that_replies():
     node = SteppedConsensus()
-    node.receive(KV, local.HandOver())
-    assert node.take(local.HandingOver) == [local.HandingOver(begun=False)]
+    node.receive(KV, local.TransferLeadership())
+    assert node.take(local.TransferLeadershipReply) == [local.TransferLeadershipReply(started=False)]
     node.lead()
     node.hear(3, peer.AppendReply(True, 2, 0, 0, True))
-    node.receive(KV, local.HandOver())
-    assert node.take(local.HandingOver) == [local.HandingOver(begun=True)]
+    node.receive(KV, local.TransferLeadership())
+    assert node.take(local.TransferLeadershipReply) == [local.TransferLeadershipReply(started=True)]
     assert [to for to, _ in node.to_peers(peer.TimeoutNow)] == [3]
 
 

@@ -6,14 +6,14 @@ from stepped_consensus import CLUSTER, FIRST, MEMBERS, SteppedConsensus, recover
 from danube_raft.errors import RemovedFromCluster
 from danube_raft.node.handler import QUESTIONS, FromPeer
 from danube_raft.wire import peer
-from danube_raft.wire.entry import Change, Configuration, pack_configuration
+from danube_raft.wire.entry import Configuration, MemberChangeRecord, pack_configuration
 
 
 def test_a_removed_node_that_starts_again_ends_although_it_does_not_know_what_is_committed():
     """Its log has the configuration that includes it, and no leader sends it the next configuration."""
     node = SteppedConsensus(recovered=recovered(last=9))
     one, two, three, _ = MEMBERS
-    removed = Change(1, "removed", two.node_id, two.raft_addr, "by an operator")
+    removed = MemberChangeRecord(1, "removed", two.node_id, two.raft_addr, "by an operator")
     members = pack_configuration(Configuration((one, three), (), (removed,)))
     info = peer.NodeInfo(1, CLUSTER, one.raft_addr, one.client_addr, (), True, 1, 1, members, 20)
     with pytest.raises(RemovedFromCluster, match=r"127\.0\.0\.1:2 \(node 2\) was removed"):
@@ -23,7 +23,7 @@ def test_a_removed_node_that_starts_again_ends_although_it_does_not_know_what_is
 def test_a_removed_node_may_belong_to_another_cluster():
     """It is still a seed of the other nodes, which does not indicate a problem with their cluster."""
     *members, gone = MEMBERS
-    removed = Change(1, "removed", gone.node_id, gone.raft_addr, "by an operator")
+    removed = MemberChangeRecord(1, "removed", gone.node_id, gone.raft_addr, "by an operator")
     configuration = pack_configuration(Configuration(tuple(members), (), (removed,)))
     node = SteppedConsensus(recovered=FIRST._replace(configurations=((1, configuration),)))
     node.lead()

@@ -151,8 +151,8 @@ def test_one_node_that_has_been_down_for_long_is_no_cause(leader):
 @pytest.mark.parametrize("succeeds", [True, False])
 def test_a_transfer_is_the_cause_only_if_it_succeeds(leader, succeeds):
     leader.hear(3, peer.AppendReply(True, 2, 0, 0, True))
-    leader.receive(KV, local.HandOver())
-    assert leader.take(local.HandingOver) == [local.HandingOver(True)]
+    leader.receive(KV, local.TransferLeadership())
+    assert leader.take(local.TransferLeadershipReply) == [local.TransferLeadershipReply(True)]
     if succeeds:
         leader.hear(3, peer.RequestVote(2, 2, transfer=True), term=3)
     else:

@@ -12,9 +12,9 @@ from danube_raft.wire.entry import (
     KIND_CONFIGURATION,
     NO_ORIGIN,
     VOTER,
-    Change,
     Configuration,
     Entry,
+    MemberChangeRecord,
     pack_configuration,
     unpack_configuration,
 )
@@ -101,7 +101,7 @@ def test_a_member_that_moves_twice_is_no_copy_of_itself(caplog):
 
 
 def without_node_4():
-    gone = Change(5, "removed", 4, MEMBERS[3].raft_addr, "by an operator")
+    gone = MemberChangeRecord(5, "removed", 4, MEMBERS[3].raft_addr, "by an operator")
     return pack_configuration(Configuration(MEMBERS[:3], (), (gone,)))
 
 

@@ -24,7 +24,7 @@ def change(node, action, address, *, learner=False):
             for other in (1, 3):
                 node.hear(other, peer.AppendReply(True, node.handler.report(node.now)["last_index"], 0, 0, True))
     reply = node.take(local.LeaderResult)[-1]
-    code, answer = reply.answer
+    code, answer = reply.response
     assert code == 0, answer
     assert answer["done"], answer
     return answer
@@ -52,7 +52,7 @@ def test_a_removed_node_that_still_sends_join_does_not_return():
     node.hear(1, peer.AppendReply(True, 2, 0, 0, True))
     node.receive(KV, local.LeaderRequest(1, ("change_members", "remove", MEMBERS[2].raft_addr, False, "", False)))
     (reply,) = node.take(local.LeaderResult)
-    assert reply.answer[0] == 0, reply
+    assert reply.response[0] == 0, reply
     node.hear(1, peer.AppendReply(True, 3, 0, 0, True))
     node.hear(1, peer.AppendReply(True, 4, 0, 0, True))
     node.wait(6_000)
@@ -73,7 +73,7 @@ def test_invited_node_that_falls_silent_is_still_reported():
 
     def add():
         node.receive(KV, local.LeaderRequest(1, ("change_members", "add", new.raft_addr)))
-        code, answer = node.take(local.LeaderResult)[-1].answer
+        code, answer = node.take(local.LeaderResult)[-1].response
         assert code == 0, answer
         return answer["node_id"]
 
@@ -171,7 +171,7 @@ def refusal(node, *question):
     """The reason why the leader rejects a change."""
     node.receive(KV, local.LeaderRequest(1, ("change_members", *question)))
     (reply,) = node.take(local.LeaderResult)
-    code, said = reply.answer
+    code, said = reply.response
     assert code
     return str(said)
 
@@ -216,7 +216,7 @@ def request_change(node, action, member, force=False):
     """Send one request to the leader. Returns the error code of its reply, or 0."""
     node.receive(KV, local.LeaderRequest(1, ("change_members", action, member, False, "", force)))
     (reply,) = node.take(local.LeaderResult)
-    return reply.answer[0]
+    return reply.response[0]
 
 
 def acknowledge_log(node, *followers):

@@ -19,7 +19,14 @@ from danube_raft.node.handler import KV, LINKS, PEERS, QUESTIONS, FromPeer, Peer
 from danube_raft.node.transport.authenticator import Authenticator
 from danube_raft.node.transport.peers import PeerPort
 from danube_raft.wire import local, peer
-from danube_raft.wire.credentials import CLIENT_PORT, JOINING, PEER_PORT, NodeKeys, derive, public
+from danube_raft.wire.credentials import (
+    CLIENT_PORT_LABEL,
+    JOINING_LABEL,
+    PEER_PORT_LABEL,
+    NodeKeys,
+    derive_secret,
+    public_key,
+)
 from danube_raft.wire.entry import (
     KIND_CONFIGURATION,
     NO_ORIGIN,
@@ -35,7 +42,7 @@ REFUSED_S = 0.5
 """Long enough for a connection on one machine."""
 
 SECRETS = {member.node_id: bytes([member.node_id]) * 32 for member in MEMBERS}
-KEYED = tuple(member._replace(key=public(SECRETS[member.node_id])) for member in MEMBERS)
+KEYED = tuple(member._replace(key=public_key(SECRETS[member.node_id])) for member in MEMBERS)
 HELLO = peer.GetNodeInfo(1)
 BEAT = peer.Heartbeat(0, 0, 0)
 
@@ -85,7 +92,7 @@ class Port:
         self._clients.append(client)
         client.linger = 0
         if secret is not None:
-            (keys or self._keys).prove(client, secret, PEER_PORT)
+            (keys or self._keys).prove(client, secret, PEER_PORT_LABEL)
         client.connect(f"tcp://{self._address}")
         return client
 
@@ -128,9 +135,9 @@ def test_strangers_and_users_get_no_connection(port, keys, tmp_path):
         port.connect(None),
         port.connect(secrets.token_bytes(32)),
         port.connect(keys.admin),
-        port.connect(derive(keys.cluster.secret, CLIENT_PORT)),
-        port.connect(derive(other.cluster.secret, JOINING)),
-        port.connect(derive(other.cluster.secret, JOINING), other),
+        port.connect(derive_secret(keys.cluster.secret, CLIENT_PORT_LABEL)),
+        port.connect(derive_secret(other.cluster.secret, JOINING_LABEL)),
+        port.connect(derive_secret(other.cluster.secret, JOINING_LABEL), other),
         port.connect(SECRETS[4]),
     ]
     for client in clients:
@@ -141,11 +148,11 @@ def test_strangers_and_users_get_no_connection(port, keys, tmp_path):
 
 
 def test_the_clusters_key_lets_ask_and_no_more(port, keys):
-    client = port.connect(derive(keys.cluster.secret, JOINING))
+    client = port.connect(derive_secret(keys.cluster.secret, JOINING_LABEL))
     port.send(client, 3, HELLO)
     port.pump(lambda: client.poll(0))
     _, info = peer.unpack(client.recv())
-    assert info.key == public(SECRETS[2])
+    assert info.key == public_key(SECRETS[2])
     port.send(client, 3, BEAT)
     port.pump(lambda: refused(port.node))
     assert refused(port.node) == 1
@@ -217,7 +224,7 @@ def answer(node, node_id, key, address):
 def joins(node, keys, address, replaces=(3,)):
     """Node 4 requests to join from this address. Returns whether the leader connects to it."""
     join = peer.Join(VOTER, address, "127.0.0.1:99", replaces, KEYED[3].key)
-    joining = public(derive(keys.cluster.secret, JOINING))
+    joining = public_key(derive_secret(keys.cluster.secret, JOINING_LABEL))
     node.receive(PEERS, FromPeer((b"p",), peer.Header(CLUSTER, 4, 2, 0, 1), join, joining))
     peers = [message for edge, message in node.sent if edge == LINKS and hasattr(message, "addresses")]
     return any(4 in dict(each.addresses) for each in peers)

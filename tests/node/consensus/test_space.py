@@ -82,7 +82,7 @@ def test_the_limit_is_a_setting_and_zero_is_none():
 
 
 def told(node):
-    return [message.low for edge, message in node.sent if edge == KV and isinstance(message, local.Space)]
+    return [message.low for edge, message in node.sent if edge == KV and isinstance(message, local.DiskSpaceStatus)]
 
 
 def handed_to(node):

@@ -160,19 +160,19 @@ def test_the_leader_sends_what_reaches_far_enough():
     assert [to for to, _ in read(node)] == [3]
     node.sent.clear()
     node.hear(1, peer.AskSnapshot(12))
-    assert node.take(local.WantSnapshot) == []
+    assert node.take(local.RequestSnapshot) == []
     assert [(to, message.index) for to, message in read(node)] == [(1, 15)]
 
 
 def test_it_has_one_made_where_there_is_none():
     node = level()
     node.hear(1, peer.AskSnapshot(18))
-    assert node.take(local.WantSnapshot) == [local.WantSnapshot(18)]
+    assert node.take(local.RequestSnapshot) == [local.RequestSnapshot(18)]
     assert 1 not in node.handler._snapshots._sender._transfers
     node.receive(KV, done(20))
     node.sent.clear()
     node.hear(1, peer.AskSnapshot(18))
-    assert node.take(local.WantSnapshot) == []
+    assert node.take(local.RequestSnapshot) == []
     node.wait(100)
     assert 1 in node.handler._snapshots._sender._transfers
 
@@ -197,7 +197,7 @@ def test_who_has_begun_with_it_gets_no_more():
 def test_a_follower_is_not_asked():
     node = led()
     node.hear(3, peer.AskSnapshot(12))
-    assert node.take(local.WantSnapshot) == []
+    assert node.take(local.RequestSnapshot) == []
 
 
 def diverged_node(**options):

@@ -24,7 +24,7 @@ from danube_raft.kv.permissions import Paths
 from danube_raft.node.handler import KV
 from danube_raft.node.system.logs import LINES_MAX, WINDOW_MS
 from danube_raft.wire import local, permissions
-from danube_raft.wire.client import kind_of, needs_serial, unpack_replies
+from danube_raft.wire.client import needs_serial, operation_kind, unpack_replies
 from danube_raft.wire.declarations import INTERNAL, WRITE
 from danube_raft.wire.entry import (
     KIND_CONFIGURATION,
@@ -36,7 +36,7 @@ from danube_raft.wire.entry import (
     pack_configuration,
 )
 from danube_raft.wire.operations import OPERATIONS
-from danube_raft.wire.permissions import Need
+from danube_raft.wire.permissions import RequiredPermission
 from danube_raft.wire.transactions import FIELDS, STEPS
 
 ANY, READ, WRITER, ADMINS = range(4)
@@ -103,7 +103,7 @@ def test_every_operation_is_for_those_who_may(node, op):
     for number, (kind, key) in enumerate(users.items(), 10):
         node.ask(op, number, *REQUESTS[op][0], key=key)
         is_refused = PermissionDenied.code in statuses(node, number)
-        if kind_of(op) == INTERNAL:
+        if operation_kind(op) == INTERNAL:
             assert statuses(node, number) == [errors.ProtocolVersion.code]
         else:
             assert is_refused == (kind < LEAST[op]), (op, kind)
@@ -116,7 +116,7 @@ def test_every_operation_is_for_those_who_may(node, op):
     assert statuses(node, 8) == statuses(node, 9) == [Unauthenticated.code]
 
 
-@pytest.mark.parametrize("op", [op for op in OPERATIONS if kind_of(op) in (WRITE, INTERNAL)])
+@pytest.mark.parametrize("op", [op for op in OPERATIONS if operation_kind(op) in (WRITE, INTERNAL)])
 def test_every_write_is_checked_again_where_it_is_applied(node, op):
     """A node that has not applied a revocation, or does not check, still proposes the write."""
     for kind, key in add_all(node).items():
@@ -266,7 +266,7 @@ def test_a_nearly_full_disk_tells_nothing_about_a_key_that_a_user_may_not_read(n
     """A put with a TTL needs no space if it only renews the key, so its rejection depends on the stored value."""
     key = node.add("nobody")
     node.write("put_with_ttl", "/secret", b"value", 60_000)
-    node.hear(local.Space(low=True))
+    node.hear(local.DiskSpaceStatus(low=True))
     for number, guess in enumerate((b"value", b"other"), 1):
         node.ask("put_with_ttl", number, "/secret", guess, 60_000, key=key)
         assert statuses(node, number) == [PermissionDenied.code]
@@ -333,7 +333,7 @@ def test_whoami_and_status_tell_a_user_what_concerns_it(node):
     node.ask("whoami", 2, key=ADMIN)
     assert node.replies(1)[0][2] == {
         "user": "viewer", "holder": "host", "admin": False, "read": ("/topics",), "write": (),
-        "client_port": NODE_KEYS.client_ports,
+        "client_port": NODE_KEYS.client_port_keys,
     }  # fmt: skip
     assert node.replies(2)[0][2]["admin"] is True
     for number, sender in ((3, key), (4, ADMIN)):
@@ -528,7 +528,7 @@ def test_no_key_outside_the_rights_is_in_any_byte_of_any_answer(paths, steps):
         told = b"".join(bodies)
         names = {name for body in bodies for reply in unpack_replies(body) for name in texts(reply)}
         for key in KEYS:
-            if not covered.cover(Need(permissions.READ, key)):
+            if not covered.cover(RequiredPermission(permissions.READ, key)):
                 assert value_of(key) not in told, (op, args, key)
                 # A key in a rejection is one that the user supplied.
                 assert key not in names, (op, args, key)

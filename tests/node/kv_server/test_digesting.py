@@ -454,12 +454,12 @@ def test_the_leader_makes_one_that_a_follower_needs(tmp_path):
     node = serving(tmp_path)
     node.commit(*puts(2, 11))
     node.make()
-    node.hear(local.WantSnapshot(11))
+    node.hear(local.RequestSnapshot(11))
     assert node.take(local.GetChain) == [], "there is one"
-    node.hear(local.WantSnapshot(13))
+    node.hear(local.RequestSnapshot(13))
     assert node.take(local.GetChain) == [], "nor can there be one yet"
     node.commit(*puts(12, 13))
-    node.hear(local.WantSnapshot(13))
+    node.hear(local.RequestSnapshot(13))
     assert node.take(local.GetChain) == [local.GetChain(13)]
 
 

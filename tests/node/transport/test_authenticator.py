@@ -23,7 +23,7 @@ from danube_raft.node.transport.authenticator import (
     check_library,
 )
 from danube_raft.node.transport.client_port import ClientPort
-from danube_raft.wire.credentials import NodeKeys, public
+from danube_raft.wire.credentials import NodeKeys, public_key
 
 WAIT_MS = 5_000
 REFUSED_MS = 300
@@ -99,11 +99,11 @@ def guarded(keys):
 
 def test_each_request_names_the_key_of_its_connection(guarded, keys):
     one, other = secrets.token_bytes(32), secrets.token_bytes(32)
-    guarded.known = {public(one), public(other)}
+    guarded.known = {public_key(one), public_key(other)}
     for secret in (one, other):
         guarded.connect(keys, secret)
         request = guarded.received()
-        assert (request.body, request.key) == (b"request", public(secret))
+        assert (request.body, request.key) == (b"request", public_key(secret))
 
 
 def test_without_keys_a_client_that_returns_with_its_routing_id_gets_answers():
@@ -118,7 +118,7 @@ def test_without_keys_a_client_that_returns_with_its_routing_id_gets_answers():
 
 def test_with_keys_nobody_takes_over_the_answers_to_another_client(guarded, keys):
     one, other = secrets.token_bytes(32), secrets.token_bytes(32)
-    guarded.known = {public(one), public(other)}
+    guarded.known = {public_key(one), public_key(other)}
     client = guarded.connect(keys, one, b"broker")
     request = guarded.received()
     thief = guarded.connect(keys, other, b"broker")
@@ -130,7 +130,7 @@ def test_with_keys_nobody_takes_over_the_answers_to_another_client(guarded, keys
 
 def test_nobody_else_gets_in(guarded, keys, tmp_path):
     known = secrets.token_bytes(32)
-    guarded.known = {public(known)}
+    guarded.known = {public_key(known)}
     guarded.connect(keys, secrets.token_bytes(32))
     assert guarded.received(REFUSED_MS) is None
     assert guarded.counters["connections_refused"] == 1
@@ -154,12 +154,12 @@ def test_the_log_names_what_passes_by_itself(keys, caplog, refusal, passes):
 def test_a_full_port_lets_in_only_those_that_it_trusts(keys):
     user, admin = secrets.token_bytes(32), secrets.token_bytes(32)
     with closing(GuardedPort(keys, connections_max=1)) as guarded:
-        guarded.known, guarded.trusted = {public(user)}, {public(admin)}
+        guarded.known, guarded.trusted = {public_key(user)}, {public_key(admin)}
         guarded.connect(keys, user)
         assert guarded.received(REFUSED_MS) is None
         guarded.connect(keys, admin)
         request = guarded.received()
-        assert request.key == public(admin)
+        assert request.key == public_key(admin)
 
 
 def test_without_keys_the_port_is_open_until_it_is_full():

@@ -17,7 +17,7 @@ from danube_raft.node.transport.peer_probe import ask_seeds
 from danube_raft.node.transport.peers import forming_endpoints
 from danube_raft.wire import peer
 from danube_raft.wire.credentials import ClusterKey, NodeKeys
-from danube_raft.wire.entry import Founding
+from danube_raft.wire.entry import FoundingRecord
 
 WAIT_S = 20.0
 HEADER = peer.Header(0, 1, 0, 0, 0)
@@ -115,7 +115,7 @@ def test_a_stop_ends_the_wait_at_once_and_a_promise_binds_the_next_start(tmp_pat
     waiting.end(stop=True)
     assert (waiting.result, waiting.found) == (False, (0, None))
     with held_data_dir(one, inheritable=False) as data_dir:
-        data_dir.promise(Founding(77, 5, b"\x93\x90\x90\x90", 1))
+        data_dir.promise(FoundingRecord(77, 5, b"\x93\x90\x90\x90", 1))
         alone = replace(one, seed_nodes=())
         with pytest.raises(ConfigInvalid, match="has already agreed to join cluster 77: start it with its seed_nodes"):
             belongs(alone, data_dir, ())

@@ -8,14 +8,14 @@ from operator import itemgetter
 
 from danube_raft.kv.history import History
 from danube_raft.kv.record import KEY, MOD_REVISION, VALUE
-from danube_raft.wire.byte_key import begins, bytes_of
+from danube_raft.wire.byte_key import has_prefix, key_bytes
 
 _mod_revision = itemgetter(MOD_REVISION)
 
 
 def _as_clients_see(event):
     """A counter's mark is stored with an empty value, and must be served as JSON."""
-    is_mark = event[VALUE] == b"" and begins(event[KEY], "/danube-raft/counters/")
+    is_mark = event[VALUE] == b"" and has_prefix(event[KEY], "/danube-raft/counters/")
     return (event[KEY], b"{}", *event[2:]) if is_mark else event
 
 
@@ -62,8 +62,8 @@ class Archive:
 
     def keys(self, prefix, revision):
         """The sorted keys that existed under `prefix` at a revision."""
-        found = [key for key in self._chains if begins(key, prefix) and self.at(key, revision) is not None]
-        return sorted(found, key=bytes_of)
+        found = [key for key in self._chains if has_prefix(key, prefix) and self.at(key, revision) is not None]
+        return sorted(found, key=key_bytes)
 
     def since(self, revision):
         """All events at or above `revision`."""

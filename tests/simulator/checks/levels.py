@@ -13,7 +13,7 @@ import re
 from collections import defaultdict
 from pathlib import Path
 
-from danube_raft.wire.byte_key import begins
+from danube_raft.wire.byte_key import has_prefix
 from danube_raft.wire.commands import ARGUMENTS, NAME, unpack_batch
 from danube_raft.wire.entry import KIND_BATCH
 from tests.simulator.checks.facts import Violation
@@ -87,7 +87,7 @@ def _is_known(command, commands, steps):
 
 def _is_free(name, *arguments):
     """Whether the command writes no reserved key."""
-    return name not in WRITES_KEY or not begins(arguments[0], RESERVED)
+    return name not in WRITES_KEY or not has_prefix(arguments[0], RESERVED)
 
 
 def _is_old(value):

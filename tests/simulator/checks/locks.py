@@ -15,7 +15,7 @@ fencing token.
 from collections import Counter, defaultdict
 
 from danube_raft.kv.record import CREATE_REVISION, KEY, MOD_REVISION, VALUE, VERSION
-from danube_raft.wire.byte_key import begins
+from danube_raft.wire.byte_key import has_prefix
 from tests.simulator.brokers import FENCED, LOCKS
 from tests.simulator.checks.facts import Violation
 from tests.simulator.history import OK
@@ -24,14 +24,14 @@ from tests.simulator.history import OK
 def check_locks(operations, archive):
     """`archive` is the history of the whole committed log."""
     requests = [each for each in operations if each.kind == "lock"]
-    changes = [event for event in archive.events if begins(event[KEY], (LOCKS, FENCED))]
+    changes = [event for event in archive.events if has_prefix(event[KEY], (LOCKS, FENCED))]
     _check_requests(requests, changes)
     answers = sorted((each for each in requests if each.outcome == OK), key=lambda each: each.revision)
     queues = defaultdict(list)
     for event in changes:
         while answers and answers[0].revision < event[MOD_REVISION]:
             _check_answer(answers.pop(0), queues)
-        if begins(event[KEY], LOCKS):
+        if has_prefix(event[KEY], LOCKS):
             _change(queues[event[KEY].rpartition("/")[0]], event)
         else:
             _check_writer(event, queues[event[KEY].replace(FENCED, LOCKS)])
@@ -43,7 +43,7 @@ def _check_requests(requests, changes):
     sent = Counter()
     for request in requests:
         sent[f"{request.args[0]}/{request.args[1]}"] += request.attempts
-    made = Counter(event[KEY] for event in changes if begins(event[KEY], LOCKS) and event[VERSION] == 1)
+    made = Counter(event[KEY] for event in changes if has_prefix(event[KEY], LOCKS) and event[VERSION] == 1)
     for key, times in made.items():
         if times > sent[key]:
             raise Violation(f"{key} entered the queue {times} times, for {sent[key]} requests")

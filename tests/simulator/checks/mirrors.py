@@ -6,7 +6,7 @@ successor.
 """
 
 from danube_raft.kv.record import KEY, MOD_REVISION, VALUE
-from danube_raft.wire.byte_key import begins
+from danube_raft.wire.byte_key import has_prefix
 from tests.simulator.checks.facts import Violation
 from tests.simulator.keepers import FENCED
 
@@ -20,7 +20,7 @@ def check_mirrors(keepers, archive):
             last = _check_states(seen, archive, last)
     tokens = {}
     for event in archive.events:
-        if begins(event[KEY], FENCED):
+        if has_prefix(event[KEY], FENCED):
             token = int(event[VALUE] or b"0")
             if token < tokens.get(event[KEY], 0):
                 raise Violation(f"a former holder has written: {event}, after token {tokens[event[KEY]]}")

@@ -17,8 +17,8 @@ removals.py checks deletes, and mirrors.py checks the keepers' writes.
 from collections import Counter
 
 from danube_raft.kv.record import KEY, MOD_REVISION, VALUE
-from danube_raft.wire.arguments import COUNTERS, OWN, USER_COPIES
-from danube_raft.wire.byte_key import begins
+from danube_raft.wire.arguments import COUNTERS_PREFIX, RESERVED_PREFIXES, USER_COPIES_PREFIX
+from danube_raft.wire.byte_key import has_prefix
 from tests.simulator.checks.facts import Violation
 from tests.simulator.history import OK, REJECTED
 from tests.simulator.holders import USER
@@ -26,7 +26,14 @@ from tests.simulator.keepers import KEPT
 from tests.simulator.logins import GUARDED, USERS
 from tests.simulator.pioneers import INNER
 
-NOT_WRITTEN = (*OWN, COUNTERS, *(USER_COPIES + name for name in (USER, *USERS)), KEPT, INNER, GUARDED)
+NOT_WRITTEN = (
+    *RESERVED_PREFIXES,
+    COUNTERS_PREFIX,
+    *(USER_COPIES_PREFIX + name for name in (USER, *USERS)),
+    KEPT,
+    INNER,
+    GUARDED,
+)
 """Keys that the store or the keepers write, and keys that only transactions.py or logins.py checks."""
 _VALUE_AT = {"put": 1, "put_with_ttl": 1, "compare_and_swap": 2}
 
@@ -35,7 +42,7 @@ def check_once(operations, events):
     """`events` are all changes of the store, in order of revision."""
     written = {}
     for event in events:
-        if event[VALUE] is not None and not begins(event[KEY], NOT_WRITTEN):
+        if event[VALUE] is not None and not has_prefix(event[KEY], NOT_WRITTEN):
             written.setdefault((event[KEY], event[VALUE]), []).append(event[MOD_REVISION])
     most = Counter()
     for operation in operations:
@@ -80,7 +87,9 @@ def _check(operation, revisions):
 
 def _check_counters(operations, events):
     """Each allocation that took effect advanced its counter exactly once."""
-    moves = Counter(event[KEY].removeprefix(COUNTERS) for event in events if begins(event[KEY], COUNTERS))
+    moves = Counter(
+        event[KEY].removeprefix(COUNTERS_PREFIX) for event in events if has_prefix(event[KEY], COUNTERS_PREFIX)
+    )
     least = Counter()
     most = Counter()
     for operation in operations:

@@ -4,7 +4,7 @@ Keys with a TTL are excluded because they expire without a client operation; ttl
 the keys that transactions write.
 """
 
-from danube_raft.wire.byte_key import begins, bytes_of
+from danube_raft.wire.byte_key import has_prefix, key_bytes
 from danube_raft.wire.client import LINEARIZABLE
 from tests.simulator.brokers import SHARED
 from tests.simulator.checks.facts import Violation
@@ -32,7 +32,7 @@ _EVENTS = {"put": PUT, "get": GET, "compare_and_swap": CAS, "delete": DELETE}
 
 
 def _is_register(key):
-    return not begins(key, ("/ttl/", SHARED, NEW))
+    return not has_prefix(key, ("/ttl/", SHARED, NEW))
 
 
 def _events(operation, keys):
@@ -75,7 +75,7 @@ def _paged(page, covered):
     records, following = page.result[:2]
     if following is None:
         return covered
-    last, reverse = bytes_of(records[-1][0]), page.args[-1]
+    last, reverse = key_bytes(records[-1][0]), page.args[-1]
     return [key for key in covered if (key.encode() >= last if reverse else key.encode() <= last)]
 
 

@@ -10,15 +10,15 @@
 """
 
 from danube_raft.kv.record import KEY, LEASE, MOD_REVISION, VALUE
-from danube_raft.wire.arguments import USER_COPIES, USERS
-from danube_raft.wire.byte_key import begins, bytes_of
+from danube_raft.wire.arguments import USER_COPIES_PREFIX, USERS_PREFIX
+from danube_raft.wire.byte_key import has_prefix, key_bytes
 from tests.simulator.checks.facts import Violation
 from tests.simulator.history import OK, REJECTED
 from tests.simulator.holders import USER
 from tests.simulator.keepers import KEPT
 from tests.simulator.logins import USERS as LOGIN_USERS
 
-USER_KEYS = {prefix + name for prefix in (USERS, USER_COPIES) for name in (USER, *LOGIN_USERS)}
+USER_KEYS = {prefix + name for prefix in (USERS_PREFIX, USER_COPIES_PREFIX) for name in (USER, *LOGIN_USERS)}
 """The records and copies that the operator of logins.py deletes."""
 
 
@@ -68,20 +68,20 @@ def _explains(delete, key):
         return False
     if delete.kind == "txn":
         return any(_covers(key, *step) for step in _deletes(delete))
-    return delete.key == key or (delete.kind == "delete_prefix" and begins(key, delete.key))
+    return delete.key == key or (delete.kind == "delete_prefix" and has_prefix(key, delete.key))
 
 
 def _covers(key, name, first, *rest):
     """Whether this step of a transaction deletes the key."""
     if name == "delete":
         return key == first
-    return bytes_of(first) <= bytes_of(key) < bytes_of(rest[0])
+    return key_bytes(first) <= key_bytes(key) < key_bytes(rest[0])
 
 
 def _check_cause(event, unknown, archive, unexplained):
     """Events arrive in revision order. `unexplained` counts the earlier unexplained removals of each key."""
     before = archive.previous(event)
-    if before is None or before[LEASE] or begins(event[KEY], KEPT) or event[KEY] in USER_KEYS:
+    if before is None or before[LEASE] or has_prefix(event[KEY], KEPT) or event[KEY] in USER_KEYS:
         return
     key, revision = event[KEY], event[MOD_REVISION]
     times = unexplained[key] = unexplained.get(key, 0) + 1

@@ -9,8 +9,8 @@ from itertools import groupby
 from operator import itemgetter
 
 from danube_raft.kv.record import KEY, MOD_REVISION, VALUE
-from danube_raft.wire.arguments import OWN, USER_COPIES
-from danube_raft.wire.byte_key import begins
+from danube_raft.wire.arguments import RESERVED_PREFIXES, USER_COPIES_PREFIX
+from danube_raft.wire.byte_key import has_prefix
 from tests.simulator.checks.facts import Violation
 
 FIRST = 1
@@ -25,7 +25,7 @@ def check_revisions(archive, transactions=()):
             raise Violation(f"revisions with a gap: {revision} comes after {last}")
         keys = [event[KEY] for event in events]
         writes = [event for event in events if event[VALUE] is not None]
-        own = sum(begins(key, (*OWN, USER_COPIES)) for key in keys)
+        own = sum(has_prefix(key, (*RESERVED_PREFIXES, USER_COPIES_PREFIX)) for key in keys)
         mixed = writes and len(events) - own > 1 and revision not in transactions
         if len(events) > 1 and (mixed or len(set(keys)) < len(keys)):
             raise Violation(f"a revision of more than one command: {events}")

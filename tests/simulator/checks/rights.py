@@ -8,14 +8,14 @@ permission. All replicas equal the replay (replay.py), so the result holds for e
 import json
 
 from danube_raft.kv.record import KEY, VALUE
-from danube_raft.wire.arguments import USER_COPIES, USERS
-from danube_raft.wire.byte_key import begins
+from danube_raft.wire.arguments import USER_COPIES_PREFIX, USERS_PREFIX
+from danube_raft.wire.byte_key import has_prefix
 from danube_raft.wire.commands import ARGUMENTS, NAME, SESSION, unpack_batch
 from danube_raft.wire.entry import KIND_BATCH
 from tests.simulator.checks.facts import Violation
 from tests.simulator.holders import HELD, USER
 
-RECORDS = (USERS + USER, USER_COPIES + USER)
+RECORDS = (USERS_PREFIX + USER, USER_COPIES_PREFIX + USER)
 """The user's record and its copy. At feature level 1, only the copy exists."""
 
 
@@ -28,11 +28,11 @@ def check_rights(committed, events):
         name, value = event[KEY], event[VALUE]
         if name in RECORDS:
             if value is None:
-                assert name.startswith(USER_COPIES), "the user stays"
+                assert name.startswith(USER_COPIES_PREFIX), "the user stays"
                 continue
             user = json.loads(value)
             keys = user["keys"] if user["write"] else {}
-        elif begins(name, HELD):
+        elif has_prefix(name, HELD):
             assert value is not None, "nobody deletes it"
             allowed = keys.get(name.removeprefix(HELD))
             if senders[value] != allowed:
@@ -46,7 +46,7 @@ def _senders(committed):
     found = {}
     for entry in committed:
         for command in unpack_batch(entry.payload) if entry.kind == KIND_BATCH else ():
-            if command is not None and command[NAME] == "put" and begins(command[ARGUMENTS], HELD):
+            if command is not None and command[NAME] == "put" and has_prefix(command[ARGUMENTS], HELD):
                 session = command[SESSION]
                 found[command[ARGUMENTS + 1]] = session[0] if type(session) is tuple else ""
     return found

@@ -16,8 +16,8 @@ import operator
 from collections import deque
 
 from danube_raft.kv.record import CREATE_REVISION, KEY, LEASE, MOD_REVISION, VALUE, VERSION, without_value
-from danube_raft.wire.arguments import COUNTERS, OWN
-from danube_raft.wire.byte_key import begins, bytes_of
+from danube_raft.wire.arguments import COUNTERS_PREFIX, RESERVED_PREFIXES
+from danube_raft.wire.byte_key import has_prefix, key_bytes
 from tests.simulator.checks.facts import Violation
 from tests.simulator.history import OK, REJECTED
 
@@ -95,7 +95,11 @@ class _Branch:
         if not self._changes:
             return False
         events = self._archive.of(self._revision)
-        found = {event[KEY]: (event[VALUE], event[LEASE]) for event in events if not begins(event[KEY], OWN)}
+        found = {
+            event[KEY]: (event[VALUE], event[LEASE])
+            for event in events
+            if not has_prefix(event[KEY], RESERVED_PREFIXES)
+        }
         if found != self._changes:
             raise Violation(f"revision {self._revision} is {found} instead of {self._changes}: {self._operation}")
         return True
@@ -135,7 +139,9 @@ class _Branch:
     def _within(keys, start, end):
         """The keys in [start, end)."""
         return [
-            key for key in keys if bytes_of(start) <= bytes_of(key) and (end is None or bytes_of(key) < bytes_of(end))
+            key
+            for key in keys
+            if key_bytes(start) <= key_bytes(key) and (end is None or key_bytes(key) < key_bytes(end))
         ]
 
     def _present(self, key):
@@ -160,9 +166,9 @@ class _Branch:
         return len(keys), tuple([self._archive.at(key, self._before) for key in keys]) if prev else None
 
     def _allocate_id(self, counter, count):
-        old = self._present(COUNTERS + counter)
+        old = self._present(COUNTERS_PREFIX + counter)
         last = 0 if old is None else int(old[VALUE] or 0)
-        self._changes[COUNTERS + counter] = (b"%d" % (last + count), 0)
+        self._changes[COUNTERS_PREFIX + counter] = (b"%d" % (last + count), 0)
         return (last + 1,)
 
     def _get(self, key):
@@ -172,10 +178,10 @@ class _Branch:
         self, prefix, limit=None, keys_only=False, start="", end=None, _revision=None, order="key", descending=False, *rest,
     ):  # fmt: skip
         keys = {*self._archive.keys(prefix, self._before), *self._changes}
-        keys = self._within([key for key in keys if begins(key, prefix)], start, end)
-        found = [record for record in map(self._present, sorted(keys, key=bytes_of)) if record is not None]
+        keys = self._within([key for key in keys if has_prefix(key, prefix)], start, end)
+        found = [record for record in map(self._present, sorted(keys, key=key_bytes)) if record is not None]
         place = {**_FIELDS, "key": KEY}[order]
-        found.sort(key=lambda record: bytes_of(record[KEY]) if place == KEY else record[place], reverse=descending)
+        found.sort(key=lambda record: key_bytes(record[KEY]) if place == KEY else record[place], reverse=descending)
         shown = tuple([without_value(record) if keys_only else record for record in found[:limit]])
         more = len(shown) < len(found)
         return (shown, more, len(found)) if rest else (shown, more)

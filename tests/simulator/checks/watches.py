@@ -15,7 +15,7 @@ watch fails with `Compacted` instead of going silent.
 
 from danube_raft.client.record import DELETE, PUT
 from danube_raft.kv.record import KEY, MOD_REVISION, VALUE, without_value
-from danube_raft.wire.byte_key import begins
+from danube_raft.wire.byte_key import has_prefix
 from tests.simulator.checks.facts import HandedOut, Marked, Violation
 
 
@@ -47,7 +47,7 @@ class WatchOrder:
 
 def _wanted(watch, key, kind):
     options = watch.options
-    return begins(key, options.prefixes) and (options.puts if kind == PUT else options.deletes)
+    return has_prefix(key, options.prefixes) and (options.puts if kind == PUT else options.deletes)
 
 
 def _plain(record):

@@ -33,7 +33,7 @@ from danube_raft.node.etcd.service import (
     status_of,
 )
 from danube_raft.node.transport.node_link import Reply
-from danube_raft.wire.arguments import ACCESSES, FULL_ACCESS, MAX_NAME_BYTES, SECRET_BYTES
+from danube_raft.wire.arguments import ACCESS_TYPES, FULL_ACCESS, MAX_NAME_BYTES, SECRET_BYTES
 from danube_raft.wire.client import LINEARIZABLE, R_RESULT, UNCONFIRMED_LEVEL
 from danube_raft.wire.passwords import PASSWORD_BYTES
 
@@ -143,7 +143,7 @@ async def _role_get(request: Any, client: Client) -> Any:
         raise refused(*_NO_ROLE)
     answer = messages.AuthRoleGetResponse()
     for key, end, access in (_EVERY_KEY,) if request.role == accounts.ROOT else reply[R_RESULT][request.role]:
-        answer.perm.add(permType=ACCESSES.index(access), key=key, range_end=end)
+        answer.perm.add(permType=ACCESS_TYPES.index(access), key=key, range_end=end)
     return answered(answer, reply)
 
 
@@ -160,9 +160,9 @@ async def _role_delete(request: Any, client: Client) -> Any:
 async def _role_grant(request: Any, client: Client) -> Any:
     perm = request.perm
     await _require(client, request.HasField("perm"), (Status.INVALID_ARGUMENT, "permission not given"))
-    await _require(client, 0 <= perm.permType < len(ACCESSES), (Status.INVALID_ARGUMENT, "unknown permType"))
+    await _require(client, 0 <= perm.permType < len(ACCESS_TYPES), (Status.INVALID_ARGUMENT, "unknown permType"))
     await _require(client, request.name, _NO_ROLE)
-    permission = perm.key, perm.range_end, ACCESSES[perm.permType]
+    permission = perm.key, perm.range_end, ACCESS_TYPES[perm.permType]
     return _done(await _change(client, "role_grant", request.name, *permission))
 
 

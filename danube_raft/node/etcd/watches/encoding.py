@@ -17,7 +17,7 @@ from typing import Any, Final, TypeVar
 from danube_raft.kv.events import WireEvent, event_bytes, revision_of
 from danube_raft.node.etcd import messages
 from danube_raft.node.etcd.records import fill
-from danube_raft.wire.byte_key import bytes_of
+from danube_raft.wire.byte_key import key_bytes
 from danube_raft.wire.client import DELETE_EVENT
 
 T = TypeVar("T")
@@ -74,7 +74,7 @@ def events_part(events: Sequence[WireEvent], bare_revision: int) -> bytes:
         made = response.events.add()
         if kind == DELETE_EVENT:
             made.type = kind
-            made.kv.key, made.kv.mod_revision = bytes_of(record[0]), record[3]
+            made.kv.key, made.kv.mod_revision = key_bytes(record[0]), record[3]
         else:
             fill(made.kv, record)
         if previous is not None and revision_of(event) != bare_revision:

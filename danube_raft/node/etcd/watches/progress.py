@@ -22,7 +22,7 @@ from typing import Final
 from danube_raft.node.etcd.watches.range_watch import RangeWatch, WatchOwner
 from danube_raft.node.transport.node_link import NodeLink, Reply
 from danube_raft.wire.client import R_RESULT, R_REVISION, R_STATUS
-from danube_raft.wire.limits import MAX_POSITIONS
+from danube_raft.wire.limits import MAX_WATCH_POSITIONS
 
 REQUESTS_MAX: Final = 1_000
 """Progress requests of one call that wait for a query. Further requests share their responses."""
@@ -53,8 +53,8 @@ class _Query:
             if watch.number:
                 by_link[watch.link].append(watch)
         for link, linked in by_link.items():
-            for start in range(0, len(linked), MAX_POSITIONS):
-                batch = linked[start : start + MAX_POSITIONS]
+            for start in range(0, len(linked), MAX_WATCH_POSITIONS):
+                batch = linked[start : start + MAX_WATCH_POSITIONS]
                 numbers = [watch.number for watch in batch]
                 self._in_flight += 1
                 link.ask(user, "watch_positions", (numbers,), partial(self._receive, batch, numbers))
