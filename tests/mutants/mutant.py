@@ -1,4 +1,4 @@
-"""Loads mutants and applies them to copies of the source. Each mutant is one file in `tests/simulator/mutants`.
+"""Loads mutants and applies them to copies of the source. Each mutant is one file in `bugs/AREA/`.
 
 A mutant is a deliberate bug of the kind that a developer could plausibly introduce. Its file describes the resulting
 fault, and specifies the text replacements:
@@ -12,6 +12,8 @@ fault, and specifies the text replacements:
     old = '''text that occurs exactly once'''
     new = '''replacement text'''
 
+A file's name starts with a unique number, such as `13b`, which selects the mutant in `scripts/mutants`.
+
 The checkout is never modified. Changes are applied to a copy that contains everything the tests need.
 """
 
@@ -21,9 +23,9 @@ from pathlib import Path
 from typing import NamedTuple
 
 ROOT = Path(__file__).parent.parent.parent
-MUTANTS = ROOT / "tests" / "simulator" / "mutants"
+BUGS_DIR = Path(__file__).parent / "bugs"
 
-COPIED = ("danube_raft", "cli", "tests", "pyproject.toml")
+COPIED_PATHS = ("danube_raft", "cli", "tests", "pyproject.toml")
 
 
 class BadMutant(Exception):
@@ -48,12 +50,12 @@ class Mutant(NamedTuple):
     caught_by: str = ""
 
 
-UNCHANGED = Mutant("unchanged", "none: the product as it is, which nothing may catch", (), ())
+UNCHANGED = Mutant("unchanged", "None. The unchanged product must pass.", (), ())
 
 
-def files():
-    """The files of all mutants, by name."""
-    return sorted(MUTANTS.glob("*.toml"))
+def mutant_files():
+    """The files of all mutants, sorted by name."""
+    return sorted(BUGS_DIR.glob("*/*.toml"), key=lambda path: path.name)
 
 
 def load(path):
@@ -69,22 +71,22 @@ def load(path):
         )
     except (OSError, tomllib.TOMLDecodeError, KeyError, TypeError) as error:
         raise BadMutant(f"{path}: {error!r}") from error
-    trouble = _trouble(mutant) or (f"unknown fields: {', '.join(fields)}" if fields else "")
-    if trouble:
-        raise BadMutant(f"{path}: {trouble}")
+    problem = _validation_error(mutant) or (f"unknown fields: {', '.join(fields)}" if fields else "")
+    if problem:
+        raise BadMutant(f"{path}: {problem}")
     return mutant
 
 
-def _trouble(mutant):
+def _validation_error(mutant):
     if not isinstance(mutant.fault, str) or not mutant.fault.endswith("."):
         return "`fault` is not a sentence"
     if not mutant.changes:
         return "it changes nothing"
-    same = [change.file for change in mutant.changes if change.old == change.new]
-    return f"the change of {same[0]} changes nothing" if same else ""
+    unchanged_files = [change.file for change in mutant.changes if change.old == change.new]
+    return f"the change of {unchanged_files[0]} changes nothing" if unchanged_files else ""
 
 
-def changed(mutant, root):
+def mutated_sources(mutant, root):
     """The new text of each file that the mutant changes. Raises BadMutant unless every change matches exactly once."""
     texts = {}
     for change in mutant.changes:
@@ -92,23 +94,23 @@ def changed(mutant, root):
             text = texts[change.file] if change.file in texts else (root / change.file).read_text()
         except OSError as error:
             raise BadMutant(f"{mutant.name}: {error}") from error
-        found = text.count(change.old)
-        if found != 1:
+        occurrences = text.count(change.old)
+        if occurrences != 1:
             raise BadMutant(
-                f"{mutant.name}: its old text occurs {found} times in {change.file}, not once:\n{change.old}"
+                f"{mutant.name}: its old text occurs {occurrences} times in {change.file}, not once:\n{change.old}"
             )
         texts[change.file] = text.replace(change.old, change.new)
     return texts
 
 
-def make_copy(mutant, copy):
+def make_mutated_copy(mutant, copy_dir):
     """Copy the source and the tests into the empty directory `copy`, and apply the mutant. Raises BadMutant."""
-    for name in COPIED:
+    for name in COPIED_PATHS:
         if (ROOT / name).is_dir():
-            shutil.copytree(ROOT / name, copy / name, ignore=shutil.ignore_patterns("__pycache__"))
+            shutil.copytree(ROOT / name, copy_dir / name, ignore=shutil.ignore_patterns("__pycache__"))
         else:
-            shutil.copy(ROOT / name, copy / name)
-    # The command line is installed under another name than that of its directory.
-    (copy / "danube_raft_cli").symlink_to("cli")
-    for file, text in changed(mutant, copy).items():
-        (copy / file).write_text(text)
+            shutil.copy(ROOT / name, copy_dir / name)
+    # The command line package is installed under a different name from its directory.
+    (copy_dir / "danube_raft_cli").symlink_to("cli")
+    for file, text in mutated_sources(mutant, copy_dir).items():
+        (copy_dir / file).write_text(text)

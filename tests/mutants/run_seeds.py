@@ -1,0 +1,56 @@
+"""Runs consecutive simulator seeds, starting at FIRST, until one fails.
+
+    python run_seeds.py FIRST COUNT LIMIT_S
+
+Prints a line before each seed. If a simulation raises or runs for more than LIMIT_S seconds, prints the traceback, then
+the JSON object {"seed": …, "error": …} as the last line, and exits with code 1. Any exception counts: a product
+assertion, a simulator check, or `Idle` for a run with too little activity.
+"""
+
+import json
+import signal
+import sys
+import traceback
+from pathlib import Path
+
+import danube_raft
+from tests.simulator.run import simulate
+from tests.simulator.settings import Options
+
+ROOT = Path(__file__).parent.parent.parent
+
+
+class SeedTimeout(BaseException):
+    """A seed exceeded its time limit. This is not an Exception, so that no handler on the stack catches it."""
+
+
+def _raise_timeout(signal_number, frame):
+    raise SeedTimeout("timed out")
+
+
+def _print_line(line):
+    sys.stdout.write(line + "\n")
+    sys.stdout.flush()
+
+
+def main(first_seed, seed_count, limit_s):
+    assert danube_raft.__file__ is not None
+    assert Path(danube_raft.__file__).is_relative_to(ROOT), f"{danube_raft.__file__} is not the package of {ROOT}"
+    signal.signal(signal.SIGALRM, _raise_timeout)
+    for seed in range(first_seed, first_seed + seed_count):
+        _print_line(f"seed {seed}")
+        signal.alarm(limit_s)
+        try:
+            simulate(Options(seed))
+        except (Exception, SeedTimeout) as error:  # noqa: BLE001 -- a mutant can cause any exception
+            signal.alarm(0)
+            traceback.print_exc()
+            message = str(error).strip().split("\n", 1)[0]
+            _print_line(json.dumps({"seed": seed, "error": f"{type(error).__name__}: {message}"}))
+            return 1
+        signal.alarm(0)
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main(*map(int, sys.argv[1:])))
