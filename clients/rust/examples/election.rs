@@ -1,4 +1,4 @@
-//! Elects a leader: `cargo run --example election -- HOST:PORT NAME`. Run two instances to see the handover.
+//! Elects a leader: `cargo run --example election -- HOST:PORT NAME`. Run two instances to see the failover.
 
 use std::time::Duration;
 

@@ -1,6 +1,6 @@
 //! Writes, reads and lists keys: `cargo run --example put_and_get -- HOST:PORT`.
 
-use danube_raft_client::{Client, Expected, Result, Swapped};
+use danube_raft_client::{Client, Expected, Result, SwapResult};
 
 #[tokio::main]
 async fn main() -> Result<()> {
@@ -19,8 +19,8 @@ async fn main() -> Result<()> {
         .compare_and_swap("/topics/orders", expected, r#"{"partitions":4}"#)
         .await?
     {
-        Swapped::Yes(written) => println!("changed at revision {}", written.revision),
-        Swapped::No(present) => println!("modified by another client: {present:?}"),
+        SwapResult::Yes(written) => println!("changed at revision {}", written.revision),
+        SwapResult::No(current) => println!("modified by another client: {current:?}"),
     }
     println!("allocated unique ID {}", store.allocate_id("topic-ids").await?);
 

@@ -33,60 +33,63 @@ async fn main() -> Result<()> {
     store.delete_prefix(PREFIX).await?;
 
     let numbers: Vec<usize> = (0..KEYS).collect();
-    for part in numbers.chunks(128) {
-        let steps = part
+    for batch in numbers.chunks(128) {
+        let steps = batch
             .iter()
             .map(|number| Step::put(&format!("{PREFIX}{number:06}"), VALUE));
         store.transact(&Transaction::default().then(steps)).await?;
     }
-    let before = memory();
+    let memory_before = resident_kib();
     let mirror = store.mirror(PREFIX).await?;
-    println!("mirror of {KEYS} keys: {} KiB", memory().saturating_sub(before));
-    let (began, mut reads) = (Instant::now(), 0);
-    while began.elapsed() < duration / 5 {
+    println!(
+        "mirror of {KEYS} keys: {} KiB",
+        resident_kib().saturating_sub(memory_before)
+    );
+    let (started_at, mut reads) = (Instant::now(), 0);
+    while started_at.elapsed() < duration / 5 {
         for number in 0..KEYS / 10 {
             assert!(mirror.get(&format!("{PREFIX}{:06}", number * 7 % KEYS))?.is_some());
         }
         reads += KEYS / 10;
     }
-    println!("mirror reads on one thread: {:.0}/s", per_second(reads, began));
+    println!("mirror reads on one thread: {:.0}/s", per_second(reads, started_at));
     store.delete_prefix(PREFIX).await?;
     Ok(())
 }
 
 /// Returns the requests per second of `tasks` tasks, each with one request in flight.
 async fn measure(store: &Client, operation: Operation, tasks: usize, duration: Duration) -> Result<f64> {
-    let began = Instant::now();
+    let started_at = Instant::now();
     let tasks: Vec<_> = (0..tasks)
         .map(|task| {
             let (store, key) = (store.clone(), format!("{PREFIX}{task}"));
             tokio::spawn(async move {
-                let mut done = 0;
-                while began.elapsed() < duration {
+                let mut completed = 0;
+                while started_at.elapsed() < duration {
                     match operation {
                         Operation::Put => drop(store.put(&key, VALUE).await?),
                         Operation::Get => drop(store.get(&key).await?),
                     }
-                    done += 1;
+                    completed += 1;
                 }
-                Ok(done)
+                Ok(completed)
             })
         })
         .collect();
-    let mut done = 0;
+    let mut completed = 0;
     for task in tasks {
-        done += task.await.expect("a benchmark task panicked")?;
+        completed += task.await.expect("a benchmark task panicked")?;
     }
-    Ok(per_second(done, began))
+    Ok(per_second(completed, started_at))
 }
 
 #[allow(clippy::cast_precision_loss)]
-fn per_second(count: usize, began: Instant) -> f64 {
-    count as f64 / began.elapsed().as_secs_f64()
+fn per_second(count: usize, started_at: Instant) -> f64 {
+    count as f64 / started_at.elapsed().as_secs_f64()
 }
 
 /// The resident memory of this process, in KiB.
-fn memory() -> usize {
+fn resident_kib() -> usize {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let line = status
         .lines()

@@ -16,10 +16,10 @@ async fn main() -> Result<()> {
             Step::delete("/topics/orders/lag"),
         ])
         .otherwise([Step::get("/topics/orders/owner")]);
-    let done = store.transact(&transaction).await?;
-    if done.held {
-        println!("moved to b2 at revision {}", done.revision);
-    } else if let [Output::Read(owner)] = &*done.outputs {
+    let outcome = store.transact(&transaction).await?;
+    if outcome.held {
+        println!("moved to b2 at revision {}", outcome.revision);
+    } else if let [Output::Read(owner)] = &*outcome.outputs {
         println!("not moved; the current owner is {owner:?}");
     }
     Ok(())

@@ -14,38 +14,38 @@ use tokio::sync::watch;
 use tokio::task::yield_now;
 use tokio::time::{timeout_at, Instant};
 
-use crate::session::locked;
-use crate::wire::FRAME_REQUESTS;
+use crate::session::lock_mutex;
+use crate::wire::FRAME_REQUESTS_MAX;
 
 /// The longest time that a message waits for others to share its frame.
 const DELAY_MAX: Duration = Duration::from_millis(5);
 
 /// Accompanies the result of a write until its caller collects it.
-pub(crate) type Uncollected = watch::Receiver<()>;
+pub(crate) type UncollectedResult = watch::Receiver<()>;
 
 /// Counts a client's uncollected results, as the receivers of a channel on which nothing is sent.
 #[derive(Debug, Default)]
 pub(crate) struct Batching(Mutex<watch::Sender<()>>);
 
 impl Batching {
-    pub fn track_result(&self) -> Uncollected {
-        locked(&self.0).subscribe()
+    pub fn track_result(&self) -> UncollectedResult {
+        lock_mutex(&self.0).subscribe()
     }
 
     /// Waits until a frame should be sent. `queue_length` returns the number of messages behind the first.
     pub async fn wait(&self, queue_length: impl Fn() -> usize) {
-        if queue_length() == 0 && locked(&self.0).is_closed() {
+        if queue_length() == 0 && lock_mutex(&self.0).is_closed() {
             // The caller is probably sequential, and a yield costs a system call.
             return;
         }
         let deadline = Instant::now() + DELAY_MAX;
-        let mut queued = usize::MAX;
-        while queued != queue_length() && queue_length() < FRAME_REQUESTS && Instant::now() < deadline {
-            queued = queue_length();
-            let results = locked(&self.0).clone();
+        let mut previous_length = usize::MAX;
+        while previous_length != queue_length() && queue_length() < FRAME_REQUESTS_MAX && Instant::now() < deadline {
+            previous_length = queue_length();
+            let results = lock_mutex(&self.0).clone();
             if timeout_at(deadline, results.closed()).await.is_err() {
                 // Stop counting these results, so that an unpolled future delays only one frame.
-                *locked(&self.0) = watch::Sender::default();
+                *lock_mutex(&self.0) = watch::Sender::default();
             }
             yield_now().await;
         }
@@ -63,7 +63,7 @@ mod tests {
     use super::*;
 
     /// Measures a wait on the paused clock.
-    async fn delay(batching: &Batching) -> Duration {
+    async fn measure_delay(batching: &Batching) -> Duration {
         let started = Instant::now();
         batching.wait(|| 0).await;
         started.elapsed()
@@ -79,28 +79,28 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn frame_waits_until_results_are_collected() {
         let batching = Batching::default();
-        assert_eq!(delay(&batching).await, Duration::ZERO);
-        let (result, pause) = (batching.track_result(), Duration::from_millis(1));
+        assert_eq!(measure_delay(&batching).await, Duration::ZERO);
+        let (result, collect_delay) = (batching.track_result(), Duration::from_millis(1));
         let collect = async {
-            sleep(pause).await;
+            sleep(collect_delay).await;
             drop(result);
         };
-        assert_eq!(join(delay(&batching), collect).await.0, pause);
+        assert_eq!(join(measure_delay(&batching), collect).await.0, collect_delay);
     }
 
     #[tokio::test(start_paused = true)]
     async fn unpolled_future_delays_only_one_frame() {
         let batching = Batching::default();
         let _result = batching.track_result();
-        assert_eq!(delay(&batching).await, DELAY_MAX);
-        assert_eq!(delay(&batching).await, Duration::ZERO);
+        assert_eq!(measure_delay(&batching).await, DELAY_MAX);
+        assert_eq!(measure_delay(&batching).await, Duration::ZERO);
     }
 
     /// Adds a message to the queue per `interval`, and returns the queue's length when the wait is over.
-    async fn batch_size(interval: Duration) -> usize {
+    async fn measure_batch_size(interval: Duration) -> usize {
         let (batching, length) = (Batching::default(), Cell::new(0));
         let produce = async {
-            while length.replace(length.get() + 1) < 2 * FRAME_REQUESTS {
+            while length.replace(length.get() + 1) < 2 * FRAME_REQUESTS_MAX {
                 tokio::time::advance(interval).await;
             }
         };
@@ -114,7 +114,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn wait_is_bounded_while_the_queue_keeps_growing() {
-        assert_eq!(batch_size(Duration::ZERO).await, FRAME_REQUESTS);
-        assert_eq!(batch_size(DELAY_MAX / 5).await, 6);
+        assert_eq!(measure_batch_size(Duration::ZERO).await, FRAME_REQUESTS_MAX);
+        assert_eq!(measure_batch_size(DELAY_MAX / 5).await, 6);
     }
 }

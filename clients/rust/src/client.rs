@@ -9,15 +9,15 @@ use std::time::Duration;
 use rmpv::Value;
 
 use crate::call::{Reply, Request};
+use crate::dispatcher::{empty_range_arguments, Dispatcher};
 use crate::endpoints::Endpoints;
 use crate::error::{Error, Reason, Result};
 use crate::key::{Keyring, Secret, Source};
-use crate::record::{LeaseInfo, Listing, Record, Swapped, Written};
-use crate::requests::{read_nothing, Requests};
+use crate::record::{LeaseInfo, Listing, PutResult, Record, SwapResult};
 use crate::transaction::{Outcome, Transaction};
 use crate::wire::{nil_or, Arguments};
 
-const TIMEOUT: Duration = Duration::from_secs(5);
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
 const SESSION: &str = "session";
 
 /// The consistency level of a read.
@@ -93,7 +93,7 @@ impl Builder {
         }
         let keyring = Keyring::new(self.key)?;
         let endpoints = Endpoints::parse(&self.endpoints)?;
-        Ok(Client(Arc::new(Requests::new(
+        Ok(Client(Arc::new(Dispatcher::new(
             endpoints,
             keyring,
             self.timeout,
@@ -112,10 +112,10 @@ impl Builder {
 /// A request starts when its future is first polled, and continues whether or not the future is polled again. Dropping
 /// the future stops the retries. A write that was already sent may still be applied.
 #[derive(Clone, Debug)]
-pub struct Client(pub(crate) Arc<Requests>);
+pub struct Client(pub(crate) Arc<Dispatcher>);
 
 /// The future that a request builder turns into when it is awaited.
-type Sent<'a, T> = Pin<Box<dyn Future<Output = Result<T>> + Send + 'a>>;
+type RequestFuture<'a, T> = Pin<Box<dyn Future<Output = Result<T>> + Send + 'a>>;
 
 impl Client {
     /// Creates a client with the default settings.
@@ -137,13 +137,13 @@ impl Client {
     pub fn builder(endpoints: &str) -> Builder {
         Builder {
             endpoints: endpoints.to_owned(),
-            timeout: TIMEOUT,
+            timeout: DEFAULT_TIMEOUT,
             consistency: Consistency::default(),
             key: Source::default(),
         }
     }
 
-    pub(crate) async fn ask(&self, op: &'static str, arguments: Arguments) -> Result<Reply> {
+    pub(crate) async fn send_request(&self, op: &'static str, arguments: Arguments) -> Result<Reply> {
         self.0.call(self.0.request(op, arguments)).await
     }
 
@@ -197,12 +197,12 @@ impl Client {
         loop {
             let mut reply = self.0.call(request.clone()).await?;
             reply.result.next();
-            let (token, revision) = (reply.result.next(), reply.result.number()?);
-            count += reply.result.number()?;
+            let (token, revision) = (reply.result.next(), reply.result.read_u64()?);
+            count += reply.result.read_u64()?;
             if token.is_nil() {
                 return Ok(count);
             }
-            follow(&mut request, token, revision, reply.cluster_id);
+            advance_to_next_page(&mut request, token, revision, reply.cluster_id);
         }
     }
 
@@ -211,7 +211,7 @@ impl Client {
     /// # Errors
     /// Returns an [`Error`] if the request is rejected or times out.
     pub async fn revision(&self) -> Result<u64> {
-        Ok(self.ask("range", read_nothing()).await?.revision)
+        Ok(self.send_request("range", empty_range_arguments()).await?.revision)
     }
 
     // ---------------------------------------------------------------- writes
@@ -237,7 +237,7 @@ impl Client {
     /// # Errors
     /// Returns [`Error::Rejected`] if the delete was not applied, and [`Error::Uncertain`] if its outcome is unknown.
     pub async fn delete(&self, key: &str) -> Result<bool> {
-        Ok(self.ask("delete", vec![key.into()]).await?.result.number()? > 0)
+        Ok(self.send_request("delete", vec![key.into()]).await?.result.read_u64()? > 0)
     }
 
     /// Deletes all keys that start with `prefix`, and returns their number.
@@ -248,7 +248,10 @@ impl Client {
     /// # Errors
     /// Returns [`Error::Rejected`] if the delete was not applied, and [`Error::Uncertain`] if its outcome is unknown.
     pub async fn delete_prefix(&self, prefix: &str) -> Result<u64> {
-        self.ask("delete_prefix", vec![prefix.into()]).await?.result.number()
+        self.send_request("delete_prefix", vec![prefix.into()])
+            .await?
+            .result
+            .read_u64()
     }
 
     /// Writes `new` to a key if the key's current state matches `expected`.
@@ -257,23 +260,23 @@ impl Client {
     ///
     /// # Errors
     /// Returns [`Error::Rejected`] if the request was not applied, and [`Error::Uncertain`] if its outcome is unknown.
-    /// A mismatch is not an error: it returns [`Swapped::No`].
-    pub async fn compare_and_swap(&self, key: &str, expected: Expected, new: impl Into<Vec<u8>>) -> Result<Swapped> {
+    /// A mismatch is not an error: it returns [`SwapResult::No`].
+    pub async fn compare_and_swap(&self, key: &str, expected: Expected, new: impl Into<Vec<u8>>) -> Result<SwapResult> {
         let expected = match expected {
             Expected::Absent => Value::Nil,
             Expected::Revision(revision) => revision.into(),
             Expected::Value(value) => value.into(),
         };
         let mut result = self
-            .ask("compare_and_swap", vec![key.into(), expected, new.into().into()])
+            .send_request("compare_and_swap", vec![key.into(), expected, new.into().into()])
             .await?
             .result;
-        let swapped = result.flag()?;
-        let written = Written::read(&mut result)?;
-        Ok(if swapped {
-            Swapped::Yes(written)
+        let is_swapped = result.read_bool()?;
+        let written = PutResult::read(&mut result)?;
+        Ok(if is_swapped {
+            SwapResult::Yes(written)
         } else {
-            Swapped::No(written.previous)
+            SwapResult::No(written.previous)
         })
     }
 
@@ -290,10 +293,10 @@ impl Client {
     /// # Errors
     /// Returns [`Error::Rejected`] if no IDs were allocated, and [`Error::Uncertain`] if the outcome is unknown.
     pub async fn allocate_ids(&self, counter: &str, count: u64) -> Result<u64> {
-        self.ask("allocate_id", vec![counter.into(), count.into()])
+        self.send_request("allocate_id", vec![counter.into(), count.into()])
             .await?
             .result
-            .number()
+            .read_u64()
     }
 
     /// Runs a transaction: evaluates its conditions and applies one of its two branches atomically.
@@ -302,7 +305,7 @@ impl Client {
     /// Returns [`Error::Rejected`] if neither branch was applied, and [`Error::Uncertain`] if the result is unknown.
     /// A failed condition is not an error: check [`Outcome::held`].
     pub async fn transact(&self, transaction: &Transaction) -> Result<Outcome> {
-        let reply = self.ask("txn", transaction.arguments()).await?;
+        let reply = self.send_request("txn", transaction.arguments()).await?;
         transaction.read(reply.result, reply.revision)
     }
 
@@ -313,7 +316,7 @@ impl Client {
     /// # Errors
     /// Returns [`Error::Rejected`] if the request was not applied, and [`Error::Uncertain`] if its outcome is unknown.
     pub async fn compact(&self, revision: u64) -> Result<()> {
-        self.ask("compact", vec![revision.into()]).await.map(drop)
+        self.send_request("compact", vec![revision.into()]).await.map(drop)
     }
 
     // ---------------------------------------------------------------- leases by ID
@@ -332,8 +335,8 @@ impl Client {
     /// Returns [`Reason::LeaseNotFound`] if the lease has expired or was revoked, or another [`Error`] if the request
     /// fails.
     pub async fn renew_lease(&self, lease: u64) -> Result<()> {
-        renewed(
-            self.ask("lease_keep_alive", vec![Value::Array(vec![lease.into()])])
+        check_renewal(
+            self.send_request("lease_keep_alive", vec![Value::Array(vec![lease.into()])])
                 .await?,
             lease,
         )
@@ -344,7 +347,10 @@ impl Client {
     /// # Errors
     /// Returns [`Error::Rejected`] if the request was not applied, and [`Error::Uncertain`] if its outcome is unknown.
     pub async fn revoke_lease(&self, lease: u64) -> Result<u64> {
-        self.ask("lease_revoke", vec![lease.into()]).await?.result.number()
+        self.send_request("lease_revoke", vec![lease.into()])
+            .await?
+            .result
+            .read_u64()
     }
 
     /// Returns the TTL, the remaining time and the key count of a lease.
@@ -353,19 +359,22 @@ impl Client {
     /// Returns [`Reason::LeaseNotFound`] if the lease has expired or was revoked, or another [`Error`] if the request
     /// fails.
     pub async fn lease_info(&self, lease: u64) -> Result<LeaseInfo> {
-        let mut result = self.ask("lease_time_to_live", vec![lease.into()]).await?.result;
+        let mut result = self
+            .send_request("lease_time_to_live", vec![lease.into()])
+            .await?
+            .result;
         Ok(LeaseInfo {
             lease,
-            ttl: Duration::from_millis(result.number()?),
-            left: Duration::from_millis(result.number()?),
-            keys: result.number()?,
+            ttl: Duration::from_millis(result.read_u64()?),
+            left: Duration::from_millis(result.read_u64()?),
+            keys: result.read_u64()?,
         })
     }
 }
 
 /// Checks a keep-alive response, which reports a TTL of 0 for a lease that does not exist.
-pub(crate) fn renewed(mut reply: Reply, lease: u64) -> Result<()> {
-    match reply.result.fields()?.map(|mut ttls| ttls.number()) {
+pub(crate) fn check_renewal(mut reply: Reply, lease: u64) -> Result<()> {
+    match reply.result.read_array()?.map(|mut ttls| ttls.read_u64()) {
         Some(Ok(ttl)) if ttl > 0 => Ok(()),
         _ => Err(Error::Rejected(
             Reason::LeaseNotFound,
@@ -426,7 +435,7 @@ impl<'a> Put<'a> {
         self
     }
 
-    /// Requests the key's previous record, which is returned in [`Written::previous`].
+    /// Requests the key's previous record, which is returned in [`PutResult::previous`].
     pub fn with_previous(mut self) -> Put<'a> {
         self.previous = true;
         self
@@ -434,22 +443,26 @@ impl<'a> Put<'a> {
 }
 
 impl<'a> IntoFuture for Put<'a> {
-    type Output = Result<Written>;
-    type IntoFuture = Sent<'a, Written>;
+    type Output = Result<PutResult>;
+    type IntoFuture = RequestFuture<'a, PutResult>;
 
-    fn into_future(self) -> Sent<'a, Written> {
+    fn into_future(self) -> RequestFuture<'a, PutResult> {
         Box::pin(async move {
             let (key, value, previous) = (self.key.into(), self.value.into(), self.previous.into());
             let mut reply = match (self.ttl, self.lease) {
-                (None, lease) => self.client.ask("put", vec![key, value, previous, lease.into()]).await?,
+                (None, lease) => {
+                    self.client
+                        .send_request("put", vec![key, value, previous, lease.into()])
+                        .await?
+                }
                 (Some(ttl), 0) => {
                     self.client
-                        .ask("put_with_ttl", vec![key, value, milliseconds(ttl)?.into(), previous])
+                        .send_request("put_with_ttl", vec![key, value, milliseconds(ttl)?.into(), previous])
                         .await?
                 }
                 _ => return Err(Error::invalid("a put cannot have both a lease and a TTL")),
             };
-            Written::read(&mut reply.result)
+            PutResult::read(&mut reply.result)
         })
     }
 }
@@ -484,18 +497,18 @@ impl<'a> Get<'a> {
 
 impl<'a> IntoFuture for Get<'a> {
     type Output = Result<Option<Record>>;
-    type IntoFuture = Sent<'a, Option<Record>>;
+    type IntoFuture = RequestFuture<'a, Option<Record>>;
 
-    fn into_future(self) -> Sent<'a, Option<Record>> {
+    fn into_future(self) -> RequestFuture<'a, Option<Record>> {
         Box::pin(async move {
-            let requests = &self.client.0;
-            let mut request = requests.request("get", vec![self.key.into(), nil_or(self.revision)]);
+            let dispatcher = &self.client.0;
+            let mut request = dispatcher.request("get", vec![self.key.into(), nil_or(self.revision)]);
             request.consistency = self.consistency.map(Consistency::name).or(request.consistency);
-            requests
+            dispatcher
                 .call(request)
                 .await?
                 .result
-                .fields()?
+                .read_array()?
                 .map(Record::read)
                 .transpose()
         })
@@ -551,7 +564,7 @@ impl<'a> Range<'a> {
     }
 
     /// Raises a stale read to a session read, because a watch follows this listing and must never go back in time.
-    pub(crate) fn to_follow(mut self) -> Range<'a> {
+    pub(crate) fn for_watch(mut self) -> Range<'a> {
         if self.client.0.consistency == Consistency::Stale.name() {
             self.consistency = Some(Consistency::Session);
         }
@@ -564,7 +577,7 @@ impl<'a> Range<'a> {
         Pages {
             client: self.client,
             request: Some(self.request(false)),
-            left: self.limit,
+            remaining: self.limit,
             revision: 0,
             cluster_id: 0,
         }
@@ -587,7 +600,7 @@ impl<'a> Range<'a> {
 }
 
 /// Turns `request` into the request for the next page. All pages are read at the revision of the first page.
-fn follow(request: &mut Request, token: Value, revision: u64, cluster_id: u64) {
+fn advance_to_next_page(request: &mut Request, token: Value, revision: u64, cluster_id: u64) {
     (request.arguments[2], request.arguments[3], request.cluster_id) = (token, revision.into(), cluster_id);
     // The client has seen that revision, so a session read makes a lagging node wait until it has caught up.
     request.consistency = Some(SESSION);
@@ -595,9 +608,9 @@ fn follow(request: &mut Request, token: Value, revision: u64, cluster_id: u64) {
 
 impl<'a> IntoFuture for Range<'a> {
     type Output = Result<Listing>;
-    type IntoFuture = Sent<'a, Listing>;
+    type IntoFuture = RequestFuture<'a, Listing>;
 
-    fn into_future(self) -> Sent<'a, Listing> {
+    fn into_future(self) -> RequestFuture<'a, Listing> {
         Box::pin(async move {
             let (mut pages, mut records) = (self.pages(), Vec::new());
             while let Some(mut page) = pages.next().await? {
@@ -616,7 +629,7 @@ impl<'a> IntoFuture for Range<'a> {
 pub struct Pages<'a> {
     client: &'a Client,
     request: Option<Request>,
-    left: Option<usize>,
+    remaining: Option<usize>,
     revision: u64,
     cluster_id: u64,
 }
@@ -632,17 +645,17 @@ impl Pages<'_> {
             return Ok(None);
         };
         let mut reply = self.client.0.call(request.clone()).await?;
-        let mut records = reply.result.rows(Record::read)?;
-        let (token, revision) = (reply.result.next(), reply.result.number()?);
+        let mut records = reply.result.read_rows(Record::read)?;
+        let (token, revision) = (reply.result.next(), reply.result.read_u64()?);
         (self.revision, self.cluster_id) = (revision, reply.cluster_id);
-        if let Some(left) = &mut self.left {
-            records.truncate(*left);
-            *left -= records.len();
+        if let Some(remaining) = &mut self.remaining {
+            records.truncate(*remaining);
+            *remaining -= records.len();
         }
-        if token.is_nil() || self.left == Some(0) {
+        if token.is_nil() || self.remaining == Some(0) {
             self.request = None;
         } else {
-            follow(request, token, revision, reply.cluster_id);
+            advance_to_next_page(request, token, revision, reply.cluster_id);
         }
         Ok(Some(records))
     }

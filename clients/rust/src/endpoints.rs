@@ -2,7 +2,7 @@
 //!
 //! The endpoints may belong to two clusters, through misconfiguration or because `node recover` created a new cluster.
 //! Every request therefore carries the cluster ID, and nodes of other clusters reject it. Before its first request and
-//! after such a rejection, the client queries each endpoint, and `decide` applies these rules:
+//! after such a rejection, the client queries each endpoint, and `choose_cluster` applies these rules:
 //!
 //! - Only a cluster with a leader is eligible. While two clusters have a leader, every request fails.
 //! - The client stays with the cluster of its first response until that cluster has no leader and another one does.
@@ -16,15 +16,15 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use crate::error::{Error, Reason, Result};
-use crate::session::{locked, Session};
+use crate::session::{lock_mutex, Session};
 
 /// The initial delay before an unreachable endpoint is retried. It doubles with each failure.
-const RETRY_MIN: Duration = Duration::from_millis(20);
-const RETRY_MAX: Duration = Duration::from_millis(200);
+const BACKOFF_MIN: Duration = Duration::from_millis(20);
+const BACKOFF_MAX: Duration = Duration::from_millis(200);
 /// The delay before the first member discovery. Short-lived clients skip discovery.
-const LOOK_FIRST: Duration = Duration::from_secs(1);
+const FIRST_DISCOVERY_DELAY: Duration = Duration::from_secs(1);
 /// The interval between member discoveries while the client is in use.
-const LOOK_EVERY: Duration = Duration::from_secs(10);
+const DISCOVERY_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The endpoints in order of preference, shared by all requests of a client.
 ///
@@ -37,22 +37,22 @@ pub(crate) struct Endpoints(Mutex<State>);
 struct State {
     /// The configured endpoints, followed by the discovered endpoints.
     names: Vec<Arc<str>>,
-    given: usize,
+    configured_count: usize,
     /// The index of the preferred endpoint, normally the last to respond.
-    place: usize,
-    answered: bool,
+    index: usize,
+    has_responded: bool,
     /// Whether the client has determined which cluster to use.
-    checked: bool,
+    is_cluster_known: bool,
     /// For each endpoint index that is down: the time of the next probe, and the delay after that probe.
     down: HashMap<usize, (Instant, Duration)>,
-    look_at: Option<Instant>,
+    discover_at: Option<Instant>,
 }
 
 impl Endpoints {
     /// Parses a comma-separated list of `host:port` addresses.
-    pub fn parse(given: &str) -> Result<Endpoints> {
+    pub fn parse(list: &str) -> Result<Endpoints> {
         let quotes = [' ', '\t', '\r', '\n', '\'', '"'];
-        let names: Vec<Arc<str>> = given
+        let names: Vec<Arc<str>> = list
             .split(',')
             .map(|name| name.trim_matches(quotes))
             .filter(|name| !name.is_empty())
@@ -61,9 +61,9 @@ impl Endpoints {
         if names.is_empty() {
             return Err(Error::invalid("no endpoint given: expected host:port,host:port"));
         }
-        if let Some(wrong) = names.iter().find(|name| !is_address(name)) {
+        if let Some(invalid) = names.iter().find(|name| !is_address(name)) {
             return Err(Error::invalid(format!(
-                "invalid endpoint {wrong:?}: expected host:port with a port from 1 to 65535"
+                "invalid endpoint {invalid:?}: expected host:port with a port from 1 to 65535"
             )));
         }
         Ok(Endpoints::new(names))
@@ -71,89 +71,89 @@ impl Endpoints {
 
     pub fn new(names: Vec<Arc<str>>) -> Endpoints {
         Endpoints(Mutex::new(State {
-            given: names.len(),
-            place: 0,
-            answered: false,
+            configured_count: names.len(),
+            index: 0,
+            has_responded: false,
             // A single endpoint belongs to one cluster only.
-            checked: names.len() == 1,
+            is_cluster_known: names.len() == 1,
             down: HashMap::new(),
-            look_at: None,
+            discover_at: None,
             names,
         }))
     }
 
     /// Whether the client has determined which cluster to use.
-    pub fn checked(&self) -> bool {
-        locked(&self.0).checked
+    pub fn is_cluster_known(&self) -> bool {
+        lock_mutex(&self.0).is_cluster_known
     }
 
-    pub fn set_checked(&self, checked: bool) {
-        locked(&self.0).checked = checked;
+    pub fn set_cluster_known(&self, is_cluster_known: bool) {
+        lock_mutex(&self.0).is_cluster_known = is_cluster_known;
     }
 
     pub fn names(&self) -> Vec<Arc<str>> {
-        locked(&self.0).names.clone()
+        lock_mutex(&self.0).names.clone()
     }
 
     /// The number of configured endpoints.
-    pub fn given(&self) -> usize {
-        locked(&self.0).given
+    pub fn configured_count(&self) -> usize {
+        lock_mutex(&self.0).configured_count
     }
 
     pub fn count(&self) -> usize {
-        locked(&self.0).names.len()
+        lock_mutex(&self.0).names.len()
     }
 
-    pub fn place(&self) -> usize {
-        locked(&self.0).place
+    pub fn preferred_index(&self) -> usize {
+        lock_mutex(&self.0).index
     }
 
     /// Whether any endpoint has ever responded.
-    pub fn answered(&self) -> bool {
-        locked(&self.0).answered
+    pub fn has_responded(&self) -> bool {
+        lock_mutex(&self.0).has_responded
     }
 
     /// Whether member discovery is due. The first call only starts the timer.
-    pub fn is_time_to_look(&self, now: Instant) -> bool {
-        let mut state = locked(&self.0);
-        let is_due = state.look_at.is_some_and(|at| at <= now);
+    pub fn should_discover_members(&self, now: Instant) -> bool {
+        let mut state = lock_mutex(&self.0);
+        let is_due = state.discover_at.is_some_and(|at| at <= now);
         if is_due {
-            state.look_at = Some(now + LOOK_EVERY);
-        } else if state.look_at.is_none() {
-            state.look_at = Some(now + LOOK_FIRST);
+            state.discover_at = Some(now + DISCOVERY_INTERVAL);
+        } else if state.discover_at.is_none() {
+            state.discover_at = Some(now + FIRST_DISCOVERY_DELAY);
         }
         is_due
     }
 
     /// Adds the members' endpoints after the configured endpoints. A new member reuses the slot of a former member.
     pub fn add_members(&self, members: &[String]) {
-        let mut state = locked(&self.0);
+        let mut state = lock_mutex(&self.0);
         for name in members {
             if state.names.iter().any(|known| **known == **name) || !is_address(name) {
                 continue;
             }
-            let left = (state.given..state.names.len())
-                .find(|place| !members.iter().any(|member| **member == *state.names[*place]));
-            match left {
-                Some(place) => {
-                    state.names[place] = name.as_str().into();
-                    state.down.remove(&place);
+            let free_slot = (state.configured_count..state.names.len())
+                .find(|index| !members.iter().any(|member| **member == *state.names[*index]));
+            match free_slot {
+                Some(index) => {
+                    state.names[index] = name.as_str().into();
+                    state.down.remove(&index);
                 }
                 None => state.names.push(name.as_str().into()),
             }
         }
     }
 
-    /// Returns the index and address of the first usable endpoint from `place` on, or the retry time if all are down.
-    pub fn choose(&self, place: usize, now: Instant) -> std::result::Result<(usize, Arc<str>), Instant> {
-        let mut state = locked(&self.0);
+    /// Returns the index and address of the first usable endpoint from `index` on, or the retry time if all are down.
+    pub fn choose(&self, index: usize, now: Instant) -> std::result::Result<(usize, Arc<str>), Instant> {
+        let mut state = lock_mutex(&self.0);
         let count = state.names.len();
-        for candidate in (0..count).map(|step| (place + step) % count) {
+        for candidate in (0..count).map(|step| (index + step) % count) {
             match state.down.get_mut(&candidate) {
                 Some((retry_at, _)) if *retry_at > now => continue,
-                Some((retry_at, pause)) => {
-                    *retry_at = now + *pause;
-                    *pause = RETRY_MAX.min(2 * *pause);
+                Some((retry_at, backoff)) => {
+                    *retry_at = now + *backoff;
+                    *backoff = BACKOFF_MAX.min(2 * *backoff);
                 }
                 None => {}
             }
@@ -163,32 +163,32 @@ impl Endpoints {
     }
 
     /// Marks an endpoint as down. New requests start with the next endpoint.
-    pub fn unreachable(&self, place: usize, now: Instant) {
-        locked(&self.0)
+    pub fn mark_down(&self, index: usize, now: Instant) {
+        lock_mutex(&self.0)
             .down
-            .entry(place)
-            .or_insert((now + RETRY_MIN, 2 * RETRY_MIN));
-        self.silent(place);
+            .entry(index)
+            .or_insert((now + BACKOFF_MIN, 2 * BACKOFF_MIN));
+        self.deprioritize(index);
     }
 
     /// Records that an endpoint timed out or cannot serve requests now. New requests start with the next endpoint.
-    pub fn silent(&self, place: usize) {
-        let mut state = locked(&self.0);
-        if state.place == place {
-            state.place = (place + 1) % state.names.len();
+    pub fn deprioritize(&self, index: usize) {
+        let mut state = lock_mutex(&self.0);
+        if state.index == index {
+            state.index = (index + 1) % state.names.len();
         }
     }
 
     /// Records that an endpoint responded.
-    pub fn reached(&self, place: usize) {
-        let mut state = locked(&self.0);
-        state.answered = true;
-        state.down.remove(&place);
+    pub fn mark_up(&self, index: usize) {
+        let mut state = lock_mutex(&self.0);
+        state.has_responded = true;
+        state.down.remove(&index);
     }
 
     /// Makes new requests start with this endpoint.
-    pub fn prefer(&self, place: usize) {
-        locked(&self.0).place = place;
+    pub fn prefer(&self, index: usize) {
+        lock_mutex(&self.0).index = index;
     }
 }
 
@@ -205,67 +205,76 @@ fn is_address(name: &str) -> bool {
 
 /// One endpoint's response during cluster discovery.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Told {
-    pub place: usize,
+pub(crate) struct EndpointStatus {
+    pub index: usize,
     pub cluster_id: u64,
     pub has_leader: bool,
     pub revision: u64,
 }
 
 /// Chooses the cluster to use and a preferred endpoint in it.
-pub(crate) fn decide(session: &Session, endpoints: &Endpoints, told: &[Told]) -> Result<()> {
-    let led: BTreeSet<u64> = told
+pub(crate) fn choose_cluster(session: &Session, endpoints: &Endpoints, statuses: &[EndpointStatus]) -> Result<()> {
+    let clusters_with_leader: BTreeSet<u64> = statuses
         .iter()
-        .filter(|each| each.has_leader)
-        .map(|each| each.cluster_id)
+        .filter(|status| status.has_leader)
+        .map(|status| status.cluster_id)
         .collect();
-    if led.len() > 1 {
+    if clusters_with_leader.len() > 1 {
         let names = endpoints.names();
-        let parts: Vec<String> = led
+        let descriptions: Vec<String> = clusters_with_leader
             .iter()
             .map(|cluster_id| {
-                let own = told.iter().filter(|each| each.cluster_id == *cluster_id);
-                let own: Vec<&str> = own.map(|each| &*names[each.place]).collect();
-                format!("cluster {cluster_id} at {}", own.join(", "))
+                let cluster_statuses = statuses.iter().filter(|status| status.cluster_id == *cluster_id);
+                let cluster_statuses: Vec<&str> = cluster_statuses.map(|status| &*names[status.index]).collect();
+                format!("cluster {cluster_id} at {}", cluster_statuses.join(", "))
             })
             .collect();
-        let text = format!(
-            "the endpoints belong to different clusters, and each has a leader: {}. Use the endpoints of one cluster only",
-            parts.join("; ")
+        let message = format!(
+            "the endpoints belong to different clusters, and each has a leader: {}. Use the endpoints of one \
+             cluster only",
+            descriptions.join("; ")
         );
-        return Err(Error::Rejected(Reason::ClusterIdMismatch, text));
+        return Err(Error::Rejected(Reason::ClusterIdMismatch, message));
     }
-    endpoints.set_checked(!told.is_empty());
-    let Some(first) = told.first() else {
+    endpoints.set_cluster_known(!statuses.is_empty());
+    let Some(first) = statuses.first() else {
         return Ok(());
     };
-    let used = session.cluster_id();
+    let current_cluster_id = session.cluster_id();
     session.adopt(
-        led.first()
+        clusters_with_leader
+            .first()
             .copied()
-            .unwrap_or(if used == 0 { first.cluster_id } else { used }),
+            .unwrap_or(if current_cluster_id == 0 {
+                first.cluster_id
+            } else {
+                current_cluster_id
+            }),
     );
     let cluster_id = session.cluster_id();
-    let own: Vec<&Told> = told.iter().filter(|each| each.cluster_id == cluster_id).collect();
-    let Some(newest) = own.iter().map(|each| each.revision).max() else {
+    let cluster_statuses: Vec<&EndpointStatus> = statuses
+        .iter()
+        .filter(|status| status.cluster_id == cluster_id)
+        .collect();
+    let Some(newest_revision) = cluster_statuses.iter().map(|status| status.revision).max() else {
         return Ok(());
     };
-    session.observe(cluster_id, newest);
-    let mut places: Vec<usize> = own
+    session.observe(cluster_id, newest_revision);
+    let mut candidates: Vec<usize> = cluster_statuses
         .iter()
-        .filter(|each| each.has_leader)
-        .map(|each| each.place)
+        .filter(|status| status.has_leader)
+        .map(|status| status.index)
         .collect();
-    if places.is_empty() {
+    if candidates.is_empty() {
         // Without a leader, a lagging node cannot catch up.
-        places = own
+        candidates = cluster_statuses
             .iter()
-            .filter(|each| each.revision == newest)
-            .map(|each| each.place)
+            .filter(|status| status.revision == newest_revision)
+            .map(|status| status.index)
             .collect();
     }
-    if !places.contains(&endpoints.place()) {
-        endpoints.prefer(places[0]);
+    if !candidates.contains(&endpoints.preferred_index()) {
+        endpoints.prefer(candidates[0]);
     }
     Ok(())
 }
@@ -274,16 +283,16 @@ pub(crate) fn decide(session: &Session, endpoints: &Endpoints, told: &[Told]) ->
 mod tests {
     use super::*;
 
-    const OWN: u64 = 9;
-    const OTHER: u64 = 11;
+    const CLUSTER_ID: u64 = 9;
+    const OTHER_CLUSTER_ID: u64 = 11;
 
     fn endpoints(names: &str) -> Endpoints {
         Endpoints::parse(names).unwrap()
     }
 
-    fn told(place: usize, cluster_id: u64, has_leader: bool, revision: u64) -> Told {
-        Told {
-            place,
+    fn status(index: usize, cluster_id: u64, has_leader: bool, revision: u64) -> EndpointStatus {
+        EndpointStatus {
+            index,
             cluster_id,
             has_leader,
             revision,
@@ -291,12 +300,12 @@ mod tests {
     }
 
     #[test]
-    fn endpoints_are_written_in_many_ways() {
-        for given in ["a:1,b:2", " a:1, b:2,", "'a:1,b:2'", "\"a:1\",'b:2'", "a:1,\r\nb:2\n"] {
-            assert_eq!(endpoints(given).names(), ["a:1", "b:2"].map(Arc::from));
+    fn endpoint_list_is_parsed_and_validated() {
+        for list in ["a:1,b:2", " a:1, b:2,", "'a:1,b:2'", "\"a:1\",'b:2'", "a:1,\r\nb:2\n"] {
+            assert_eq!(endpoints(list).names(), ["a:1", "b:2"].map(Arc::from));
         }
         assert_eq!(endpoints("[::1]:7750").names(), ["[::1]:7750"].map(Arc::from));
-        for wrong in [
+        for invalid in [
             "",
             ",",
             "host",
@@ -309,94 +318,126 @@ mod tests {
             "http://a:1",
             "ä:1",
         ] {
-            let error = Endpoints::parse(wrong).unwrap_err();
+            let error = Endpoints::parse(invalid).unwrap_err();
             assert_eq!(error.reason(), Some(Reason::InvalidArgument));
-            assert!(error.message().contains("host:port"), "{wrong}");
+            assert!(error.message().contains("host:port"), "{invalid}");
         }
     }
 
     #[test]
-    fn one_request_at_a_time_tries_a_dead_cluster() {
+    fn down_endpoint_is_probed_by_one_request_with_backoff() {
         let endpoints = endpoints("a:1");
         let mut now = Instant::now();
-        endpoints.unreachable(0, now);
-        let mut pauses = Vec::new();
+        endpoints.mark_down(0, now);
+        let mut backoffs = Vec::new();
         for _ in 0..6 {
             let retry_at = endpoints.choose(0, now).unwrap_err();
-            pauses.push((retry_at - now).as_millis());
+            backoffs.push((retry_at - now).as_millis());
             now = retry_at;
             assert!(endpoints.choose(0, now).is_ok());
         }
-        assert_eq!(pauses, [20, 40, 80, 160, 200, 200]);
-        endpoints.reached(0);
-        assert!((0..3).all(|_| endpoints.choose(0, now).is_ok()), "it has answered");
+        assert_eq!(backoffs, [20, 40, 80, 160, 200, 200]);
+        endpoints.mark_up(0);
+        assert!(
+            (0..3).all(|_| endpoints.choose(0, now).is_ok()),
+            "the endpoint is up again"
+        );
     }
 
     #[test]
-    fn given_endpoints_stay_and_former_members_go() {
+    fn discovery_keeps_configured_and_replaces_removed_endpoints() {
         let endpoints = endpoints("a:1,b:1");
         let add = |names: &[&str]| endpoints.add_members(&names.iter().map(ToString::to_string).collect::<Vec<_>>());
         add(&["b:1", "c:1", "d:1", "no address"]);
         assert_eq!(endpoints.names(), ["a:1", "b:1", "c:1", "d:1"].map(Arc::from));
         let now = Instant::now();
-        endpoints.unreachable(2, now);
+        endpoints.mark_down(2, now);
         add(&["d:1", "e:1"]);
         assert_eq!(endpoints.names(), ["a:1", "b:1", "e:1", "d:1"].map(Arc::from));
-        assert_eq!(endpoints.choose(2, now).unwrap().0, 2, "the new one is not down");
+        assert_eq!(
+            endpoints.choose(2, now).unwrap().0,
+            2,
+            "the new member is not marked down"
+        );
     }
 
     #[test]
-    fn the_client_looks_for_members_now_and_then() {
+    fn member_discovery_runs_periodically() {
         let (endpoints, now) = (endpoints("a:1"), Instant::now());
-        assert!(!endpoints.is_time_to_look(now));
-        assert!(!endpoints.is_time_to_look(now + LOOK_FIRST / 2));
-        assert!(endpoints.is_time_to_look(now + LOOK_FIRST));
-        assert!(!endpoints.is_time_to_look(now + LOOK_EVERY), "one request does it");
-        assert!(endpoints.is_time_to_look(now + LOOK_FIRST + LOOK_EVERY));
+        assert!(!endpoints.should_discover_members(now));
+        assert!(!endpoints.should_discover_members(now + FIRST_DISCOVERY_DELAY / 2));
+        assert!(endpoints.should_discover_members(now + FIRST_DISCOVERY_DELAY));
+        assert!(
+            !endpoints.should_discover_members(now + DISCOVERY_INTERVAL),
+            "the interval has not passed"
+        );
+        assert!(endpoints.should_discover_members(now + FIRST_DISCOVERY_DELAY + DISCOVERY_INTERVAL));
     }
 
     #[test]
     fn two_clusters_with_leaders_are_an_error() {
         let (session, endpoints) = (Session::new(), endpoints("a:1,b:1,c:1"));
-        let all = [told(0, OWN, true, 5), told(1, OTHER, true, 5), told(2, OWN, false, 5)];
-        let error = decide(&session, &endpoints, &all).unwrap_err();
+        let statuses = [
+            status(0, CLUSTER_ID, true, 5),
+            status(1, OTHER_CLUSTER_ID, true, 5),
+            status(2, CLUSTER_ID, false, 5),
+        ];
+        let error = choose_cluster(&session, &endpoints, &statuses).unwrap_err();
         assert_eq!(error.reason(), Some(Reason::ClusterIdMismatch));
         assert!(error.message().contains("cluster 9 at a:1, c:1; cluster 11 at b:1"));
-        assert!(!endpoints.checked());
-        assert_eq!(session.seen(), None);
+        assert!(!endpoints.is_cluster_known());
+        assert_eq!(session.seen_revision(), None);
     }
 
     #[test]
-    fn the_client_stays_with_its_cluster_while_no_other_has_a_leader() {
+    fn client_keeps_its_cluster_while_no_other_has_a_leader() {
         let (session, endpoints) = (Session::new(), endpoints("a:1,b:1"));
-        session.observe(OTHER, 7);
-        decide(
+        session.observe(OTHER_CLUSTER_ID, 7);
+        choose_cluster(
             &session,
             &endpoints,
-            &[told(0, OWN, false, 50), told(1, OTHER, false, 5)],
+            &[status(0, CLUSTER_ID, false, 50), status(1, OTHER_CLUSTER_ID, false, 5)],
         )
         .unwrap();
-        assert_eq!((session.seen(), endpoints.place()), (Some((OTHER, 7)), 1));
-        decide(
+        assert_eq!(
+            (session.seen_revision(), endpoints.preferred_index()),
+            (Some((OTHER_CLUSTER_ID, 7)), 1)
+        );
+        choose_cluster(
             &session,
             &endpoints,
-            &[told(0, OWN, true, 50), told(1, OTHER, false, 5)],
+            &[status(0, CLUSTER_ID, true, 50), status(1, OTHER_CLUSTER_ID, false, 5)],
         )
         .unwrap();
-        assert_eq!((session.seen(), endpoints.place()), (Some((OWN, 50)), 0));
+        assert_eq!(
+            (session.seen_revision(), endpoints.preferred_index()),
+            (Some((CLUSTER_ID, 50)), 0)
+        );
     }
 
     #[test]
-    fn the_first_read_shows_what_any_endpoint_has() {
+    fn session_starts_at_the_highest_reported_revision() {
         let (session, endpoints) = (Session::new(), endpoints("a:1,b:1,c:1"));
-        decide(&session, &endpoints, &[]).unwrap();
-        assert!(!endpoints.checked(), "nobody has answered");
-        let all = [told(0, OWN, false, 3), told(1, OWN, true, 8), told(2, OWN, true, 9)];
-        decide(&session, &endpoints, &all).unwrap();
-        assert!(endpoints.checked());
-        assert_eq!((session.seen(), endpoints.place()), (Some((OWN, 9)), 1));
+        choose_cluster(&session, &endpoints, &[]).unwrap();
+        assert!(!endpoints.is_cluster_known(), "no endpoint has responded");
+        let statuses = [
+            status(0, CLUSTER_ID, false, 3),
+            status(1, CLUSTER_ID, true, 8),
+            status(2, CLUSTER_ID, true, 9),
+        ];
+        choose_cluster(&session, &endpoints, &statuses).unwrap();
+        assert!(endpoints.is_cluster_known());
+        assert_eq!(
+            (session.seen_revision(), endpoints.preferred_index()),
+            (Some((CLUSTER_ID, 9)), 1)
+        );
         // Without a leader, a node that lags cannot catch up.
-        decide(&session, &endpoints, &[told(0, OWN, false, 3), told(2, OWN, false, 9)]).unwrap();
-        assert_eq!(endpoints.place(), 2);
+        choose_cluster(
+            &session,
+            &endpoints,
+            &[status(0, CLUSTER_ID, false, 3), status(2, CLUSTER_ID, false, 9)],
+        )
+        .unwrap();
+        assert_eq!(endpoints.preferred_index(), 2);
     }
 }

@@ -92,7 +92,7 @@ impl Error {
     }
 
     /// Whether the error is transient: a retry may succeed, on this node or another. Background tasks retry these.
-    pub(crate) fn may_pass(&self) -> bool {
+    pub(crate) fn is_transient(&self) -> bool {
         match self {
             Error::Rejected(reason, _) => matches!(
                 reason,
@@ -123,7 +123,7 @@ impl std::error::Error for Error {}
 
 /// An error response from a node. `docs/protocol.md` lists the status codes.
 #[derive(Clone, Debug)]
-pub(crate) struct Refusal {
+pub(crate) struct ErrorResponse {
     pub status: u64,
     pub message: String,
     pub details: Value,
@@ -131,31 +131,31 @@ pub(crate) struct Refusal {
 
 pub(crate) const FUTURE_REVISION: u64 = 8;
 /// The cluster ID in the request differs from the node's.
-pub(crate) const OTHER_CLUSTER: u64 = 18;
+pub(crate) const CLUSTER_ID_MISMATCH: u64 = 18;
 /// The nodes have discarded the cached result of this write.
 pub(crate) const STALE_SERIAL: u64 = 101;
 const UNCERTAIN: u64 = 100;
 const FATAL: u64 = 150;
 
-impl Refusal {
+impl ErrorResponse {
     /// Whether this attempt definitely had no effect. Other attempts of the same request still may.
     pub fn is_rejection(&self) -> bool {
         self.status < UNCERTAIN
     }
 
     /// Whether the rejection depends only on the request, so every duplicate of a write is rejected too.
-    pub fn settles_all(&self) -> bool {
+    pub fn applies_to_all_attempts(&self) -> bool {
         matches!(self.status, 2..=10)
     }
 
     /// Whether a retry may succeed, on another node or later on this node.
-    pub fn may_pass(&self) -> bool {
+    pub fn is_transient(&self) -> bool {
         matches!(self.status, 11..=14) || (UNCERTAIN..FATAL).contains(&self.status)
     }
 
     /// Whether the error may be local to the node: its disk, its data, its version, or a permission change that it has
     /// not applied yet. The error is final only if every node returns it.
-    pub fn is_of_one_node(&self) -> bool {
+    pub fn is_node_local(&self) -> bool {
         matches!(self.status, 19..=22) || self.status >= FATAL
     }
 

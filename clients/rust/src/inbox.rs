@@ -10,7 +10,7 @@ use std::task::{ready, Poll, Waker};
 
 use tokio::task::coop::poll_proceed;
 
-use crate::session::locked;
+use crate::session::lock_mutex;
 
 #[derive(Debug)]
 struct Queue<T> {
@@ -41,7 +41,7 @@ impl<T> Inbox<T> {
     pub async fn receive(&mut self) -> T {
         poll_fn(|context| {
             let budget = ready!(poll_proceed(context));
-            let mut queue = locked(&self.0);
+            let mut queue = lock_mutex(&self.0);
             let Some(item) = queue.items.pop_front() else {
                 queue.receiver = Some(context.waker().clone());
                 return Poll::Pending;
@@ -60,7 +60,7 @@ impl<T> Sender<T> {
             return false;
         };
         let receiver = {
-            let mut queue = locked(&queue);
+            let mut queue = lock_mutex(&queue);
             queue.items.push_back(item);
             queue.receiver.take()
         };
@@ -73,7 +73,7 @@ impl<T> Sender<T> {
     /// Queues an item that the receiver finds when the next item or its own timer wakes it.
     pub fn send_without_waking(&self, item: T) {
         if let Some(queue) = self.0.upgrade() {
-            locked(&queue).items.push_back(item);
+            lock_mutex(&queue).items.push_back(item);
         }
     }
 

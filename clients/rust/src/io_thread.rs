@@ -10,7 +10,8 @@
 //!
 //! The thread exits when the last [`IoThread`] handle is dropped. A task that must finish first holds a handle.
 //!
-//! The `danube` module is an application of the client. Its own tasks, except the election, run on the broker's runtime.
+//! The `danube` module is an application of the client. Its own tasks, except the election, run on the broker's
+//! runtime.
 
 use std::future::Future;
 use std::sync::{Arc, OnceLock};
@@ -21,23 +22,23 @@ use tokio::sync::oneshot;
 use tokio::task::yield_now;
 use tokio::time::{sleep_until, timeout, Instant};
 
-use crate::call::CONNECT;
+use crate::call::CONNECT_TIMEOUT;
 use crate::error::{Error, Reason, Result};
 
 /// How often a task yields to the connections before it times out. In each iteration a connection decodes up to a
 /// megabyte, so this covers the receive buffer of a socket.
 const DRAIN_YIELDS: usize = 16;
 
-/// Tokio makes a system call for each timer that becomes the earliest of its runtime. While jobs arrive, a timer of this
-/// length stays ahead of the timer that each request sets for the connect timeout.
-const EARLIEST_TIMER: Duration = CONNECT.checked_div(2).unwrap();
+/// Tokio makes a system call for each timer that becomes the earliest of its runtime. While jobs arrive, a timer of
+/// this length stays ahead of the timer that each request sets for the connect timeout.
+const EARLIEST_TIMER: Duration = CONNECT_TIMEOUT.checked_div(2).unwrap();
 
 /// A function that spawns a task. The task's future is large, so it is cheaper to create on the thread than to send.
 type Job = Box<dyn FnOnce() + Send>;
 
 /// A handle to a client's I/O thread.
 ///
-/// The first job starts the thread, so that a program can create a client and then fork to become a daemon.
+/// The first job starts the thread, so that an application can create a client and then fork to become a daemon.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct IoThread(Arc<OnceLock<UnboundedSender<Job>>>);
 
@@ -75,8 +76,8 @@ impl IoThread {
             return Ok(jobs);
         }
         let jobs = start_thread().map_err(|error| {
-            let text = format!("cannot start the client's I/O thread: {error}; the request was not sent");
-            Error::Rejected(Reason::NoConnection, text)
+            let message = format!("cannot start the client's I/O thread: {error}; the request was not sent");
+            Error::Rejected(Reason::NoConnection, message)
         })?;
         // If two callers race, the queue of the loser is dropped here, and its thread exits.
         Ok(self.0.get_or_init(|| jobs))
@@ -86,24 +87,24 @@ impl IoThread {
 /// Starts a thread that runs jobs until the returned queue is dropped.
 fn start_thread() -> std::io::Result<UnboundedSender<Job>> {
     let (jobs, queue) = unbounded_channel();
-    let (report, started) = std::sync::mpsc::channel();
+    let (sender, startup_result) = std::sync::mpsc::channel();
     // The thread creates its own runtime, because dropping a runtime in the caller's async context would panic.
     let main = move || match tokio::runtime::Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => {
-            let _ = report.send(Ok(jobs));
+            let _ = sender.send(Ok(jobs));
             let _ = runtime.block_on(runtime.spawn(dispatch(queue)));
         }
-        Err(error) => drop(report.send(Err(error))),
+        Err(error) => drop(sender.send(Err(error))),
     };
     std::thread::Builder::new()
         .name("danube-raft-io".to_owned())
         .spawn(main)?;
-    started.recv().map_err(std::io::Error::other)?
+    startup_result.recv().map_err(std::io::Error::other)?
 }
 
 /// Spawns the submitted jobs in order.
 ///
-/// This task takes turns with the others, so a backlog of jobs does not delay the connections and the lease renewals.
+/// This task yields to the other tasks, so a backlog of jobs does not delay the connections and the lease renewals.
 async fn dispatch(mut queue: UnboundedReceiver<Job>) {
     while let Some(job) = queue.recv().await {
         job();
@@ -152,17 +153,17 @@ pub(crate) mod tests {
     use crate::watch::tests::FakeNode;
     use crate::Client;
 
-    const LIMIT: Duration = Duration::from_secs(10);
+    const WAIT_LIMIT: Duration = Duration::from_secs(10);
 
     /// Blocks a client's I/O thread, as a process pause does, until the returned guard is dropped.
     pub fn pause(client: &Client) -> Sender<()> {
-        let ((guard, resumed), (report, paused)) = (channel(), channel());
+        let ((guard, resume_signal), (sender, pause_signal)) = (channel(), channel());
         let block = move || {
-            report.send(()).unwrap();
-            let _ = resumed.recv();
+            sender.send(()).unwrap();
+            let _ = resume_signal.recv();
         };
         client.0.io_thread.jobs().unwrap().send(Box::new(block)).unwrap();
-        paused.recv_timeout(LIMIT).unwrap();
+        pause_signal.recv_timeout(WAIT_LIMIT).unwrap();
         guard
     }
 
@@ -190,44 +191,44 @@ pub(crate) mod tests {
     #[tokio::test]
     async fn dropping_the_future_cancels_the_job() {
         let io_thread = IoThread::default();
-        let ((report, started), (alive, dropped)) = (oneshot::channel(), oneshot::channel::<()>());
+        let ((sender, start_signal), (drop_guard, drop_signal)) = (oneshot::channel(), oneshot::channel::<()>());
         let mut job = Box::pin(io_thread.run(|| async move {
-            let _alive = alive;
-            report.send(()).unwrap();
+            let _drop_guard = drop_guard;
+            sender.send(()).unwrap();
             pending::<Result<()>>().await
         }));
         assert!((&mut job).now_or_never().is_none());
-        timeout(LIMIT, started).await.unwrap().unwrap();
+        timeout(WAIT_LIMIT, start_signal).await.unwrap().unwrap();
         drop(job);
-        assert!(timeout(LIMIT, dropped).await.unwrap().is_err());
+        assert!(timeout(WAIT_LIMIT, drop_signal).await.unwrap().is_err());
     }
 
     #[tokio::test]
     async fn panic_fails_only_its_own_job() {
         let io_thread = IoThread::default();
-        let failed = io_thread.run::<(), _>(|| async { panic!("injected") }).await;
-        assert_eq!(failed, Err(task_panicked("request")));
+        let result = io_thread.run::<(), _>(|| async { panic!("injected") }).await;
+        assert_eq!(result, Err(task_panicked("request")));
         assert_eq!(io_thread.run(|| async { Ok(1) }).await, Ok(1));
     }
 
     #[tokio::test]
     async fn thread_exits_after_the_last_handle_and_the_last_revocation() {
-        thread_local!(static UNTIL_EXIT: RefCell<Option<Sender<()>>> = const { RefCell::new(None) });
+        thread_local!(static EXIT_GUARD: RefCell<Option<Sender<()>>> = const { RefCell::new(None) });
         let mut node = FakeNode::start().await;
-        let (store, (alive, exit)) = (node.client(), channel());
-        let mark_thread = || async move { Ok(UNTIL_EXIT.replace(Some(alive))) };
+        let (store, (drop_guard, exit)) = (node.client(), channel());
+        let mark_thread = || async move { Ok(EXIT_GUARD.replace(Some(drop_guard))) };
         store.0.io_thread.run(mark_thread).await.unwrap();
         let (mirror, _) = crate::mirror::tests::mirror(&mut node, &store).await;
         let watch = store.watch("/a").from(5).await.unwrap();
         let lease = crate::lease::tests::grant(&mut node, store, Duration::from_secs(60)).await;
         drop((mirror, watch, lease));
-        let revocation = node.asked("lease_revoke").await;
-        node.answer(revocation.id, vec![0.into()]).await;
-        assert_eq!(exit.recv_timeout(LIMIT), Err(RecvTimeoutError::Disconnected));
+        let revocation = node.expect_request("lease_revoke").await;
+        node.respond(revocation.id, vec![0.into()]).await;
+        assert_eq!(exit.recv_timeout(WAIT_LIMIT), Err(RecvTimeoutError::Disconnected));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn connections_get_to_read_after_the_deadline() {
+    async fn connections_are_drained_after_the_deadline() {
         let read = async |yields| {
             for _ in 0..yields {
                 yield_now().await;
@@ -243,17 +244,17 @@ pub(crate) mod tests {
         let mut node = FakeNode::start().await;
         let builder = Client::builder(&node.endpoint).key_file("");
         let store = builder.timeout(TIMEOUT).build().unwrap();
-        let own = store.clone();
-        let allocating = tokio::spawn(async move { own.allocate_id("/ids").await });
-        let request = node.asked("allocate_id").await;
-        let paused = pause(&store);
+        let client = store.clone();
+        let allocation = tokio::spawn(async move { client.allocate_id("/ids").await });
+        let request = node.expect_request("allocate_id").await;
+        let pause_guard = pause(&store);
         // The response is behind many other frames.
         for _ in 0..100 {
-            node.answer(u64::MAX, vec![vec![0; 100].into()]).await;
+            node.respond(u64::MAX, vec![vec![0; 100].into()]).await;
         }
-        node.answer(request.id, vec![7.into()]).await;
+        node.respond(request.id, vec![7.into()]).await;
         tokio::time::sleep(TIMEOUT).await;
-        drop(paused);
-        assert_eq!(allocating.await.unwrap(), Ok(7));
+        drop(pause_guard);
+        assert_eq!(allocation.await.unwrap(), Ok(7));
     }
 }

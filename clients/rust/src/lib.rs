@@ -36,19 +36,19 @@
 mod batching;
 mod call;
 mod client;
+mod connection;
 #[cfg(feature = "danube")]
 pub mod danube;
+mod dispatcher;
 mod endpoints;
 mod error;
 mod inbox;
 mod io_thread;
 mod key;
 mod lease;
-mod line;
 mod members;
 mod mirror;
 mod record;
-mod requests;
 mod session;
 mod state;
 mod transaction;
@@ -57,18 +57,25 @@ mod wire;
 
 pub use client::{Builder, Client, Consistency, Expected, Get, Pages, Put, Range};
 pub use error::{Error, Reason, Result};
-pub use lease::{Lease, Lock, Locking};
+pub use lease::{Lease, Lock, LockRequest};
 pub use members::{Member, Status};
-pub use mirror::{Mirror, Mirroring};
-pub use record::{Event, Kind, LeaseInfo, Listing, Record, Swapped, Written};
+pub use mirror::{Mirror, MirrorRequest};
+pub use record::{Event, Kind, LeaseInfo, Listing, PutResult, Record, SwapResult};
 pub use state::State;
 pub use transaction::{Condition, Outcome, Output, Step, Transaction};
-pub use watch::{Watch, Watching};
+pub use watch::{Watch, WatchRequest};
+
+// Aliases that existing applications may import.
+#[doc(hidden)]
+pub use {
+    LockRequest as Locking, MirrorRequest as Mirroring, PutResult as Written, SwapResult as Swapped,
+    WatchRequest as Watching,
+};
 
 /// Compiles the examples in the README as doctests.
 #[cfg(doctest)]
 #[doc = include_str!("../README.md")]
-struct Manual;
+struct Readme;
 
 #[cfg(test)]
 mod tests {
@@ -77,31 +84,39 @@ mod tests {
 
     use super::*;
 
-    fn can_be_shared<T: Send + Sync + 'static>() {}
-    fn can_be_spawned(_: impl IntoFuture<IntoFuture: Send>) {}
+    fn assert_send_sync<T: Send + Sync + 'static>() {}
+    fn assert_send_future(_: impl IntoFuture<IntoFuture: Send>) {}
 
     #[test]
-    fn programs_can_use_all_of_it_in_many_tasks() {
-        can_be_shared::<(Client, Builder, Error, Transaction)>();
-        can_be_shared::<(Watch, Mirror, Lease, Lock)>();
+    fn aliases_name_the_same_types() {
+        let _: fn(Locking<'_>) -> LockRequest<'_> = |request| request;
+        let _: fn(Mirroring<'_>) -> MirrorRequest<'_> = |request| request;
+        let _: fn(Watching<'_>) -> WatchRequest<'_> = |request| request;
+        let _: fn(Written) -> SwapResult = Swapped::Yes;
+    }
+
+    #[test]
+    fn public_types_and_futures_are_thread_safe() {
+        assert_send_sync::<(Client, Builder, Error, Transaction)>();
+        assert_send_sync::<(Watch, Mirror, Lease, Lock)>();
         let _ = |store: &Client, mut mirror: Mirror, lease: Lease, lock: Lock, mut watch: Watch| {
-            can_be_spawned(store.get("/a"));
-            can_be_spawned(store.put("/a", ""));
-            can_be_spawned(store.range("/a"));
-            can_be_spawned(store.range("/a").pages().next());
-            can_be_spawned(store.transact(&Transaction::default()));
-            can_be_spawned(store.watch("/a"));
-            can_be_spawned(store.mirror("/a"));
-            can_be_spawned(store.lease(Duration::MAX));
-            can_be_spawned(store.lock("/a"));
-            can_be_spawned(store.members());
-            can_be_spawned(store.add_member("", Duration::MAX));
-            can_be_spawned(watch.next());
-            can_be_spawned(mirror.wait(1));
-            can_be_spawned(mirror.changed());
-            can_be_spawned(lease.hold(async {}));
-            can_be_spawned(lease.release());
-            can_be_spawned(lock.lost());
+            assert_send_future(store.get("/a"));
+            assert_send_future(store.put("/a", ""));
+            assert_send_future(store.range("/a"));
+            assert_send_future(store.range("/a").pages().next());
+            assert_send_future(store.transact(&Transaction::default()));
+            assert_send_future(store.watch("/a"));
+            assert_send_future(store.mirror("/a"));
+            assert_send_future(store.lease(Duration::MAX));
+            assert_send_future(store.lock("/a"));
+            assert_send_future(store.members());
+            assert_send_future(store.add_member("", Duration::MAX));
+            assert_send_future(watch.next());
+            assert_send_future(mirror.wait(1));
+            assert_send_future(mirror.changed());
+            assert_send_future(lease.hold(async {}));
+            assert_send_future(lease.release());
+            assert_send_future(lock.lost());
         };
     }
 }

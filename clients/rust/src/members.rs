@@ -5,14 +5,14 @@ use std::time::Duration;
 use rmpv::Value;
 use tokio::time::{sleep, Instant};
 
-use crate::call::unknown_outcome;
+use crate::call::uncertain_membership_change;
 use crate::client::Client;
 use crate::error::{Error, Reason, Result};
-use crate::state::after;
-use crate::wire::unexpected;
+use crate::state::deadline_after;
+use crate::wire::unexpected_response;
 
 /// The interval at which a pending membership change is polled.
-const AGAIN: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A member of the cluster, returned by [`Client::members`].
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -51,12 +51,15 @@ fn field<'a>(map: &'a Value, name: &str) -> &'a Value {
     &map[name]
 }
 
-fn number(map: &Value, name: &str) -> Result<u64> {
-    field(map, name).as_u64().ok_or_else(unexpected)
+fn u64_field(map: &Value, name: &str) -> Result<u64> {
+    field(map, name).as_u64().ok_or_else(unexpected_response)
 }
 
-fn text(map: &Value, name: &str) -> Result<String> {
-    field(map, name).as_str().map(str::to_owned).ok_or_else(unexpected)
+fn string_field(map: &Value, name: &str) -> Result<String> {
+    field(map, name)
+        .as_str()
+        .map(str::to_owned)
+        .ok_or_else(unexpected_response)
 }
 
 impl Client {
@@ -65,14 +68,14 @@ impl Client {
     /// # Errors
     /// Returns an [`Error`] if the request is rejected or times out.
     pub async fn status(&self) -> Result<Status> {
-        let status = self.ask("status", Vec::new()).await?.result.next();
+        let status = self.send_request("status", Vec::new()).await?.result.next();
         // A node that is still starting omits some fields.
-        let number = |name| field(&status, name).as_u64().unwrap_or(0);
+        let u64_field = |name| field(&status, name).as_u64().unwrap_or(0);
         Ok(Status {
-            node_id: number("node_id"),
-            leader_id: number("leader_id"),
-            term: number("term"),
-            applied_index: number("applied_index"),
+            node_id: u64_field("node_id"),
+            leader_id: u64_field("leader_id"),
+            term: u64_field("term"),
+            applied_index: u64_field("applied_index"),
         })
     }
 
@@ -81,64 +84,64 @@ impl Client {
     /// # Errors
     /// Returns an [`Error`] if the request is rejected or times out.
     pub async fn members(&self) -> Result<Vec<Member>> {
-        let Value::Array(rows) = self.ask("members", Vec::new()).await?.result.next() else {
-            return Err(unexpected());
+        let Value::Array(rows) = self.send_request("members", Vec::new()).await?.result.next() else {
+            return Err(unexpected_response());
         };
-        let read = |row: &Value| {
+        let decode_member = |row: &Value| {
             Ok(Member {
-                node_id: number(row, "node_id")?,
-                raft_address: text(row, "raft_addr")?,
-                client_address: text(row, "client_addr")?,
-                is_voter: text(row, "kind")? == "voter",
+                node_id: u64_field(row, "node_id")?,
+                raft_address: string_field(row, "raft_addr")?,
+                client_address: string_field(row, "client_addr")?,
+                is_voter: string_field(row, "kind")? == "voter",
                 is_leader: field(row, "is_leader").as_bool().unwrap_or(false),
                 is_reachable: field(row, "reachable").as_bool(),
             })
         };
-        rows.iter().map(read).collect()
+        rows.iter().map(decode_member).collect()
     }
 
     /// Adds the node at a Raft address to the cluster, as a voter once it has caught up. Returns its node ID.
     ///
-    /// Like the other membership methods, this waits at most `patience` for the change to complete.
+    /// Like the other membership methods, this waits at most `max_wait` for the change to complete.
     ///
     /// # Errors
     /// Returns [`Error::Uncertain`] if the change does not complete in time, or is rejected after it may have started.
     /// The cluster may still complete it; repeat the call to keep waiting. Returns [`Error::Rejected`] if the call has
     /// changed nothing.
-    pub async fn add_member(&self, address: &str, patience: Duration) -> Result<u64> {
-        self.change_members("add", address, false, patience).await
+    pub async fn add_member(&self, address: &str, max_wait: Duration) -> Result<u64> {
+        self.change_members("add", address, false, max_wait).await
     }
 
     /// Adds the node at a Raft address as a learner, which replicates the data but does not vote. Returns its node ID.
     ///
     /// # Errors
     /// Fails like [`Client::add_member`].
-    pub async fn add_learner(&self, address: &str, patience: Duration) -> Result<u64> {
-        self.change_members("add", address, true, patience).await
+    pub async fn add_learner(&self, address: &str, max_wait: Duration) -> Result<u64> {
+        self.change_members("add", address, true, max_wait).await
     }
 
     /// Promotes a learner to a voter, and returns its node ID. `node` is a node ID or a Raft address.
     ///
     /// # Errors
     /// Returns [`Reason::MemberNotFound`] if `node` is not a member. Otherwise fails like [`Client::add_member`].
-    pub async fn promote_member(&self, node: &str, patience: Duration) -> Result<u64> {
-        self.change_members("promote", node, false, patience).await
+    pub async fn promote_member(&self, node: &str, max_wait: Duration) -> Result<u64> {
+        self.change_members("promote", node, false, max_wait).await
     }
 
     /// Demotes a voter to a learner, and returns its node ID. `node` is a node ID or a Raft address.
     ///
     /// # Errors
     /// Fails like [`Client::add_member`].
-    pub async fn demote_member(&self, node: &str, patience: Duration) -> Result<u64> {
-        self.change_members("demote", node, false, patience).await
+    pub async fn demote_member(&self, node: &str, max_wait: Duration) -> Result<u64> {
+        self.change_members("demote", node, false, max_wait).await
     }
 
     /// Removes a member permanently, and returns its node ID. `node` is a node ID or a Raft address.
     ///
     /// # Errors
     /// Fails like [`Client::add_member`].
-    pub async fn remove_member(&self, node: &str, patience: Duration) -> Result<u64> {
-        self.change_members("remove", node, false, patience).await
+    pub async fn remove_member(&self, node: &str, max_wait: Duration) -> Result<u64> {
+        self.change_members("remove", node, false, max_wait).await
     }
 
     /// Transfers leadership to a voter, and returns its node ID.
@@ -147,43 +150,49 @@ impl Client {
     ///
     /// # Errors
     /// Fails like [`Client::add_member`].
-    pub async fn transfer_leadership(&self, node: &str, patience: Duration) -> Result<u64> {
-        self.change_members("transfer", node, false, patience).await
+    pub async fn transfer_leadership(&self, node: &str, max_wait: Duration) -> Result<u64> {
+        self.change_members("transfer", node, false, max_wait).await
     }
 
-    async fn change_members(&self, action: &'static str, node: &str, learner: bool, patience: Duration) -> Result<u64> {
+    async fn change_members(
+        &self,
+        action: &'static str,
+        node: &str,
+        as_learner: bool,
+        max_wait: Duration,
+    ) -> Result<u64> {
         let node = node.to_owned();
-        self.on_io_thread(move |client| async move { client.drive_change(action, &node, learner, patience).await })
+        self.on_io_thread(move |client| async move { client.drive_change(action, &node, as_learner, max_wait).await })
             .await
     }
 
     /// Repeats the request for a membership change until the change completes.
-    async fn drive_change(&self, action: &str, node: &str, learner: bool, patience: Duration) -> Result<u64> {
-        let deadline = after(patience);
-        let arguments = vec![action.into(), node.into(), learner.into()];
+    async fn drive_change(&self, action: &str, node: &str, as_learner: bool, max_wait: Duration) -> Result<u64> {
+        let deadline = deadline_after(max_wait);
+        let arguments = vec![action.into(), node.into(), as_learner.into()];
         let mut request = self.0.request("change_members", arguments);
-        let mut waits_for: Option<Value> = None;
+        let mut last_progress: Option<Value> = None;
         let mut may_have_started = false;
         loop {
-            let left = deadline.saturating_duration_since(Instant::now());
-            if left.is_zero() {
-                let (address, why) = waits_for.map_or_else(Default::default, |answer| {
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            if remaining.is_zero() {
+                let (address, cause) = last_progress.map_or_else(Default::default, |progress| {
                     (
-                        text(&answer, "raft_addr").unwrap_or_default(),
-                        text(&answer, "waiting").unwrap_or_default(),
+                        string_field(&progress, "raft_addr").unwrap_or_default(),
+                        string_field(&progress, "waiting").unwrap_or_default(),
                     )
                 });
                 return Err(Error::Uncertain(format!(
-                    "membership change did not complete within {patience:?}: {address}: {why}. The cluster may still \
+                    "membership change did not complete within {max_wait:?}: {address}: {cause}. The cluster may still \
                      complete it; repeat the request to keep waiting"
                 )));
             }
-            request.timeout = self.0.timeout.min(left);
+            request.timeout = self.0.timeout.min(remaining);
             match self.0.call(request.clone()).await {
                 Ok(mut reply) => {
-                    let answer = reply.result.next();
-                    let node_id = number(&answer, "node_id")?;
-                    if field(&answer, "done").as_bool() == Some(true) {
+                    let progress = reply.result.next();
+                    let node_id = u64_field(&progress, "node_id")?;
+                    if field(&progress, "done").as_bool() == Some(true) {
                         return Ok(node_id);
                     }
                     may_have_started |= node_id != 0 || reply.has_lost_attempt;
@@ -192,15 +201,15 @@ impl Client {
                         // Pin the target that the leader chose, because a new leader would choose another target.
                         request.arguments[1] = node_id.to_string().into();
                     }
-                    waits_for = Some(answer);
+                    last_progress = Some(progress);
                 }
                 // The leader may change in the meantime. A joining node continues with the new leader.
-                Err(Error::Uncertain(_)) if waits_for.is_some() => may_have_started = true,
-                Err(Error::Rejected(Reason::NoConnection | Reason::NoLeader, _)) if waits_for.is_some() => {}
-                Err(error) if may_have_started => return Err(unknown_outcome(error)),
+                Err(Error::Uncertain(_)) if last_progress.is_some() => may_have_started = true,
+                Err(Error::Rejected(Reason::NoConnection | Reason::NoLeader, _)) if last_progress.is_some() => {}
+                Err(error) if may_have_started => return Err(uncertain_membership_change(error)),
                 Err(error) => return Err(error),
             }
-            sleep(AGAIN.min(left)).await;
+            sleep(POLL_INTERVAL.min(remaining)).await;
         }
     }
 }

@@ -3,7 +3,7 @@
 use std::fmt;
 
 use crate::error::Result;
-use crate::wire::{unexpected, Fields};
+use crate::wire::{unexpected_response, Fields};
 
 /// A key with its value and metadata, as of some revision.
 #[derive(Clone, Default, PartialEq, Eq)]
@@ -27,13 +27,13 @@ pub struct Record {
 impl Record {
     pub(crate) fn read(mut fields: Fields) -> Result<Record> {
         Ok(Record {
-            key: fields.text()?,
-            value: fields.bytes()?.unwrap_or_default(),
-            create_revision: fields.number()?,
-            mod_revision: fields.number()?,
-            version: fields.number()?,
-            lease: fields.number()?,
-            created_at_ms: fields.number()?,
+            key: fields.read_string()?,
+            value: fields.read_bytes()?.unwrap_or_default(),
+            create_revision: fields.read_u64()?,
+            mod_revision: fields.read_u64()?,
+            version: fields.read_u64()?,
+            lease: fields.read_u64()?,
+            created_at_ms: fields.read_u64()?,
         })
     }
 }
@@ -75,16 +75,20 @@ pub struct Event {
     pub kind: Kind,
     /// The record after the change. Its `mod_revision` is the revision of the change.
     pub record: Record,
-    /// The record before the change, if the key existed and the watch uses [`crate::Watching::with_previous`].
+    /// The record before the change, if the key existed and the watch uses [`crate::WatchRequest::with_previous`].
     pub previous: Option<Record>,
 }
 
 impl Event {
     pub(crate) fn read(mut fields: Fields) -> Result<Event> {
         Ok(Event {
-            kind: if fields.number()? == 0 { Kind::Put } else { Kind::Delete },
-            record: Record::read(fields.fields()?.ok_or_else(unexpected)?)?,
-            previous: fields.fields()?.map(Record::read).transpose()?,
+            kind: if fields.read_u64()? == 0 {
+                Kind::Put
+            } else {
+                Kind::Delete
+            },
+            record: Record::read(fields.read_array()?.ok_or_else(unexpected_response)?)?,
+            previous: fields.read_array()?.map(Record::read).transpose()?,
         })
     }
 }
@@ -100,7 +104,7 @@ pub struct Listing {
 
 /// The result of a put.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Written {
+pub struct PutResult {
     /// The revision of the write.
     pub revision: u64,
     /// The number of writes to the key since its creation.
@@ -109,21 +113,21 @@ pub struct Written {
     pub previous: Option<Record>,
 }
 
-impl Written {
-    pub(crate) fn read(fields: &mut Fields) -> Result<Written> {
-        Ok(Written {
-            revision: fields.number()?,
-            version: fields.number()?,
-            previous: fields.fields()?.map(Record::read).transpose()?,
+impl PutResult {
+    pub(crate) fn read(fields: &mut Fields) -> Result<PutResult> {
+        Ok(PutResult {
+            revision: fields.read_u64()?,
+            version: fields.read_u64()?,
+            previous: fields.read_array()?.map(Record::read).transpose()?,
         })
     }
 }
 
 /// The result of [`crate::Client::compare_and_swap`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Swapped {
+pub enum SwapResult {
     /// The comparison succeeded and the new value was written.
-    Yes(Written),
+    Yes(PutResult),
     /// The comparison failed and the key is unchanged. Contains the current record, if the key exists.
     No(Option<Record>),
 }
@@ -146,8 +150,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn values_can_be_read_in_debug_output() {
-        let shown = |value: &[u8]| {
+    fn debug_output_shows_utf8_values_as_text() {
+        let debug_output = |value: &[u8]| {
             let value = value.to_vec();
             format!(
                 "{:?}",
@@ -157,7 +161,7 @@ mod tests {
                 }
             )
         };
-        assert!(shown(b"b1").contains(r#"value: "b1", create_revision: 0"#));
-        assert!(shown(b"\xff1").contains("value: [255, 49], "));
+        assert!(debug_output(b"b1").contains(r#"value: "b1", create_revision: 0"#));
+        assert!(debug_output(b"\xff1").contains("value: [255, 49], "));
     }
 }

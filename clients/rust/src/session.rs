@@ -9,30 +9,30 @@ use crypto_box::aead::OsRng;
 
 use tokio::sync::{Semaphore, SetOnce};
 
-use crate::wire::SESSION_SERIALS;
+use crate::wire::SERIAL_WINDOW;
 
 /// The largest integer that every language can represent exactly, including those with only 64-bit floats.
 const MAX_INTEGER: u64 = 1 << 53;
 
 /// Locks a mutex, ignoring poisoning. No code in this crate panics while it holds a lock.
-pub(crate) fn locked<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
+pub(crate) fn lock_mutex<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// A random number below `end`.
-pub(crate) fn random(end: u64) -> u64 {
-    OsRng.next_u64() % end
+/// A random number below `bound`.
+pub(crate) fn random(bound: u64) -> u64 {
+    OsRng.next_u64() % bound
 }
 
 /// A client's session, which the nodes use to deduplicate writes.
 ///
 /// The *low water* is the lowest serial in flight. Nodes discard the cached results below it and reject serials far
-/// above it. A client therefore has a window of `SESSION_SERIALS` slots, one per write. The window advances only when
+/// above it. A client therefore has a window of `SERIAL_WINDOW` slots, one per write. The window advances only when
 /// the oldest write completes.
 #[derive(Debug)]
 pub(crate) struct Session {
     pub client_id: u64,
-    ids: AtomicU64,
+    next_request_id: AtomicU64,
     /// The cluster ID and the highest revision seen.
     seen: Mutex<Option<(u64, u64)>>,
     /// Whether the session stays with its cluster even after another cluster has replaced it.
@@ -40,7 +40,7 @@ pub(crate) struct Session {
     /// The first cluster that a pinned session did not switch to.
     replacement: SetOnce<u64>,
     serials: Mutex<Serials>,
-    places: Semaphore,
+    slots: Semaphore,
 }
 
 #[derive(Debug)]
@@ -48,55 +48,58 @@ struct Serials {
     next: u64,
     low_water: u64,
     /// The completed serials above the low water.
-    ended: BTreeSet<u64>,
+    completed: BTreeSet<u64>,
 }
 
 impl Session {
     pub fn new() -> Session {
         Session {
             client_id: 1 + random(MAX_INTEGER - 1),
-            ids: AtomicU64::new(1),
+            next_request_id: AtomicU64::new(1),
             seen: Mutex::default(),
             is_pinned: AtomicBool::new(false),
             replacement: SetOnce::new(),
             serials: Mutex::new(Serials {
                 next: 1,
                 low_water: 1,
-                ended: BTreeSet::new(),
+                completed: BTreeSet::new(),
             }),
-            places: Semaphore::new(SESSION_SERIALS),
+            slots: Semaphore::new(SERIAL_WINDOW),
         }
     }
 
     /// Returns a request ID that is unique within this session.
     pub fn request_id(&self) -> u64 {
-        self.ids.fetch_add(1, Ordering::Relaxed)
+        self.next_request_id.fetch_add(1, Ordering::Relaxed)
     }
 
-    pub fn seen(&self) -> Option<(u64, u64)> {
-        *locked(&self.seen)
+    pub fn seen_revision(&self) -> Option<(u64, u64)> {
+        *lock_mutex(&self.seen)
     }
 
     /// The ID of the cluster in use, or 0 before the first response.
     pub fn cluster_id(&self) -> u64 {
-        self.seen().map_or(0, |(cluster_id, _)| cluster_id)
+        self.seen_revision().map_or(0, |(cluster_id, _)| cluster_id)
     }
 
     /// Records a revision if it is the highest so far. Revisions of other clusters are ignored.
     pub fn observe(&self, cluster_id: u64, revision: u64) {
-        let mut seen = locked(&self.seen);
+        let mut seen = lock_mutex(&self.seen);
         match &mut *seen {
-            Some((used, newest)) if *used == cluster_id => *newest = revision.max(*newest),
+            Some((current_cluster_id, newest_revision)) if *current_cluster_id == cluster_id => {
+                *newest_revision = revision.max(*newest_revision);
+            }
             Some(_) => {}
             None => *seen = Some((cluster_id, revision)),
         }
     }
 
-    /// Switches to this cluster, unless the session is pinned. The highest revision is reset if the cluster differs from the current one.
+    /// Switches to this cluster, unless the session is pinned. The highest revision is reset if the cluster differs
+    /// from the current one.
     pub fn adopt(&self, cluster_id: u64) {
-        let mut seen = locked(&self.seen);
+        let mut seen = lock_mutex(&self.seen);
         match *seen {
-            Some((used, _)) if used == cluster_id => {}
+            Some((current_cluster_id, _)) if current_cluster_id == cluster_id => {}
             Some(_) if self.is_pinned.load(Ordering::SeqCst) => drop(self.replacement.set(cluster_id)),
             _ => *seen = Some((cluster_id, 0)),
         }
@@ -115,13 +118,13 @@ impl Session {
     }
 
     /// Waits for a free slot in the window and assigns the next serial.
-    pub async fn begin_write(&self) -> Write<'_> {
-        self.places
+    pub async fn start_write(&self) -> Write<'_> {
+        self.slots
             .acquire()
             .await
             .expect("the semaphore is never closed")
             .forget();
-        let mut serials = locked(&self.serials);
+        let mut serials = lock_mutex(&self.serials);
         serials.next += 1;
         Write {
             session: self,
@@ -130,7 +133,7 @@ impl Session {
     }
 
     pub fn low_water(&self) -> u64 {
-        locked(&self.serials).low_water
+        lock_mutex(&self.serials).low_water
     }
 }
 
@@ -143,15 +146,15 @@ pub(crate) struct Write<'a> {
 
 impl Drop for Write<'_> {
     fn drop(&mut self) {
-        let mut serials = locked(&self.session.serials);
-        serials.ended.insert(self.serial);
-        let mut freed = 0;
-        while serials.ended.first() == Some(&serials.low_water) {
-            serials.ended.pop_first();
+        let mut serials = lock_mutex(&self.session.serials);
+        serials.completed.insert(self.serial);
+        let mut freed_count = 0;
+        while serials.completed.first() == Some(&serials.low_water) {
+            serials.completed.pop_first();
             serials.low_water += 1;
-            freed += 1;
+            freed_count += 1;
         }
-        self.session.places.add_permits(freed);
+        self.session.slots.add_permits(freed_count);
     }
 }
 
@@ -161,63 +164,66 @@ mod tests {
 
     use super::*;
 
-    fn begin(session: &Session) -> Option<Write<'_>> {
-        session.begin_write().now_or_never()
+    fn try_start_write(session: &Session) -> Option<Write<'_>> {
+        session.start_write().now_or_never()
     }
 
     #[test]
-    fn the_low_water_is_the_oldest_write_under_way() {
+    fn low_water_is_the_oldest_serial_in_flight() {
         let session = Session::new();
-        let mut writes: Vec<_> = (0..6).map(|_| begin(&session)).collect();
+        let mut writes: Vec<_> = (0..6).map(|_| try_start_write(&session)).collect();
         assert!(writes.iter().flatten().map(|write| write.serial).eq(1..=6));
         for (serial, low_water) in [(2, 1), (3, 1), (5, 1), (1, 4), (6, 4), (4, 7)] {
             writes[serial - 1] = None;
             assert_eq!(session.low_water(), low_water);
         }
-        assert_eq!(begin(&session).unwrap().serial, 7);
+        assert_eq!(try_start_write(&session).unwrap().serial, 7);
     }
 
     #[test]
-    fn writes_stay_within_the_distance_that_nodes_accept() {
+    fn write_blocks_while_the_serial_window_is_full() {
         let session = Session::new();
-        let first = begin(&session).unwrap();
-        for serial in 2..=SESSION_SERIALS as u64 {
-            assert_eq!(begin(&session).unwrap().serial, serial);
+        let first = try_start_write(&session).unwrap();
+        for serial in 2..=SERIAL_WINDOW as u64 {
+            assert_eq!(try_start_write(&session).unwrap().serial, serial);
         }
-        assert!(begin(&session).is_none(), "the first one is still under way");
-        drop(first);
-        let all: Vec<_> = (0..SESSION_SERIALS).map_while(|_| begin(&session)).collect();
-        assert_eq!(all.len(), SESSION_SERIALS, "all places are free again");
-        assert!(begin(&session).is_none());
-    }
-
-    #[test]
-    fn who_gives_up_waiting_for_a_place_takes_none() {
-        let session = Session::new();
-        let all: Vec<_> = (0..SESSION_SERIALS).map(|_| begin(&session).unwrap()).collect();
-        for _ in 0..3 {
-            let mut waiting = Box::pin(session.begin_write());
-            assert!((&mut waiting).now_or_never().is_none());
-        }
-        drop(all);
-        assert_eq!(
-            (0..SESSION_SERIALS).map_while(|_| begin(&session)).count(),
-            SESSION_SERIALS
+        assert!(
+            try_start_write(&session).is_none(),
+            "the first write is still in flight"
         );
-        assert_eq!(session.low_water(), 2 * SESSION_SERIALS as u64 + 1);
+        drop(first);
+        let writes: Vec<_> = (0..SERIAL_WINDOW).map_while(|_| try_start_write(&session)).collect();
+        assert_eq!(writes.len(), SERIAL_WINDOW, "all slots are free again");
+        assert!(try_start_write(&session).is_none());
     }
 
     #[test]
-    fn revisions_grow_within_one_cluster() {
+    fn cancelled_wait_for_a_slot_leaks_no_slot() {
+        let session = Session::new();
+        let writes: Vec<_> = (0..SERIAL_WINDOW).map(|_| try_start_write(&session).unwrap()).collect();
+        for _ in 0..3 {
+            let mut pending_write = Box::pin(session.start_write());
+            assert!((&mut pending_write).now_or_never().is_none());
+        }
+        drop(writes);
+        assert_eq!(
+            (0..SERIAL_WINDOW).map_while(|_| try_start_write(&session)).count(),
+            SERIAL_WINDOW
+        );
+        assert_eq!(session.low_water(), 2 * SERIAL_WINDOW as u64 + 1);
+    }
+
+    #[test]
+    fn seen_revision_is_monotonic_within_a_cluster() {
         let session = Session::new();
         session.observe(9, 10);
         session.observe(9, 8);
         session.observe(11, 20);
-        assert_eq!(session.seen(), Some((9, 10)));
+        assert_eq!(session.seen_revision(), Some((9, 10)));
         session.adopt(9);
-        assert_eq!(session.seen(), Some((9, 10)));
+        assert_eq!(session.seen_revision(), Some((9, 10)));
         session.adopt(11);
-        assert_eq!(session.seen(), Some((11, 0)));
+        assert_eq!(session.seen_revision(), Some((11, 0)));
     }
 
     #[test]
@@ -229,6 +235,6 @@ mod tests {
         assert_eq!(session.wait_for_replacement().now_or_never(), None);
         session.adopt(11);
         assert_eq!(session.wait_for_replacement().now_or_never(), Some(11));
-        assert_eq!(session.seen(), Some((9, 10)));
+        assert_eq!(session.seen_revision(), Some((9, 10)));
     }
 }

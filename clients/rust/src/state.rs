@@ -16,21 +16,21 @@ pub enum State {
 }
 
 /// The deadline `limit` from now, capped so that it cannot overflow an `Instant`.
-pub(crate) fn after(limit: Duration) -> Instant {
-    const LONG: Duration = Duration::from_secs(30 * 365 * 24 * 60 * 60);
-    Instant::now() + limit.min(LONG)
+pub(crate) fn deadline_after(limit: Duration) -> Instant {
+    const LIMIT_MAX: Duration = Duration::from_secs(30 * 365 * 24 * 60 * 60);
+    Instant::now() + limit.min(LIMIT_MAX)
 }
 
 /// The time since boot. Like a lease's TTL, this clock keeps running while the machine is suspended.
 #[cfg(target_os = "linux")]
-pub(crate) fn now() -> Duration {
+pub(crate) fn uptime() -> Duration {
     let time = rustix::time::clock_gettime(rustix::time::ClockId::Boottime);
     Duration::new(time.tv_sec.unsigned_abs(), u32::try_from(time.tv_nsec).unwrap_or(0))
 }
 
 /// The time since the first call.
 #[cfg(not(target_os = "linux"))]
-pub(crate) fn now() -> Duration {
-    static BEGAN: std::sync::OnceLock<std::time::Instant> = std::sync::OnceLock::new();
-    BEGAN.get_or_init(std::time::Instant::now).elapsed()
+pub(crate) fn uptime() -> Duration {
+    static FIRST_CALL: std::sync::OnceLock<std::time::Instant> = std::sync::OnceLock::new();
+    FIRST_CALL.get_or_init(std::time::Instant::now).elapsed()
 }

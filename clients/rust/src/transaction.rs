@@ -3,8 +3,8 @@
 use rmpv::Value;
 
 use crate::error::{Error, Result};
-use crate::record::{Record, Written};
-use crate::wire::{nil_or, unexpected, Arguments, Fields};
+use crate::record::{PutResult, Record};
+use crate::wire::{nil_or, unexpected_response, Arguments, Fields};
 
 /// A condition of a [`Transaction`]. The `then` branch runs only if all conditions hold.
 #[derive(Clone, Debug, PartialEq)]
@@ -138,19 +138,19 @@ impl Step {
         }
     }
 
-    fn encoded(&self) -> Value {
+    fn encode(&self) -> Value {
         Value::Array([&[self.name.into()], &*self.arguments].concat())
     }
 
     fn read(&self, mut fields: Fields) -> Result<Output> {
         Ok(match self.name {
-            "put" => Output::Written(Written::read(&mut fields)?),
-            "delete" | "delete_prefix" => Output::Removed(fields.number()?),
-            "allocate_id" => Output::Allocated(fields.number()?),
-            "get" => Output::Read(fields.fields()?.map(Record::read).transpose()?),
+            "put" => Output::Written(PutResult::read(&mut fields)?),
+            "delete" | "delete_prefix" => Output::Removed(fields.read_u64()?),
+            "allocate_id" => Output::Allocated(fields.read_u64()?),
+            "get" => Output::Read(fields.read_array()?.map(Record::read).transpose()?),
             _ => Output::Listed {
-                records: fields.rows(Record::read)?,
-                more: fields.flag()?,
+                records: fields.read_rows(Record::read)?,
+                more: fields.read_bool()?,
             },
         })
     }
@@ -160,7 +160,7 @@ impl Step {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Output {
     /// The result of a put.
-    Written(Written),
+    Written(PutResult),
     /// The number of deleted keys.
     Removed(u64),
     /// The first allocated ID.
@@ -189,7 +189,7 @@ pub enum Output {
 pub struct Transaction {
     conditions: Vec<Condition>,
     steps: Vec<Step>,
-    others: Vec<Step>,
+    else_steps: Vec<Step>,
 }
 
 impl Transaction {
@@ -212,20 +212,20 @@ impl Transaction {
     /// Adds steps to run if any condition fails.
     #[must_use]
     pub fn otherwise(mut self, steps: impl IntoIterator<Item = Step>) -> Transaction {
-        self.others.extend(steps);
+        self.else_steps.extend(steps);
         self
     }
 
     pub(crate) fn arguments(&self) -> Arguments {
-        let branch = |steps: &[Step]| Value::Array(steps.iter().map(Step::encoded).collect());
+        let branch = |steps: &[Step]| Value::Array(steps.iter().map(Step::encode).collect());
         let conditions = self.conditions.iter().map(|condition| condition.0.clone()).collect();
-        vec![Value::Array(conditions), branch(&self.steps), branch(&self.others)]
+        vec![Value::Array(conditions), branch(&self.steps), branch(&self.else_steps)]
     }
 
     pub(crate) fn read(&self, mut result: Fields, revision: u64) -> Result<Outcome> {
-        let held = result.flag()?;
-        let branch = if held { &self.steps } else { &self.others };
-        let Some(mut outputs) = result.fields()? else {
+        let held = result.read_bool()?;
+        let branch = if held { &self.steps } else { &self.else_steps };
+        let Some(mut outputs) = result.read_array()? else {
             let conditions = if held { "held" } else { "did not hold" };
             return Err(Error::Uncertain(format!(
                 "the transaction was applied and its conditions {conditions}, but its results are unavailable: the \
@@ -234,7 +234,7 @@ impl Transaction {
         };
         let outputs = branch
             .iter()
-            .map(|step| step.read(outputs.fields()?.ok_or_else(unexpected)?))
+            .map(|step| step.read(outputs.read_array()?.ok_or_else(unexpected_response)?))
             .collect::<Result<_>>()?;
         Ok(Outcome {
             held,

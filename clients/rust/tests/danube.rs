@@ -11,13 +11,13 @@ use danube_raft_client::danube::{Identity, Leadership, Nodes, Store};
 use danube_raft_client::Client;
 use futures_util::StreamExt as _;
 use serde_json::json;
-use support::{eventually, until, Cluster};
+use support::{eventually, wait_until, Cluster};
 use tokio::time::timeout;
 
-const SOON: Duration = Duration::from_secs(20);
+const WAIT_LIMIT: Duration = Duration::from_secs(20);
 
 #[tokio::test]
-async fn a_broker_reads_what_it_has_written() {
+async fn store_reads_its_own_writes() {
     let cluster = Cluster::start(1);
     let store = Store::open(&cluster.client()).await.unwrap();
     let value = json!({"partitions": 3, "a": 1.5});
@@ -43,10 +43,10 @@ async fn a_broker_reads_what_it_has_written() {
             "/topics/defaults"
         ]
     );
-    let all = store.get_bulk("/topics/default/b").await.unwrap();
-    assert_eq!(all.len(), 2);
+    let records = store.get_bulk("/topics/default/b").await.unwrap();
+    assert_eq!(records.len(), 2);
     assert_eq!(
-        serde_json::from_slice::<serde_json::Value>(&all[0].value).unwrap(),
+        serde_json::from_slice::<serde_json::Value>(&records[0].value).unwrap(),
         value
     );
     for _ in 0..2 {
@@ -61,7 +61,7 @@ async fn a_broker_reads_what_it_has_written() {
 }
 
 #[tokio::test]
-async fn a_registration_lives_as_long_as_it_is_renewed() {
+async fn registration_expires_only_after_renewals_stop() {
     let cluster = Cluster::start(1);
     let store = Store::open(&cluster.client()).await.unwrap();
     let mut changes = store.watch("/cluster/register").await.unwrap();
@@ -80,7 +80,7 @@ async fn a_registration_lives_as_long_as_it_is_renewed() {
         );
     }
     loop {
-        let event = timeout(SOON, changes.next()).await.unwrap().unwrap().unwrap();
+        let event = timeout(WAIT_LIMIT, changes.next()).await.unwrap().unwrap().unwrap();
         if let WatchEvent::Delete { key, .. } = event {
             assert_eq!(key, b"/cluster/register/1");
             break;
@@ -94,7 +94,7 @@ async fn a_registration_lives_as_long_as_it_is_renewed() {
 }
 
 #[tokio::test]
-async fn a_renewal_waits_for_the_nodes() {
+async fn registration_renewal_outlasts_an_outage() {
     let mut cluster = Cluster::start(1);
     let client = Client::builder(&cluster.endpoints())
         .key_file("")
@@ -107,27 +107,27 @@ async fn a_renewal_waits_for_the_nodes() {
     let key = "/cluster/register/1";
     let ttl = Duration::from_secs(1);
     let other = store.put_with_ttl("/other", json!(1), ttl);
-    timeout(SOON, other).await.unwrap().unwrap_err();
+    timeout(WAIT_LIMIT, other).await.unwrap().unwrap_err();
     // Danube counts each error towards draining the broker.
     let mut renewal = tokio::spawn(async move { store.put_with_ttl(key, json!(1), ttl).await });
     timeout(5 * ttl, &mut renewal).await.unwrap_err();
     cluster.nodes[0].restart();
-    timeout(SOON, renewal).await.unwrap().unwrap().unwrap();
+    timeout(WAIT_LIMIT, renewal).await.unwrap().unwrap().unwrap();
 }
 
 #[tokio::test]
-async fn a_watch_goes_on_after_a_gap() {
+async fn watch_reports_lag_and_continues_after_a_gap() {
     let cluster = Cluster::start(1);
     let client = cluster.client();
     let store = Store::open(&client).await.unwrap();
     let mut changes = store.watch("/cluster/unassigned").await.unwrap();
     // These events exceed the credit of the watch, so the node holds most of them back.
-    let large = json!("x".repeat(100_000));
+    let large_value = json!("x".repeat(100_000));
     for number in 0..40 {
         store
             .put(
                 &format!("/cluster/unassigned/{number}"),
-                large.clone(),
+                large_value.clone(),
                 MetaOptions::None,
             )
             .await
@@ -136,7 +136,7 @@ async fn a_watch_goes_on_after_a_gap() {
     // An automatic compaction could come only after the broker has read all events.
     client.compact(client.revision().await.unwrap()).await.unwrap();
     loop {
-        match timeout(SOON, changes.next()).await.unwrap().unwrap() {
+        match timeout(WAIT_LIMIT, changes.next()).await.unwrap().unwrap() {
             Ok(_) => {}
             Err(MetadataError::WatchError(text)) => break assert!(text.contains("lagged")),
             Err(other) => panic!("{other}"),
@@ -147,82 +147,88 @@ async fn a_watch_goes_on_after_a_gap() {
         .put("/cluster/unassigned/last", json!(null), MetaOptions::None)
         .await
         .unwrap();
-    let next = timeout(SOON, changes.next()).await.unwrap().unwrap().unwrap();
+    let next = timeout(WAIT_LIMIT, changes.next()).await.unwrap().unwrap().unwrap();
     assert!(matches!(next, WatchEvent::Put { key, .. } if key == b"/cluster/unassigned/last"));
 }
 
 #[tokio::test]
-async fn one_broker_leads_and_another_follows_when_it_is_gone() {
+async fn leadership_passes_to_the_next_broker_when_dropped() {
     let cluster = Cluster::start(1);
     let stores = [
         Store::open(&cluster.client()).await.unwrap(),
         Store::open(&cluster.client()).await.unwrap(),
     ];
     let first = Leadership::join(&stores[0], u64::MAX);
-    until(SOON, || first.is_leader()).await;
+    wait_until(WAIT_LIMIT, || first.is_leader()).await;
     let second = Leadership::join(&stores[1], 7);
-    until(SOON, || second.current_leader() == Some(u64::MAX)).await;
+    wait_until(WAIT_LIMIT, || second.current_leader() == Some(u64::MAX)).await;
     assert_eq!(
         (second.is_leader(), second.node_id(), first.current_leader()),
         (false, 7, Some(u64::MAX))
     );
     drop(first);
-    until(SOON, || second.is_leader()).await;
+    wait_until(WAIT_LIMIT, || second.is_leader()).await;
     assert_eq!(second.current_leader(), Some(7));
 }
 
 #[tokio::test]
-async fn a_restarted_leader_knows_who_leads_next() {
+async fn restarted_leader_reports_the_next_candidate_as_leader() {
     let cluster = Cluster::start(1);
     let client = cluster.client();
     let store = Store::open(&client).await.unwrap();
     // The lock of a broker that has just crashed.
-    let _left = client.lock("/danube-raft/brokers/leader").value("7").await.unwrap();
+    let _crashed_lock = client.lock("/danube-raft/brokers/leader").value("7").await.unwrap();
     let other = Leadership::join(&store, 8);
-    until(SOON, || other.current_leader() == Some(7)).await;
+    wait_until(WAIT_LIMIT, || other.current_leader() == Some(7)).await;
     let restarted = Leadership::join(&store, 7);
-    until(SOON, || restarted.current_leader() == Some(8)).await;
+    wait_until(WAIT_LIMIT, || restarted.current_leader() == Some(8)).await;
     assert!(!restarted.is_leader() && !other.is_leader());
 }
 
 #[test]
-fn a_broker_keeps_its_id() {
+fn broker_id_persists_in_the_data_directory() {
     let directory = tempfile::tempdir().unwrap();
-    let data = directory.path().join("raft");
-    let new = Identity::of(&data).unwrap();
-    assert!(new.broker_id > 0 && !new.was_there);
-    assert_eq!(Identity::of(&data).unwrap(), Identity { was_there: true, ..new });
-    std::fs::write(data.join("node_id"), "18446744073709551615\n").unwrap();
-    assert_eq!(Identity::of(&data).unwrap().broker_id, u64::MAX);
-    std::fs::write(data.join("node_id"), "").unwrap();
-    assert!(Identity::of(&data).unwrap_err().to_string().contains("node_id"));
+    let data_dir = directory.path().join("raft");
+    let identity = Identity::of(&data_dir).unwrap();
+    assert!(identity.broker_id > 0 && !identity.was_there);
+    assert_eq!(
+        Identity::of(&data_dir).unwrap(),
+        Identity {
+            was_there: true,
+            ..identity
+        }
+    );
+    std::fs::write(data_dir.join("node_id"), "18446744073709551615\n").unwrap();
+    assert_eq!(Identity::of(&data_dir).unwrap().broker_id, u64::MAX);
+    std::fs::write(data_dir.join("node_id"), "").unwrap();
+    assert!(Identity::of(&data_dir).unwrap_err().to_string().contains("node_id"));
 }
 
 #[tokio::test]
-async fn cluster_commands_are_about_the_nodes() {
+async fn admin_commands_add_promote_and_remove_nodes() {
     let mut cluster = Cluster::start(3);
     let store = Store::open(&cluster.client()).await.unwrap();
     let nodes = Nodes::of(&store);
     let status = async || nodes.status().await.unwrap();
-    let first = eventually(status, |now| now.leader_id != 0 && now.last_applied > 0).await;
-    assert_eq!((first.voters.len(), first.learners.len()), (3, 0));
-    assert!(first.voters.contains(&first.leader_id) && first.voters.contains(&first.self_node_id));
-    assert!(first.raft_addr.starts_with("127.0.0.1:") && first.current_term > 0 && first.last_applied > 0);
+    let initial = eventually(status, |current| current.leader_id != 0 && current.last_applied > 0).await;
+    assert_eq!((initial.voters.len(), initial.learners.len()), (3, 0));
+    assert!(initial.voters.contains(&initial.leader_id) && initial.voters.contains(&initial.self_node_id));
+    assert!(initial.raft_addr.starts_with("127.0.0.1:") && initial.current_term > 0 && initial.last_applied > 0);
 
-    let addr = first.raft_addr.clone();
-    let voter = nodes.add(&AddNodeRequest { node_id: 1, addr }).await.unwrap_err();
-    assert_eq!(tonic::Status::from(voter).code(), tonic::Code::AlreadyExists);
+    let addr = initial.raft_addr.clone();
+    let exists_error = nodes.add(&AddNodeRequest { node_id: 1, addr }).await.unwrap_err();
+    assert_eq!(tonic::Status::from(exists_error).code(), tonic::Code::AlreadyExists);
     let addr = cluster.add();
     let node_id = nodes.add(&AddNodeRequest { node_id: 1, addr }).await.unwrap().node_id;
     assert_eq!(nodes.status().await.unwrap().learners, [node_id]);
     nodes.promote(&PromoteNodeRequest { node_id }).await.unwrap();
     assert!(nodes.status().await.unwrap().voters.contains(&node_id));
     nodes.remove(&RemoveNodeRequest { node_id }).await.unwrap();
-    assert_eq!(nodes.status().await.unwrap().voters, first.voters);
-    let unknown = nodes.promote(&PromoteNodeRequest { node_id: 1 }).await.unwrap_err();
-    let status = tonic::Status::from(unknown.clone());
+    assert_eq!(nodes.status().await.unwrap().voters, initial.voters);
+    let not_found_error = nodes.promote(&PromoteNodeRequest { node_id: 1 }).await.unwrap_err();
+    let status = tonic::Status::from(not_found_error.clone());
     assert_eq!(
         (status.code(), status.message()),
-        (tonic::Code::NotFound, unknown.message())
+        (tonic::Code::NotFound, not_found_error.message())
     );
 }

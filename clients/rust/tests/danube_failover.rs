@@ -1,4 +1,5 @@
-//! A broker that has been unresponsive gives up its leadership, and stops before it deletes a topic that has failed over.
+//! A broker that has been unresponsive gives up its leadership, and stops before it deletes a topic that has failed
+//! over.
 #![cfg(feature = "danube")]
 
 mod danube_support;
@@ -6,10 +7,12 @@ mod support;
 
 use danube_core::metadata::{MetadataStore as _, WatchEvent};
 use danube_raft_client::danube::{Leadership, Store};
-use danube_support::{assert_stopped, next_event, start_node, value_of, Broker, Link, ASSIGNMENT, ASSIGNMENTS, LIMIT};
+use danube_support::{
+    assert_stopped, next_event, read_json, start_node, Broker, Link, ASSIGNMENT, ASSIGNMENTS, WAIT_LIMIT,
+};
 use futures_util::StreamExt as _;
 use serde_json::{json, Value};
-use support::{eventually, until, Cluster};
+use support::{eventually, wait_until, Cluster};
 use tokio::runtime::{Builder, Runtime};
 use tokio::time::timeout;
 
@@ -20,14 +23,15 @@ const NEW_ASSIGNMENT: &str = "/cluster/brokers/2/default/t";
 /// Starts broker 1, which has the topic, and another broker that acts as the load manager.
 async fn start_brokers(cluster: &Cluster) -> (Broker, Broker) {
     let (owner, leader) = (Broker::start(cluster).await, Broker::start(cluster).await);
-    owner.register(1, LIMIT).await;
+    owner.register(1, WAIT_LIMIT).await;
     owner.put("/topics/default/t/delivery", "Reliable").await.unwrap();
     owner.put(ASSIGNMENT, Value::Null).await.unwrap();
     leader.put("/cluster/brokers/2/state", "active").await.unwrap();
     (owner, leader)
 }
 
-/// Deletes the assignment until that succeeds, because a failover fails after the short request timeout of a test broker.
+/// Deletes the assignment until that succeeds, because a failover fails after the short request timeout of a test
+/// broker.
 async fn unassign(leader: &Broker) {
     eventually(async || leader.store.delete(ASSIGNMENT).await.is_ok(), |is_ok| *is_ok).await;
 }
@@ -42,7 +46,7 @@ async fn failover_stops_only_the_old_owner() {
         cluster.client().delete(REGISTRATION).await.unwrap();
         next_event(&mut registrations).await;
         if has_registered_again {
-            owner.register(1, LIMIT).await;
+            owner.register(1, WAIT_LIMIT).await;
             leader.put("/later", 1).await.unwrap();
         }
         unassign(&leader).await;
@@ -50,7 +54,7 @@ async fn failover_stops_only_the_old_owner() {
         leader.put("/cluster/brokers/1/state", "active").await.unwrap();
 
         assert_stopped(&owner, events, "topic /default/t has moved").await;
-        assert_eq!(value_of(&cluster.client(), MARKER).await, Some(Value::Null));
+        assert_eq!(read_json(&cluster.client(), MARKER).await, Some(Value::Null));
         let event = next_event(&mut all_assignments).await;
         assert!(matches!(event, WatchEvent::Delete { .. }), "{event}");
         assert_eq!(leader.stop_message(), None);
@@ -63,7 +67,7 @@ async fn expiry_without_a_failover_does_not_stop_a_broker() {
     let (owner, leader) = start_brokers(&cluster).await;
     let (mut events, mut registrations) = (owner.watch(ASSIGNMENTS).await, leader.watch("/cluster/register").await);
     cluster.client().delete(REGISTRATION).await.unwrap();
-    owner.register(1, LIMIT).await;
+    owner.register(1, WAIT_LIMIT).await;
     for _ in 0..2 {
         next_event(&mut registrations).await;
     }
@@ -74,7 +78,7 @@ async fn expiry_without_a_failover_does_not_stop_a_broker() {
     client.compact(client.revision().await.unwrap()).await.unwrap();
 
     assert!(matches!(next_event(&mut events).await, WatchEvent::Delete { .. }));
-    assert_eq!((owner.stop_message(), value_of(&client, MARKER).await), (None, None));
+    assert_eq!((owner.stop_message(), read_json(&client, MARKER).await), (None, None));
 }
 
 #[tokio::test]
@@ -115,7 +119,7 @@ async fn gap_without_a_lost_assignment_does_not_stop_a_broker() {
     client.compact(client.revision().await.unwrap()).await.unwrap();
     owner.set_link(Link::Connected);
 
-    let gap = timeout(LIMIT, events.next()).await;
+    let gap = timeout(WAIT_LIMIT, events.next()).await;
     assert!(gap.unwrap().unwrap().unwrap_err().to_string().contains("lagged"));
     assert_eq!(owner.stop_message(), None);
 }
@@ -163,18 +167,18 @@ fn blocked_runtime_leaves_the_election_until_it_resumes() {
                     .iter()
                     .any(|waiter| waiter.value == broker_id.to_string().as_bytes())
             };
-            until(LIMIT, is_queued).await;
+            wait_until(WAIT_LIMIT, is_queued).await;
             leadership
         })
     };
     // The first broker holds the lock, and the second is next in the queue.
     let brokers = [join(&blocked, 1), join(&blocked, 2)];
     let successor = join(&healthy, 3);
-    healthy.block_on(until(LIMIT, || successor.is_leader()));
+    healthy.block_on(wait_until(WAIT_LIMIT, || successor.is_leader()));
     assert!(!brokers.iter().any(Leadership::is_leader));
 
     // A runtime that has shut down leaves the election too.
     drop(healthy);
-    blocked.block_on(until(LIMIT, || brokers.iter().any(Leadership::is_leader)));
+    blocked.block_on(wait_until(WAIT_LIMIT, || brokers.iter().any(Leadership::is_leader)));
     assert!(!successor.is_leader());
 }

@@ -10,10 +10,12 @@ use std::process::{Command, Stdio};
 use danube_core::metadata::{MetaOptions, MetadataStore as _, WatchEvent};
 use danube_raft_client::danube::{Leadership, Store, STALE_BROKER_EXIT_CODE};
 use danube_raft_client::Client;
-use danube_support::{assert_stopped, next_event, start_node, value_of, Broker, Link, ASSIGNMENT, ASSIGNMENTS, LIMIT};
+use danube_support::{
+    assert_stopped, next_event, read_json, start_node, Broker, Link, ASSIGNMENT, ASSIGNMENTS, WAIT_LIMIT,
+};
 use futures_util::future::join_all;
 use serde_json::{json, Value};
-use support::{danube_raft, until, Cluster};
+use support::{danube_raft, wait_until, Cluster};
 use tokio::time::timeout;
 
 fn run(cluster: &Cluster, command: &str) {
@@ -33,7 +35,7 @@ fn edit_data(cluster: &mut Cluster, script: &str) {
 async fn assert_brokers_stop(mut cluster: Cluster, replace: impl FnOnce(&mut Cluster), evidence: &str) {
     let (connected, partitioned) = (Broker::start(&cluster).await, Broker::start(&cluster).await);
     let leadership = Leadership::join(&connected.store, 1);
-    until(LIMIT, || leadership.is_leader()).await;
+    wait_until(WAIT_LIMIT, || leadership.is_leader()).await;
     connected.put(ASSIGNMENT, Value::Null).await.unwrap();
     partitioned.put("/cluster/brokers/2/state", "active").await.unwrap();
     let watches = join_all([&connected, &partitioned].map(|broker| broker.watch(ASSIGNMENTS))).await;
@@ -55,8 +57,8 @@ async fn assert_brokers_stop(mut cluster: Cluster, replace: impl FnOnce(&mut Clu
     for (broker, events) in [&connected, &partitioned].into_iter().zip(watches) {
         assert_stopped(broker, events, evidence).await;
     }
-    timeout(LIMIT, write).await.unwrap().unwrap().unwrap_err();
-    until(LIMIT, || !leadership.is_leader()).await;
+    timeout(WAIT_LIMIT, write).await.unwrap().unwrap().unwrap_err();
+    wait_until(WAIT_LIMIT, || !leadership.is_leader()).await;
     assert_eq!(client.count("/stale/").await.unwrap(), 0);
     assert_eq!(successor.stop_message(), None);
 }
@@ -117,7 +119,7 @@ async fn restore_of_keys_stops_a_broker_before_it_deletes_a_topic() {
     let cluster = start_node().await;
     for (prefix, evidence) in [("/cluster/", "`danube-raft restore`, deleted"), ("/", "has changed")] {
         let broker = Broker::start(&cluster).await;
-        broker.register(1, LIMIT).await;
+        broker.register(1, WAIT_LIMIT).await;
         run(&cluster, "snapshot save backup.snap --endpoints ENDPOINTS");
         broker.put(ASSIGNMENT, Value::Null).await.unwrap();
         let events = broker.watch(ASSIGNMENTS).await;
@@ -137,7 +139,7 @@ async fn assignment_deleted_by_any_broker_version_is_delivered() {
     let cluster = start_node().await;
     let (owner, other) = (Broker::start(&cluster).await, Broker::start(&cluster).await);
     let legacy = cluster.client();
-    owner.register(1, LIMIT).await;
+    owner.register(1, WAIT_LIMIT).await;
     let mut events = owner.watch(ASSIGNMENTS).await;
     for is_legacy in [false, true] {
         other.put(ASSIGNMENT, Value::Null).await.unwrap();
@@ -163,12 +165,12 @@ async fn failover_outage_and_compaction_do_not_stop_a_broker() {
     let mut assert_running = async || {
         round += 1;
         let put = store.put(ASSIGNMENT, json!(round), MetaOptions::None);
-        timeout(LIMIT, put).await.unwrap().unwrap();
+        timeout(WAIT_LIMIT, put).await.unwrap().unwrap();
         store
-            .put_with_ttl("/cluster/register/1", Value::Null, LIMIT)
+            .put_with_ttl("/cluster/register/1", Value::Null, WAIT_LIMIT)
             .await
             .unwrap();
-        let read = async || value_of(&client, ASSIGNMENT).await;
+        let read = async || read_json(&client, ASSIGNMENT).await;
         support::eventually(read, |value| *value == Some(json!(round))).await;
     };
     assert_running().await;
@@ -190,7 +192,7 @@ async fn default_stop_handler_exits_the_process() {
         let client = Client::builder(&endpoints).key_file("").build().unwrap();
         let _store = Store::open(&client).await.unwrap();
         eprintln!("opened");
-        return tokio::time::sleep(LIMIT).await;
+        return tokio::time::sleep(WAIT_LIMIT).await;
     }
     let mut cluster = start_node().await;
     let mut broker = Command::new(std::env::current_exe().unwrap())

@@ -10,16 +10,16 @@ use danube_raft_client::danube::{Leadership, Store};
 use danube_raft_client::Client;
 use futures_util::StreamExt as _;
 use serde_json::{json, Value};
-use support::{until, Cluster};
+use support::{wait_until, Cluster};
 use tokio::time::timeout;
 
-const SOON: Duration = Duration::from_secs(20);
+const WAIT_LIMIT: Duration = Duration::from_secs(20);
 /// Longer than two rounds of repeated events.
-const QUIET: Duration = Duration::from_millis(2500);
+const QUIET_PERIOD: Duration = Duration::from_millis(2500);
 const MARKER: &str = "/cluster/unassigned/default/t";
 
 /// A client whose requests fail soon without a node.
-fn impatient(cluster: &Cluster) -> Client {
+fn short_timeout_client(cluster: &Cluster) -> Client {
     let builder = Client::builder(&cluster.endpoints()).key_file("");
     builder.timeout(Duration::from_secs(2)).build().unwrap()
 }
@@ -30,18 +30,19 @@ async fn put(store: &Store, key: &str, value: Value) {
 
 /// The next event, as `put KEY` or `delete KEY`.
 async fn next(events: &mut WatchStream) -> String {
-    match timeout(SOON, events.next()).await.unwrap().unwrap().unwrap() {
+    match timeout(WAIT_LIMIT, events.next()).await.unwrap().unwrap().unwrap() {
         WatchEvent::Put { key, .. } => format!("put {}", String::from_utf8(key).unwrap()),
         WatchEvent::Delete { key, .. } => format!("delete {}", String::from_utf8(key).unwrap()),
     }
 }
 
-/// Assign the topic as a load manager does, which deletes the marker whatever the result. Returns whether the assignment succeeded.
+/// Assign the topic as a load manager does, which deletes the marker whatever the result. Returns whether the
+/// assignment succeeded.
 async fn assign(store: &Store, broker: u64) -> bool {
     let key = format!("/cluster/brokers/{broker}/default/t");
-    let assigned = store.put(&key, Value::Null, MetaOptions::None).await;
+    let result = store.put(&key, Value::Null, MetaOptions::None).await;
     let _ = store.delete(MARKER).await;
-    assigned.is_ok()
+    result.is_ok()
 }
 
 async fn keys(cluster: &Cluster, prefix: &str) -> Vec<String> {
@@ -51,30 +52,36 @@ async fn keys(cluster: &Cluster, prefix: &str) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn a_broker_that_starts_before_the_nodes_waits_for_them() {
+async fn store_open_waits_until_the_nodes_start() {
     let mut cluster = Cluster::start(1);
     cluster.client().put("/cluster/a", "1").await.unwrap();
     cluster.nodes[0].kill();
-    let client = impatient(&cluster);
-    let mut opening = tokio::spawn(async move { Store::open(&client).await });
-    timeout(Duration::from_secs(5), &mut opening).await.unwrap_err();
+    let client = short_timeout_client(&cluster);
+    let mut open_task = tokio::spawn(async move { Store::open(&client).await });
+    timeout(Duration::from_secs(5), &mut open_task).await.unwrap_err();
     cluster.nodes[0].restart();
-    let store = timeout(SOON, opening).await.unwrap().unwrap().unwrap();
+    let store = timeout(WAIT_LIMIT, open_task).await.unwrap().unwrap().unwrap();
     assert_eq!(store.get_childrens("/cluster").await.unwrap(), ["/cluster/a"]);
 }
 
 #[tokio::test]
-async fn a_broker_leads_soon_after_an_outage() {
+async fn leader_is_elected_soon_after_an_outage() {
     let mut cluster = Cluster::start(1);
     let mut brokers = Vec::new();
     for id in 1..=3 {
-        brokers.push(Leadership::join(&Store::open(&impatient(&cluster)).await.unwrap(), id));
+        brokers.push(Leadership::join(
+            &Store::open(&short_timeout_client(&cluster)).await.unwrap(),
+            id,
+        ));
     }
     let store = Store::open(&cluster.client()).await.unwrap();
     let queue = || store.mirror().range("/danube-raft/brokers/leader/").unwrap();
-    until(SOON, || queue().len() == 3 && brokers.iter().any(Leadership::is_leader)).await;
+    wait_until(WAIT_LIMIT, || {
+        queue().len() == 3 && brokers.iter().any(Leadership::is_leader)
+    })
+    .await;
     cluster.nodes[0].kill();
-    until(SOON, || !brokers.iter().any(Leadership::is_leader)).await;
+    wait_until(WAIT_LIMIT, || !brokers.iter().any(Leadership::is_leader)).await;
     // The first revocations fail during this request.
     let builder = Client::builder(&cluster.endpoints()).key_file("");
     let probe = builder.timeout(Duration::from_secs(5)).build().unwrap();
@@ -83,34 +90,34 @@ async fn a_broker_leads_soon_after_an_outage() {
     cluster.nodes[0].restart();
     cluster.client().put("/back", "").await.unwrap();
     // The old leases have at least 8 s left.
-    until(Duration::from_secs(6), || brokers.iter().any(Leadership::is_leader)).await;
+    wait_until(Duration::from_secs(6), || brokers.iter().any(Leadership::is_leader)).await;
 }
 
 #[tokio::test]
-async fn a_new_leader_sees_what_it_dropped_as_a_follower() {
+async fn new_leader_receives_unhandled_marker_events_again() {
     let cluster = Cluster::start(1);
-    let old = Leadership::join(&Store::open(&cluster.client()).await.unwrap(), 1);
-    until(SOON, || old.is_leader()).await;
+    let old_leader = Leadership::join(&Store::open(&cluster.client()).await.unwrap(), 1);
+    wait_until(WAIT_LIMIT, || old_leader.is_leader()).await;
     let store = Store::open(&cluster.client()).await.unwrap();
-    let _new = Leadership::join(&store, 2);
+    let _new_leader = Leadership::join(&store, 2);
     let mut events = store.watch("/cluster/unassigned").await.unwrap();
     put(&store, MARKER, Value::Null).await;
     assert_eq!(next(&mut events).await, format!("put {MARKER}"));
-    timeout(QUIET, events.next()).await.unwrap_err();
+    timeout(QUIET_PERIOD, events.next()).await.unwrap_err();
 
-    drop(old);
+    drop(old_leader);
     // Danube keeps dropping events until it polls the election.
     for _ in 0..2 {
         assert_eq!(next(&mut events).await, format!("put {MARKER}"));
     }
     assert!(assign(&store, 2).await);
     assert_eq!(next(&mut events).await, format!("delete {MARKER}"));
-    timeout(QUIET, events.next()).await.unwrap_err();
+    timeout(QUIET_PERIOD, events.next()).await.unwrap_err();
     assert_eq!(keys(&cluster, "/cluster/").await, ["/cluster/brokers/2/default/t"]);
 }
 
 #[tokio::test]
-async fn a_new_leader_sees_expired_brokers_that_still_have_topics() {
+async fn new_leader_receives_expiry_of_brokers_with_topics() {
     let cluster = Cluster::start(1);
     let store = Store::open(&cluster.client()).await.unwrap();
     for key in ["1/default/t", "2/default/u", "3/state"] {
@@ -120,11 +127,11 @@ async fn a_new_leader_sees_expired_brokers_that_still_have_topics() {
     store.put_with_ttl("/cluster/register/2", json!(2), ttl).await.unwrap();
     put(&store, "/cluster/register/2", json!("permanent")).await;
     let _leader = Leadership::join(&store, 2);
-    let opened = Instant::now();
+    let opened_at = Instant::now();
     let mut events = store.watch("/cluster/register").await.unwrap();
     for _ in 0..2 {
         assert_eq!(next(&mut events).await, "delete /cluster/register/1");
-        assert!(opened.elapsed() >= ttl, "broker 1 may still be starting");
+        assert!(opened_at.elapsed() >= ttl, "broker 1 may still be starting");
     }
     store.delete("/cluster/brokers/1/default/t").await.unwrap();
     assert_eq!(
@@ -132,11 +139,11 @@ async fn a_new_leader_sees_expired_brokers_that_still_have_topics() {
         [MARKER],
         "the leader may die now"
     );
-    timeout(QUIET, events.next()).await.unwrap_err();
+    timeout(QUIET_PERIOD, events.next()).await.unwrap_err();
 }
 
 #[tokio::test]
-async fn two_brokers_that_both_assign_a_topic_give_it_one_owner() {
+async fn concurrent_assignments_give_a_topic_one_owner() {
     let cluster = Cluster::start(1);
     let first = Store::open(&cluster.client()).await.unwrap();
     let second = Store::open(&cluster.client()).await.unwrap();
@@ -159,7 +166,7 @@ async fn two_brokers_that_both_assign_a_topic_give_it_one_owner() {
 }
 
 #[tokio::test]
-async fn a_topic_that_is_marked_twice_keeps_its_broker_unless_it_moves() {
+async fn topic_marked_twice_keeps_its_broker_unless_it_moves() {
     let cluster = Cluster::start(1);
     let store = Store::open(&cluster.client()).await.unwrap();
     put(&store, "/cluster/register/1", json!(1)).await;
@@ -184,7 +191,7 @@ async fn a_topic_that_is_marked_twice_keeps_its_broker_unless_it_moves() {
 }
 
 #[tokio::test]
-async fn a_topic_whose_broker_expires_while_unloading_it_is_assigned() {
+async fn unloading_topic_becomes_ready_when_its_broker_expires() {
     let cluster = Cluster::start(1);
     let store = Store::open(&cluster.client()).await.unwrap();
     put(&store, "/cluster/register/1", json!(1)).await;
@@ -195,34 +202,34 @@ async fn a_topic_whose_broker_expires_while_unloading_it_is_assigned() {
     )
     .await;
     let leader = Leadership::join(&store, 2);
-    until(SOON, || leader.is_leader()).await;
+    wait_until(WAIT_LIMIT, || leader.is_leader()).await;
     let mut events = store.watch("/cluster/unassigned").await.unwrap();
-    timeout(QUIET, events.next()).await.unwrap_err();
+    timeout(QUIET_PERIOD, events.next()).await.unwrap_err();
     store.delete("/cluster/register/1").await.unwrap();
-    let Ok(Some(Ok(WatchEvent::Put { value, .. }))) = timeout(SOON, events.next()).await else {
+    let Ok(Some(Ok(WatchEvent::Put { value, .. }))) = timeout(WAIT_LIMIT, events.next()).await else {
         panic!("the marker was not repeated");
     };
     assert_eq!(serde_json::from_slice::<Value>(&value).unwrap()["ready"], true);
 }
 
 #[tokio::test]
-async fn an_outage_in_the_middle_of_an_assignment_loses_no_topic() {
+async fn outage_during_an_assignment_loses_no_topic() {
     let mut cluster = Cluster::start(1);
-    let patient = Store::open(&cluster.client()).await.unwrap();
-    put(&patient, "/topics/default/moved/delivery", json!("Reliable")).await;
-    let store = Store::open(&impatient(&cluster)).await.unwrap();
+    let long_timeout_store = Store::open(&cluster.client()).await.unwrap();
+    put(&long_timeout_store, "/topics/default/moved/delivery", json!("Reliable")).await;
+    let store = Store::open(&short_timeout_client(&cluster)).await.unwrap();
     let mut events = store.watch("/cluster/unassigned").await.unwrap();
-    put(&patient, MARKER, Value::Null).await;
+    put(&long_timeout_store, MARKER, Value::Null).await;
     next(&mut events).await;
 
     cluster.nodes[0].kill();
-    let (moved, writer) = ("/cluster/unassigned/default/moved", store.clone());
-    let mut marking = tokio::spawn(async move { put(&writer, moved, Value::Null).await });
+    let (moved_marker, writer) = ("/cluster/unassigned/default/moved", store.clone());
+    let mut mark_task = tokio::spawn(async move { put(&writer, moved_marker, Value::Null).await });
     let assignment = store.put("/cluster/brokers/1/default/t", Value::Null, MetaOptions::None);
     assignment.await.unwrap_err();
-    timeout(QUIET, &mut marking).await.unwrap_err();
+    timeout(QUIET_PERIOD, &mut mark_task).await.unwrap_err();
     cluster.nodes[0].restart();
-    timeout(SOON, marking).await.unwrap().unwrap();
+    timeout(WAIT_LIMIT, mark_task).await.unwrap().unwrap();
     store.delete(MARKER).await.unwrap();
-    assert_eq!(keys(&cluster, "/cluster/").await, [moved, MARKER]);
+    assert_eq!(keys(&cluster, "/cluster/").await, [moved_marker, MARKER]);
 }

@@ -10,17 +10,17 @@ use std::time::Duration;
 
 use danube_core::metadata::MetadataStore as _;
 use danube_raft_client::Kind;
-use danube_support::{start_node, value_of, Broker, Link, ASSIGNMENT, LIMIT, REQUEST_TIMEOUT};
+use danube_support::{read_json, start_node, Broker, Link, ASSIGNMENT, REQUEST_TIMEOUT, WAIT_LIMIT};
 use futures_util::future::join_all;
 use futures_util::FutureExt as _;
 use serde_json::json;
 use support::eventually;
 use tokio::time::{sleep, timeout};
 
-const SEAL: &str = "/danube/storage/topics/default/t/state";
+const STORAGE_STATE_KEY: &str = "/danube/storage/topics/default/t/state";
 const MARKER: &str = "/cluster/unassigned/default/t";
 const CURSOR: &str = "/topics/default/t/subscriptions/s/cursor";
-const MODE: &str = "/cluster/brokers/1/state";
+const BROKER_STATE_KEY: &str = "/cluster/brokers/1/state";
 
 #[tokio::test]
 async fn unrepeatable_writes_outlast_an_outage() {
@@ -31,36 +31,36 @@ async fn unrepeatable_writes_outlast_an_outage() {
     cluster.nodes[0].kill();
 
     let segment = "/danube/storage/topics/default/t/segments/cur";
-    let keys = [SEAL, segment, MARKER, MODE];
-    let clone = broker.clone();
+    let keys = [STORAGE_STATE_KEY, segment, MARKER, BROKER_STATE_KEY];
+    let task_broker = broker.clone();
     let writes = tokio::spawn(async move {
-        let puts = join_all(keys.map(|key| clone.put(key, 1)));
-        let (mut results, delete) = tokio::join!(puts, clone.store.delete(ASSIGNMENT));
+        let puts = join_all(keys.map(|key| task_broker.put(key, 1)));
+        let (mut results, delete) = tokio::join!(puts, task_broker.store.delete(ASSIGNMENT));
         results.push(delete);
         results
     });
     // Danube cancels a request handler when its client gives up.
-    let cancelled = "/namespaces/default/topics/default/t";
-    assert!(broker.put(cancelled, 1).now_or_never().is_none());
-    let repeated = ["/cluster/load/1", "/cluster/leader", "/cluster/unassigned/default/new"];
-    for result in join_all(repeated.map(|key| broker.put(key, 1))).await {
+    let cancelled_key = "/namespaces/default/topics/default/t";
+    assert!(broker.put(cancelled_key, 1).now_or_never().is_none());
+    let repeatable_keys = ["/cluster/load/1", "/cluster/leader", "/cluster/unassigned/default/new"];
+    for result in join_all(repeatable_keys.map(|key| broker.put(key, 1))).await {
         result.unwrap_err();
     }
     // The subscription continues to deliver messages.
-    timeout(LIMIT, broker.put(CURSOR, 1)).await.unwrap().unwrap();
+    timeout(WAIT_LIMIT, broker.put(CURSOR, 1)).await.unwrap().unwrap();
     assert!(!writes.is_finished());
 
     cluster.nodes[0].restart();
-    for result in timeout(LIMIT, writes).await.unwrap().unwrap() {
+    for result in timeout(WAIT_LIMIT, writes).await.unwrap().unwrap() {
         result.unwrap();
     }
     broker.put("/last", 1).await.unwrap();
     let client = cluster.client();
-    for key in keys.into_iter().chain([cancelled, CURSOR]) {
+    for key in keys.into_iter().chain([cancelled_key, CURSOR]) {
         assert_eq!(client.get(key).await.unwrap().unwrap().version, 1, "{key}");
     }
-    for key in repeated.into_iter().chain([ASSIGNMENT]) {
-        assert_eq!(value_of(&client, key).await, None, "{key}");
+    for key in repeatable_keys.into_iter().chain([ASSIGNMENT]) {
+        assert_eq!(read_json(&client, key).await, None, "{key}");
     }
     assert_eq!(broker.stop_message(), None);
 }
@@ -71,29 +71,37 @@ async fn write_with_a_lost_response_is_not_applied_again() {
     let (broker, client) = (Broker::start(&cluster).await, cluster.client());
     broker.put("/first", 0).await.unwrap();
     broker.set_link(Link::LosingResponses);
-    let clone = broker.clone();
-    let write = tokio::spawn(async move { clone.put(SEAL, 1).await });
-    eventually(async || value_of(&client, SEAL).await, Option::is_some).await;
+    let task_broker = broker.clone();
+    let write = tokio::spawn(async move { task_broker.put(STORAGE_STATE_KEY, 1).await });
+    eventually(async || read_json(&client, STORAGE_STATE_KEY).await, Option::is_some).await;
     // The key looks as it did before the write.
-    client.delete(SEAL).await.unwrap();
+    client.delete(STORAGE_STATE_KEY).await.unwrap();
     broker.outlast_request_timeout().await;
 
     broker.set_link(Link::Connected);
-    timeout(LIMIT, write).await.unwrap().unwrap().unwrap();
-    assert_eq!(value_of(&client, SEAL).await, None);
+    timeout(WAIT_LIMIT, write).await.unwrap().unwrap().unwrap();
+    assert_eq!(read_json(&client, STORAGE_STATE_KEY).await, None);
 }
 
 #[tokio::test]
 async fn delayed_write_yields_only_to_other_clients() {
     let cluster = start_node().await;
     let (broker, client) = (Broker::start(&cluster).await, cluster.client());
-    broker.put(MODE, 1).await.unwrap();
+    broker.put(BROKER_STATE_KEY, 1).await.unwrap();
     broker.put(ASSIGNMENT, 1).await.unwrap();
     broker.set_link(Link::Partitioned);
-    let clone = broker.clone();
+    let task_broker = broker.clone();
     let writes = tokio::spawn(async move {
-        let puts = join_all([(MODE, 2), (SEAL, 1), (SEAL, 2), (SEAL, 3)].map(|(key, value)| clone.put(key, value)));
-        let (puts, delete) = tokio::join!(puts, clone.store.delete(ASSIGNMENT));
+        let puts = join_all(
+            [
+                (BROKER_STATE_KEY, 2),
+                (STORAGE_STATE_KEY, 1),
+                (STORAGE_STATE_KEY, 2),
+                (STORAGE_STATE_KEY, 3),
+            ]
+            .map(|(key, value)| task_broker.put(key, value)),
+        );
+        let (puts, delete) = tokio::join!(puts, task_broker.store.delete(ASSIGNMENT));
         puts.into_iter()
             .chain([delete])
             .map(|result| result.is_ok())
@@ -104,33 +112,38 @@ async fn delayed_write_yields_only_to_other_clients() {
         broker.put(CURSOR, cursor).await.unwrap();
     }
     client.put(CURSOR, "9").await.unwrap();
-    client.put(MODE, "9").await.unwrap();
+    client.put(BROKER_STATE_KEY, "9").await.unwrap();
     client.put(ASSIGNMENT, "9").await.unwrap();
 
     broker.set_link(Link::Connected);
     assert_eq!(
-        timeout(LIMIT, writes).await.unwrap().unwrap(),
+        timeout(WAIT_LIMIT, writes).await.unwrap().unwrap(),
         [false, true, true, true, false]
     );
     broker.put("/last", 1).await.unwrap();
-    for (key, value) in [(CURSOR, 9), (MODE, 9), (ASSIGNMENT, 9), (SEAL, 3)] {
-        assert_eq!(value_of(&client, key).await, Some(json!(value)), "{key}");
+    for (key, value) in [
+        (CURSOR, 9),
+        (BROKER_STATE_KEY, 9),
+        (ASSIGNMENT, 9),
+        (STORAGE_STATE_KEY, 3),
+    ] {
+        assert_eq!(read_json(&client, key).await, Some(json!(value)), "{key}");
     }
     // The broker has seen the newer value by now.
-    broker.put(MODE, 10).await.unwrap();
+    broker.put(BROKER_STATE_KEY, 10).await.unwrap();
 }
 
 #[tokio::test]
 async fn concurrent_writes_share_transactions_and_fail_alone() {
     let cluster = start_node().await;
     let (broker, client) = (Broker::start(&cluster).await, cluster.client());
-    let before = client.revision().await.unwrap();
+    let start_revision = client.revision().await.unwrap();
     let mut keys: Vec<String> = (0..500).map(|number| format!("/cursors/{number}")).collect();
     keys.push(String::new());
     let results = join_all(keys.iter().map(|key| broker.put(key, 1))).await;
     assert_eq!(results.iter().position(Result::is_err), Some(500));
     assert_eq!(client.count("/cursors/").await.unwrap(), 500);
-    assert!(client.revision().await.unwrap() - before < 250);
+    assert!(client.revision().await.unwrap() - start_revision < 250);
 }
 
 #[tokio::test]
@@ -140,7 +153,7 @@ async fn restarted_broker_deletes_only_its_own_old_receipt() {
     for broker_id in [1, 2, 1] {
         brokers.clear();
         let broker = Broker::start(&cluster).await;
-        broker.register(broker_id, LIMIT).await;
+        broker.register(broker_id, WAIT_LIMIT).await;
         broker.put("/started", broker_id).await.unwrap();
         brokers.push(broker);
     }
@@ -180,12 +193,13 @@ struct Write {
     is_ok: bool,
 }
 
-/// Starts random writes on shared and private keys while the links fail at random, and returns them in the order in which they started.
+/// Starts random writes on shared and private keys while the links fail at random, and returns them in the order in
+/// which they started.
 async fn write_under_faults(brokers: &[Broker], seed: u64) -> Vec<Write> {
     let (mut random, mut tasks) = (Random(seed), Vec::new());
     for index in 0..300 {
-        let number = usize::try_from(random.below(3)).unwrap();
-        let broker = brokers[number].clone();
+        let broker_index = usize::try_from(random.below(3)).unwrap();
+        let broker = brokers[broker_index].clone();
         if random.below(12) == 0 {
             let links = [
                 Link::Connected,
@@ -197,7 +211,7 @@ async fn write_under_faults(brokers: &[Broker], seed: u64) -> Vec<Write> {
         }
         let key = match random.below(6) {
             slot @ 0..3 => format!("/{seed}/shared/{slot}"),
-            slot => format!("/{seed}/private/{number}/{slot}"),
+            slot => format!("/{seed}/private/{broker_index}/{slot}"),
         };
         let is_put = random.below(4) > 0;
         let mut write = Box::pin(async move {
@@ -208,7 +222,7 @@ async fn write_under_faults(brokers: &[Broker], seed: u64) -> Vec<Write> {
                 broker.store.delete(&key).await
             };
             Write {
-                broker: number,
+                broker: broker_index,
                 key,
                 is_put,
                 seen_revision,
@@ -222,18 +236,18 @@ async fn write_under_faults(brokers: &[Broker], seed: u64) -> Vec<Write> {
     for broker in brokers {
         broker.set_link(Link::Connected);
     }
-    let writes = timeout(LIMIT, join_all(tasks)).await.unwrap();
+    let writes = timeout(WAIT_LIMIT, join_all(tasks)).await.unwrap();
     writes.into_iter().map(Result::unwrap).collect()
 }
 
 #[tokio::test]
 async fn random_writes_under_faults_match_the_event_log() {
-    let number = |name| std::env::var(name).ok().map(|text| text.parse::<u64>().unwrap());
-    let first_seed = number("DANUBE_SEED").unwrap_or_else(|| RandomState::new().hash_one(0) >> 32);
+    let env_number = |name| std::env::var(name).ok().map(|text| text.parse::<u64>().unwrap());
+    let first_seed = env_number("DANUBE_SEED").unwrap_or_else(|| RandomState::new().hash_one(0) >> 32);
     let cluster = start_node().await;
     let client = cluster.client();
     let brokers = join_all((0..3).map(|_| Broker::start(&cluster))).await;
-    for seed in first_seed..first_seed + number("DANUBE_SEEDS").unwrap_or(1) {
+    for seed in first_seed..first_seed + env_number("DANUBE_SEEDS").unwrap_or(1) {
         println!("DANUBE_SEED={seed}");
         let mut log = client.watch(&format!("/{seed}/")).await.unwrap();
         let writes = write_under_faults(&brokers, seed).await;
@@ -243,7 +257,7 @@ async fn random_writes_under_faults_match_the_event_log() {
         let (mut changed_at, mut last_put) = (HashMap::new(), HashMap::new());
         let mut is_applied = vec![false; writes.len()];
         loop {
-            let event = timeout(LIMIT, log.next()).await.unwrap().unwrap().unwrap();
+            let event = timeout(WAIT_LIMIT, log.next()).await.unwrap().unwrap().unwrap();
             if event.record.key.ends_with("/end") {
                 break;
             }
@@ -266,7 +280,7 @@ async fn random_writes_under_faults_match_the_event_log() {
             }
         }
         for (key, value) in model {
-            assert_eq!(value_of(&client, key).await, value, "{key}");
+            assert_eq!(read_json(&client, key).await, value, "{key}");
         }
         assert!(brokers.iter().all(|broker| broker.stop_message().is_none()));
     }

@@ -20,9 +20,9 @@ fn example(name: &str, endpoints: &str) -> Command {
 }
 
 /// A child process that is killed when the test finishes.
-struct Running(Child);
+struct ChildGuard(Child);
 
-impl Drop for Running {
+impl Drop for ChildGuard {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
@@ -30,11 +30,11 @@ impl Drop for Running {
 }
 
 #[tokio::test]
-async fn the_examples_run() {
+async fn examples_print_their_expected_output() {
     let cluster = Cluster::start(1);
     let (store, endpoints) = (cluster.client(), cluster.endpoints());
     store.put("/topics/first", "").await.unwrap();
-    for (name, last) in [
+    for (name, expected_last_line) in [
         ("put_and_get", "/topics/orders was created at revision 3"),
         ("transaction", "moved to b2 at revision"),
         ("lease", "registered"),
@@ -44,29 +44,29 @@ async fn the_examples_run() {
     ] {
         let output = example(name, &endpoints).output().unwrap();
         let text = String::from_utf8(output.stdout).unwrap();
-        let end = text.lines().last().unwrap_or_default();
+        let last_line = text.lines().last().unwrap_or_default();
         assert!(
-            output.status.success() && end.starts_with(last),
+            output.status.success() && last_line.starts_with(expected_last_line),
             "{name}: {text}{}",
             String::from_utf8_lossy(&output.stderr)
         );
     }
-    for (name, first, next) in [
+    for (name, first_line, next_line) in [
         ("watch", "found /topics/orders/owner", "put /topics/next"),
         ("mirror", "Some(Record", "4 topics"),
     ] {
         let child = example(name, &endpoints).stdout(Stdio::piped()).spawn().unwrap();
-        let mut running = Running(child);
-        let lines = BufReader::new(running.0.stdout.take().unwrap()).lines();
+        let mut guard = ChildGuard(child);
+        let lines = BufReader::new(guard.0.stdout.take().unwrap()).lines();
         let mut lines = lines.map_while(Result::ok);
-        let found = tokio::task::spawn_blocking(move || (lines.any(|line| line.starts_with(first)), lines));
+        let found = tokio::task::spawn_blocking(move || (lines.any(|line| line.starts_with(first_line)), lines));
         let (found, mut lines) = tokio::time::timeout(Duration::from_secs(20), found)
             .await
             .unwrap()
             .unwrap();
         assert!(found, "{name}");
         store.put("/topics/next", "").await.unwrap();
-        let found = tokio::task::spawn_blocking(move || lines.any(|line| line.starts_with(next)));
+        let found = tokio::task::spawn_blocking(move || lines.any(|line| line.starts_with(next_line)));
         assert!(
             tokio::time::timeout(Duration::from_secs(20), found)
                 .await

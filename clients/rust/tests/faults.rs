@@ -11,12 +11,12 @@ use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::process::Command;
 use tokio::time::{sleep, timeout};
 
-const LIMIT: Duration = Duration::from_secs(30);
+const WAIT_LIMIT: Duration = Duration::from_secs(30);
 const TASKS: usize = 50;
 const WRITES: usize = 40;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_write_happens_once_while_leaders_are_killed() {
+async fn writes_are_applied_exactly_once_across_a_leader_kill() {
     let mut cluster = Cluster::start(3);
     let store = cluster.client();
     let mut changes = store.watch("/task/").await.unwrap();
@@ -27,11 +27,7 @@ async fn every_write_happens_once_while_leaders_are_killed() {
             tokio::spawn(async move {
                 for number in 0..WRITES {
                     let written = store.put(&format!("/task/{task}"), number.to_string()).await.unwrap();
-                    assert_eq!(
-                        written.version,
-                        number as u64 + 1,
-                        "a write has happened twice, or never"
-                    );
+                    assert_eq!(written.version, number as u64 + 1, "a write was lost or applied twice");
                     sleep(Duration::from_millis(50)).await;
                 }
             })
@@ -44,7 +40,7 @@ async fn every_write_happens_once_while_leaders_are_killed() {
     for task in tasks {
         task.await.unwrap();
     }
-    let mut seen = [0; TASKS];
+    let mut event_counts = [0; TASKS];
     for _ in 0..TASKS * WRITES {
         let event = timeout(Duration::from_secs(20), changes.next())
             .await
@@ -54,9 +50,9 @@ async fn every_write_happens_once_while_leaders_are_killed() {
         let task: usize = event.record.key.strip_prefix("/task/").unwrap().parse().unwrap();
         assert_eq!(
             (event.kind, event.record.value),
-            (Kind::Put, seen[task].to_string().into_bytes())
+            (Kind::Put, event_counts[task].to_string().into_bytes())
         );
-        seen[task] += 1;
+        event_counts[task] += 1;
     }
     let revision = store.revision().await.unwrap();
     mirror.wait_for(revision, Duration::from_secs(20)).await.unwrap();
@@ -73,7 +69,11 @@ const HOLDER_ENDPOINTS: &str = "DANUBE_RAFT_TEST_HOLDER_ENDPOINTS";
 
 /// Acquires a lock, prints its token, and expects to have lost it when stdin closes.
 async fn run_holder(endpoints: &str) {
-    let store = Client::builder(endpoints).key_file("").timeout(LIMIT).build().unwrap();
+    let store = Client::builder(endpoints)
+        .key_file("")
+        .timeout(WAIT_LIMIT)
+        .build()
+        .unwrap();
     let lock = store.lock("/locks/l").ttl(Duration::from_secs(2)).await.unwrap();
     println!("\ntoken {}", lock.token());
     std::io::stdin().read_line(&mut String::new()).unwrap();
@@ -111,10 +111,15 @@ async fn lock_is_passed_on_when_its_holder_is_stopped() {
     signal("-STOP").await;
     // With a long TTL, the second lock stays `Connected` even if a renewal is slow.
     let store = cluster.client();
-    let second = store.lock("/locks/l").ttl(2 * LIMIT).wait(LIMIT).await.unwrap();
+    let second = store
+        .lock("/locks/l")
+        .ttl(2 * WAIT_LIMIT)
+        .wait(WAIT_LIMIT)
+        .await
+        .unwrap();
     assert!(second.token() > first_token);
     signal("-CONT").await;
     // Waiting closes the holder's stdin.
-    assert!(timeout(LIMIT, holder.wait()).await.unwrap().unwrap().success());
+    assert!(timeout(WAIT_LIMIT, holder.wait()).await.unwrap().unwrap().success());
     assert_eq!(second.state(), State::Connected);
 }

@@ -9,130 +9,142 @@ use danube_raft_client::{Client, Reason, State, Step, Transaction};
 use support::Cluster;
 use tokio::time::{sleep, timeout};
 
-const LIMIT: Duration = Duration::from_secs(20);
+const WAIT_LIMIT: Duration = Duration::from_secs(20);
 /// Long enough that a renewal can be more than a second late on a busy machine.
 const TTL: Duration = Duration::from_secs(4);
 /// The TTL of a lease that must not expire during a test.
-const LONG: Duration = Duration::from_secs(30);
+const LONG_TTL: Duration = Duration::from_secs(30);
 
 /// Waits until a key no longer exists.
-async fn gone(store: &Client, key: &str) {
-    let end = Instant::now() + LIMIT;
+async fn wait_until_deleted(store: &Client, key: &str) {
+    let deadline = Instant::now() + WAIT_LIMIT;
     while store.get(key).await.unwrap().is_some() {
-        assert!(Instant::now() < end, "{key} is still there");
+        assert!(Instant::now() < deadline, "{key} was not deleted");
         sleep(Duration::from_millis(20)).await;
     }
 }
 
 #[tokio::test]
-async fn a_lease_lives_as_long_as_its_owner() {
+async fn lease_is_renewed_until_dropped_released_or_lost() {
     let mut cluster = Cluster::start(1);
     let store = cluster.client();
     let lease = store.lease(TTL).await.unwrap();
     store.put("/l/1", "").lease(lease.id()).await.unwrap();
     let info = store.lease_info(lease.id()).await.unwrap();
     assert_eq!((info.ttl, info.keys), (TTL, 1));
-    let working = lease.hold(async {
+    let work = lease.hold(async {
         sleep(TTL + TTL / 4).await;
         store.get("/l/1").await.unwrap().is_some()
     });
-    assert_eq!(working.await, Ok(true));
+    assert_eq!(work.await, Ok(true));
     drop(lease);
-    gone(&store, "/l/1").await;
+    wait_until_deleted(&store, "/l/1").await;
 
-    let lease = store.lease(LONG).await.unwrap();
+    let lease = store.lease(LONG_TTL).await.unwrap();
     store.put("/l/2", "").lease(lease.id()).await.unwrap();
     lease.release().await.unwrap();
     assert_eq!(store.get("/l/2").await.unwrap(), None);
 
-    // The lease is revoked behind its owner's back.
+    // Another request revokes the lease.
     let lease = store.lease(TTL).await.unwrap();
     store.revoke_lease(lease.id()).await.unwrap();
-    let ended = timeout(LIMIT, lease.hold(pending::<()>())).await.unwrap().unwrap_err();
+    let error = timeout(WAIT_LIMIT, lease.hold(pending::<()>()))
+        .await
+        .unwrap()
+        .unwrap_err();
     assert_eq!(
-        (ended.reason(), lease.state()),
+        (error.reason(), lease.state()),
         (Some(Reason::LeaseNotFound), State::Lost)
     );
 
     let lease = store.lease(TTL).await.unwrap();
     assert_eq!(lease.state(), State::Connected);
     cluster.nodes[0].kill();
-    let began = Instant::now();
-    timeout(LIMIT, lease.hold(pending::<()>())).await.unwrap().unwrap_err();
-    assert!(began.elapsed() < TTL, "others could have it");
+    let started_at = Instant::now();
+    timeout(WAIT_LIMIT, lease.hold(pending::<()>()))
+        .await
+        .unwrap()
+        .unwrap_err();
+    assert!(started_at.elapsed() < TTL, "the loss was detected after the TTL");
 }
 
 #[tokio::test]
-async fn a_lock_is_lost_with_its_cluster() {
+async fn lock_is_lost_when_its_cluster_is_replaced() {
     let mut cluster = Cluster::start(1);
-    let first = cluster.client().lock("/locks/a").ttl(LONG / 2).await.unwrap();
+    let first = cluster.client().lock("/locks/a").ttl(LONG_TTL / 2).await.unwrap();
     cluster.nodes[0].kill();
     std::fs::remove_dir_all(cluster.directory.path().join("0")).unwrap();
     cluster.nodes[0].restart();
     // A new cluster assigns the same IDs.
-    let second = cluster.client().lock("/locks/a").ttl(LONG / 2).await.unwrap();
+    let second = cluster.client().lock("/locks/a").ttl(LONG_TTL / 2).await.unwrap();
     assert_eq!((first.key(), first.token()), (second.key(), second.token()));
-    timeout(LIMIT, first.lost()).await.unwrap();
+    timeout(WAIT_LIMIT, first.lost()).await.unwrap();
     drop(first);
     assert!(
-        timeout(LONG / 4, second.lost()).await.is_err(),
-        "it is not theirs to end"
+        timeout(LONG_TTL / 4, second.lost()).await.is_err(),
+        "the old holder revoked the lease of the new cluster"
     );
 }
 
 #[tokio::test]
-async fn a_lock_goes_from_one_to_the_next() {
+async fn lock_passes_to_waiters_in_fifo_order() {
     let cluster = Cluster::start(1);
     let store = cluster.client();
     let first = store.lock("/locks/a").value("first").await.unwrap();
     assert_eq!(store.holder("/locks/a").await.unwrap().unwrap().value, b"first");
-    let limited = store.lock("/locks/a").wait(Duration::from_millis(50)).await;
-    assert_eq!(limited.unwrap_err().reason(), Some(Reason::Timeout));
+    let timed_wait = store.lock("/locks/a").wait(Duration::from_millis(50)).await;
+    assert_eq!(timed_wait.unwrap_err().reason(), Some(Reason::Timeout));
     // The waiter that timed out leaves the queue asynchronously.
     while store.count("/locks/a/").await.unwrap() > 1 {
         sleep(Duration::from_millis(10)).await;
     }
 
-    let mut waiting = Vec::new();
-    for place in 2..=3 {
-        let own = cluster.client();
-        waiting.push(tokio::spawn(async move {
-            own.lock("/locks/a").value(place.to_string()).await
+    let mut waiters = Vec::new();
+    for queue_position in 2..=3 {
+        let waiter_client = cluster.client();
+        waiters.push(tokio::spawn(async move {
+            waiter_client.lock("/locks/a").value(queue_position.to_string()).await
         }));
-        while store.count("/locks/a/").await.unwrap() < place {
+        while store.count("/locks/a/").await.unwrap() < queue_position {
             sleep(Duration::from_millis(10)).await;
         }
     }
-    assert!(waiting.iter().all(|waiting| !waiting.is_finished()));
-    let plan = |lock: &danube_raft_client::Lock| Transaction::when([lock.fence()]).then([Step::put("/plan", "")]);
-    let (fenced, token) = (plan(&first), first.token());
+    assert!(waiters.iter().all(|waiters| !waiters.is_finished()));
+    let fenced_put = |lock: &danube_raft_client::Lock| Transaction::when([lock.fence()]).then([Step::put("/plan", "")]);
+    let (fenced, token) = (fenced_put(&first), first.token());
     assert!(store.transact(&fenced).await.unwrap().held);
     first.release().await.unwrap();
-    assert!(!store.transact(&fenced).await.unwrap().held, "it was released");
+    assert!(
+        !store.transact(&fenced).await.unwrap().held,
+        "the fence holds after the release"
+    );
 
-    let second = timeout(LIMIT, waiting.remove(0)).await.unwrap().unwrap().unwrap();
-    assert!(second.token() > token && !waiting[0].is_finished());
+    let second = timeout(WAIT_LIMIT, waiters.remove(0)).await.unwrap().unwrap().unwrap();
+    assert!(second.token() > token && !waiters[0].is_finished());
     assert_eq!(store.holder("/locks/a").await.unwrap().unwrap().value, b"2");
     // A put without the lease detaches the key from it.
     store.put(&second.key(), "mine").await.unwrap();
-    let lost = timeout(LIMIT, second.lost()).await.unwrap();
-    assert!(lost.message().contains("lock key was deleted or modified"), "{lost}");
+    let loss_error = timeout(WAIT_LIMIT, second.lost()).await.unwrap();
+    assert!(
+        loss_error.message().contains("lock key was deleted or modified"),
+        "{loss_error}"
+    );
     store.delete(&second.key()).await.unwrap();
-    let third = timeout(LIMIT, waiting.remove(0)).await.unwrap().unwrap().unwrap();
+    let third = timeout(WAIT_LIMIT, waiters.remove(0)).await.unwrap().unwrap().unwrap();
     assert_eq!(third.state(), State::Connected);
     drop(third);
-    let next = timeout(LIMIT, async { store.lock("/locks/a").await });
+    let next = timeout(WAIT_LIMIT, async { store.lock("/locks/a").await });
     next.await.unwrap().unwrap();
 }
 
 #[tokio::test]
-async fn a_lock_lost_in_an_outage_is_released_although_its_owner_keeps_it() {
+async fn lock_lost_in_an_outage_is_revoked_without_being_dropped() {
     let mut cluster = Cluster::start(1);
     let store = cluster.client();
     let ttl = 2 * TTL;
     let lock = store.lock("/locks/a").ttl(ttl).await.unwrap();
     cluster.nodes[0].kill();
-    timeout(LIMIT, lock.lost()).await.unwrap();
+    timeout(WAIT_LIMIT, lock.lost()).await.unwrap();
     let builder = Client::builder(&cluster.endpoints()).key_file("");
     let probe = builder.timeout(ttl / 3).build().unwrap();
     probe.put("/down", "").await.unwrap_err();
@@ -140,5 +152,7 @@ async fn a_lock_lost_in_an_outage_is_released_although_its_owner_keeps_it() {
     cluster.nodes[0].restart();
     store.put("/back", "").await.unwrap();
     // The lease has at least four fifths of its TTL left.
-    timeout(2 * ttl / 3, gone(&store, &lock.key())).await.unwrap();
+    timeout(2 * ttl / 3, wait_until_deleted(&store, &lock.key()))
+        .await
+        .unwrap();
 }

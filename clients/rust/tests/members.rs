@@ -7,10 +7,10 @@ use std::time::Duration;
 use danube_raft_client::{Member, Reason};
 use support::{eventually, Cluster};
 
-const LIMIT: Duration = Duration::from_secs(30);
+const WAIT_LIMIT: Duration = Duration::from_secs(30);
 
 #[tokio::test]
-async fn a_node_joins_votes_leads_and_leaves() {
+async fn member_can_be_added_promoted_made_leader_and_removed() {
     let mut cluster = Cluster::start(3);
     let store = cluster.client();
     // A write waits for a leader.
@@ -24,21 +24,24 @@ async fn a_node_joins_votes_leads_and_leaves() {
         .any(|member| member.is_leader && member.node_id == status.leader_id));
 
     let address = cluster.add();
-    let node = store.add_learner(&address, LIMIT).await.unwrap();
+    let node_id = store.add_learner(&address, WAIT_LIMIT).await.unwrap();
     let find = async || -> Option<Member> {
         let members = store.members().await.unwrap();
         members.into_iter().find(|member| member.raft_address == address)
     };
     let learner = find().await.unwrap();
-    assert_eq!((learner.node_id, learner.is_voter), (node, false));
+    assert_eq!((learner.node_id, learner.is_voter), (node_id, false));
     assert_eq!(learner.client_address, cluster.nodes[3].endpoint);
-    assert_eq!(store.promote_member(&address, LIMIT).await, Ok(node));
-    assert_eq!(store.transfer_leadership(&node.to_string(), LIMIT).await, Ok(node));
+    assert_eq!(store.promote_member(&address, WAIT_LIMIT).await, Ok(node_id));
+    assert_eq!(
+        store.transfer_leadership(&node_id.to_string(), WAIT_LIMIT).await,
+        Ok(node_id)
+    );
     // While leadership changes, a node without a leader responds with its own view.
-    let leads = |member: &Member| member.is_voter && member.is_leader;
-    eventually(&find, |found| found.as_ref().is_some_and(leads)).await;
-    assert_eq!(store.remove_member(&address, LIMIT).await, Ok(node));
+    let is_leading_voter = |member: &Member| member.is_voter && member.is_leader;
+    eventually(&find, |found| found.as_ref().is_some_and(is_leading_voter)).await;
+    assert_eq!(store.remove_member(&address, WAIT_LIMIT).await, Ok(node_id));
     eventually(&find, Option::is_none).await;
-    let unknown = store.promote_member(&address, LIMIT).await.unwrap_err();
-    assert_eq!(unknown.reason(), Some(Reason::MemberNotFound));
+    let error = store.promote_member(&address, WAIT_LIMIT).await.unwrap_err();
+    assert_eq!(error.reason(), Some(Reason::MemberNotFound));
 }

@@ -4,19 +4,19 @@ mod support;
 
 use std::time::Duration;
 
-use danube_raft_client::{Condition, Expected, Output, Reason, Step, Swapped, Transaction};
+use danube_raft_client::{Condition, Expected, Output, Reason, Step, SwapResult, Transaction};
 use support::Cluster;
 
 #[tokio::test]
-async fn what_is_written_can_be_read() {
+async fn put_get_and_delete_round_trip() {
     let cluster = Cluster::start(1);
     let store = cluster.client();
     let written = store.put("/a", "1").await.unwrap();
     assert_eq!((written.version, written.previous), (1, None));
     let record = store.get("/a").await.unwrap().unwrap();
     assert_eq!((&*record.value, record.mod_revision), (&b"1"[..], written.revision));
-    let again = store.put("/a", "2").with_previous().await.unwrap();
-    assert_eq!(again.previous.unwrap(), record);
+    let overwrite = store.put("/a", "2").with_previous().await.unwrap();
+    assert_eq!(overwrite.previous.unwrap(), record);
     assert_eq!(store.get("/a").at(written.revision).await.unwrap().unwrap().value, b"1");
     assert!(store.delete("/a").await.unwrap());
     assert!(!store.delete("/a").await.unwrap());
@@ -24,14 +24,14 @@ async fn what_is_written_can_be_read() {
 }
 
 #[tokio::test]
-async fn listings_are_whole_and_of_one_revision() {
+async fn paginated_range_is_complete_at_one_revision() {
     let cluster = Cluster::start(1);
     let store = cluster.client();
     let puts = (0..7_000).map(|number| Step::put(&format!("/many/{number:04}"), "x"));
     let puts: Vec<Step> = puts.collect();
-    for part in puts.chunks(128) {
+    for batch in puts.chunks(128) {
         store
-            .transact(&Transaction::default().then(part.to_vec()))
+            .transact(&Transaction::default().then(batch.to_vec()))
             .await
             .unwrap();
     }
@@ -52,29 +52,29 @@ async fn listings_are_whole_and_of_one_revision() {
         ["/many/6999", "/many/6998"]
     );
     let mut pages = store.range("/many/").limit(6_000).pages();
-    let mut read = 0;
+    let mut read_count = 0;
     while let Some(records) = pages.next().await.unwrap() {
-        read += records.len();
+        read_count += records.len();
     }
-    assert_eq!((read, pages.revision()), (6_000, listing.revision));
+    assert_eq!((read_count, pages.revision()), (6_000, listing.revision));
     assert_eq!(store.delete_prefix("/many/").await.unwrap(), 7_000);
 }
 
 #[tokio::test]
-async fn a_swap_and_a_transaction_look_before_they_write() {
+async fn swap_and_transaction_write_only_if_conditions_hold() {
     let cluster = Cluster::start(1);
     let store = cluster.client();
-    let Swapped::Yes(first) = store.compare_and_swap("/k", Expected::Absent, "a").await.unwrap() else {
-        panic!("it did not exist");
+    let SwapResult::Yes(first) = store.compare_and_swap("/k", Expected::Absent, "a").await.unwrap() else {
+        panic!("the swap failed although the key was absent");
     };
-    let Swapped::No(Some(present)) = store.compare_and_swap("/k", Expected::Absent, "b").await.unwrap() else {
-        panic!("it exists");
+    let SwapResult::No(Some(current)) = store.compare_and_swap("/k", Expected::Absent, "b").await.unwrap() else {
+        panic!("the swap did not return the existing record");
     };
-    assert_eq!(present.value, b"a");
+    assert_eq!(current.value, b"a");
     for expected in [Expected::Revision(first.revision), Expected::Value(b"b".to_vec())] {
         assert!(matches!(
             store.compare_and_swap("/k", expected, "b").await.unwrap(),
-            Swapped::Yes(_)
+            SwapResult::Yes(_)
         ));
     }
     let transaction = Transaction::when([Condition::value("/k", "b"), Condition::empty("/none/")])
@@ -84,16 +84,19 @@ async fn a_swap_and_a_transaction_look_before_they_write() {
             Step::range("/", Some(1)),
         ])
         .otherwise([Step::get("/k")]);
-    let done = store.transact(&transaction).await.unwrap();
-    assert!(done.held);
-    assert_eq!(done.outputs[..2], [Output::Removed(1), Output::Allocated(1)]);
-    let other = store.transact(&transaction).await.unwrap();
-    assert_eq!((other.held, &*other.outputs), (false, &[Output::Read(None)][..]));
+    let outcome = store.transact(&transaction).await.unwrap();
+    assert!(outcome.held);
+    assert_eq!(outcome.outputs[..2], [Output::Removed(1), Output::Allocated(1)]);
+    let second_outcome = store.transact(&transaction).await.unwrap();
+    assert_eq!(
+        (second_outcome.held, &*second_outcome.outputs),
+        (false, &[Output::Read(None)][..])
+    );
     assert_eq!(store.allocate_id("/ids").await.unwrap(), 6);
 }
 
 #[tokio::test]
-async fn errors_tell_what_is_wrong() {
+async fn invalid_requests_fail_with_specific_reasons() {
     let cluster = Cluster::start(1);
     let store = cluster.client();
     assert_eq!(store.put("", "1").await.unwrap_err().reason(), Some(Reason::KeyEmpty));
@@ -109,6 +112,6 @@ async fn errors_tell_what_is_wrong() {
         store.renew_lease(7).await.unwrap_err().reason(),
         Some(Reason::LeaseNotFound)
     );
-    let both = store.put("/k", "1").ttl(Duration::from_secs(1)).lease(7).await;
-    assert_eq!(both.unwrap_err().reason(), Some(Reason::InvalidArgument));
+    let lease_and_ttl = store.put("/k", "1").ttl(Duration::from_secs(1)).lease(7).await;
+    assert_eq!(lease_and_ttl.unwrap_err().reason(), Some(Reason::InvalidArgument));
 }

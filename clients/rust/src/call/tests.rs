@@ -6,27 +6,27 @@ use rmpv::Value;
 use super::*;
 use crate::wire::Fields;
 
-const CLUSTER: u64 = 9;
-const SERIAL: usize = 7;
-const ARGUMENTS: usize = 9;
+const CLUSTER_ID: u64 = 9;
+const SERIAL_INDEX: usize = 7;
+const ARGUMENTS_OFFSET: usize = 9;
 
 fn ms(ms: u64) -> Duration {
     Duration::from_millis(ms)
 }
 
 /// A call and its clock.
-struct Dialogue {
+struct Harness {
     session: &'static Session,
     endpoints: &'static Endpoints,
     call: Call<'static>,
-    began: Instant,
+    started_at: Instant,
     now: Instant,
     /// The endpoints that the attempts were sent to.
-    asked: Vec<Arc<str>>,
+    attempted_endpoints: Vec<Arc<str>>,
 }
 
 /// A request as received by the node.
-struct Sent {
+struct SentRequest {
     id: u64,
     fields: Vec<Value>,
 }
@@ -43,82 +43,82 @@ fn request(op: &'static str, timeout_ms: u64) -> Request {
         timeout: ms(timeout_ms),
         consistency: None,
         cluster_id: 0,
-        once: false,
+        is_single_attempt: false,
     }
 }
 
 /// Leaks a value so that a call can borrow it for the rest of the test.
-fn forever<T>(value: T) -> &'static T {
+fn leak<T>(value: T) -> &'static T {
     Box::leak(Box::new(value))
 }
 
-fn talk(op: &'static str, names: &str) -> Dialogue {
-    talk_in(forever(Session::new()), names, request(op, 5_000))
+fn start_call(op: &'static str, names: &str) -> Harness {
+    start_call_in(leak(Session::new()), names, request(op, 5_000))
 }
 
-fn talk_in(session: &'static Session, names: &str, request: Request) -> Dialogue {
-    let endpoints = forever(Endpoints::parse(names).unwrap());
+fn start_call_in(session: &'static Session, names: &str, request: Request) -> Harness {
+    let endpoints = leak(Endpoints::parse(names).unwrap());
     let write = request
         .is_write()
-        .then(|| session.begin_write().now_or_never().unwrap());
+        .then(|| session.start_write().now_or_never().unwrap());
     let now = Instant::now();
-    Dialogue {
+    Harness {
         session,
         endpoints,
-        call: Call::new(session, endpoints, forever(request), write, CONNECT, now),
-        began: now,
+        call: Call::new(session, endpoints, leak(request), write, CONNECT_TIMEOUT, now),
+        started_at: now,
         now,
-        asked: Vec::new(),
+        attempted_endpoints: Vec::new(),
     }
 }
 
-impl Dialogue {
-    fn passed(&self) -> Duration {
-        self.now - self.began
+impl Harness {
+    fn elapsed(&self) -> Duration {
+        self.now - self.started_at
     }
 
     /// Sends the attempt that is due now.
-    fn send(&mut self) -> Sent {
-        let attempt = self.call.next(self.now).unwrap().expect("it has something to send");
-        self.call.sent(self.now);
-        self.asked.push(attempt.endpoint);
+    fn send(&mut self) -> SentRequest {
+        let attempt = self.call.next(self.now).unwrap().expect("no attempt is due");
+        self.call.on_sent(self.now);
+        self.attempted_endpoints.push(attempt.endpoint);
         let Value::Array(fields) = rmpv::decode::read_value(&mut &*attempt.body).unwrap() else {
             panic!("a request is an array");
         };
         assert_eq!(fields[2].as_u64(), Some(attempt.id));
-        Sent { id: attempt.id, fields }
+        SentRequest { id: attempt.id, fields }
     }
 
-    fn answer(&mut self, id: u64, cluster_id: u64, revision: u64) -> Result<Option<Reply>> {
-        let answer = Answer {
+    fn respond(&mut self, id: u64, cluster_id: u64, revision: u64) -> Result<Option<Reply>> {
+        let response = Response {
             id,
             cluster_id,
             revision,
-            result: Ok(Fields::of(vec![4.into()])),
+            result: Ok(Fields::from_values(vec![4.into()])),
             size: 1,
         };
-        self.call.receive(answer, self.now)
+        self.call.receive(response, self.now)
     }
 
-    fn refuse(&mut self, id: u64, status: u64) -> Result<()> {
-        self.refuse_with(id, status, Value::Nil, 4)
+    fn reject(&mut self, id: u64, status: u64) -> Result<()> {
+        self.reject_with(id, status, Value::Nil, 4)
     }
 
-    fn refuse_with(&mut self, id: u64, status: u64, details: Value, revision: u64) -> Result<()> {
-        let refusal = Refusal {
+    fn reject_with(&mut self, id: u64, status: u64, details: Value, revision: u64) -> Result<()> {
+        let error_response = ErrorResponse {
             status,
             message: format!("status {status}"),
             details,
         };
-        let answer = Answer {
+        let response = Response {
             id,
-            cluster_id: CLUSTER,
+            cluster_id: CLUSTER_ID,
             revision,
-            result: Err(refusal),
+            result: Err(error_response),
             size: 1,
         };
-        let reply = self.call.receive(answer, self.now)?;
-        assert!(reply.is_none(), "a refusal is no result");
+        let reply = self.call.receive(response, self.now)?;
+        assert!(reply.is_none(), "an error response completed the call");
         Ok(())
     }
 
@@ -127,21 +127,21 @@ impl Dialogue {
     }
 
     /// Drops all attempts until the call fails, and returns the error.
-    fn outcome(&mut self) -> Error {
+    fn run_until_error(&mut self) -> Error {
         for _ in 0..1_000 {
             self.wait();
             match self.call.next(self.now) {
-                Ok(Some(_)) => self.call.sent(self.now),
+                Ok(Some(_)) => self.call.on_sent(self.now),
                 Ok(None) => {}
                 Err(error) => return error,
             }
         }
-        panic!("the call does not end");
+        panic!("the call never fails");
     }
 }
 
-fn number(sent: &Sent, field: usize) -> u64 {
-    sent.fields[field].as_u64().unwrap()
+fn u64_field(attempt: &SentRequest, field: usize) -> u64 {
+    attempt.fields[field].as_u64().unwrap()
 }
 
 fn is_uncertain(error: &Error) -> bool {
@@ -151,354 +151,393 @@ fn is_uncertain(error: &Error) -> bool {
 #[test]
 fn rejected_membership_change_is_uncertain_after_a_lost_attempt() {
     for (status, has_lost_attempt, expected) in [(25, false, false), (25, true, true), (16, true, false)] {
-        let mut dialogue = talk("change_members", "a:1,b:1");
+        let mut harness = start_call("change_members", "a:1,b:1");
         if has_lost_attempt {
-            dialogue.send();
-            dialogue.wait();
+            harness.send();
+            harness.wait();
         }
-        let sent = dialogue.send();
-        assert_eq!(is_uncertain(&dialogue.refuse(sent.id, status).unwrap_err()), expected);
+        let attempt = harness.send();
+        assert_eq!(is_uncertain(&harness.reject(attempt.id, status).unwrap_err()), expected);
     }
 }
 
 #[test]
-fn a_silent_endpoint_leads_to_the_next_one_with_the_same_serial() {
-    let mut talk = talk("put", "a:1,b:2,c:3");
+fn silent_endpoint_fails_over_with_the_same_serial() {
+    let mut harness = start_call("put", "a:1,b:2,c:3");
     let mut requests = Vec::new();
     for _ in 0..3 {
-        talk.wait();
-        requests.push(talk.send());
+        harness.wait();
+        requests.push(harness.send());
     }
-    assert_eq!(talk.passed(), 2 * ATTEMPT);
-    assert_eq!(talk.asked, ["a:1", "b:2", "c:3"].map(Arc::from));
-    assert!(requests.iter().all(|sent| number(sent, SERIAL) == 1));
+    assert_eq!(harness.elapsed(), 2 * ATTEMPT_TIMEOUT);
+    assert_eq!(harness.attempted_endpoints, ["a:1", "b:2", "c:3"].map(Arc::from));
+    assert!(requests.iter().all(|attempt| u64_field(attempt, SERIAL_INDEX) == 1));
     assert!(requests[0].id < requests[1].id && requests[1].id < requests[2].id);
     assert_eq!(
-        talk.endpoints.place(),
+        harness.endpoints.preferred_index(),
         2,
-        "new requests do not begin with the silent ones"
+        "new requests skip the silent endpoints"
     );
 }
 
 #[test]
-fn a_late_success_counts_whichever_attempt_it_belongs_to() {
-    let mut talk = talk("put", "a:1,b:2,c:3");
-    let first = talk.send();
-    talk.wait();
-    talk.send();
-    assert!(talk.answer(first.id + 100, CLUSTER, 4).unwrap().is_none(), "a stranger");
-    assert!(talk.answer(first.id, CLUSTER, 4).unwrap().is_some());
-    assert_eq!(talk.endpoints.place(), 0);
-    assert_eq!(talk.session.seen(), Some((CLUSTER, 4)));
+fn late_success_of_an_earlier_attempt_completes_the_call() {
+    let mut harness = start_call("put", "a:1,b:2,c:3");
+    let first = harness.send();
+    harness.wait();
+    harness.send();
+    assert!(
+        harness.respond(first.id + 100, CLUSTER_ID, 4).unwrap().is_none(),
+        "an unknown ID is ignored"
+    );
+    assert!(harness.respond(first.id, CLUSTER_ID, 4).unwrap().is_some());
+    assert_eq!(harness.endpoints.preferred_index(), 0);
+    assert_eq!(harness.session.seen_revision(), Some((CLUSTER_ID, 4)));
 }
 
 #[test]
-fn a_late_refusal_settles_only_its_own_attempt() {
-    for second_is_refused in [false, true] {
-        let mut talk = talk_in(forever(Session::new()), "a:1,b:2", request("put", 1_500));
-        let first = talk.send();
-        talk.wait();
-        let second = talk.send();
-        talk.refuse(first.id, 14).unwrap();
-        assert_eq!(talk.call.next(talk.now).unwrap().map(|attempt| attempt.id), None);
-        if second_is_refused {
-            talk.refuse(second.id, 13).unwrap();
-            talk.now = talk.began + ms(1_500);
-            let error = talk.call.next(talk.now).unwrap_err();
+fn late_rejection_settles_only_its_own_attempt() {
+    for is_second_rejected in [false, true] {
+        let mut harness = start_call_in(leak(Session::new()), "a:1,b:2", request("put", 1_500));
+        let first = harness.send();
+        harness.wait();
+        let second = harness.send();
+        harness.reject(first.id, 14).unwrap();
+        assert_eq!(harness.call.next(harness.now).unwrap().map(|attempt| attempt.id), None);
+        if is_second_rejected {
+            harness.reject(second.id, 13).unwrap();
+            harness.now = harness.started_at + ms(1_500);
+            let error = harness.call.next(harness.now).unwrap_err();
             assert_eq!(error.reason(), Some(Reason::Overloaded));
         } else {
-            talk.now = talk.began + ms(1_500);
-            assert!(is_uncertain(&talk.call.next(talk.now).unwrap_err()));
+            harness.now = harness.started_at + ms(1_500);
+            assert!(is_uncertain(&harness.call.next(harness.now).unwrap_err()));
         }
     }
 }
 
 #[test]
-fn a_write_is_never_rejected_while_an_attempt_is_unsettled() {
+fn write_is_never_rejected_while_an_attempt_is_unsettled() {
     // No leader, a generic rejection, no space, a cluster ID mismatch, a fatal error.
     for status in [12, 1, 21, 18, 150] {
-        let mut talk = talk_in(forever(Session::new()), "a:1,b:2,c:3", request("put", 2_000));
-        talk.send();
-        talk.wait();
-        while talk.passed() < ms(2_000) {
-            match talk.call.next(talk.now).unwrap() {
+        let mut harness = start_call_in(leak(Session::new()), "a:1,b:2,c:3", request("put", 2_000));
+        harness.send();
+        harness.wait();
+        while harness.elapsed() < ms(2_000) {
+            match harness.call.next(harness.now).unwrap() {
                 Some(attempt) => {
-                    talk.call.sent(talk.now);
-                    talk.refuse(attempt.id, status).unwrap();
+                    harness.call.on_sent(harness.now);
+                    harness.reject(attempt.id, status).unwrap();
                 }
-                None => talk.wait(),
+                None => harness.wait(),
             }
         }
-        assert!(is_uncertain(&talk.outcome()), "after {status}");
+        assert!(is_uncertain(&harness.run_until_error()), "after {status}");
     }
 }
 
 #[test]
-fn a_refusal_of_the_request_itself_holds_for_all_attempts() {
+fn deterministic_rejection_settles_all_attempts() {
     for (status, reason) in [
         (2, Reason::InvalidArgument),
         (7, Reason::Compacted),
         (9, Reason::LeaseNotFound),
     ] {
-        let mut talk = talk("put", "a:1,b:2");
-        talk.send();
-        talk.wait();
-        let second = talk.send();
-        assert_eq!(talk.refuse(second.id, status).unwrap_err().reason(), Some(reason));
+        let mut harness = start_call("put", "a:1,b:2");
+        harness.send();
+        harness.wait();
+        let second = harness.send();
+        assert_eq!(harness.reject(second.id, status).unwrap_err().reason(), Some(reason));
     }
 }
 
 #[test]
-fn a_refusal_that_may_pass_is_followed_by_pauses_that_grow() {
-    let mut talk = talk("put", "a:1");
-    let mut most = BACKOFF_MIN;
+fn transient_error_is_retried_with_exponential_backoff() {
+    let mut harness = start_call("put", "a:1");
+    let mut backoff_max = BACKOFF_MIN;
     for _ in 0..4 {
-        let sent = talk.send();
-        talk.refuse(sent.id, 13).unwrap();
-        let pause = talk.call.wait_until - talk.now;
-        assert!(most / 2 <= pause && pause <= most, "{pause:?} instead of {most:?}");
-        assert!(talk.call.next(talk.now).unwrap().is_none());
+        let attempt = harness.send();
+        harness.reject(attempt.id, 13).unwrap();
+        let backoff = harness.call.wait_until - harness.now;
+        assert!(
+            backoff_max / 2 <= backoff && backoff <= backoff_max,
+            "{backoff:?} instead of {backoff_max:?}"
+        );
+        assert!(harness.call.next(harness.now).unwrap().is_none());
         // A lost connection does not shorten the backoff.
-        talk.call
-            .unreachable(sent.id, Failure::Lost(String::new()), talk.now)
+        harness
+            .call
+            .on_connection_failure(attempt.id, Failure::Lost(String::new()), harness.now)
             .unwrap();
-        assert!(talk.call.next(talk.now).unwrap().is_none());
-        talk.wait();
-        most *= 2;
+        assert!(harness.call.next(harness.now).unwrap().is_none());
+        harness.wait();
+        backoff_max *= 2;
     }
 }
 
 #[test]
-fn what_may_hold_for_one_node_leads_to_each_other_one_once() {
+fn node_local_error_is_retried_once_on_each_other_node() {
     for (op, status, reason) in [
         ("put", 21, Some(Reason::NoSpace)),
         ("put", 19, Some(Reason::PermissionDenied)),
         ("get", 151, None),
         ("get", 8, Some(Reason::FutureRevision)),
     ] {
-        let mut talk = talk(op, "a:1,b:2,c:3");
+        let mut harness = start_call(op, "a:1,b:2,c:3");
         for _ in 0..2 {
-            let sent = talk.send();
-            talk.refuse(sent.id, status).unwrap();
+            let attempt = harness.send();
+            harness.reject(attempt.id, status).unwrap();
         }
-        let last = talk.send();
-        assert_eq!(talk.refuse(last.id, status).unwrap_err().reason(), reason);
-        assert_eq!(talk.passed(), Duration::ZERO, "the next one gets the request at once");
-        assert_eq!(talk.asked, ["a:1", "b:2", "c:3"].map(Arc::from));
+        let last = harness.send();
+        assert_eq!(harness.reject(last.id, status).unwrap_err().reason(), reason);
+        assert_eq!(harness.elapsed(), Duration::ZERO, "the failover has no backoff");
+        assert_eq!(harness.attempted_endpoints, ["a:1", "b:2", "c:3"].map(Arc::from));
     }
 }
 
 #[test]
-fn a_write_that_the_nodes_have_forgotten_is_uncertain_at_once() {
-    let mut talk = talk("put", "a:1,b:2");
-    let sent = talk.send();
-    assert!(is_uncertain(&talk.refuse(sent.id, STALE_SERIAL).unwrap_err()));
+fn write_with_stale_serial_is_uncertain_immediately() {
+    let mut harness = start_call("put", "a:1,b:2");
+    let attempt = harness.send();
+    assert!(is_uncertain(&harness.reject(attempt.id, STALE_SERIAL).unwrap_err()));
 }
 
 #[test]
-fn a_write_is_not_repeated_when_the_nodes_may_have_forgotten_it() {
-    let mut talk = talk_in(forever(Session::new()), "a:1,b:2", request("put", 600_000));
-    assert!(is_uncertain(&talk.outcome()));
-    assert!(WRITE_RETRY < talk.passed() && talk.passed() <= WRITE_RETRY + ATTEMPT);
+fn write_is_not_retried_after_the_deduplication_window() {
+    let mut harness = start_call_in(leak(Session::new()), "a:1,b:2", request("put", 600_000));
+    assert!(is_uncertain(&harness.run_until_error()));
+    assert!(WRITE_RETRY_WINDOW < harness.elapsed() && harness.elapsed() <= WRITE_RETRY_WINDOW + ATTEMPT_TIMEOUT);
 }
 
 #[test]
-fn the_nodes_forget_a_write_while_this_machine_is_suspended() {
-    let mut talk = talk("put", "a:1,b:2");
-    talk.send();
-    talk.call.suspended = WRITE_RETRY;
-    assert!(talk.call.next(talk.now).unwrap().is_none());
-    talk.wait();
-    assert!(is_uncertain(&talk.call.next(talk.now).unwrap_err()));
+fn machine_suspension_counts_towards_the_retry_window() {
+    let mut harness = start_call("put", "a:1,b:2");
+    harness.send();
+    harness.call.suspended_time = WRITE_RETRY_WINDOW;
+    assert!(harness.call.next(harness.now).unwrap().is_none());
+    harness.wait();
+    assert!(is_uncertain(&harness.call.next(harness.now).unwrap_err()));
 }
 
 #[test]
-fn a_lost_connection_leads_to_the_next_endpoint_at_once() {
-    let mut talk = talk("put", "a:1,b:2");
-    let first = talk.send();
-    talk.call
-        .unreachable(first.id + 1, Failure::Lost(String::new()), talk.now)
+fn lost_connection_fails_over_immediately() {
+    let mut harness = start_call("put", "a:1,b:2");
+    let first = harness.send();
+    harness
+        .call
+        .on_connection_failure(first.id + 1, Failure::Lost(String::new()), harness.now)
         .unwrap();
-    assert!(talk.call.next(talk.now).unwrap().is_none(), "that was another attempt");
-    talk.call
-        .unreachable(first.id, Failure::Lost(String::new()), talk.now)
+    assert!(
+        harness.call.next(harness.now).unwrap().is_none(),
+        "another attempt's failure is ignored"
+    );
+    harness
+        .call
+        .on_connection_failure(first.id, Failure::Lost(String::new()), harness.now)
         .unwrap();
-    let second = talk.send();
-    assert_eq!((&*talk.asked[1], number(&second, SERIAL)), ("b:2", 1));
-    assert_eq!(talk.endpoints.place(), 1, "it is known to all requests");
-    assert!(is_uncertain(&talk.outcome()), "the first one may have taken it");
+    let second = harness.send();
+    assert_eq!(
+        (&*harness.attempted_endpoints[1], u64_field(&second, SERIAL_INDEX)),
+        ("b:2", 1)
+    );
+    assert_eq!(harness.endpoints.preferred_index(), 1, "all requests skip the endpoint");
+    assert!(
+        is_uncertain(&harness.run_until_error()),
+        "the first attempt may have been applied"
+    );
 }
 
 #[test]
 fn stalled_attempt_fails_over_without_marking_the_endpoint_down() {
-    let mut talk = talk("put", "a:1,b:2");
-    let attempt = talk.call.next(talk.now).unwrap().unwrap();
-    talk.now = attempt.send_until;
-    talk.call.stalled(talk.now);
-    talk.send();
-    assert_eq!((talk.passed(), &*talk.asked[0]), (ATTEMPT, "b:2"));
-    assert_eq!(talk.endpoints.choose(0, talk.now).unwrap().0, 0);
-    assert!(is_uncertain(&talk.outcome()), "the second attempt was sent");
+    let mut harness = start_call("put", "a:1,b:2");
+    let attempt = harness.call.next(harness.now).unwrap().unwrap();
+    harness.now = attempt.send_until;
+    harness.call.on_stalled(harness.now);
+    harness.send();
+    assert_eq!(
+        (harness.elapsed(), &*harness.attempted_endpoints[0]),
+        (ATTEMPT_TIMEOUT, "b:2")
+    );
+    assert_eq!(harness.endpoints.choose(0, harness.now).unwrap().0, 0);
+    assert!(is_uncertain(&harness.run_until_error()), "the second attempt was sent");
 }
 
 #[test]
-fn without_any_connection_nothing_was_sent() {
-    let mut talk = talk("put", "a:1,b:2");
+fn unreachable_endpoints_fail_with_no_connection() {
+    let mut harness = start_call("put", "a:1,b:2");
     let mut ids = Vec::new();
     let error = loop {
-        match talk.call.next(talk.now) {
+        match harness.call.next(harness.now) {
             Ok(Some(attempt)) => {
                 ids.push(attempt.id);
-                talk.now = attempt.connect_until;
-                let late = Failure::Lost(String::new());
-                talk.call.unreachable(attempt.id, late, talk.now).unwrap();
+                harness.now = attempt.connect_until;
+                let timeout = Failure::Lost(String::new());
+                harness
+                    .call
+                    .on_connection_failure(attempt.id, timeout, harness.now)
+                    .unwrap();
             }
-            Ok(None) => talk.wait(),
+            Ok(None) => harness.wait(),
             Err(error) => break error,
         }
         if ids.len() == 3 {
-            let why = Failure::Lost("no such host".to_owned());
-            talk.call.unreachable(ids[0], why, talk.now).unwrap();
+            let cause = Failure::Lost("no such host".to_owned());
+            harness.call.on_connection_failure(ids[0], cause, harness.now).unwrap();
         }
     };
     assert_eq!(error.reason(), Some(Reason::NoConnection));
     assert!(error.message().contains("a:1, b:2") && error.message().ends_with("no such host"));
-    assert_eq!(talk.passed(), ms(5_000));
+    assert_eq!(harness.elapsed(), ms(5_000));
 }
 
 #[test]
-fn a_read_without_an_answer_is_a_timeout() {
-    assert_eq!(talk("get", "a:1,b:2").outcome().reason(), Some(Reason::Timeout));
+fn read_without_a_response_times_out() {
+    assert_eq!(
+        start_call("get", "a:1,b:2").run_until_error().reason(),
+        Some(Reason::Timeout)
+    );
 }
 
 #[test]
-fn a_short_timeout_leaves_time_for_a_second_endpoint() {
-    let mut talk = talk_in(forever(Session::new()), "a:1,b:2", request("put", 500));
-    talk.send();
-    talk.wait();
-    let second = talk.send();
-    assert_eq!((talk.passed(), &*talk.asked[1]), (ms(250), "b:2"));
-    assert!(talk.answer(second.id, CLUSTER, 4).unwrap().is_some());
-    assert_eq!(talk.endpoints.place(), 1);
-    let mut alone = talk_in(forever(Session::new()), "a:1", request("put", 500));
-    alone.send();
-    assert_eq!(alone.call.wait_until, alone.began + ms(500));
+fn short_timeout_leaves_time_for_a_second_endpoint() {
+    let mut harness = start_call_in(leak(Session::new()), "a:1,b:2", request("put", 500));
+    harness.send();
+    harness.wait();
+    let second = harness.send();
+    assert_eq!((harness.elapsed(), &*harness.attempted_endpoints[1]), (ms(250), "b:2"));
+    assert!(harness.respond(second.id, CLUSTER_ID, 4).unwrap().is_some());
+    assert_eq!(harness.endpoints.preferred_index(), 1);
+    let mut single_endpoint = start_call_in(leak(Session::new()), "a:1", request("put", 500));
+    single_endpoint.send();
+    assert_eq!(single_endpoint.call.wait_until, single_endpoint.started_at + ms(500));
 }
 
 #[test]
-fn a_request_with_one_attempt_has_all_the_time_for_it() {
-    let once = Request {
-        once: true,
+fn single_attempt_request_gets_the_full_timeout() {
+    let single_attempt = Request {
+        is_single_attempt: true,
         ..request("get", 3_000)
     };
-    let mut talk = talk_in(forever(Session::new()), "a:1", once);
-    let sent = talk.send();
+    let mut harness = start_call_in(leak(Session::new()), "a:1", single_attempt);
+    let attempt = harness.send();
     assert_eq!(
-        (number(&sent, 3), talk.call.wait_until),
-        (3_000, talk.began + ms(3_000))
+        (u64_field(&attempt, 3), harness.call.wait_until),
+        (3_000, harness.started_at + ms(3_000))
     );
-    talk.call
-        .unreachable(sent.id, Failure::Lost(String::new()), talk.now)
+    harness
+        .call
+        .on_connection_failure(attempt.id, Failure::Lost(String::new()), harness.now)
         .unwrap();
-    assert_eq!(talk.call.next(talk.now).unwrap_err().reason(), Some(Reason::Timeout));
-}
-
-#[test]
-fn a_node_gets_the_time_that_is_left() {
-    let mut talk = talk_in(forever(Session::new()), "a:1,b:2", request("put", 3_000));
-    assert_eq!(number(&talk.send(), 3), 3_000);
-    talk.wait();
-    assert_eq!(number(&talk.send(), 3), 2_000);
-    let mut read = talk_in(forever(Session::new()), "a:1,b:2", request("get", 3_000));
     assert_eq!(
-        number(&read.send(), 3),
-        1_000,
-        "nobody reads the answer after the attempt"
+        harness.call.next(harness.now).unwrap_err().reason(),
+        Some(Reason::Timeout)
     );
 }
 
 #[test]
-fn a_lock_is_waited_for_as_long_as_is_left() {
+fn attempt_carries_the_remaining_timeout() {
+    let mut harness = start_call_in(leak(Session::new()), "a:1,b:2", request("put", 3_000));
+    assert_eq!(u64_field(&harness.send(), 3), 3_000);
+    harness.wait();
+    assert_eq!(u64_field(&harness.send(), 3), 2_000);
+    let mut read = start_call_in(leak(Session::new()), "a:1,b:2", request("get", 3_000));
+    assert_eq!(u64_field(&read.send(), 3), 1_000, "a read times out with its attempt");
+}
+
+#[test]
+fn lock_retry_carries_the_remaining_wait_time() {
     let mut lock = request("lock", 5_000);
-    lock.arguments[LOCK_WAIT] = 20_000.into();
-    let mut talk = talk_in(forever(Session::new()), "a:1,b:2", lock);
-    let first = talk.send();
-    assert_eq!(number(&first, ARGUMENTS + LOCK_WAIT), 20_000);
-    talk.now += ms(15_000);
-    talk.call
-        .unreachable(first.id, Failure::Lost(String::new()), talk.now)
+    lock.arguments[LOCK_WAIT_INDEX] = 20_000.into();
+    let mut harness = start_call_in(leak(Session::new()), "a:1,b:2", lock);
+    let first = harness.send();
+    assert_eq!(u64_field(&first, ARGUMENTS_OFFSET + LOCK_WAIT_INDEX), 20_000);
+    harness.now += ms(15_000);
+    harness
+        .call
+        .on_connection_failure(first.id, Failure::Lost(String::new()), harness.now)
         .unwrap();
-    assert_eq!(number(&talk.send(), ARGUMENTS + LOCK_WAIT), 5_000);
-    assert_eq!(talk.call.wait_until, talk.began + ms(20_000) + ATTEMPT);
-    let mut long = request("lock", 5_000);
-    long.arguments[LOCK_WAIT] = 3_600_000.into();
-    let mut talk = talk_in(forever(Session::new()), "a:1,b:2", long);
-    talk.send();
-    assert_eq!(talk.call.wait_until, talk.began + REQUEST_MAX + ATTEMPT);
+    assert_eq!(u64_field(&harness.send(), ARGUMENTS_OFFSET + LOCK_WAIT_INDEX), 5_000);
+    assert_eq!(
+        harness.call.wait_until,
+        harness.started_at + ms(20_000) + ATTEMPT_TIMEOUT
+    );
+    let mut long_lock = request("lock", 5_000);
+    long_lock.arguments[LOCK_WAIT_INDEX] = 3_600_000.into();
+    let mut harness = start_call_in(leak(Session::new()), "a:1,b:2", long_lock);
+    harness.send();
+    assert_eq!(
+        harness.call.wait_until,
+        harness.started_at + NODE_TIMEOUT_MAX + ATTEMPT_TIMEOUT
+    );
 }
 
 #[test]
-fn a_lock_is_asked_for_again_with_what_its_refusal_has_shown() {
-    let session = forever(Session::new());
-    session.observe(CLUSTER, 10);
-    let mut talk = talk_in(session, "a:1", request("lock", 5_000));
-    let sent = talk.send();
-    talk.refuse_with(sent.id, 14, Value::Nil, 15).unwrap();
-    talk.wait();
-    assert_eq!(talk.send().fields[5], Value::Array(vec![CLUSTER.into(), 15.into()]));
+fn lock_retry_carries_the_revision_of_the_rejection() {
+    let session = leak(Session::new());
+    session.observe(CLUSTER_ID, 10);
+    let mut harness = start_call_in(session, "a:1", request("lock", 5_000));
+    let attempt = harness.send();
+    harness.reject_with(attempt.id, 14, Value::Nil, 15).unwrap();
+    harness.wait();
+    assert_eq!(
+        harness.send().fields[5],
+        Value::Array(vec![CLUSTER_ID.into(), 15.into()])
+    );
 }
 
 #[test]
-fn a_large_delete_goes_on_as_long_as_more_keys_are_gone() {
-    let mut talk = talk("delete_prefix", "a:1,b:2");
-    for removed in 1..=100 {
-        let sent = talk.send();
-        assert_eq!((number(&sent, 3), number(&sent, SERIAL)), (2_000, 1));
-        talk.now += ms(2_000);
-        talk.refuse_with(sent.id, 100, removed.into(), 4).unwrap();
-        talk.wait();
+fn delete_prefix_extends_its_deadline_while_it_progresses() {
+    let mut harness = start_call("delete_prefix", "a:1,b:2");
+    for deleted_count in 1..=100 {
+        let attempt = harness.send();
+        assert_eq!((u64_field(&attempt, 3), u64_field(&attempt, SERIAL_INDEX)), (2_000, 1));
+        harness.now += ms(2_000);
+        harness.reject_with(attempt.id, 100, deleted_count.into(), 4).unwrap();
+        harness.wait();
     }
-    assert!(talk.passed() > WRITE_RETRY);
-    let last = talk.send();
-    talk.refuse_with(last.id, 100, 100.into(), 4).unwrap();
-    talk.now += ms(5_000);
-    assert!(is_uncertain(&talk.call.next(talk.now).unwrap_err()));
+    assert!(harness.elapsed() > WRITE_RETRY_WINDOW);
+    let last = harness.send();
+    harness.reject_with(last.id, 100, 100.into(), 4).unwrap();
+    harness.now += ms(5_000);
+    assert!(is_uncertain(&harness.call.next(harness.now).unwrap_err()));
 }
 
 #[test]
-fn a_refusal_by_another_cluster_makes_the_client_ask_its_endpoints() {
-    let session = forever(Session::new());
-    session.observe(CLUSTER, 10);
-    let mut talk = talk_in(session, "a:1", request("put", 5_000));
-    let sent = talk.send();
-    let error = talk.refuse(sent.id, OTHER_CLUSTER).unwrap_err();
+fn cluster_id_mismatch_triggers_cluster_discovery() {
+    let session = leak(Session::new());
+    session.observe(CLUSTER_ID, 10);
+    let mut harness = start_call_in(session, "a:1", request("put", 5_000));
+    let attempt = harness.send();
+    let error = harness.reject(attempt.id, CLUSTER_ID_MISMATCH).unwrap_err();
     assert_eq!(error.reason(), Some(Reason::ClusterIdMismatch));
-    assert!(!talk.endpoints.checked());
-    assert_eq!(session.seen(), Some((CLUSTER, 10)));
+    assert!(!harness.endpoints.is_cluster_known());
+    assert_eq!(session.seen_revision(), Some((CLUSTER_ID, 10)));
 }
 
 #[test]
-fn an_answer_from_another_cluster_is_no_result() {
-    let session = forever(Session::new());
-    let mut read = talk_in(session, "a:1", request("get", 5_000));
-    let mut write = talk_in(session, "a:1", request("put", 5_000));
-    let (asked, written) = (read.send(), write.send());
-    session.observe(CLUSTER, 10);
-    let error = read.answer(asked.id, CLUSTER + 1, 12).unwrap_err();
+fn response_from_another_cluster_fails_the_call() {
+    let session = leak(Session::new());
+    let mut read = start_call_in(session, "a:1", request("get", 5_000));
+    let mut write = start_call_in(session, "a:1", request("put", 5_000));
+    let (read_attempt, write_attempt) = (read.send(), write.send());
+    session.observe(CLUSTER_ID, 10);
+    let error = read.respond(read_attempt.id, CLUSTER_ID + 1, 12).unwrap_err();
     assert_eq!(error.reason(), Some(Reason::ClusterIdMismatch));
-    assert!(is_uncertain(&write.answer(written.id, CLUSTER + 1, 12).unwrap_err()));
-    assert_eq!(session.seen(), Some((CLUSTER, 10)));
+    assert!(is_uncertain(
+        &write.respond(write_attempt.id, CLUSTER_ID + 1, 12).unwrap_err()
+    ));
+    assert_eq!(session.seen_revision(), Some((CLUSTER_ID, 10)));
 }
 
 #[test]
-fn a_write_is_never_repeated_in_another_cluster() {
-    let session = forever(Session::new());
-    session.observe(CLUSTER, 10);
-    let mut read = talk_in(session, "a:1,b:2", request("get", 5_000));
-    let mut write = talk_in(session, "a:1,b:2", request("put", 5_000));
+fn write_is_never_retried_in_another_cluster() {
+    let session = leak(Session::new());
+    session.observe(CLUSTER_ID, 10);
+    let mut read = start_call_in(session, "a:1,b:2", request("get", 5_000));
+    let mut write = start_call_in(session, "a:1,b:2", request("put", 5_000));
     read.send();
     write.send();
-    session.adopt(CLUSTER + 1);
+    session.adopt(CLUSTER_ID + 1);
     write.wait();
     assert!(is_uncertain(&write.call.next(write.now).unwrap_err()));
     let error = read.call.next(write.now).unwrap_err();
@@ -506,48 +545,55 @@ fn a_write_is_never_repeated_in_another_cluster() {
 }
 
 #[test]
-fn a_retry_that_has_grown_over_the_limit_does_not_deny_the_first_attempt() {
-    let session = forever(Session::new());
+fn oversized_retry_of_a_sent_write_is_uncertain() {
+    let session = leak(Session::new());
     while session.request_id() < 126 {}
     let mut put = request("put", 5_000);
     put.arguments[1] = Value::Binary(vec![0; 70_000]);
-    let mut probe = Vec::new();
-    let fields = Head {
+    let mut sample_body = Vec::new();
+    let header = Header {
         id: 127,
         timeout_ms: 5_000,
         session: Some((session.client_id, 1, 1)),
-        ..Head::default()
+        ..Header::default()
     };
-    encode(&mut probe, "put", &fields, &put.arguments);
-    put.arguments[1] = Value::Binary(vec![0; REQUEST_BYTES - (probe.len() - 70_000)]);
-    let mut talk = talk_in(session, "a:1,b:2", put.clone());
-    talk.send();
-    assert!(is_uncertain(&talk.outcome()));
-    let error = talk_in(session, "a:1,b:2", put).call.next(talk.now).unwrap_err();
-    assert_eq!(error.reason(), Some(Reason::RequestTooLarge), "this one was never sent");
+    encode(&mut sample_body, "put", &header, &put.arguments);
+    put.arguments[1] = Value::Binary(vec![0; REQUEST_BYTES_MAX - (sample_body.len() - 70_000)]);
+    let mut harness = start_call_in(session, "a:1,b:2", put.clone());
+    harness.send();
+    assert!(is_uncertain(&harness.run_until_error()));
+    let error = start_call_in(session, "a:1,b:2", put)
+        .call
+        .next(harness.now)
+        .unwrap_err();
+    assert_eq!(
+        error.reason(),
+        Some(Reason::RequestTooLarge),
+        "this call sent no attempt"
+    );
 }
 
 #[test]
-fn a_refused_key_ends_a_request_unless_an_endpoint_may_come_back() {
-    for answered in [false, true] {
-        let mut talk = talk("put", "a:1,b:2");
-        if answered {
-            talk.endpoints.reached(0);
+fn auth_failure_is_final_unless_an_endpoint_may_recover() {
+    for has_responded in [false, true] {
+        let mut harness = start_call("put", "a:1,b:2");
+        if has_responded {
+            harness.endpoints.mark_up(0);
         }
         let error = loop {
-            let attempt = match talk.call.next(talk.now) {
+            let attempt = match harness.call.next(harness.now) {
                 Ok(Some(attempt)) => attempt,
                 Ok(None) => {
-                    talk.wait();
+                    harness.wait();
                     continue;
                 }
                 Err(error) => break error,
             };
             let failure = match &*attempt.endpoint {
-                "b:2" => Failure::Refused("b:2 needs a key".to_owned()),
+                "b:2" => Failure::AuthFailed("b:2 needs a key".to_owned()),
                 _ => Failure::Lost("refused".to_owned()),
             };
-            if let Err(error) = talk.call.unreachable(attempt.id, failure, talk.now) {
+            if let Err(error) = harness.call.on_connection_failure(attempt.id, failure, harness.now) {
                 break error;
             }
         };
@@ -555,23 +601,24 @@ fn a_refused_key_ends_a_request_unless_an_endpoint_may_come_back() {
             error,
             Error::Rejected(Reason::Unauthenticated, "b:2 needs a key".to_owned())
         );
-        assert_eq!(talk.passed() >= ms(5_000), answered);
+        assert_eq!(harness.elapsed() >= ms(5_000), has_responded);
     }
 }
 
 #[test]
-fn a_refused_key_does_not_deny_a_write_that_was_sent() {
-    let mut talk = talk("put", "a:1");
-    let mut id = talk.send().id;
+fn auth_failure_after_a_sent_write_is_uncertain() {
+    let mut harness = start_call("put", "a:1");
+    let mut id = harness.send().id;
     let error = loop {
-        if let Err(error) = talk
-            .call
-            .unreachable(id, Failure::Refused("a:1 needs a key".to_owned()), talk.now)
+        if let Err(error) =
+            harness
+                .call
+                .on_connection_failure(id, Failure::AuthFailed("a:1 needs a key".to_owned()), harness.now)
         {
             break error;
         }
-        talk.wait();
-        id = talk.call.next(talk.now).unwrap().unwrap().id;
+        harness.wait();
+        id = harness.call.next(harness.now).unwrap().unwrap().id;
     };
     assert!(is_uncertain(&error));
 }

@@ -1,13 +1,15 @@
 //! Assigning topics to brokers, reliably across outages and changes of the leading broker.
 //!
-//! Danube marks a topic that needs a broker with a key below `/cluster/unassigned/`. The leading broker reacts to the watch event: it writes
-//! the assignment and then deletes the marker, even if the write failed. A broker that does not consider itself the leader drops the event, and
-//! it detects a change of leader up to 10 s late. The same applies to the event for an expired registration.
+//! Danube marks a topic that needs a broker with a key below `/cluster/unassigned/`. The leading broker reacts to the
+//! watch event: it writes the assignment and then deletes the marker, even if the write failed. A broker that does not
+//! consider itself the leader drops the event, and it detects a change of leader up to 10 s late. The same applies to
+//! the event for an expired registration.
 //!
 //! Two rules close these gaps:
 //!
 //! - At least once: while a broker leads, its watches repeat the events whose work is still undone.
-//! - At most once: one transaction writes the assignment and deletes the marker, on condition that the marker is unchanged.
+//! - At most once: one transaction writes the assignment and deletes the marker, on condition that the marker is
+//!   unchanged.
 //!
 //! The second rule does not depend on the election, so it also holds while two brokers consider themselves the leader.
 
@@ -24,67 +26,69 @@ use tokio::time::{sleep, Instant};
 use super::writer::ConditionalWrite;
 use crate::mirror::Mirror;
 use crate::record::{Event, Kind, Record};
-use crate::session::locked;
+use crate::session::lock_mutex;
 use crate::transaction::{Condition, Step};
 
 /// Followed by `/NAMESPACE/TOPIC`.
-pub(super) const UNASSIGNED: &str = "/cluster/unassigned";
+pub(super) const UNASSIGNED_PREFIX: &str = "/cluster/unassigned";
 /// Followed by `BROKER/NAMESPACE/TOPIC` for an assignment, and by `BROKER/state` for the broker's mode.
-const BROKERS: &str = "/cluster/brokers/";
+const BROKERS_PREFIX: &str = "/cluster/brokers/";
 /// Followed by `/BROKER`.
-pub(super) const REGISTER: &str = "/cluster/register";
+pub(super) const REGISTER_PREFIX: &str = "/cluster/register";
 /// The interval at which the leading broker repeats events.
-const REMIND: Duration = Duration::from_secs(1);
+const REPEAT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The state of topic assignment in one broker.
 #[derive(Debug)]
 pub(super) struct Assignments {
     mirror: Mirror,
     /// The number of candidates of this store that hold the election's lock.
-    leaders: AtomicUsize,
+    leader_count: AtomicUsize,
     /// The TTL of this broker's registration.
     registration_ttl: Mutex<Duration>,
     /// The marker that a watch delivered last. Danube handles one event at a time.
-    offer: Mutex<Option<Offer>>,
+    last_marker: Mutex<Option<DeliveredMarker>>,
     /// The registration whose expiry a watch delivered last, until a watch delivers its return.
-    expired: Mutex<String>,
+    expired_registration: Mutex<String>,
 }
 
 #[derive(Debug)]
-struct Offer {
+struct DeliveredMarker {
     /// `/NAMESPACE/TOPIC`.
     topic: String,
     revision: u64,
     /// The broker that the topic is moving away from.
     source: Option<u64>,
     /// The broker has tried to assign the topic, so only that transaction may delete the marker.
-    is_taken: bool,
+    is_claimed: bool,
 }
 
 /// Counts a candidate as the leader until it is dropped.
-pub(super) struct Leading(Arc<Assignments>);
+pub(super) struct LeaderGuard(Arc<Assignments>);
 
-impl Drop for Leading {
+impl Drop for LeaderGuard {
     fn drop(&mut self) {
-        self.0.leaders.fetch_sub(1, Ordering::Relaxed);
+        self.0.leader_count.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
 /// Split the key of an assignment into the broker ID and `/NAMESPACE/TOPIC`.
-pub(super) fn assignment_of(key: &str) -> Option<(&str, &str)> {
-    let rest = key.strip_prefix(BROKERS)?;
-    let (broker, topic) = rest.split_at(rest.find('/')?);
+pub(super) fn parse_assignment(key: &str) -> Option<(&str, &str)> {
+    let remainder = key.strip_prefix(BROKERS_PREFIX)?;
+    let (broker, topic) = remainder.split_at(remainder.find('/')?);
     topic[1..].contains('/').then_some((broker, topic))
 }
 
 /// Whether the prefix is `/cluster/brokers/BROKER`, which that broker watches to load and drop its topics.
 pub(super) fn is_broker_prefix(prefix: &str) -> bool {
-    prefix.strip_prefix(BROKERS).is_some_and(|broker| !broker.is_empty())
+    prefix
+        .strip_prefix(BROKERS_PREFIX)
+        .is_some_and(|broker| !broker.is_empty())
 }
 
 /// Return the broker ID, if the key is a broker's registration.
 pub(super) fn registered_broker(key: &str) -> Option<&str> {
-    key.strip_prefix(REGISTER)?.strip_prefix('/')
+    key.strip_prefix(REGISTER_PREFIX)?.strip_prefix('/')
 }
 
 /// Whether the marker makes the topic's old broker unload the topic instead of deleting it.
@@ -97,24 +101,24 @@ impl Assignments {
     pub fn new(mirror: Mirror) -> Assignments {
         Assignments {
             mirror,
-            leaders: AtomicUsize::new(0),
+            leader_count: AtomicUsize::new(0),
             registration_ttl: Mutex::default(),
-            offer: Mutex::default(),
-            expired: Mutex::default(),
+            last_marker: Mutex::default(),
+            expired_registration: Mutex::default(),
         }
     }
 
-    pub fn lead(self: &Arc<Self>) -> Leading {
-        self.leaders.fetch_add(1, Ordering::Relaxed);
-        Leading(self.clone())
+    pub fn register_leader(self: &Arc<Self>) -> LeaderGuard {
+        self.leader_count.fetch_add(1, Ordering::Relaxed);
+        LeaderGuard(self.clone())
     }
 
-    pub fn registers_for(&self, ttl: Duration) {
-        *locked(&self.registration_ttl) = ttl;
+    pub fn set_registration_ttl(&self, ttl: Duration) {
+        *lock_mutex(&self.registration_ttl) = ttl;
     }
 
     /// Record that a watch hands an event to the broker.
-    pub fn delivered(&self, event: &WatchEvent) {
+    pub fn record_delivery(&self, event: &WatchEvent) {
         match event {
             WatchEvent::Put {
                 key,
@@ -122,24 +126,24 @@ impl Assignments {
                 mod_revision,
                 ..
             } => {
-                if let Some(topic) = key.strip_prefix(UNASSIGNED.as_bytes()) {
+                if let Some(topic) = key.strip_prefix(UNASSIGNED_PREFIX.as_bytes()) {
                     let marker: Value = serde_json::from_slice(value).unwrap_or_default();
-                    *locked(&self.offer) = Some(Offer {
+                    *lock_mutex(&self.last_marker) = Some(DeliveredMarker {
                         topic: String::from_utf8_lossy(topic).into_owned(),
                         revision: mod_revision.map_or(0, i64::unsigned_abs),
                         source: marker["from_broker"].as_u64(),
-                        is_taken: false,
+                        is_claimed: false,
                     });
                 }
-                let mut expired = locked(&self.expired);
-                if expired.as_bytes() == key {
-                    expired.clear();
+                let mut expired_registration = lock_mutex(&self.expired_registration);
+                if expired_registration.as_bytes() == key {
+                    expired_registration.clear();
                 }
             }
             WatchEvent::Delete { key, .. } => {
                 let key = String::from_utf8_lossy(key);
                 if registered_broker(&key).is_some() {
-                    *locked(&self.expired) = key.into_owned();
+                    *lock_mutex(&self.expired_registration) = key.into_owned();
                 }
             }
         }
@@ -147,93 +151,110 @@ impl Assignments {
 
     /// Return the transaction that replaces a put, if the put assigns the topic whose marker was delivered last.
     ///
-    /// A retried request can mark a topic that already has a broker. Such a topic keeps that broker. A topic that moves loses its old
-    /// assignment here at the latest.
+    /// A retried request can mark a topic that already has a broker. Such a topic keeps that broker. A topic that moves
+    /// loses its old assignment here at the latest.
     pub fn assign(&self, key: &str, value: &[u8]) -> Option<ConditionalWrite> {
-        let (_, topic) = assignment_of(key)?;
-        let mut offer = locked(&self.offer);
-        let offer = offer.as_mut().filter(|offer| offer.topic == topic && !offer.is_taken)?;
-        offer.is_taken = true;
-        let source = offer.source.map(|broker| format!("{BROKERS}{broker}{topic}"));
+        let (_, topic) = parse_assignment(key)?;
+        let mut last_marker = lock_mutex(&self.last_marker);
+        let last_marker = last_marker
+            .as_mut()
+            .filter(|last_marker| last_marker.topic == topic && !last_marker.is_claimed)?;
+        last_marker.is_claimed = true;
+        let source = last_marker
+            .source
+            .map(|broker| format!("{BROKERS_PREFIX}{broker}{topic}"));
         let existing = self
-            .registered()
+            .registered_brokers()
             .into_iter()
-            .map(|broker| format!("{BROKERS}{broker}{topic}"))
+            .map(|broker| format!("{BROKERS_PREFIX}{broker}{topic}"))
             .find(|key| Some(key) != source.as_ref() && self.exists(key));
-        let (marker, target) = (format!("{UNASSIGNED}{topic}"), existing.as_deref().unwrap_or(key));
-        let mut conditions = vec![Condition::mod_revision(&marker, offer.revision)];
+        let (marker, target) = (
+            format!("{UNASSIGNED_PREFIX}{topic}"),
+            existing.as_deref().unwrap_or(key),
+        );
+        let mut conditions = vec![Condition::mod_revision(&marker, last_marker.revision)];
         conditions.extend(existing.as_deref().map(Condition::exists));
         let mut steps = vec![Step::put(target, value), Step::delete(&marker)];
         steps.extend(source.filter(|key| key != target).map(|key| Step::delete(&key)));
         Some(ConditionalWrite { conditions, steps })
     }
 
-    /// Return the transaction that replaces a delete, if the leader takes a topic away from the broker whose expiry was delivered last.
+    /// Return the transaction that replaces a delete, if the leader takes a topic away from the broker whose expiry was
+    /// delivered last.
     ///
-    /// Danube writes the marker after the delete. If the leader died in between, the topic would have neither a broker nor a marker.
-    /// The old broker also recognizes the failover by this transaction. Danube completes a failover even if that broker has registered
-    /// again or the leadership is lost, so neither is checked.
+    /// Danube writes the marker after the delete. If the leader died in between, the topic would have neither a broker
+    /// nor a marker. The old broker also recognizes the failover by this transaction. Danube completes a failover even
+    /// if that broker has registered again or the leadership is lost, so neither is checked.
     pub fn unassign(&self, key: &str) -> Option<ConditionalWrite> {
-        let (broker, topic) = assignment_of(key)?;
-        let is_failover = registered_broker(&locked(&self.expired)) == Some(broker);
+        let (broker, topic) = parse_assignment(key)?;
+        let is_failover = registered_broker(&lock_mutex(&self.expired_registration)) == Some(broker);
         is_failover.then(|| ConditionalWrite {
             conditions: vec![Condition::exists(key)],
-            steps: vec![Step::delete(key), Step::put(&format!("{UNASSIGNED}{topic}"), "null")],
+            steps: vec![
+                Step::delete(key),
+                Step::put(&format!("{UNASSIGNED_PREFIX}{topic}"), "null"),
+            ],
         })
     }
 
-    /// Whether to skip the delete that follows an assignment. The transaction has deleted the marker, or else the marker is still needed.
-    pub fn absorbs_delete(&self, key: &str) -> bool {
-        let topic = key.strip_prefix(UNASSIGNED);
-        locked(&self.offer)
-            .take_if(|offer| offer.is_taken && topic == Some(&offer.topic))
+    /// Whether to skip the delete that follows an assignment. The transaction has deleted the marker, or else the
+    /// marker is still needed.
+    pub fn should_skip_delete(&self, key: &str) -> bool {
+        let topic = key.strip_prefix(UNASSIGNED_PREFIX);
+        lock_mutex(&self.last_marker)
+            .take_if(|last_marker| last_marker.is_claimed && topic == Some(&last_marker.topic))
             .is_some()
     }
 
-    /// Whether the key marks an existing topic. Danube may already have deleted the topic's assignment, so this write must not be lost.
-    pub fn moves_topic(&self, key: &str) -> bool {
-        key.strip_prefix(UNASSIGNED)
+    /// Whether the key marks an existing topic. Danube may already have deleted the topic's assignment, so this write
+    /// must not be lost.
+    pub fn is_topic_move(&self, key: &str) -> bool {
+        key.strip_prefix(UNASSIGNED_PREFIX)
             .is_some_and(|topic| matches!(self.mirror.first(&format!("/topics{topic}/")), Ok(Some(_))))
     }
 
     /// Whether the topic has a broker, or is marked as needing one.
-    pub fn is_placed(&self, topic: &str) -> bool {
-        let is_assignment = |record: &Arc<Record>| assignment_of(&record.key).is_some_and(|(_, other)| other == topic);
-        self.exists(&format!("{UNASSIGNED}{topic}")) || self.below(BROKERS).iter().any(is_assignment)
+    pub fn is_assigned_or_marked(&self, topic: &str) -> bool {
+        let is_assignment =
+            |record: &Arc<Record>| parse_assignment(&record.key).is_some_and(|(_, other)| other == topic);
+        self.exists(&format!("{UNASSIGNED_PREFIX}{topic}"))
+            || self.records_under(BROKERS_PREFIX).iter().any(is_assignment)
     }
 
-    /// The events that a watch of the prefix repeats while this broker leads. Only the watches of Danube's load manager have any.
-    pub fn reminders(self: &Arc<Self>, prefix: &str) -> Option<impl Stream<Item = WatchEvent>> {
-        let of_markers = prefix == UNASSIGNED;
-        if !of_markers && prefix != REGISTER {
+    /// The events that a watch of the prefix repeats while this broker leads. Only the watches of Danube's load manager
+    /// have any.
+    pub fn repeated_events(self: &Arc<Self>, prefix: &str) -> Option<impl Stream<Item = WatchEvent>> {
+        let watches_markers = prefix == UNASSIGNED_PREFIX;
+        if !watches_markers && prefix != REGISTER_PREFIX {
             return None;
         }
-        let opened = Instant::now();
+        let opened_at = Instant::now();
         let rounds = unfold(self.clone(), move |this| async move {
             // Newer changes still have their original events in flight.
             let revision = this.mirror.revision();
-            sleep(REMIND).await;
-            let keys = if !this.leads() {
+            sleep(REPEAT_INTERVAL).await;
+            let keys = if !this.is_leader() {
                 Vec::new()
-            } else if of_markers {
-                this.markers(revision)
-            } else if opened.elapsed() >= *locked(&this.registration_ttl) {
+            } else if watches_markers {
+                this.unchanged_markers(revision)
+            } else if opened_at.elapsed() >= *lock_mutex(&this.registration_ttl) {
                 // After a restart of all brokers, the others get one TTL to register before they lose their topics.
-                this.departed()
+                this.expired_registrations()
             } else {
                 Vec::new()
             };
             let current = this.clone();
-            // The state is read again when the broker polls the stream, because it may have done the work in the meantime.
-            let events = keys.into_iter().filter_map(move |key| current.reminder(key));
+            // The state is read again when the broker polls the stream, because it may have done the work in the
+            // meantime.
+            let events = keys.into_iter().filter_map(move |key| current.repeated_event(key));
             Some((iter(events), this))
         });
         Some(rounds.flatten())
     }
 
     /// The keys of the markers that have not changed since a revision.
-    fn markers(&self, revision: u64) -> Vec<String> {
-        let markers = self.below(&format!("{UNASSIGNED}/")).into_iter();
+    fn unchanged_markers(&self, revision: u64) -> Vec<String> {
+        let markers = self.records_under(&format!("{UNASSIGNED_PREFIX}/")).into_iter();
         markers
             .filter(|marker| marker.mod_revision <= revision)
             .map(|marker| marker.key.clone())
@@ -241,18 +262,18 @@ impl Assignments {
     }
 
     /// The registration keys of the brokers that have topics but are not registered.
-    fn departed(&self) -> Vec<String> {
-        let records = self.below(BROKERS);
+    fn expired_registrations(&self) -> Vec<String> {
+        let records = self.records_under(BROKERS_PREFIX);
         let owners: BTreeSet<&str> = records
             .iter()
-            .filter_map(|record| Some(assignment_of(&record.key)?.0))
+            .filter_map(|record| Some(parse_assignment(&record.key)?.0))
             .collect();
-        let keys = owners.into_iter().map(|broker| format!("{REGISTER}/{broker}"));
+        let keys = owners.into_iter().map(|broker| format!("{REGISTER_PREFIX}/{broker}"));
         keys.filter(|key| !self.exists(key)).collect()
     }
 
     /// The event for a registration that is still missing, or for a marker that still exists.
-    fn reminder(&self, key: String) -> Option<WatchEvent> {
+    fn repeated_event(&self, key: String) -> Option<WatchEvent> {
         if registered_broker(&key).is_some() {
             return (!self.exists(&key)).then(|| WatchEvent::Delete {
                 key: key.into_bytes(),
@@ -264,7 +285,7 @@ impl Assignments {
         let mut marker: Value = serde_json::from_slice(&record.value).unwrap_or_default();
         if marker["ready"] == false {
             // The old broker is unloading the topic. It cannot report completion once it has expired.
-            if self.exists(&format!("{REGISTER}/{}", marker["from_broker"])) {
+            if self.exists(&format!("{REGISTER_PREFIX}/{}", marker["from_broker"])) {
                 return None;
             }
             marker["ready"] = true.into();
@@ -277,14 +298,14 @@ impl Assignments {
         }))
     }
 
-    fn leads(&self) -> bool {
-        self.leaders.load(Ordering::Relaxed) > 0
+    fn is_leader(&self) -> bool {
+        self.leader_count.load(Ordering::Relaxed) > 0
     }
 
     /// The IDs of the registered brokers.
-    fn registered(&self) -> Vec<String> {
-        let prefix = format!("{REGISTER}/");
-        let records = self.below(&prefix);
+    fn registered_brokers(&self) -> Vec<String> {
+        let prefix = format!("{REGISTER_PREFIX}/");
+        let records = self.records_under(&prefix);
         records
             .iter()
             .map(|record| record.key[prefix.len()..].to_owned())
@@ -292,7 +313,7 @@ impl Assignments {
     }
 
     /// Returns no records if the mirror has failed. The broker gets the error from its own reads.
-    fn below(&self, prefix: &str) -> Vec<Arc<Record>> {
+    fn records_under(&self, prefix: &str) -> Vec<Arc<Record>> {
         self.mirror.range(prefix).unwrap_or_default()
     }
 

@@ -2,18 +2,19 @@
 //!
 //! The watch restarts after a gap, and the mirror has caught up with every event that it delivers.
 //!
-//! The delete of an assignment is dangerous: unless the topic has an unload marker, Danube responds by deleting the topic's messages and
-//! cursors. That event is therefore delivered only if a broker made the delete, in the history that this broker has written to, and the
-//! topic has not moved on without this broker. Otherwise the broker is stopped, because it cannot drop a topic in any other way.
+//! The delete of an assignment is dangerous: unless the topic has an unload marker, Danube responds by deleting the
+//! topic's messages and cursors. That event is therefore delivered only if a broker made the delete, in the history
+//! that this broker has written to, and the topic has not moved on without this broker. Otherwise the broker is
+//! stopped, because it cannot drop a topic in any other way.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use danube_core::metadata::{MetadataError, WatchEvent};
 
-use super::assignment::{assignment_of, is_broker_prefix, is_unload_marker, UNASSIGNED};
+use super::assignment::{is_broker_prefix, is_unload_marker, parse_assignment, UNASSIGNED_PREFIX};
 use super::outage::{is_outage, retry};
-use super::receipt::{has_legacy_broker, RECEIPTS};
-use super::store::{failed, signed, Store};
+use super::receipt::{has_legacy_broker, RECEIPTS_PREFIX};
+use super::store::{to_i64, to_metadata_error, Store};
 use crate::error::{Error, Reason, Result};
 use crate::record::{Event, Kind, Record};
 use crate::watch::Watch;
@@ -24,12 +25,14 @@ pub(super) struct Events {
     watch: Watch,
     /// The undelivered events, each with whether its revision contains a receipt.
     pending: VecDeque<(Event, bool)>,
-    /// The `create_revision` of each of the broker's assignments, as of the last delivered event. Empty unless this is its own watch.
+    /// The `create_revision` of each of the broker's assignments, as of the last delivered event. Empty unless this is
+    /// its own watch.
     assignments: BTreeMap<String, u64>,
 }
 
 impl Events {
-    /// Waits for as long as the nodes are down, because a broker that fails to open its watch runs on and never loads a topic.
+    /// Waits for as long as the nodes are down, because a broker that fails to open its watch runs on and never loads a
+    /// topic.
     pub async fn open(store: &Store, prefix: &str) -> Result<Events> {
         let purpose = format!("watch {prefix}");
         retry(&purpose, is_outage, || Events::try_open(store, prefix)).await
@@ -38,9 +41,9 @@ impl Events {
     async fn try_open(store: &Store, prefix: &str) -> Result<Events> {
         let (client, mut assignments) = (store.client(), BTreeMap::new());
         let watch = if is_broker_prefix(prefix) {
-            let watch = client.watch(prefix).and(RECEIPTS).await?;
+            let watch = client.watch(prefix).and(RECEIPTS_PREFIX).await?;
             let records = client.range(prefix).at(watch.revision()).await?.records.into_iter();
-            let records = records.filter(|record| assignment_of(&record.key).is_some());
+            let records = records.filter(|record| parse_assignment(&record.key).is_some());
             assignments.extend(records.map(|record| (record.key, record.create_revision)));
             watch
         } else {
@@ -59,7 +62,9 @@ impl Events {
     pub async fn next(&mut self) -> std::result::Result<WatchEvent, MetadataError> {
         loop {
             if let Some((event, has_receipt)) = self.pending.pop_front() {
-                self.track_assignment(&event, has_receipt).await.map_err(failed)?;
+                self.track_assignment(&event, has_receipt)
+                    .await
+                    .map_err(to_metadata_error)?;
                 // The broker may read related keys when it handles the event.
                 self.store.wait_for_mirror(event.record.mod_revision).await;
                 return Ok(event.into());
@@ -74,7 +79,7 @@ impl Events {
 
     /// Takes the events of complete revisions.
     fn enqueue(&mut self, events: Vec<Event>) {
-        let is_receipt = |event: &&Event| event.kind == Kind::Put && event.record.key.starts_with(RECEIPTS);
+        let is_receipt = |event: &&Event| event.kind == Kind::Put && event.record.key.starts_with(RECEIPTS_PREFIX);
         let receipts = events.iter().filter(is_receipt);
         let revisions: Vec<u64> = receipts.map(|event| event.record.mod_revision).collect();
         for event in events {
@@ -88,7 +93,7 @@ impl Events {
     /// Applies an event to the known assignments. Fails only if the broker has been stopped.
     async fn track_assignment(&mut self, event: &Event, has_receipt: bool) -> Result<()> {
         let record = &event.record;
-        let Some((_, topic)) = assignment_of(&record.key).filter(|_| is_broker_prefix(&self.prefix)) else {
+        let Some((_, topic)) = parse_assignment(&record.key).filter(|_| is_broker_prefix(&self.prefix)) else {
             return Ok(());
         };
         if event.kind == Kind::Put {
@@ -119,14 +124,17 @@ impl Events {
         Ok(())
     }
 
-    /// Whether Danube would mistake the delete of an assignment at `revision` for the deletion of a topic that still exists.
+    /// Whether Danube would mistake the delete of an assignment at `revision` for the deletion of a topic that still
+    /// exists.
     async fn has_topic_moved(&self, topic: &str, revision: u64) -> Result<bool> {
-        let marker_key = format!("{UNASSIGNED}{topic}");
+        let marker_key = format!("{UNASSIGNED_PREFIX}{topic}");
         let marker_at_delete = self.store.client().get(&marker_key).at(revision).await;
         // Danube reads the marker only when it handles the event.
         let is_unloading = is_unload_marker(self.store.mirror().get(&marker_key)?.as_deref());
         Ok(match marker_at_delete {
-            Err(Error::Rejected(Reason::Compacted, _)) => !is_unloading && self.store.assignments().is_placed(topic),
+            Err(Error::Rejected(Reason::Compacted, _)) => {
+                !is_unloading && self.store.assignments().is_assigned_or_marked(topic)
+            }
             // A failover deletes the assignment and writes the marker in one transaction.
             Ok(Some(marker)) if marker.mod_revision == revision => true,
             marker => is_unload_marker(marker?.as_ref()) && !is_unloading,
@@ -139,14 +147,14 @@ impl Events {
         let purpose = format!("restart the watch on {}", self.prefix);
         let events = match retry(&purpose, |_| true, || Events::try_open(&self.store, &self.prefix)).await {
             Ok(events) => events,
-            Err(error) => return failed(error),
+            Err(error) => return to_metadata_error(error),
         };
         // Danube does not reload its assignments, so it would keep serving a topic that it has lost.
-        let mut known = std::mem::replace(self, events).assignments;
-        known.retain(|key, revision| self.assignments.get(key) != Some(revision));
-        if let Some((_, topic)) = known.keys().find_map(|key| assignment_of(key)) {
+        let mut old_assignments = std::mem::replace(self, events).assignments;
+        old_assignments.retain(|key, revision| self.assignments.get(key) != Some(revision));
+        if let Some((_, topic)) = old_assignments.keys().find_map(|key| parse_assignment(key)) {
             let cause = format!("it lost topic {topic} during a gap in its watch ({cause})");
-            return failed(self.store.history().report_lost_topic(&cause));
+            return to_metadata_error(self.store.history().report_lost_topic(&cause));
         }
         // The new watch starts before the broker reloads its state, so no change is missed.
         self.store.wait_for_mirror(self.watch.revision()).await;
@@ -164,7 +172,7 @@ impl From<Event> for WatchEvent {
             version,
             ..
         } = event.record;
-        let (key, mod_revision, version) = (key.into_bytes(), Some(signed(mod_revision)), Some(signed(version)));
+        let (key, mod_revision, version) = (key.into_bytes(), Some(to_i64(mod_revision)), Some(to_i64(version)));
         match event.kind {
             Kind::Put => WatchEvent::Put {
                 key,

@@ -1,14 +1,15 @@
 //! Stops a broker whose state no longer derives from the store's history.
 //!
-//! A broker keeps its topics in memory and changes them only in response to events, so it cannot follow a store that has gone back in
-//! time. The missing events cannot be synthesized either: when an assignment is deleted, Danube deletes the topic's messages and cursors.
+//! A broker keeps its topics in memory and changes them only in response to events, so it cannot follow a store that
+//! has gone back in time. The missing events cannot be synthesized either: when an assignment is deleted, Danube
+//! deletes the topic's messages and cursors.
 //!
-//! | Change                                      | Evidence                                  | Fence                              |
-//! |---------------------------------------------|-------------------------------------------|------------------------------------|
-//! | `node recover`, or a new cluster            | only another cluster ID has a leader      | the client is pinned to one ID     |
-//! | a reverted disk, or `danube-raft restore /` | the serial in the receipt has gone back   | writes are conditional on it       |
-//! | `danube-raft restore` of an assignment      | a delete event without a receipt          | the event is withheld              |
-//! | a new cluster with other access keys        | all nodes reject the broker's access key  | the nodes reject every request     |
+//! | Change                                      | Evidence                           | Fence                      |
+//! |---------------------------------------------|------------------------------------|----------------------------|
+//! | `node recover`, or a new cluster            | only another cluster has a leader  | the cluster ID is pinned   |
+//! | a reverted disk, or `danube-raft restore /` | the receipt's serial has gone back | writes depend on it        |
+//! | `danube-raft restore` of an assignment      | a delete event without a receipt   | the event is withheld      |
+//! | a new cluster with other access keys        | all nodes reject the access key    | every request is rejected  |
 //!
 //! An outage, a change of the Raft leader or a compaction produces none of this evidence.
 //!
@@ -21,11 +22,11 @@ use std::sync::Mutex;
 
 use tokio::sync::SetOnce;
 
-use super::receipt::{serial_of, Receipt};
+use super::receipt::{receipt_serial, Receipt};
 use crate::client::{Client, Consistency};
 use crate::error::{Error, Result};
 use crate::mirror::Mirror;
-use crate::session::locked;
+use crate::session::lock_mutex;
 
 /// The exit code of a broker that was stopped by [`super::Store::open`]. It is `EX_DATAERR` in `sysexits.h`.
 pub const STALE_BROKER_EXIT_CODE: i32 = 65;
@@ -51,7 +52,8 @@ impl fmt::Debug for History {
     }
 }
 
-/// Logs the error and exits. Returning the error is not enough, because Danube ignores it and keeps acknowledging messages.
+/// Logs the error and exits. Returning the error is not enough, because Danube ignores it and keeps acknowledging
+/// messages.
 pub(super) fn exit_process(error: &Error) -> ! {
     if tracing::enabled!(tracing::Level::ERROR) {
         tracing::error!("{}", error.message());
@@ -78,7 +80,8 @@ impl History {
         self.stop(&cause, RESTORE_SECTION)
     }
 
-    /// Stops the broker because it has loaded a topic that it no longer owns, and returns the error for the current operation.
+    /// Stops the broker because it has loaded a topic that it no longer owns, and returns the error for the current
+    /// operation.
     pub fn report_lost_topic(&self, cause: &str) -> Error {
         self.stop(cause, FAILOVER_SECTION)
     }
@@ -89,7 +92,7 @@ impl History {
              docs/guides/danube.md"
         ));
         let _ = self.stop_error.set(error.clone());
-        let handler = locked(&self.on_stop).take();
+        let handler = lock_mutex(&self.on_stop).take();
         if let Some(handler) = handler {
             handler(error.clone());
         }
@@ -102,7 +105,7 @@ impl History {
     }
 
     /// Waits until the broker is stopped.
-    pub async fn stopped(&self) -> Error {
+    pub async fn wait_for_stop(&self) -> Error {
         self.stop_error.wait().await.clone()
     }
 
@@ -110,7 +113,7 @@ impl History {
     pub async fn unless_stopped<T>(&self, work: impl Future<Output = Result<T>>) -> Result<T> {
         tokio::select! {
             biased;
-            error = self.stopped() => Err(error),
+            error = self.wait_for_stop() => Err(error),
             result = work => result,
         }
     }
@@ -125,7 +128,7 @@ impl History {
         let acknowledged = self.acknowledged_serial.load(Ordering::SeqCst);
         let read = self.client.get(&self.receipt.key);
         let receipt = read.consistency(Consistency::Linearizable).await?;
-        self.compare_serials(serial_of(receipt.as_ref()), acknowledged)
+        self.compare_serials(receipt_serial(receipt.as_ref()), acknowledged)
     }
 
     fn compare_serials(&self, stored: u64, acknowledged: u64) -> Result<()> {
@@ -151,8 +154,8 @@ impl History {
             }
         };
         tokio::select! {
-            new = session.wait_for_replacement() => {
-                self.report_change(&format!("cluster {new} has replaced cluster {}", session.cluster_id()));
+            new_cluster_id = session.wait_for_replacement() => {
+                self.report_change(&format!("cluster {new_cluster_id} has replaced cluster {}", session.cluster_id()));
             }
             error = rejection => {
                 let cause = format!("it can no longer read the metadata store, which may have been replaced: {error}");

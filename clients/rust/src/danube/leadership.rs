@@ -1,7 +1,8 @@
 //! Leader election among brokers, built on a lock in the store.
 //!
-//! The client's I/O thread renews a lock whatever the application does, but a broker whose runtime is blocked assigns no topics. The
-//! campaign therefore runs on the I/O thread too, and only while it receives heartbeats from a task on the broker's runtime.
+//! The client's I/O thread renews a lock whatever the application does, but a broker whose runtime is blocked assigns
+//! no topics. The campaign therefore runs on the I/O thread too, and only while it receives heartbeats from a task on
+//! the broker's runtime.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -10,18 +11,19 @@ use tokio::sync::{oneshot, Notify};
 use tokio::time::{sleep, timeout};
 
 use super::Store;
-use crate::lease::{holder_of, Lock};
+use crate::lease::{find_holder, Lock};
 use crate::mirror::Mirror;
-use crate::session::locked;
+use crate::session::lock_mutex;
 use crate::state::State;
 
 /// The name of the election's lock. It is outside the prefixes that Danube uses.
-const ELECTION: &str = "/danube-raft/brokers/leader";
+const ELECTION_LOCK: &str = "/danube-raft/brokers/leader";
 /// If the leader crashes, another broker is elected after this time.
-const TTL: Duration = Duration::from_secs(10);
-const AGAIN: Duration = Duration::from_secs(1);
+const LOCK_TTL: Duration = Duration::from_secs(10);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
-/// A broker leaves the election after this time without a heartbeat, so that failover takes no longer than after a crash.
+/// A broker leaves the election after this time without a heartbeat, so that failover takes no longer than after a
+/// crash.
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(7);
 
 /// A broker's candidacy in the leader election. It replaces the leadership handle of Danube's embedded store.
@@ -38,7 +40,7 @@ struct Candidate {
     /// The election's lock, while this broker is the leader.
     lock: Arc<Mutex<Option<Lock>>>,
     /// Stops the campaign when the candidate is dropped.
-    _runs: oneshot::Sender<()>,
+    _drop_guard: oneshot::Sender<()>,
 }
 
 impl Leadership {
@@ -49,17 +51,17 @@ impl Leadership {
     /// unhandled events every second: topics that have no broker, and expired brokers that still have topics.
     #[must_use]
     pub fn join(store: &Store, broker_id: u64) -> Leadership {
-        let (runs, has_left) = oneshot::channel();
+        let (drop_guard, drop_signal) = oneshot::channel();
         let lock = Arc::new(Mutex::new(None));
-        let (candidate, held) = (store.clone(), lock.clone());
+        let (candidate, held_lock) = (store.clone(), lock.clone());
         tokio::spawn(async move {
             let (client, history) = (candidate.client().clone(), candidate.history().clone());
             let heartbeats = Arc::new(Notify::new());
-            let campaign = campaign_while_responsive(candidate, broker_id, held, heartbeats.clone());
+            let campaign = campaign_while_responsive(candidate, broker_id, held_lock, heartbeats.clone());
             tokio::select! {
                 biased;
-                _ = history.stopped() => {}
-                _ = has_left => {}
+                _ = history.wait_for_stop() => {}
+                _ = drop_signal => {}
                 _ = client.on_io_thread(|_| campaign) => {}
                 () = send_heartbeats(&heartbeats) => {}
             }
@@ -68,14 +70,14 @@ impl Leadership {
             mirror: store.mirror().clone(),
             broker_id,
             lock,
-            _runs: runs,
+            _drop_guard: drop_guard,
         }))
     }
 
     /// Returns whether this broker is currently the leader.
     #[must_use]
     pub fn is_leader(&self) -> bool {
-        locked(&self.0.lock)
+        lock_mutex(&self.0.lock)
             .as_ref()
             .is_some_and(|lock| lock.state() != State::Lost)
     }
@@ -86,13 +88,15 @@ impl Leadership {
     /// if there is no other candidate, because a Danube broker that sees no leader assigns topics itself.
     #[must_use]
     pub fn current_leader(&self) -> Option<u64> {
-        let own = self.0.broker_id;
+        let own_id = self.0.broker_id;
         if self.is_leader() {
-            return Some(own);
+            return Some(own_id);
         }
-        let places = self.0.mirror.range(ELECTION).ok()?;
-        let others = places.iter().filter(|place| place.value != own.to_string().as_bytes());
-        let leader = holder_of(ELECTION, others.map(|place| &**place))?;
+        let waiters = self.0.mirror.range(ELECTION_LOCK).ok()?;
+        let others = waiters
+            .iter()
+            .filter(|waiter| waiter.value != own_id.to_string().as_bytes());
+        let leader = find_holder(ELECTION_LOCK, others.map(|waiter| &**waiter))?;
         std::str::from_utf8(&leader.value).ok()?.parse().ok()
     }
 
@@ -113,15 +117,17 @@ async fn send_heartbeats(heartbeats: &Notify) {
 async fn campaign_while_responsive(
     store: Store,
     broker_id: u64,
-    held: Arc<Mutex<Option<Lock>>>,
+    held_lock: Arc<Mutex<Option<Lock>>>,
     heartbeats: Arc<Notify>,
 ) -> crate::Result<()> {
     loop {
         heartbeats.notified().await;
         let silence = async { while timeout(HEARTBEAT_TIMEOUT, heartbeats.notified()).await.is_ok() {} };
         tokio::select! {
-            () = campaign(&store, broker_id, &held) => {}
-            () = silence => tracing::warn!("broker {broker_id} leaves the election until its blocked Tokio runtime resumes"),
+            () = campaign(&store, broker_id, &held_lock) => {}
+            () = silence => {
+                tracing::warn!("broker {broker_id} leaves the election until its blocked Tokio runtime resumes");
+            }
         }
     }
 }
@@ -131,30 +137,30 @@ struct LockGuard<'a>(&'a Mutex<Option<Lock>>);
 
 impl Drop for LockGuard<'_> {
     fn drop(&mut self) {
-        locked(self.0).take();
+        lock_mutex(self.0).take();
     }
 }
 
-async fn campaign(store: &Store, broker_id: u64, held: &Mutex<Option<Lock>>) {
+async fn campaign(store: &Store, broker_id: u64, held_lock: &Mutex<Option<Lock>>) {
     loop {
         match store
             .client()
-            .lock(ELECTION)
-            .ttl(TTL)
+            .lock(ELECTION_LOCK)
+            .ttl(LOCK_TTL)
             .value(broker_id.to_string())
             .await
         {
             Ok(lock) => {
                 tracing::info!("broker {broker_id} is now the leader");
-                let lost = lock.when_lost();
-                *locked(held) = Some(lock);
-                let _guard = LockGuard(held);
-                let _leading = store.assignments().lead();
-                let reason = lost.await;
+                let loss = lock.when_lost();
+                *lock_mutex(held_lock) = Some(lock);
+                let _guard = LockGuard(held_lock);
+                let _leader_guard = store.assignments().register_leader();
+                let reason = loss.await;
                 tracing::warn!("broker {broker_id} is no longer the leader: {reason}");
             }
             Err(error) => tracing::warn!("broker {broker_id} failed to join the election, retrying: {error}"),
         }
-        sleep(AGAIN).await;
+        sleep(RETRY_DELAY).await;
     }
 }

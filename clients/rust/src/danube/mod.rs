@@ -55,14 +55,14 @@ impl Identity {
         let path = data_dir.join("node_id");
         match fs::read_to_string(&path) {
             Ok(text) => {
-                let wrong = |_| {
+                let parse_error = |_| {
                     Error::new(
                         ErrorKind::InvalidData,
                         format!("invalid broker ID in {}", path.display()),
                     )
                 };
                 Ok(Identity {
-                    broker_id: text.trim().parse().map_err(wrong)?,
+                    broker_id: text.trim().parse().map_err(parse_error)?,
                     was_there: true,
                 })
             }
@@ -70,11 +70,11 @@ impl Identity {
                 let broker_id = 1 + random(u64::MAX);
                 fs::create_dir_all(data_dir)?;
                 // A crash must not leave an empty file.
-                let unfinished = data_dir.join("node_id.new");
-                let mut file = fs::File::create(&unfinished)?;
+                let temporary_path = data_dir.join("node_id.new");
+                let mut file = fs::File::create(&temporary_path)?;
                 file.write_all(broker_id.to_string().as_bytes())?;
                 file.sync_all()?;
-                fs::rename(unfinished, path)?;
+                fs::rename(temporary_path, path)?;
                 Ok(Identity {
                     broker_id,
                     was_there: false,

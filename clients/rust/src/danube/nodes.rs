@@ -12,7 +12,7 @@ use crate::client::Client;
 use crate::error::{Error, Reason, Result};
 
 /// The maximum wait for a membership change. With a large store it may take longer; the cluster still completes it.
-const PATIENCE: Duration = Duration::from_secs(60);
+const MEMBERSHIP_CHANGE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Manages the danube-raft nodes through the request and response types of Danube's `ClusterAdmin` service.
 ///
@@ -39,7 +39,7 @@ impl Nodes {
                 .filter(move |member| member.is_voter == voters)
                 .map(|member| member.node_id)
         };
-        let answering = members.iter().find(|member| member.node_id == status.node_id);
+        let responder = members.iter().find(|member| member.node_id == status.node_id);
         Ok(ClusterStatusResponse {
             leader_id: status.leader_id,
             current_term: status.term,
@@ -47,7 +47,7 @@ impl Nodes {
             voters: ids(true).collect(),
             learners: ids(false).collect(),
             self_node_id: status.node_id,
-            raft_addr: answering.map_or_else(String::new, |member| member.raft_address.clone()),
+            raft_addr: responder.map_or_else(String::new, |member| member.raft_address.clone()),
         })
     }
 
@@ -62,13 +62,14 @@ impl Nodes {
             .iter()
             .any(|member| member.is_voter && member.raft_address == request.addr)
         {
-            let text = format!(
-                "cannot add {}: it is already a voter. Add nodes with `danube-raft members add`; brokers need not be added",
+            let message = format!(
+                "cannot add {}: it is already a voter. Add nodes with `danube-raft members add`; brokers need \
+                 not be added",
                 request.addr
             );
-            return Err(Error::Rejected(Reason::MemberExists, text));
+            return Err(Error::Rejected(Reason::MemberExists, message));
         }
-        let node_id = self.0.add_learner(&request.addr, PATIENCE).await?;
+        let node_id = self.0.add_learner(&request.addr, MEMBERSHIP_CHANGE_TIMEOUT).await?;
         let message = format!("added node {node_id} at {} as a learner", request.addr);
         Ok(AddNodeResponse {
             success: true,
@@ -82,7 +83,10 @@ impl Nodes {
     /// # Errors
     /// Fails like [`Client::promote_member`].
     pub async fn promote(&self, request: &PromoteNodeRequest) -> Result<PromoteNodeResponse> {
-        let node_id = self.0.promote_member(&request.node_id.to_string(), PATIENCE).await?;
+        let node_id = self
+            .0
+            .promote_member(&request.node_id.to_string(), MEMBERSHIP_CHANGE_TIMEOUT)
+            .await?;
         Ok(PromoteNodeResponse {
             success: true,
             message: format!("promoted node {node_id} to a voter"),
@@ -94,7 +98,10 @@ impl Nodes {
     /// # Errors
     /// Fails like [`Client::remove_member`].
     pub async fn remove(&self, request: &RemoveNodeRequest) -> Result<RemoveNodeResponse> {
-        let node_id = self.0.remove_member(&request.node_id.to_string(), PATIENCE).await?;
+        let node_id = self
+            .0
+            .remove_member(&request.node_id.to_string(), MEMBERSHIP_CHANGE_TIMEOUT)
+            .await?;
         Ok(RemoveNodeResponse {
             success: true,
             message: format!("removed node {node_id} from the cluster"),

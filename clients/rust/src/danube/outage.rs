@@ -14,7 +14,7 @@ const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Whether the nodes are unavailable or out of disk space.
 pub(super) fn is_outage(error: &Error) -> bool {
-    error.may_pass() || error.reason() == Some(Reason::NoSpace)
+    error.is_transient() || error.reason() == Some(Reason::NoSpace)
 }
 
 /// Retries a request as long as `should_retry` returns true for its error.
@@ -30,7 +30,7 @@ where
     loop {
         let error = match request().await {
             Err(error) if should_retry(&error) => error,
-            done => return done,
+            result => return result,
         };
         if logged_at.is_none_or(|at| at.elapsed() >= LOG_INTERVAL) {
             tracing::warn!("waiting for the danube-raft nodes to {purpose}: {error}");

@@ -1,20 +1,20 @@
 //! Receipts: one key for each broker process, which every transaction of that process also writes.
 //!
-//! A receipt holds the serial of the last transaction that was applied. It answers three questions:
+//! A receipt holds the serial of the last transaction that was applied. It settles three questions:
 //!
 //! - Was a transaction with an uncertain outcome applied? Unlike the nodes' deduplication, a receipt never expires.
 //! - Does the store still contain the broker's acknowledged writes? If not, the serial has gone back.
 //! - Did a broker make a change? A revision without a receipt is the work of another client.
 //!
-//! Brokers that were built with release 0.3.0 or older write no receipts. Every other broker announces its receipts with a key that has a
-//! TTL, because `danube-raft restore` skips such keys.
+//! Brokers that were built with release 0.3.0 or older write no receipts. Every other broker announces its receipts
+//! with a key that has a TTL, because `danube-raft restore` skips such keys.
 
 use std::sync::OnceLock;
 use std::time::Duration;
 
 use serde_json::{json, Value};
 
-use super::assignment::REGISTER;
+use super::assignment::REGISTER_PREFIX;
 use crate::client::Client;
 use crate::error::Result;
 use crate::mirror::Mirror;
@@ -23,9 +23,9 @@ use crate::session::random;
 use crate::transaction::{Condition, Step, Transaction};
 
 /// Followed by a random ID of the process.
-pub(super) const RECEIPTS: &str = "/danube-raft/brokers/receipts/";
+pub(super) const RECEIPTS_PREFIX: &str = "/danube-raft/brokers/receipts/";
 /// Followed by `/BROKER`.
-const ANNOUNCEMENTS: &str = "/danube-raft/brokers/with-receipts";
+const ANNOUNCEMENTS_PREFIX: &str = "/danube-raft/brokers/with-receipts";
 
 /// The receipt of this process.
 #[derive(Debug)]
@@ -38,7 +38,7 @@ pub(super) struct Receipt {
 impl Receipt {
     pub fn new() -> Receipt {
         Receipt {
-            key: format!("{RECEIPTS}{:016x}", random(u64::MAX)),
+            key: format!("{RECEIPTS_PREFIX}{:016x}", random(u64::MAX)),
             broker_id: OnceLock::new(),
         }
     }
@@ -52,7 +52,7 @@ impl Receipt {
     /// Announces that the broker writes receipts, for longer than its registration lasts.
     pub async fn announce(&self, client: &Client, broker_id: &str, registration_ttl: Duration) -> Result<()> {
         self.broker_id.get_or_init(|| broker_id.to_owned());
-        let key = format!("{ANNOUNCEMENTS}/{broker_id}");
+        let key = format!("{ANNOUNCEMENTS_PREFIX}/{broker_id}");
         client
             .put(&key, "null")
             .ttl(registration_ttl.saturating_mul(2))
@@ -60,15 +60,21 @@ impl Receipt {
             .map(drop)
     }
 
-    /// Deletes the receipts of this broker's earlier processes, unless they have changed since this process created its receipt.
+    /// Deletes the receipts of this broker's earlier processes, unless they have changed since this process created its
+    /// receipt.
     pub async fn delete_predecessors(&self, client: &Client, mirror: &Mirror) -> Result<()> {
-        let (Some(own), Some(broker_id)) = (mirror.get(&self.key)?, self.broker_id.get()) else {
+        let (Some(own_receipt), Some(broker_id)) = (mirror.get(&self.key)?, self.broker_id.get()) else {
             return Ok(());
         };
-        for other in mirror.range(RECEIPTS)? {
-            if other.mod_revision < own.create_revision && field(&other, "broker") == **broker_id {
-                let unchanged = Transaction::when([Condition::mod_revision(&other.key, other.mod_revision)]);
-                client.transact(&unchanged.then([Step::delete(&other.key)])).await?;
+        for other_receipt in mirror.range(RECEIPTS_PREFIX)? {
+            if other_receipt.mod_revision < own_receipt.create_revision
+                && field(&other_receipt, "broker") == **broker_id
+            {
+                let unchanged =
+                    Transaction::when([Condition::mod_revision(&other_receipt.key, other_receipt.mod_revision)]);
+                client
+                    .transact(&unchanged.then([Step::delete(&other_receipt.key)]))
+                    .await?;
             }
         }
         Ok(())
@@ -76,14 +82,14 @@ impl Receipt {
 }
 
 /// Returns the serial in a receipt, or 0 if the receipt is missing.
-pub(super) fn serial_of(receipt: Option<&Record>) -> u64 {
+pub(super) fn receipt_serial(receipt: Option<&Record>) -> u64 {
     receipt.and_then(|record| field(record, "serial").as_u64()).unwrap_or(0)
 }
 
 /// Whether a registered broker may write without receipts.
 pub(super) fn has_legacy_broker(mirror: &Mirror) -> Result<bool> {
-    for registration in mirror.range(&format!("{REGISTER}/"))? {
-        let announcement = registration.key.replacen(REGISTER, ANNOUNCEMENTS, 1);
+    for registration in mirror.range(&format!("{REGISTER_PREFIX}/"))? {
+        let announcement = registration.key.replacen(REGISTER_PREFIX, ANNOUNCEMENTS_PREFIX, 1);
         if mirror.get(&announcement)?.is_none() {
             return Ok(true);
         }

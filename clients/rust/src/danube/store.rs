@@ -9,7 +9,7 @@ use futures_util::stream::{iter, once, select, unfold, StreamExt as _};
 use serde_json::Value;
 use tokio::time::Instant;
 
-use super::assignment::{registered_broker, Assignments, UNASSIGNED};
+use super::assignment::{registered_broker, Assignments, UNASSIGNED_PREFIX};
 use super::events::Events;
 use super::history::{exit_process, History};
 use super::outage::{is_outage, retry, RETRY_DELAY};
@@ -22,17 +22,19 @@ use crate::record::Record;
 /// The prefix of all Danube keys.
 const ROOT: &str = "/";
 /// Followed by the broker ID.
-const LOAD_REPORTS: &str = "/cluster/load/";
+const LOAD_REPORTS_PREFIX: &str = "/cluster/load/";
 /// The ID of the leading broker.
-const LEADER: &str = "/cluster/leader";
+const LEADER_KEY: &str = "/cluster/leader";
 /// The maximum wait for the mirror to reach a revision. Usually no wait is needed.
 const MIRROR_WAIT: Duration = Duration::from_secs(5);
 
 /// A Danube `MetadataStore` backed by danube-raft. Clones share the mirror and the connections.
 ///
 /// - Reads are served from memory. They reflect this broker's completed writes and all events delivered to its watches.
-/// - A write that Danube does not repeat waits for as long as the nodes are down, and continues if its caller is cancelled.
-/// - During an outage, the put of a subscription's cursor returns early and completes later, so that message delivery continues.
+/// - A write that Danube does not repeat waits for as long as the nodes are down, and continues if its caller is
+///   cancelled.
+/// - During an outage, the put of a subscription's cursor returns early and completes later, so that message delivery
+///   continues.
 /// - No write is applied twice. A write that was delayed fails if another client has changed its key in the meantime.
 /// - Opening a watch waits for as long as the nodes are down.
 /// - After a gap, a watch yields an error that contains "lagged" and continues with new events.
@@ -56,9 +58,10 @@ impl Store {
     /// From then on, `client` and its clones never switch to another cluster.
     ///
     /// # Process exit
-    /// If the store is later restored or replaced, rejects the access key, or has moved the broker's topics while it was unresponsive, the
-    /// broker's topics may no longer match the metadata. The store then logs the cause and **exits the process** with
-    /// [`super::STALE_BROKER_EXIT_CODE`]. To shut down in another way, use [`Store::open_with_stop_handler`].
+    /// If the store is later restored or replaced, rejects the access key, or has moved the broker's topics while it
+    /// was unresponsive, the broker's topics may no longer match the metadata. The store then logs the cause and
+    /// **exits the process** with [`super::STALE_BROKER_EXIT_CODE`]. To shut down in another way, use
+    /// [`Store::open_with_stop_handler`].
     ///
     /// # Errors
     /// Returns an error if the nodes reject the request, for example because authentication fails, or if the endpoints
@@ -69,8 +72,8 @@ impl Store {
 
     /// Opens the store like [`Store::open`], but calls `on_stop` with the cause instead of exiting the process.
     ///
-    /// The handler must not block, and must make the broker stop serving its topics. From then on, every operation fails, and every
-    /// watch yields the cause and closes. To continue, open a new store with a new client.
+    /// The handler must not block, and must make the broker stop serving its topics. From then on, every operation
+    /// fails, and every watch yields the cause and closes. To continue, open a new store with a new client.
     ///
     /// # Errors
     /// Fails like [`Store::open`].
@@ -78,12 +81,12 @@ impl Store {
         client: &Client,
         on_stop: impl FnOnce(Error) + Send + 'static,
     ) -> crate::Result<Store> {
-        let may_start = |error: &Error| {
+        let should_retry = |error: &Error| {
             is_outage(error) && !matches!(error, Error::Fatal(_) | Error::Rejected(Reason::ClusterIdMismatch, _))
         };
-        retry("load the metadata", may_start, || client.revision()).await?;
+        retry("load the metadata", should_retry, || client.revision()).await?;
         client.0.session.pin();
-        let mirror = retry("load the metadata", may_start, || client.mirror(ROOT)).await?;
+        let mirror = retry("load the metadata", should_retry, || client.mirror(ROOT)).await?;
         let history = Arc::new(History::new(client.clone(), Box::new(on_stop)));
         Ok(Store {
             client: client.clone(),
@@ -124,19 +127,21 @@ impl Store {
 
     /// Returns the mirror for a read, unless the broker has been stopped.
     fn readable_mirror(&self) -> Result<&Mirror> {
-        self.history.ensure_running().map_err(failed)?;
+        self.history.ensure_running().map_err(to_metadata_error)?;
         Ok(&self.mirror)
     }
 
     /// Decides whether a put outlasts an outage.
     ///
-    /// Danube sends most writes once, from an event handler or in the middle of a sequence, and an error leaves that work half done. The
-    /// exceptions are the periodic reports, and the marker of a new topic, which is the first write of its request.
+    /// Danube sends most writes once, from an event handler or in the middle of a sequence, and an error leaves that
+    /// work half done. The exceptions are the periodic reports, and the marker of a new topic, which is the first write
+    /// of its request.
     ///
-    /// A subscription delivers no messages while it saves its cursor. A lost cursor only causes redelivery, so that write is deferred.
+    /// A subscription delivers no messages while it saves its cursor. A lost cursor only causes redelivery, so that
+    /// write is deferred.
     fn outage_policy(&self, key: &str) -> OnOutage {
-        let creates_topic = key.starts_with(UNASSIGNED) && !self.assignments.moves_topic(key);
-        if creates_topic || key.starts_with(LOAD_REPORTS) || key == LEADER {
+        let creates_topic = key.starts_with(UNASSIGNED_PREFIX) && !self.assignments.is_topic_move(key);
+        if creates_topic || key.starts_with(LOAD_REPORTS_PREFIX) || key == LEADER_KEY {
             OnOutage::Fail
         } else if key.starts_with("/topics/") && key.contains("/subscriptions/") && key.ends_with("/cursor") {
             OnOutage::Defer
@@ -147,16 +152,17 @@ impl Store {
 
     /// Waits until reads reflect a write, and converts a conflict to an error.
     async fn finish_write(&self, key: &str, completion: crate::Result<Completion>) -> Result<()> {
-        let completion = completion.map_err(failed)?;
+        let completion = completion.map_err(to_metadata_error)?;
         self.wait_for_mirror(completion.revision).await;
         if completion.is_applied {
             return Ok(());
         }
-        let text = format!("{key} was not written: a newer change by another client has made the write obsolete");
-        Err(failed(Error::Rejected(Reason::Refused, text)))
+        let message = format!("{key} was not written: a newer change by another client has made the write obsolete");
+        Err(to_metadata_error(Error::Rejected(Reason::Refused, message)))
     }
 
-    /// Sends one put with a TTL, and returns its revision. A transaction cannot set a TTL, so a separate request verifies the history.
+    /// Sends one put with a TTL, and returns its revision. A transaction cannot set a TTL, so a separate request
+    /// verifies the history.
     async fn renew(&self, key: &str, value: &[u8], ttl: Duration) -> crate::Result<u64> {
         self.history.verify().await?;
         if let Some(broker_id) = registered_broker(key) {
@@ -171,7 +177,7 @@ impl Store {
     }
 }
 
-pub(super) fn failed(error: Error) -> MetadataError {
+pub(super) fn to_metadata_error(error: Error) -> MetadataError {
     match error {
         Error::Rejected(Reason::InvalidArgument | Reason::KeyEmpty, message) => {
             MetadataError::InvalidArguments(message)
@@ -183,11 +189,11 @@ pub(super) fn failed(error: Error) -> MetadataError {
     }
 }
 
-pub(super) fn signed(number: u64) -> i64 {
+pub(super) fn to_i64(number: u64) -> i64 {
     i64::try_from(number).unwrap_or(i64::MAX)
 }
 
-fn decoded(record: &Arc<Record>) -> Result<Value> {
+fn decode_json(record: &Arc<Record>) -> Result<Value> {
     Ok(serde_json::from_slice(&record.value)?)
 }
 
@@ -198,14 +204,14 @@ impl MetadataStore for Store {
             MetaOptions::WithPrefix => self.readable_mirror()?.first(key),
             MetaOptions::None | MetaOptions::WithPrevKey => self.readable_mirror()?.get(key),
         };
-        found.map_err(failed)?.as_ref().map(decoded).transpose()
+        found.map_err(to_metadata_error)?.as_ref().map(decode_json).transpose()
     }
 
     async fn get_childrens(&self, path: &str) -> Result<Vec<String>> {
         Ok(self
             .readable_mirror()?
             .range(path)
-            .map_err(failed)?
+            .map_err(to_metadata_error)?
             .iter()
             .map(|record| record.key.clone())
             .collect())
@@ -218,7 +224,7 @@ impl MetadataStore for Store {
             // If this fails, the marker remains and its event is repeated.
             return self.finish_write(key, self.writer.transact(assignment).await).await;
         }
-        if self.assignments.moves_topic(key) && matches!(mirror.get(key), Ok(Some(marker)) if marker.value == value) {
+        if self.assignments.is_topic_move(key) && matches!(mirror.get(key), Ok(Some(marker)) if marker.value == value) {
             return Ok(());
         }
         let completion = self.writer.write(key, Some(value), self.outage_policy(key)).await;
@@ -226,13 +232,13 @@ impl MetadataStore for Store {
     }
 
     async fn delete(&self, key: &str) -> Result<()> {
-        self.history.ensure_running().map_err(failed)?;
-        if self.assignments.absorbs_delete(key) {
+        self.history.ensure_running().map_err(to_metadata_error)?;
+        if self.assignments.should_skip_delete(key) {
             return Ok(());
         }
         if let Some(failover) = self.assignments.unassign(key) {
             // If this fails, the assignment remains and the broker's expiry is repeated.
-            let completion = self.writer.transact(failover).await.map_err(failed)?;
+            let completion = self.writer.transact(failover).await.map_err(to_metadata_error)?;
             self.wait_for_mirror(completion.revision).await;
             return Ok(());
         }
@@ -242,18 +248,20 @@ impl MetadataStore for Store {
 
     async fn watch(&self, prefix: &str) -> Result<WatchStream> {
         let events = self.history.unless_stopped(Events::open(self, prefix)).await;
-        let changes = unfold(events.map_err(failed)?, |mut events| async move {
+        let changes = unfold(events.map_err(to_metadata_error)?, |mut events| async move {
             Some((events.next().await, events))
         });
-        let reminders = iter(self.assignments.reminders(prefix)).flatten().map(Ok);
+        let repeated_events = iter(self.assignments.repeated_events(prefix)).flatten().map(Ok);
         let (assignments, history) = (self.assignments.clone(), self.history.clone());
-        let stopped = self.history.clone();
-        let events = select(changes, reminders)
-            .take_until(async move { stopped.stopped().await })
-            .chain(once(async move { Err(failed(history.stopped().await)) }));
+        let stop_history = self.history.clone();
+        let events = select(changes, repeated_events)
+            .take_until(async move { stop_history.wait_for_stop().await })
+            .chain(once(
+                async move { Err(to_metadata_error(history.wait_for_stop().await)) },
+            ));
         Ok(WatchStream::new(events.inspect(move |event| {
             if let Ok(event) = event {
-                assignments.delivered(event);
+                assignments.record_delivery(event);
             }
         })))
     }
@@ -264,25 +272,26 @@ impl MetadataStore for Store {
             return self.put(key, value, MetaOptions::None).await;
         }
         let value = serde_json::to_vec(&value)?;
-        // Danube drains a broker after four failed renewals, although a TTL does not run while the cluster has no leader.
+        // Danube drains a broker after four failed renewals, although a TTL does not run while the cluster has no
+        // leader.
         let (started, has_no_limit) = (Instant::now(), registered_broker(key).is_some());
         if has_no_limit {
-            self.assignments.registers_for(ttl);
+            self.assignments.set_registration_ttl(ttl);
         }
-        let waits = |error: &Error| is_outage(error) && (has_no_limit || started.elapsed() + RETRY_DELAY < ttl);
+        let should_retry = |error: &Error| is_outage(error) && (has_no_limit || started.elapsed() + RETRY_DELAY < ttl);
         let purpose = format!("renew {key}");
-        let renewal = retry(&purpose, waits, || self.renew(key, &value, ttl));
-        let revision = self.history.unless_stopped(renewal).await.map_err(failed)?;
+        let renewal = retry(&purpose, should_retry, || self.renew(key, &value, ttl));
+        let revision = self.history.unless_stopped(renewal).await.map_err(to_metadata_error)?;
         self.wait_for_mirror(revision).await;
         Ok(())
     }
 
     async fn get_bulk(&self, prefix: &str) -> Result<Vec<KeyValueVersion>> {
-        let records = self.readable_mirror()?.range(prefix).map_err(failed)?;
+        let records = self.readable_mirror()?.range(prefix).map_err(to_metadata_error)?;
         let read = |record: &Arc<Record>| KeyValueVersion {
             key: record.key.clone(),
             value: record.value.clone(),
-            version: signed(record.version),
+            version: to_i64(record.version),
         };
         Ok(records.iter().map(read).collect())
     }
@@ -293,6 +302,6 @@ impl MetadataStore for Store {
             self.history.verify().await?;
             self.client.allocate_id(counter_key).await
         });
-        allocation.await.map_err(failed)
+        allocation.await.map_err(to_metadata_error)
     }
 }

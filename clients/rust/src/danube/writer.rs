@@ -1,7 +1,7 @@
 //! Applies a broker's writes in order and at most once, across outages of any length.
 //!
-//! The nodes deduplicate retries for only a few minutes, and a late write must not replace a newer value. One task therefore sends all
-//! writes, in batches, and only one transaction is in flight:
+//! The nodes deduplicate retries for only a few minutes, and a late write must not replace a newer value. One task
+//! therefore sends all writes, in batches, and only one transaction is in flight:
 //!
 //! ```text
 //! when       the receipt is unchanged, and each key is as the broker saw it when it started the write
@@ -9,14 +9,15 @@
 //! otherwise  read the receipt and the keys
 //! ```
 //!
-//! All attempts require the same receipt, so at most one is applied, and none is applied after a later transaction. If a condition fails:
+//! All attempts require the same receipt, so at most one is applied, and none is applied after a later transaction. If
+//! a condition fails:
 //!
-//! | Serial in the receipt    | Meaning                               | Action                                                       |
-//! |--------------------------|---------------------------------------|--------------------------------------------------------------|
-//! | this transaction's       | an earlier attempt was applied        | succeed                                                      |
-//! | between the two          | an abandoned transaction was applied  | retry                                                        |
-//! | the last acknowledged    | another client has written a key      | retry a recent write; a delayed write yields to that client  |
-//! | lower                    | the history has changed               | stop the broker                                              |
+//! | Serial in the receipt | Meaning                              | Action                                       |
+//! |-----------------------|--------------------------------------|----------------------------------------------|
+//! | this transaction's    | an earlier attempt was applied       | succeed                                      |
+//! | between the two       | an abandoned transaction was applied | retry                                        |
+//! | the last acknowledged | another client has written a key     | retry a recent write; a delayed write yields |
+//! | lower                 | the history has changed              | stop the broker                              |
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -27,7 +28,7 @@ use tokio::time::{timeout, Instant};
 
 use super::history::History;
 use super::outage::{is_outage, retry};
-use super::receipt::serial_of;
+use super::receipt::receipt_serial;
 use crate::client::Client;
 use crate::error::{Error, Result};
 use crate::mirror::Mirror;
@@ -40,10 +41,11 @@ const QUEUE_MAX: usize = 4_096;
 const BATCH_MAX: usize = 100;
 /// A larger write gets its own transaction, so that a batch stays below the size limit of a request.
 const BATCHED_WRITE_BYTES: usize = 8 << 10;
-/// An idle broker writes its receipt at this interval, so that every older copy of the store lacks one of its transactions.
-const HEARTBEAT: Duration = Duration::from_secs(5);
+/// An idle broker writes its receipt at this interval, so that every older copy of the store lacks one of its
+/// transactions.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
 /// After this time, a conflicting value may be newer than the write, and is not merely missing from a lagging mirror.
-const RECENT: Duration = Duration::from_secs(2);
+const RECENT_WRITE_AGE: Duration = Duration::from_secs(2);
 
 /// What a write does while the nodes are unavailable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -117,7 +119,8 @@ pub(super) struct Writer {
     mirror: Mirror,
     history: Arc<History>,
     is_in_outage: watch::Receiver<bool>,
-    /// The limit for a write with [`OnOutage::Fail`]: one request timeout in the queue, and one for its own transaction.
+    /// The limit for a write with [`OnOutage::Fail`]: one request timeout in the queue, and one for its own
+    /// transaction.
     time_limit: Duration,
 }
 
@@ -139,7 +142,7 @@ impl Writer {
             let (history, mirror) = (task.history.clone(), task.mirror.clone());
             tokio::select! {
                 biased;
-                _ = history.stopped() => {}
+                _ = history.wait_for_stop() => {}
                 () = history.monitor(mirror) => {}
                 () = task.run(writes) => {}
             }
@@ -190,8 +193,8 @@ impl Writer {
             };
             response.unwrap_or_else(|_| {
                 self.history.ensure_running()?;
-                let text = "the metadata writer stopped because its Tokio runtime was shut down";
-                Err(Error::Fatal(text.to_owned()))
+                let message = "the metadata writer stopped because its Tokio runtime was shut down";
+                Err(Error::Fatal(message.to_owned()))
             })
         });
         match on_outage {
@@ -238,7 +241,7 @@ impl WriterTask {
             }
             let first = match next.take() {
                 Some(write) => Ok(Some(write)),
-                None => timeout(HEARTBEAT, queue.recv()).await,
+                None => timeout(HEARTBEAT_INTERVAL, queue.recv()).await,
             };
             match first {
                 Ok(Some(QueuedWrite::Key(first))) => {
@@ -264,16 +267,17 @@ impl WriterTask {
 
     /// Keeps the recent writes too, because a caller may be between its read of the mirror and the queue.
     fn forget_mirrored_writes(&mut self) {
-        let mirrored = self.mirror.revision();
-        self.own_writes
-            .retain(|_, own| own.revision > mirrored || own.completed_at.elapsed() < RECENT);
+        let mirror_revision = self.mirror.revision();
+        self.own_writes.retain(|_, own_write| {
+            own_write.revision > mirror_revision || own_write.completed_at.elapsed() < RECENT_WRITE_AGE
+        });
     }
 
     async fn write_batch(&mut self, mut batch: Vec<KeyWrite>) {
         for write in &mut batch {
-            let own = self.own_writes.get(&write.key);
-            if let Some(own) = own.filter(|own| own.revision > write.seen_revision) {
-                (write.mod_revision, write.seen_revision) = (own.mod_revision, own.revision);
+            let own_write = self.own_writes.get(&write.key);
+            if let Some(own_write) = own_write.filter(|own_write| own_write.revision > write.seen_revision) {
+                (write.mod_revision, write.seen_revision) = (own_write.mod_revision, own_write.revision);
             }
         }
         while let Some(on_outage) = batch.first().map(|write| write.on_outage) {
@@ -310,19 +314,19 @@ impl WriterTask {
     }
 
     fn complete(&mut self, write: KeyWrite, completion: Completion) {
-        let own = OwnWrite {
+        let own_write = OwnWrite {
             revision: completion.revision,
             mod_revision: write.value.map_or(0, |_| completion.revision),
             completed_at: Instant::now(),
         };
-        self.own_writes.insert(write.key, own);
+        self.own_writes.insert(write.key, own_write);
         let _ = write.responder.send(Ok(completion));
     }
 
     /// Returns the write if it should be retried. `current` is the key's record at `revision`.
     fn resolve_conflict(&self, mut write: KeyWrite, current: Option<Record>, revision: u64) -> Option<KeyWrite> {
         let mod_revision = current.as_ref().map_or(0, |record| record.mod_revision);
-        let is_delayed = write.started_at.elapsed() > RECENT || self.outage_ended_at > Some(write.started_at);
+        let is_delayed = write.started_at.elapsed() > RECENT_WRITE_AGE || self.outage_ended_at > Some(write.started_at);
         if mod_revision == write.mod_revision || !is_delayed {
             (write.mod_revision, write.seen_revision) = (mod_revision, revision);
             return Some(write);
@@ -349,7 +353,7 @@ impl WriterTask {
                 .then(write.steps.iter().cloned())
                 .otherwise([Step::get(&receipt.key)])
                 .otherwise(reads.iter().cloned());
-            let mirrored = self.mirror.revision();
+            let mirror_revision = self.mirror.revision();
             let should_retry = |error: &Error| {
                 if is_outage(error) {
                     self.is_in_outage.send_replace(true);
@@ -363,15 +367,18 @@ impl WriterTask {
 
             let mut outputs = outcome.outputs.into_iter();
             let (serial, revision) = match outputs.next() {
-                Some(Output::Written(written)) if written.revision <= mirrored => {
-                    let evidence = format!("its revision has gone back from {mirrored} to {}", written.revision);
+                Some(Output::Written(written)) if written.revision <= mirror_revision => {
+                    let evidence = format!(
+                        "its revision has gone back from {mirror_revision} to {}",
+                        written.revision
+                    );
                     return Err(self.history.report_change(&evidence));
                 }
                 Some(Output::Written(written)) => (self.serial, written.revision),
                 output => {
                     let record = output.and_then(into_record);
                     (
-                        serial_of(record.as_ref()),
+                        receipt_serial(record.as_ref()),
                         record.map_or(0, |record| record.mod_revision),
                     )
                 }

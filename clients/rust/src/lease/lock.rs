@@ -10,17 +10,17 @@ use std::time::Duration;
 
 use tokio::time::{sleep, Instant};
 
-use super::{Held, Lease, AGAIN_MIN};
+use super::{Lease, SharedLease, BACKOFF_MIN};
 use crate::client::{milliseconds, Client};
 use crate::error::{Error, Reason, Result};
 use crate::record::Record;
-use crate::state::{after, State};
+use crate::state::{deadline_after, State};
 use crate::transaction::Condition;
 
-const TTL: Duration = Duration::from_secs(30);
-const AGAIN_MAX: Duration = Duration::from_secs(2);
+const DEFAULT_TTL: Duration = Duration::from_secs(30);
+const BACKOFF_MAX: Duration = Duration::from_secs(2);
 /// How long one lock request blocks on the node before the client sends another.
-const QUEUE: Duration = Duration::from_secs(20);
+const BLOCK_TIME_MAX: Duration = Duration::from_secs(20);
 
 impl Client {
     /// Acquires a distributed lock. Waiters are served in FIFO order.
@@ -30,38 +30,41 @@ impl Client {
     ///
     /// # Errors
     /// The request fails after the client's timeout if no node is reachable at the start. Once queued, it waits through
-    /// outages. It returns [`Reason::Timeout`] if the lock is still taken when the [`Locking::wait`] limit expires.
-    pub fn lock<'a>(&'a self, name: &'a str) -> Locking<'a> {
+    /// outages. It returns [`Reason::Timeout`] if the lock is still taken when the [`LockRequest::wait`] limit expires.
+    pub fn lock<'a>(&'a self, name: &'a str) -> LockRequest<'a> {
         let waiter = Waiter {
             name: name.to_owned(),
-            ttl: TTL,
+            ttl: DEFAULT_TTL,
             wait: None,
             value: Vec::new(),
         };
-        Locking { client: self, waiter }
+        LockRequest { client: self, waiter }
     }
 
     /// Returns the record of a lock's current holder, or `None` if the lock is free.
     ///
-    /// The record contains the value set with [`Locking::value`], which identifies the leader in an election. The read
-    /// is linearizable.
+    /// The record contains the value set with [`LockRequest::value`], which identifies the leader in an election. The
+    /// read is linearizable.
     ///
     /// # Errors
     /// Returns an [`Error`] if the request is rejected or times out.
     pub async fn holder(&self, name: &str) -> Result<Option<Record>> {
-        let places = self
+        let waiters = self
             .range(&format!("{name}/"))
             .consistency(crate::Consistency::Linearizable)
             .await?;
-        Ok(holder_of(name, places.records.iter()).cloned())
+        Ok(find_holder(name, waiters.records.iter()).cloned())
     }
 }
 
 /// Selects the holder's record from the records under a lock's name.
-pub(crate) fn holder_of<'a>(name: &str, records: impl Iterator<Item = &'a Record>) -> Option<&'a Record> {
+pub(crate) fn find_holder<'a>(name: &str, records: impl Iterator<Item = &'a Record>) -> Option<&'a Record> {
     records
         .filter(|record| {
-            let lease = record.key.strip_prefix(name).and_then(|rest| rest.strip_prefix('/'));
+            let lease = record
+                .key
+                .strip_prefix(name)
+                .and_then(|remainder| remainder.strip_prefix('/'));
             lease.is_some_and(|lease| !lease.is_empty() && lease.bytes().all(|byte| byte.is_ascii_digit()))
         })
         .min_by_key(|record| (record.create_revision, &record.key))
@@ -70,7 +73,7 @@ pub(crate) fn holder_of<'a>(name: &str, records: impl Iterator<Item = &'a Record
 /// A request to acquire a lock, created by [`Client::lock`] and sent when awaited.
 #[derive(Clone, Debug)]
 #[must_use = "the lock is not acquired unless you `.await` this request"]
-pub struct Locking<'a> {
+pub struct LockRequest<'a> {
     client: &'a Client,
     waiter: Waiter,
 }
@@ -84,9 +87,9 @@ struct Waiter {
     value: Vec<u8>,
 }
 
-impl<'a> Locking<'a> {
+impl<'a> LockRequest<'a> {
     /// Sets the TTL of the lock's lease: how long other clients wait if this process crashes. The default is 30 s.
-    pub fn ttl(mut self, ttl: Duration) -> Locking<'a> {
+    pub fn ttl(mut self, ttl: Duration) -> LockRequest<'a> {
         self.waiter.ttl = ttl;
         self
     }
@@ -94,13 +97,13 @@ impl<'a> Locking<'a> {
     /// Limits how long to wait for the lock. By default there is no limit.
     ///
     /// The total time can exceed `limit` by the client's request timeout.
-    pub fn wait(mut self, limit: Duration) -> Locking<'a> {
+    pub fn wait(mut self, limit: Duration) -> LockRequest<'a> {
         self.waiter.wait = Some(limit);
         self
     }
 
     /// Sets a value that identifies the holder, as in an election. Other clients read it with [`Client::holder`].
-    pub fn value(mut self, value: impl Into<Vec<u8>>) -> Locking<'a> {
+    pub fn value(mut self, value: impl Into<Vec<u8>>) -> LockRequest<'a> {
         self.waiter.value = value.into();
         self
     }
@@ -108,18 +111,18 @@ impl<'a> Locking<'a> {
 
 impl Waiter {
     async fn acquire(self, client: Client) -> Result<Lock> {
-        let until = self.wait.map(after);
+        let deadline = self.wait.map(deadline_after);
         let mut lease = client.lease(self.ttl).await?;
-        let mut pause = AGAIN_MIN;
+        let mut backoff = BACKOFF_MIN;
         loop {
-            match self.queue(&client, &lease, until).await {
+            match self.wait_in_queue(&client, &lease, deadline).await {
                 Ok(token) => {
                     let lock = Lock {
                         lease,
                         name: self.name,
                         token,
                     };
-                    tokio::spawn(watch_key(lock.lease.held.clone(), lock.key(), token));
+                    tokio::spawn(watch_key(lock.lease.shared.clone(), lock.key(), token));
                     return Ok(lock);
                 }
                 Err(error) if error.reason() != Some(Reason::LeaseNotFound) => return Err(error),
@@ -127,10 +130,11 @@ impl Waiter {
             }
             // The lease is lost, and its queue position with it. Queue again with a new lease.
             lease = loop {
-                sleep(pause).await;
-                pause = AGAIN_MAX.min(2 * pause);
+                sleep(backoff).await;
+                backoff = BACKOFF_MAX.min(2 * backoff);
                 match client.lease(self.ttl).await {
-                    Err(error) if error.may_pass() && until.is_none_or(|until| Instant::now() < until) => {}
+                    Err(error) if error.is_transient() && deadline.is_none_or(|deadline| Instant::now() < deadline) => {
+                    }
                     other => break other?,
                 }
             };
@@ -138,11 +142,11 @@ impl Waiter {
     }
 
     /// Waits for the lock with this lease, and returns the fencing token.
-    async fn queue(&self, client: &Client, lease: &Lease, until: Option<Instant>) -> Result<u64> {
-        let mut pause = AGAIN_MIN;
+    async fn wait_in_queue(&self, client: &Client, lease: &Lease, deadline: Option<Instant>) -> Result<u64> {
+        let mut backoff = BACKOFF_MIN;
         loop {
-            let left = until.map(|until| until.saturating_duration_since(Instant::now()));
-            let wait = QUEUE.min(left.unwrap_or(QUEUE));
+            let remaining = deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
+            let wait = BLOCK_TIME_MAX.min(remaining.unwrap_or(BLOCK_TIME_MAX));
             let wait_ms = milliseconds(wait).unwrap_or(0);
             let arguments = vec![
                 self.name.as_str().into(),
@@ -150,34 +154,34 @@ impl Waiter {
                 wait_ms.into(),
                 self.value.clone().into(),
             ];
-            let request = client.request_for(lease.held.granted, "lock", arguments);
+            let request = client.request_for(lease.shared.lease_id, "lock", arguments);
             match lease.hold(client.0.execute(request)).await? {
                 Ok(mut reply) => {
-                    let (token, ahead) = (reply.result.number()?, reply.result.number()?);
-                    if ahead == 0 {
+                    let (token, waiters_ahead) = (reply.result.read_u64()?, reply.result.read_u64()?);
+                    if waiters_ahead == 0 {
                         return Ok(token);
                     }
                 }
-                Err(error) if !error.may_pass() => return Err(error),
-                Err(error) if left == Some(Duration::ZERO) => return Err(error),
+                Err(error) if !error.is_transient() => return Err(error),
+                Err(error) if remaining == Some(Duration::ZERO) => return Err(error),
                 Err(_) => {
-                    sleep(pause).await;
-                    pause = AGAIN_MAX.min(2 * pause);
+                    sleep(backoff).await;
+                    backoff = BACKOFF_MAX.min(2 * backoff);
                 }
             }
-            if left == Some(Duration::ZERO) {
-                let text = format!(
+            if remaining == Some(Duration::ZERO) {
+                let message = format!(
                     "timed out after {:?} waiting for lock {}",
                     self.wait.unwrap_or_default(),
                     self.name
                 );
-                return Err(Error::Rejected(Reason::Timeout, text));
+                return Err(Error::Rejected(Reason::Timeout, message));
             }
         }
     }
 }
 
-impl<'a> IntoFuture for Locking<'a> {
+impl<'a> IntoFuture for LockRequest<'a> {
     type Output = Result<Lock>;
     type IntoFuture = Pin<Box<dyn Future<Output = Result<Lock>> + Send + 'a>>;
 
@@ -187,23 +191,23 @@ impl<'a> IntoFuture for Locking<'a> {
 }
 
 /// Marks a lock as lost when its key is deleted or modified.
-async fn watch_key(held: Arc<Held>, key: String, token: u64) {
-    let changed = async {
+async fn watch_key(shared: Arc<SharedLease>, key: String, token: u64) {
+    let key_change = async {
         // Errors are retried. Detecting an outage is left to the lease.
-        while !matches!(has_changed(&held.client, &key, token).await, Ok(true)) {
-            sleep(AGAIN_MAX).await;
+        while !matches!(wait_for_key_change(&shared.client, &key, token).await, Ok(true)) {
+            sleep(BACKOFF_MAX).await;
         }
     };
-    if held.hold(changed).await.is_ok() {
-        held.lose("the lock key was deleted or modified");
+    if shared.hold(key_change).await.is_ok() {
+        shared.mark_lost("the lock key was deleted or modified");
     }
 }
 
 /// Waits until the key is deleted or modified. Returns false if the watch closes first.
-async fn has_changed(client: &Client, key: &str, token: u64) -> Result<bool> {
-    let listing = client.range(key).to_follow().keys_only().await?;
-    let is_own = |record: &Record| record.key == key && record.create_revision == token;
-    if !listing.records.iter().any(is_own) {
+async fn wait_for_key_change(client: &Client, key: &str, token: u64) -> Result<bool> {
+    let listing = client.range(key).for_watch().keys_only().await?;
+    let is_lock_key = |record: &Record| record.key == key && record.create_revision == token;
+    if !listing.records.iter().any(is_lock_key) {
         return Ok(true);
     }
     let mut changes = client.watch(key).from(listing.revision + 1).keys_only().await?;
@@ -271,8 +275,8 @@ impl Lock {
     /// Like [`Lock::lost`], but the future does not borrow the lock.
     #[cfg(feature = "danube")]
     pub(crate) fn when_lost(&self) -> impl Future<Output = Error> {
-        let held = self.lease.held.clone();
-        async move { held.lost().await }
+        let shared = self.lease.shared.clone();
+        async move { shared.lost().await }
     }
 
     /// Runs `work` while the lock is held, and cancels it if the lock is lost.

@@ -25,27 +25,28 @@ use tokio::sync::{oneshot, Notify};
 use tokio::time::{sleep, timeout, Instant};
 
 use crate::call::Request;
-use crate::client::{milliseconds, renewed, Client};
+use crate::client::{check_renewal, milliseconds, Client};
 use crate::error::{Error, Reason, Result};
-use crate::session::locked;
-use crate::state::{now, State};
+use crate::session::lock_mutex;
+use crate::state::{uptime, State};
 use crate::wire::Arguments;
 
 #[cfg(feature = "danube")]
-pub(crate) use lock::holder_of;
-pub use lock::{Lock, Locking};
+pub(crate) use lock::find_holder;
+pub use lock::{Lock, LockRequest};
 
 const TTL_MIN: Duration = Duration::from_millis(100);
 /// The number of renewals per TTL.
-const RENEWALS: u32 = 5;
+const RENEWALS_PER_TTL: u32 = 5;
 /// The delay after a failed attempt. It is short because the TTL keeps running.
-const AGAIN_MIN: Duration = Duration::from_millis(100);
+const BACKOFF_MIN: Duration = Duration::from_millis(100);
 /// The pause before a failed revocation is retried.
-const REVOKE_AGAIN: Duration = Duration::from_millis(500);
-/// The limit for these retries, which keep the client's connections open. After a longer outage, the lease expires by its TTL.
-const REVOKE_MAX: Duration = Duration::from_secs(3600);
+const REVOKE_RETRY_DELAY: Duration = Duration::from_millis(500);
+/// The limit for these retries, which keep the client's connections open. After a longer outage, the lease expires by
+/// its TTL.
+const REVOKE_RETRY_WINDOW: Duration = Duration::from_secs(3600);
 /// The interval between clock checks. Timers stop while the machine is suspended, but a lease's TTL does not.
-const LOOK: Duration = Duration::from_secs(1);
+const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A lease that a background task renews. Created by [`Client::lease`].
 ///
@@ -65,9 +66,9 @@ const LOOK: Duration = Duration::from_secs(1);
 /// # }
 /// ```
 pub struct Lease {
-    held: Arc<Held>,
+    shared: Arc<SharedLease>,
     /// Signals the background task when the lease is dropped.
-    _owned: oneshot::Sender<()>,
+    _drop_guard: oneshot::Sender<()>,
 }
 
 impl fmt::Debug for Lease {
@@ -79,30 +80,30 @@ impl fmt::Debug for Lease {
 
 /// Identifies a lease. The cluster ID is needed because another cluster may use the same lease ID.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Granted {
+pub(crate) struct LeaseId {
     pub id: u64,
     cluster_id: u64,
 }
 
 /// The state shared between a lease and its background task.
 #[derive(Debug)]
-struct Held {
+struct SharedLease {
     client: Client,
-    granted: Granted,
+    lease_id: LeaseId,
     ttl: Duration,
     renewal: Mutex<Renewal>,
     /// Notified only when the lease is lost.
-    changed: Notify,
+    loss_signal: Notify,
 }
 
 #[derive(Debug)]
 struct Renewal {
     /// When the last successful renewal request started.
-    began: Duration,
+    started_at: Duration,
     /// Why the lease was lost. Never cleared, because the owner may already have observed the loss.
-    lost: Option<String>,
+    loss_reason: Option<String>,
     /// Whether the lease no longer exists on the nodes.
-    is_gone: bool,
+    is_deleted: bool,
 }
 
 impl Client {
@@ -129,53 +130,58 @@ impl Client {
 
     /// Grants a lease for `caller` and spawns the task that renews it.
     async fn start_lease(&self, ttl: Duration, caller: &oneshot::Sender<Result<Lease>>) -> Result<Lease> {
-        let mut began = now();
-        let mut granted = self.grant(ttl).await?;
-        while now().saturating_sub(began) > ttl / RENEWALS && !caller.is_closed() {
+        let mut started_at = uptime();
+        let mut lease_id = self.grant(ttl).await?;
+        while uptime().saturating_sub(started_at) > ttl / RENEWALS_PER_TTL && !caller.is_closed() {
             // The grant was slow, so the lease may be new or about to expire. Renew it to get a known start time.
-            began = now();
-            match self.keep_alive(granted, self.0.timeout).await {
-                Err(error) if error.reason() == Some(Reason::LeaseNotFound) => granted = self.grant(ttl).await?,
+            started_at = uptime();
+            match self.keep_alive(lease_id, self.0.timeout).await {
+                Err(error) if error.reason() == Some(Reason::LeaseNotFound) => lease_id = self.grant(ttl).await?,
                 other => {
                     other?;
                     break;
                 }
             }
         }
-        let held = Arc::new(Held {
+        let shared = Arc::new(SharedLease {
             client: self.clone(),
-            granted,
+            lease_id,
             ttl,
             renewal: Mutex::new(Renewal {
-                began,
-                lost: None,
-                is_gone: false,
+                started_at,
+                loss_reason: None,
+                is_deleted: false,
             }),
-            changed: Notify::new(),
+            loss_signal: Notify::new(),
         });
-        let (owned, dropped) = oneshot::channel();
-        tokio::spawn(keep(held.clone(), dropped));
-        Ok(Lease { held, _owned: owned })
+        let (drop_guard, drop_signal) = oneshot::channel();
+        tokio::spawn(maintain_lease(shared.clone(), drop_signal));
+        Ok(Lease {
+            shared,
+            _drop_guard: drop_guard,
+        })
     }
 
-    pub(crate) async fn grant(&self, ttl: Duration) -> Result<Granted> {
-        let mut reply = self.ask("lease_grant", vec![milliseconds(ttl)?.into()]).await?;
-        Ok(Granted {
-            id: reply.result.number()?,
+    pub(crate) async fn grant(&self, ttl: Duration) -> Result<LeaseId> {
+        let mut reply = self
+            .send_request("lease_grant", vec![milliseconds(ttl)?.into()])
+            .await?;
+        Ok(LeaseId {
+            id: reply.result.read_u64()?,
             cluster_id: reply.cluster_id,
         })
     }
 
     /// Renews a lease. This runs on the I/O thread and bypasses its job queue, which may have a backlog.
-    async fn keep_alive(&self, lease: Granted, within: Duration) -> Result<()> {
+    async fn keep_alive(&self, lease: LeaseId, time_limit: Duration) -> Result<()> {
         let leases = Value::Array(vec![lease.id.into()]);
         let mut request = self.request_for(lease, "lease_keep_alive", vec![leases]);
-        request.timeout = request.timeout.min(within);
-        renewed(self.0.execute(request).await?, lease.id)
+        request.timeout = request.timeout.min(time_limit);
+        check_renewal(self.0.execute(request).await?, lease.id)
     }
 
     /// Creates a request that has no effect if the lease's cluster has been replaced.
-    fn request_for(&self, lease: Granted, op: &'static str, arguments: Arguments) -> Request {
+    fn request_for(&self, lease: LeaseId, op: &'static str, arguments: Arguments) -> Request {
         Request {
             cluster_id: lease.cluster_id,
             ..self.0.request(op, arguments)
@@ -187,7 +193,7 @@ impl Lease {
     /// Returns the lease ID, for use with [`crate::Put::lease`].
     #[must_use]
     pub fn id(&self) -> u64 {
-        self.held.granted.id
+        self.shared.lease_id.id
     }
 
     /// Returns the state of the lease, based on the time since its last renewal.
@@ -195,12 +201,12 @@ impl Lease {
     /// The lease is [`State::Suspended`] after two fifths of its TTL and [`State::Lost`] after two thirds.
     #[must_use]
     pub fn state(&self) -> State {
-        self.held.state()
+        self.shared.state()
     }
 
     /// Waits until the lease is lost, and returns the cause. A lost lease never recovers; create a new lease instead.
     pub async fn lost(&self) -> Error {
-        self.held.lost().await
+        self.shared.lost().await
     }
 
     /// Runs `work` while the lease is held, and cancels it if the lease is lost.
@@ -208,7 +214,7 @@ impl Lease {
     /// # Errors
     /// Returns [`Reason::LeaseNotFound`] if the lease is lost before `work` completes.
     pub async fn hold<T>(&self, work: impl Future<Output = T>) -> Result<T> {
-        self.held.hold(work).await
+        self.shared.hold(work).await
     }
 
     /// Revokes the lease, which deletes its keys.
@@ -216,79 +222,85 @@ impl Lease {
     /// # Errors
     /// Returns an [`Error`] if the request fails. After a transient error, a background task retries for up to an hour.
     pub async fn release(self) -> Result<()> {
-        self.held.lose("it was released");
-        self.held.revoke().await
+        self.shared.mark_lost("it was released");
+        self.shared.revoke().await
     }
 }
 
-impl Held {
+impl SharedLease {
     fn state(&self) -> State {
-        let mut renewal = locked(&self.renewal);
-        let passed = now().saturating_sub(renewal.began);
-        if renewal.lost.is_none() && 3 * passed >= 2 * self.ttl {
+        let mut renewal = lock_mutex(&self.renewal);
+        let elapsed = uptime().saturating_sub(renewal.started_at);
+        if renewal.loss_reason.is_none() && 3 * elapsed >= 2 * self.ttl {
             let limit = 2 * self.ttl / 3;
-            renewal.lost = Some(format!(
+            renewal.loss_reason = Some(format!(
                 "it was not renewed for {limit:?}, because the cluster was unavailable or this process was paused"
             ));
         }
-        if renewal.lost.is_some() {
+        if renewal.loss_reason.is_some() {
             State::Lost
-        } else if 5 * passed >= 2 * self.ttl {
+        } else if 5 * elapsed >= 2 * self.ttl {
             State::Suspended
         } else {
             State::Connected
         }
     }
 
-    /// Records a successful renewal that started at `began`. Returns false if the lease is already lost.
-    fn renewed(&self, began: Duration) -> bool {
+    /// Records a successful renewal that started at `started_at`. Returns false if the lease is already lost.
+    fn record_renewal(&self, started_at: Duration) -> bool {
         if self.state() == State::Lost {
             return false;
         }
-        locked(&self.renewal).began = began;
+        lock_mutex(&self.renewal).started_at = started_at;
         true
     }
 
     /// Marks the lease as lost. The first reason is kept.
-    fn lose(&self, reason: &str) {
-        locked(&self.renewal).lost.get_or_insert_with(|| reason.to_owned());
-        self.changed.notify_waiters();
+    fn mark_lost(&self, reason: &str) {
+        lock_mutex(&self.renewal)
+            .loss_reason
+            .get_or_insert_with(|| reason.to_owned());
+        self.loss_signal.notify_waiters();
     }
 
-    fn loss(&self) -> Error {
-        let reason = locked(&self.renewal).lost.clone().unwrap_or_default();
+    fn loss_error(&self) -> Error {
+        let reason = lock_mutex(&self.renewal).loss_reason.clone().unwrap_or_default();
         Error::Rejected(
             Reason::LeaseNotFound,
-            format!("lost lease {}: {reason}", self.granted.id),
+            format!("lost lease {}: {reason}", self.lease_id.id),
         )
     }
 
     async fn lost(&self) -> Error {
-        let changed = self.changed.notified();
+        let loss_signal = self.loss_signal.notified();
         if self.state() != State::Lost {
-            changed.await;
+            loss_signal.await;
         }
-        self.loss()
+        self.loss_error()
     }
 
     /// Checks the clock until the lease is lost, and then wakes the callers of `lost`.
     async fn detect_loss(&self) {
         while self.state() != State::Lost {
-            let passed = now().saturating_sub(locked(&self.renewal).began);
-            let left = (2 * self.ttl / 3).saturating_sub(passed);
-            let _ = timeout(left.clamp(Duration::from_millis(1), LOOK), self.lost()).await;
+            let elapsed = uptime().saturating_sub(lock_mutex(&self.renewal).started_at);
+            let remaining = (2 * self.ttl / 3).saturating_sub(elapsed);
+            let _ = timeout(
+                remaining.clamp(Duration::from_millis(1), CLOCK_CHECK_INTERVAL),
+                self.lost(),
+            )
+            .await;
         }
-        self.changed.notify_waiters();
+        self.loss_signal.notify_waiters();
     }
 
     async fn hold<T>(&self, work: impl Future<Output = T>) -> Result<T> {
-        let (mut lost, mut work) = (pin!(self.lost()), pin!(work));
+        let (mut loss_future, mut work) = (pin!(self.lost()), pin!(work));
         poll_fn(|context| {
             // After a process pause, another event may wake the work before the timer fires.
             if self.state() == State::Lost {
-                return Poll::Ready(Err(self.loss()));
+                return Poll::Ready(Err(self.loss_error()));
             }
-            match lost.as_mut().poll(context) {
+            match loss_future.as_mut().poll(context) {
                 Poll::Ready(error) => Poll::Ready(Err(error)),
                 Poll::Pending => work.as_mut().poll(context).map(Ok),
             }
@@ -297,17 +309,17 @@ impl Held {
     }
 
     /// Whether the client has switched to another cluster since the lease was granted.
-    fn was_left_behind(&self) -> bool {
-        ![0, self.granted.cluster_id].contains(&self.client.0.session.cluster_id())
+    fn is_cluster_replaced(&self) -> bool {
+        ![0, self.lease_id.cluster_id].contains(&self.client.0.session.cluster_id())
     }
 
     async fn revoke(&self) -> Result<()> {
         let request = self
             .client
-            .request_for(self.granted, "lease_revoke", vec![self.granted.id.into()]);
+            .request_for(self.lease_id, "lease_revoke", vec![self.lease_id.id.into()]);
         match self.client.0.call(request).await {
             Err(error) if error.reason() != Some(Reason::LeaseNotFound) => return Err(error),
-            _ => locked(&self.renewal).is_gone = true,
+            _ => lock_mutex(&self.renewal).is_deleted = true,
         }
         Ok(())
     }
@@ -317,42 +329,43 @@ impl Held {
 ///
 /// The owner of a lost lease needs time to stop its work, so the revocation waits until the owner drops the lease or
 /// the full TTL has elapsed.
-async fn keep(held: Arc<Held>, mut dropped: oneshot::Receiver<()>) {
+async fn maintain_lease(shared: Arc<SharedLease>, mut drop_signal: oneshot::Receiver<()>) {
     tokio::select! {
-        _ = &mut dropped => {}
-        _ = join(held.detect_loss(), held.hold(renew(&held))) => {
-            let passed = now().saturating_sub(locked(&held.renewal).began);
-            let _ = timeout(held.ttl.saturating_sub(passed), dropped).await;
+        _ = &mut drop_signal => {}
+        _ = join(shared.detect_loss(), shared.hold(renew(&shared))) => {
+            let elapsed = uptime().saturating_sub(lock_mutex(&shared.renewal).started_at);
+            let _ = timeout(shared.ttl.saturating_sub(elapsed), drop_signal).await;
         }
     }
-    held.lose("it was dropped");
-    // A TTL does not run while the cluster has no leader. Without retries, the lease would block its lock after an outage.
-    let end = Instant::now() + REVOKE_MAX;
-    while !locked(&held.renewal).is_gone && !held.was_left_behind() && Instant::now() < end {
-        match held.revoke().await {
-            Err(error) if error.may_pass() => sleep(REVOKE_AGAIN).await,
+    shared.mark_lost("it was dropped");
+    // A TTL does not run while the cluster has no leader. Without retries, the lease would block its lock after an
+    // outage.
+    let deadline = Instant::now() + REVOKE_RETRY_WINDOW;
+    while !lock_mutex(&shared.renewal).is_deleted && !shared.is_cluster_replaced() && Instant::now() < deadline {
+        match shared.revoke().await {
+            Err(error) if error.is_transient() => sleep(REVOKE_RETRY_DELAY).await,
             _ => return,
         }
     }
 }
 
-async fn renew(held: &Held) {
-    let mut pause = held.ttl / RENEWALS;
+async fn renew(shared: &SharedLease) {
+    let mut delay = shared.ttl / RENEWALS_PER_TTL;
     loop {
-        sleep(pause).await;
-        let began = now();
+        sleep(delay).await;
+        let started_at = uptime();
         // A later response would be useless. This timeout also leaves time to fail over from a hung node.
-        let result = held.client.keep_alive(held.granted, 2 * held.ttl / 3).await;
+        let result = shared.client.keep_alive(shared.lease_id, 2 * shared.ttl / 3).await;
         match result {
-            Ok(()) if held.renewed(began) => {
-                pause = (held.ttl / RENEWALS).saturating_sub(now().saturating_sub(began));
+            Ok(()) if shared.record_renewal(started_at) => {
+                delay = (shared.ttl / RENEWALS_PER_TTL).saturating_sub(uptime().saturating_sub(started_at));
             }
             Ok(()) => return,
-            Err(error) if error.reason() == Some(Reason::LeaseNotFound) || held.was_left_behind() => {
-                locked(&held.renewal).is_gone = true;
-                return held.lose("it expired or was revoked");
+            Err(error) if error.reason() == Some(Reason::LeaseNotFound) || shared.is_cluster_replaced() => {
+                lock_mutex(&shared.renewal).is_deleted = true;
+                return shared.mark_lost("it expired or was revoked");
             }
-            Err(_) => pause = AGAIN_MIN.min(held.ttl / RENEWALS),
+            Err(_) => delay = BACKOFF_MIN.min(shared.ttl / RENEWALS_PER_TTL),
         }
     }
 }
@@ -368,10 +381,10 @@ pub(crate) mod tests {
     use super::*;
     use crate::watch::tests::{put, FakeNode};
 
-    const ID: u64 = 7;
+    const LEASE_ID: u64 = 7;
     /// No renewal is due during a test.
     const LONG_TTL: Duration = Duration::from_secs(3600);
-    const LIMIT: Duration = Duration::from_secs(10);
+    const WAIT_LIMIT: Duration = Duration::from_secs(10);
 
     async fn lease(node: &mut FakeNode, ttl: Duration) -> Lease {
         let store = node.client();
@@ -379,14 +392,14 @@ pub(crate) mod tests {
     }
 
     pub async fn grant(node: &mut FakeNode, store: Client, ttl: Duration) -> Lease {
-        let granting = tokio::spawn(async move { store.lease(ttl).await });
-        let asked = node.asked("lease_grant").await;
-        node.answer(asked.id, vec![ID.into()]).await;
-        granting.await.unwrap().unwrap()
+        let grant_task = tokio::spawn(async move { store.lease(ttl).await });
+        let request = node.expect_request("lease_grant").await;
+        node.respond(request.id, vec![LEASE_ID.into()]).await;
+        grant_task.await.unwrap().unwrap()
     }
 
     #[tokio::test]
-    async fn after_a_pause_the_work_goes_no_step_further() {
+    async fn hold_does_not_poll_its_work_after_a_process_pause() {
         let mut node = FakeNode::start().await;
         let lease = lease(&mut node, Duration::from_secs(30)).await;
         let steps = Cell::new(0);
@@ -394,100 +407,100 @@ pub(crate) mod tests {
             steps.set(steps.get() + 1);
             Poll::<()>::Pending
         });
-        let mut holding = pin!(lease.hold(work));
+        let mut hold_future = pin!(lease.hold(work));
         let mut context = Context::from_waker(std::task::Waker::noop());
-        assert!(holding.as_mut().poll(&mut context).is_pending());
-        locked(&lease.held.renewal).began = Duration::ZERO;
+        assert!(hold_future.as_mut().poll(&mut context).is_pending());
+        lock_mutex(&lease.shared.renewal).started_at = Duration::ZERO;
         // No timer has fired yet.
-        assert!(holding.as_mut().poll(&mut context).is_ready());
+        assert!(hold_future.as_mut().poll(&mut context).is_ready());
         assert_eq!(steps.get(), 1);
-        assert!(!lease.held.renewed(now()), "its owner knows that it is lost");
+        assert!(!lease.shared.record_renewal(uptime()), "a lost lease never recovers");
         assert_eq!(lease.state(), State::Lost);
         assert_eq!(format!("{lease:?}"), "Lease(7)");
     }
 
     #[tokio::test]
-    async fn a_lease_that_was_granted_late_begins_with_a_renewal() {
+    async fn slow_grant_is_followed_by_an_immediate_renewal() {
         let mut node = FakeNode::start().await;
         let store = node.client();
-        let granting = tokio::spawn(async move { store.lease(Duration::from_millis(500)).await });
-        let asked = node.asked("lease_grant").await;
+        let grant_task = tokio::spawn(async move { store.lease(Duration::from_millis(500)).await });
+        let request = node.expect_request("lease_grant").await;
         sleep(Duration::from_millis(400)).await;
-        node.answer(asked.id, vec![ID.into()]).await;
-        let asked = node.asked("lease_keep_alive").await;
-        node.answer(asked.id, vec![Value::Array(vec![500.into()])]).await;
-        assert_ne!(granting.await.unwrap().unwrap().state(), State::Lost);
+        node.respond(request.id, vec![LEASE_ID.into()]).await;
+        let request = node.expect_request("lease_keep_alive").await;
+        node.respond(request.id, vec![Value::Array(vec![500.into()])]).await;
+        assert_ne!(grant_task.await.unwrap().unwrap().state(), State::Lost);
     }
 
     #[tokio::test]
-    async fn a_lost_lease_ends_at_the_nodes_when_its_owner_has_stopped() {
+    async fn lost_lease_is_revoked_only_after_its_owner_drops_it() {
         let mut node = FakeNode::start().await;
         let lease = lease(&mut node, Duration::from_secs(3)).await;
-        let error = timeout(LIMIT, lease.lost()).await.unwrap();
+        let error = timeout(WAIT_LIMIT, lease.lost()).await.unwrap();
         assert!(error.message().contains("not renewed for 2s"), "{error}");
-        let early = timeout(Duration::from_millis(200), node.asked("lease_revoke")).await;
-        assert!(early.is_err(), "its owner may still work");
+        let early_revocation = timeout(Duration::from_millis(200), node.expect_request("lease_revoke")).await;
+        assert!(early_revocation.is_err(), "the owner may still be working");
         // Dropping must also work on a thread without a runtime.
         std::thread::spawn(move || drop(lease)).join().unwrap();
-        assert_eq!(node.asked("lease_revoke").await.arguments, [ID.into()]);
+        assert_eq!(node.expect_request("lease_revoke").await.arguments, [LEASE_ID.into()]);
     }
 
     #[tokio::test]
-    async fn a_key_that_somebody_has_put_back_is_no_lock() {
+    async fn lock_is_lost_if_its_key_was_recreated() {
         let mut node = FakeNode::start().await;
         let store = node.client();
-        let locking = tokio::spawn(async move { store.lock("/l").await });
-        let asked = node.asked("lease_grant").await;
-        node.answer(asked.id, vec![ID.into()]).await;
-        let asked = node.asked("lock").await;
-        node.answer(asked.id, vec![4.into(), 0.into()]).await;
-        let lock = locking.await.unwrap().unwrap();
-        let asked = node.asked("range").await;
+        let lock_task = tokio::spawn(async move { store.lock("/l").await });
+        let request = node.expect_request("lease_grant").await;
+        node.respond(request.id, vec![LEASE_ID.into()]).await;
+        let request = node.expect_request("lock").await;
+        node.respond(request.id, vec![4.into(), 0.into()]).await;
+        let lock = lock_task.await.unwrap().unwrap();
+        let request = node.expect_request("range").await;
         let record = put(&lock.key(), 5, 0).as_array().unwrap()[1].clone();
         let records = Value::Array(vec![record]);
-        node.answer(asked.id, vec![records, Value::Nil, 5.into(), 1.into()])
+        node.respond(request.id, vec![records, Value::Nil, 5.into(), 1.into()])
             .await;
-        timeout(LIMIT, lock.lost()).await.unwrap();
+        timeout(WAIT_LIMIT, lock.lost()).await.unwrap();
     }
 
     #[tokio::test]
-    async fn a_lease_is_released_once() {
+    async fn release_sends_only_one_revocation() {
         let mut node = FakeNode::start().await;
-        let lease = lease(&mut node, LIMIT).await;
-        let releasing = tokio::spawn(lease.release());
-        let asked = node.asked("lease_revoke").await;
-        node.answer(asked.id, vec![0.into()]).await;
-        releasing.await.unwrap().unwrap();
-        let again = timeout(Duration::from_millis(200), node.next()).await;
-        assert!(again.is_err(), "{again:?}");
+        let lease = lease(&mut node, WAIT_LIMIT).await;
+        let release_task = tokio::spawn(lease.release());
+        let request = node.expect_request("lease_revoke").await;
+        node.respond(request.id, vec![0.into()]).await;
+        release_task.await.unwrap().unwrap();
+        let next_request = timeout(Duration::from_millis(200), node.next()).await;
+        assert!(next_request.is_err(), "{next_request:?}");
     }
 
     #[tokio::test]
     async fn lease_is_revoked_if_its_future_is_dropped_during_the_grant() {
         let mut node = FakeNode::start().await;
         let store = node.client();
-        let mut granting = Box::pin(store.lease(LONG_TTL));
-        assert!((&mut granting).now_or_never().is_none());
-        let grant = node.asked("lease_grant").await;
-        drop(granting);
-        node.answer(grant.id, vec![ID.into()]).await;
-        assert_eq!(node.asked("lease_revoke").await.arguments, [ID.into()]);
+        let mut grant_task = Box::pin(store.lease(LONG_TTL));
+        assert!((&mut grant_task).now_or_never().is_none());
+        let grant = node.expect_request("lease_grant").await;
+        drop(grant_task);
+        node.respond(grant.id, vec![LEASE_ID.into()]).await;
+        assert_eq!(node.expect_request("lease_revoke").await.arguments, [LEASE_ID.into()]);
     }
 
     #[tokio::test]
     async fn acquired_lock_is_released_if_its_future_is_dropped() {
         let mut node = FakeNode::start().await;
         let store = node.client();
-        let mut locking = store.lock("/l").ttl(LONG_TTL).into_future();
-        assert!((&mut locking).now_or_never().is_none());
-        let grant = node.asked("lease_grant").await;
-        node.answer(grant.id, vec![ID.into()]).await;
-        let lock = node.asked("lock").await;
-        node.answer(lock.id, vec![4.into(), 0.into()]).await;
+        let mut lock_task = store.lock("/l").ttl(LONG_TTL).into_future();
+        assert!((&mut lock_task).now_or_never().is_none());
+        let grant = node.expect_request("lease_grant").await;
+        node.respond(grant.id, vec![LEASE_ID.into()]).await;
+        let lock = node.expect_request("lock").await;
+        node.respond(lock.id, vec![4.into(), 0.into()]).await;
         // The holder reads its key once it has acquired the lock.
-        node.asked("range").await;
-        drop(locking);
-        assert_eq!(node.asked("lease_revoke").await.arguments, [ID.into()]);
+        node.expect_request("range").await;
+        drop(lock_task);
+        assert_eq!(node.expect_request("lease_revoke").await.arguments, [LEASE_ID.into()]);
     }
 
     #[tokio::test]
@@ -495,7 +508,7 @@ pub(crate) mod tests {
         let mut node = FakeNode::start().await;
         let ttl = Duration::from_secs(3);
         let lease = lease(&mut node, ttl).await;
-        let _paused = crate::io_thread::tests::pause(&lease.held.client);
+        let _pause_guard = crate::io_thread::tests::pause(&lease.shared.client);
         std::thread::sleep(2 * ttl / 3);
         assert_eq!(lease.state(), State::Lost);
         assert!(lease.hold(async {}).await.is_err());

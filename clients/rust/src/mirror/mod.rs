@@ -24,19 +24,19 @@ use crate::client::Client;
 use crate::error::{Error, Reason, Result};
 use crate::io_thread::{receive_until, task_panicked, IoThread};
 use crate::record::{Event, Kind, Record};
-use crate::state::{after, State};
-use crate::watch::{Watch, AT_ONCE, HURRY};
+use crate::state::{deadline_after, State};
+use crate::watch::{Watch, EVENTS_PER_YIELD, URGENT_PROGRESS_INTERVAL};
 
 /// The initial delay after a failed listing. It doubles with each failure.
-const AGAIN_MIN: Duration = Duration::from_millis(100);
-const AGAIN_MAX: Duration = Duration::from_secs(2);
+const BACKOFF_MIN: Duration = Duration::from_millis(100);
+const BACKOFF_MAX: Duration = Duration::from_secs(2);
 /// The state stays `Connected` if the watch fails over within this time.
-const PATIENCE: Duration = Duration::from_secs(2);
+const FAILOVER_GRACE: Duration = Duration::from_secs(2);
 /// How long `wait` waits before it requests a progress mark. Most changes arrive sooner.
-const MOMENT: Duration = Duration::from_millis(5);
-const MAX_BYTES: usize = 256 << 20;
+const PROGRESS_REQUEST_DELAY: Duration = Duration::from_millis(5);
+const DEFAULT_MAX_BYTES: usize = 256 << 20;
 /// The memory overhead of a record, in addition to its key and value.
-const RECORD_BYTES: usize = 160;
+const RECORD_OVERHEAD_BYTES: usize = 160;
 
 /// A record that is ordered by its key.
 #[derive(Clone, Debug)]
@@ -83,7 +83,7 @@ struct View {
 /// A request to create a [`Mirror`]. Created by [`Client::mirror`]; awaiting it loads the records.
 #[derive(Clone, Debug)]
 #[must_use = "the mirror is not loaded unless you `.await` this request"]
-pub struct Mirroring<'a> {
+pub struct MirrorRequest<'a> {
     client: &'a Client,
     prefix: &'a str,
     max_bytes: usize,
@@ -102,51 +102,51 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// The request returns [`Reason::RequestTooLarge`] if the records exceed [`Mirroring::max_bytes`], or another
+    /// The request returns [`Reason::RequestTooLarge`] if the records exceed [`MirrorRequest::max_bytes`], or another
     /// [`Error`] if the initial listing fails.
-    pub fn mirror<'a>(&'a self, prefix: &'a str) -> Mirroring<'a> {
-        Mirroring {
+    pub fn mirror<'a>(&'a self, prefix: &'a str) -> MirrorRequest<'a> {
+        MirrorRequest {
             client: self,
             prefix,
-            max_bytes: MAX_BYTES,
+            max_bytes: DEFAULT_MAX_BYTES,
         }
     }
 }
 
-impl<'a> Mirroring<'a> {
+impl<'a> MirrorRequest<'a> {
     /// Sets the memory limit for the records. The default is 256 MiB. A mirror that exceeds it fails permanently.
-    pub fn max_bytes(mut self, max_bytes: usize) -> Mirroring<'a> {
+    pub fn max_bytes(mut self, max_bytes: usize) -> MirrorRequest<'a> {
         self.max_bytes = max_bytes;
         self
     }
 }
 
-impl<'a> IntoFuture for Mirroring<'a> {
+impl<'a> IntoFuture for MirrorRequest<'a> {
     type Output = Result<Mirror>;
     type IntoFuture = Pin<Box<dyn Future<Output = Result<Mirror>> + Send + 'a>>;
 
     fn into_future(self) -> Self::IntoFuture {
         Box::pin(async move {
-            let (view, shown) = watch::channel(View::default());
-            let hurry = Arc::new(Notify::new());
+            let (view, view_receiver) = watch::channel(View::default());
+            let progress_signal = Arc::new(Notify::new());
             let io_thread = self.client.0.io_thread.clone();
-            let mut keeper = Keeper {
+            let mut updater = Updater {
                 client: self.client.clone(),
                 prefix: self.prefix.to_owned(),
                 max_bytes: self.max_bytes,
                 view,
-                hurry: hurry.clone(),
+                progress_signal: progress_signal.clone(),
             };
             let start = || async move {
                 // There is no data to serve yet, so a failure of the first listing is returned to the caller.
-                let changes = keeper.begin().await?;
-                tokio::spawn(keeper.keep(changes));
+                let changes = updater.load().await?;
+                tokio::spawn(updater.run(changes));
                 Ok(())
             };
             io_thread.run(start).await?;
             Ok(Mirror {
-                shown,
-                hurry,
+                view_receiver,
+                progress_signal,
                 io_thread,
             })
         })
@@ -162,9 +162,9 @@ impl<'a> IntoFuture for Mirroring<'a> {
 /// it exceeds its memory limit or the user loses read permission, every read returns that error.
 #[derive(Clone)]
 pub struct Mirror {
-    shown: watch::Receiver<View>,
+    view_receiver: watch::Receiver<View>,
     /// Signals that a caller is waiting for a revision.
-    hurry: Arc<Notify>,
+    progress_signal: Arc<Notify>,
     io_thread: IoThread,
 }
 
@@ -172,18 +172,18 @@ impl fmt::Debug for Mirror {
     /// Prints only a summary, because applications log structs that contain a mirror.
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         // Release the lock first, because a formatter that blocks would block the I/O thread.
-        let view = self.shown.borrow().clone();
+        let view = self.view_receiver.borrow().clone();
         write!(formatter, "Mirror({view:?})")
     }
 }
 
 impl Mirror {
     fn view(&self) -> Result<watch::Ref<'_, View>> {
-        let view = self.shown.borrow();
+        let view = self.view_receiver.borrow();
         match &view.error {
             Some(error) => Err(error.clone()),
             // The background task is gone, so the view would never be updated again.
-            None if self.shown.has_changed().is_err() => Err(task_panicked("mirror")),
+            None if self.view_receiver.has_changed().is_err() => Err(task_panicked("mirror")),
             None => Ok(view),
         }
     }
@@ -203,8 +203,8 @@ impl Mirror {
     pub fn range(&self, prefix: &str) -> Result<Vec<Arc<Record>>> {
         // Cloning the set is cheap, and keeps a long listing from blocking updates.
         let entries = self.view()?.entries.clone();
-        let from = entries.range::<_, str>((Bound::Included(prefix), Bound::Unbounded));
-        Ok(from
+        let tail = entries.range::<_, str>((Bound::Included(prefix), Bound::Unbounded));
+        Ok(tail
             .take_while(|entry| entry.0.key.starts_with(prefix))
             .map(|entry| entry.0.clone())
             .collect())
@@ -236,13 +236,13 @@ impl Mirror {
     /// Returns the revision up to which the mirror has applied all changes.
     #[must_use]
     pub fn revision(&self) -> u64 {
-        self.shown.borrow().revision
+        self.view_receiver.borrow().revision
     }
 
     /// Returns the approximate memory usage of the records, in bytes.
     #[must_use]
     pub fn size_bytes(&self) -> usize {
-        self.shown.borrow().size_bytes
+        self.view_receiver.borrow().size_bytes
     }
 
     /// Returns the mirror's state: [`State::Suspended`] during an outage, [`State::Lost`] after a permanent failure.
@@ -251,7 +251,7 @@ impl Mirror {
         match self.view().map(|view| view.lost_at) {
             Err(_) => State::Lost,
             // The caller's Tokio clock may be paused.
-            Ok(Some(at)) if at.into_std().elapsed() >= PATIENCE => State::Suspended,
+            Ok(Some(at)) if at.into_std().elapsed() >= FAILOVER_GRACE => State::Suspended,
             Ok(_) => State::Connected,
         }
     }
@@ -279,29 +279,29 @@ impl Mirror {
 
     /// Requests progress marks until the mirror has reached `revision`, or `limit` has passed.
     async fn catch_up(&self, revision: u64, limit: Duration) -> Result<()> {
-        let end = after(limit);
-        let mut shown = self.shown.clone();
-        let mut reached = pin!(async {
+        let deadline = deadline_after(limit);
+        let mut view_receiver = self.view_receiver.clone();
+        let mut caught_up = pin!(async {
             // Drop the returned guard immediately: it locks the view and would block updates.
-            let _ = shown
+            let _ = view_receiver
                 .wait_for(|view| view.revision >= revision || view.error.is_some())
                 .await;
         });
-        let mut patience = MOMENT;
-        while receive_until(end.min(Instant::now() + patience), &mut reached)
+        let mut delay = PROGRESS_REQUEST_DELAY;
+        while receive_until(deadline.min(Instant::now() + delay), &mut caught_up)
             .await
             .is_none()
         {
-            if Instant::now() >= end {
-                let text = format!(
+            if Instant::now() >= deadline {
+                let message = format!(
                     "the mirror did not reach revision {revision} within {} ms",
                     limit.as_millis()
                 );
-                return Err(Error::Rejected(Reason::Timeout, text));
+                return Err(Error::Rejected(Reason::Timeout, message));
             }
             // The revision may have no event under the prefix, so request a progress mark.
-            self.hurry.notify_one();
-            patience = HURRY;
+            self.progress_signal.notify_one();
+            delay = URGENT_PROGRESS_INTERVAL;
         }
         self.view().map(drop)
     }
@@ -323,32 +323,32 @@ impl Mirror {
     /// # Errors
     /// If the mirror has failed permanently, returns the cause.
     pub async fn changed(&mut self) -> Result<()> {
-        let _ = self.shown.changed().await;
+        let _ = self.view_receiver.changed().await;
         self.view().map(drop)
     }
 }
 
 /// The background task of a mirror. It exits when the last clone of the mirror is dropped.
-struct Keeper {
+struct Updater {
     client: Client,
     prefix: String,
     max_bytes: usize,
     view: watch::Sender<View>,
-    hurry: Arc<Notify>,
+    progress_signal: Arc<Notify>,
 }
 
-impl Keeper {
-    async fn keep(mut self, mut changes: Watch) {
+impl Updater {
+    async fn run(mut self, mut changes: Watch) {
         let error = loop {
-            let Some(error) = self.follow(&mut changes).await else {
+            let Some(error) = self.apply_changes(&mut changes).await else {
                 return;
             };
             // This node may lag behind a permission change. If all nodes deny access, the next listing fails.
-            let may_differ = matches!(error.reason(), Some(Reason::PermissionDenied | Reason::Unauthenticated));
-            if !error.may_pass() && !may_differ {
+            let is_node_local = matches!(error.reason(), Some(Reason::PermissionDenied | Reason::Unauthenticated));
+            if !error.is_transient() && !is_node_local {
                 break error;
             }
-            changes = match self.begin_again().await {
+            changes = match self.reload().await {
                 Ok(Some(changes)) => changes,
                 Ok(None) => return,
                 Err(error) => break error,
@@ -364,29 +364,29 @@ impl Keeper {
     }
 
     /// Applies changes until the watch fails, and returns the error. Returns `None` if the mirror was dropped.
-    async fn follow(&mut self, changes: &mut Watch) -> Option<Error> {
+    async fn apply_changes(&mut self, changes: &mut Watch) -> Option<Error> {
         loop {
             tokio::select! {
-                arrived = changes.changes() => {
-                    let result = match arrived? {
-                        Ok(events) => self.apply(events, changes.revision(), changes.is_served()).await,
+                batch = changes.changes() => {
+                    let result = match batch? {
+                        Ok(events) => self.apply(events, changes.revision(), changes.has_node()).await,
                         Err(error) => Err(error),
                     };
                     if let Err(error) = result {
                         return Some(error);
                     }
                 }
-                () = self.hurry.notified() => changes.hurry(),
+                () = self.progress_signal.notified() => changes.request_progress(),
                 () = self.view.closed() => return None,
             }
         }
     }
 
-    async fn begin_again(&mut self) -> Result<Option<Watch>> {
-        let mut pause = AGAIN_MIN;
+    async fn reload(&mut self) -> Result<Option<Watch>> {
+        let mut backoff = BACKOFF_MIN;
         loop {
-            match self.begin().await {
-                Err(error) if error.may_pass() => {
+            match self.load().await {
+                Err(error) if error.is_transient() => {
                     tracing::debug!("failed to reload the mirror of {:?}, retrying: {error}", self.prefix);
                 }
                 other => return other.map(Some),
@@ -396,22 +396,22 @@ impl Keeper {
                 false
             });
             tokio::select! {
-                () = sleep(pause) => {}
+                () = sleep(backoff) => {}
                 () = self.view.closed() => return Ok(None),
             }
-            pause = AGAIN_MAX.min(2 * pause);
+            backoff = BACKOFF_MAX.min(2 * backoff);
         }
     }
 
     /// Lists the records and starts a watch at the next revision.
-    async fn begin(&mut self) -> Result<Watch> {
-        let mut pages = self.client.range(&self.prefix).to_follow().pages();
+    async fn load(&mut self) -> Result<Watch> {
+        let mut pages = self.client.range(&self.prefix).for_watch().pages();
         let mut view = View::default();
         while let Some(records) = pages.next().await? {
             for record in records {
                 view.put(record);
             }
-            self.check(&view)?;
+            self.check_size(&view)?;
             tokio::task::yield_now().await;
         }
         view.revision = pages.revision();
@@ -421,52 +421,52 @@ impl Keeper {
             .from(view.revision + 1)
             .in_cluster(pages.cluster_id())
             .await?;
-        let old = self.view.borrow().entries.len();
-        self.show(view, old);
+        let old_count = self.view.borrow().entries.len();
+        self.publish(view, old_count);
         Ok(changes)
     }
 
-    async fn apply(&mut self, events: Vec<Event>, revision: u64, is_served: bool) -> Result<()> {
+    async fn apply(&mut self, events: Vec<Event>, revision: u64, has_node: bool) -> Result<()> {
         let mut view = self.view.borrow().clone();
         let count = events.len();
-        for (number, event) in events.into_iter().enumerate() {
+        for (index, event) in events.into_iter().enumerate() {
             match event.kind {
                 Kind::Put => view.put(event.record),
                 Kind::Delete => view.delete(&event.record.key),
             }
-            if number % AT_ONCE == AT_ONCE - 1 {
+            if index % EVENTS_PER_YIELD == EVENTS_PER_YIELD - 1 {
                 tokio::task::yield_now().await;
             }
         }
-        self.check(&view)?;
+        self.check_size(&view)?;
         view.revision = revision.max(view.revision);
-        view.lost_at = if is_served {
+        view.lost_at = if has_node {
             None
         } else {
             view.lost_at.or(Some(Instant::now()))
         };
-        self.show(view, count);
+        self.publish(view, count);
         Ok(())
     }
 
-    /// Publishes a view. `replaced` is an upper bound on the number of old records that it no longer contains.
-    fn show(&self, view: View, replaced: usize) {
-        let old = self.view.send_replace(view);
-        if replaced > AT_ONCE {
+    /// Publishes a view. `replaced_count` is an upper bound on the number of old records that it no longer contains.
+    fn publish(&self, view: View, replaced_count: usize) {
+        let old_view = self.view.send_replace(view);
+        if replaced_count > EVENTS_PER_YIELD {
             // Freeing many records is slow and would block the runtime.
-            tokio::task::spawn_blocking(move || drop(old));
+            tokio::task::spawn_blocking(move || drop(old_view));
         }
     }
 
-    fn check(&self, view: &View) -> Result<()> {
+    fn check_size(&self, view: &View) -> Result<()> {
         if view.size_bytes <= self.max_bytes {
             return Ok(());
         }
-        let text = format!(
+        let message = format!(
             "the mirror of {:?} exceeds its memory limit of {} bytes; use a narrower prefix or raise max_bytes",
             self.prefix, self.max_bytes
         );
-        Err(Error::Rejected(Reason::RequestTooLarge, text))
+        Err(Error::Rejected(Reason::RequestTooLarge, message))
     }
 }
 
@@ -484,21 +484,21 @@ impl fmt::Debug for View {
 
 impl View {
     fn put(&mut self, record: Record) {
-        self.size_bytes += size_of(&record);
+        self.size_bytes += record_bytes(&record);
         if let Some(old) = self.entries.insert(Entry(Arc::new(record))) {
-            self.size_bytes -= size_of(&old.0);
+            self.size_bytes -= record_bytes(&old.0);
         }
     }
 
     fn delete(&mut self, key: &str) {
         if let Some(old) = self.entries.remove(key) {
-            self.size_bytes -= size_of(&old.0);
+            self.size_bytes -= record_bytes(&old.0);
         }
     }
 }
 
-fn size_of(record: &Record) -> usize {
-    RECORD_BYTES + record.key.len() + record.value.len()
+fn record_bytes(record: &Record) -> usize {
+    RECORD_OVERHEAD_BYTES + record.key.len() + record.value.len()
 }
 
 #[cfg(test)]

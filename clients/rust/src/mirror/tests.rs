@@ -4,112 +4,119 @@ use rmpv::Value;
 use tokio::time::timeout;
 
 use super::*;
-use crate::watch::tests::{put, turns, FakeNode};
+use crate::watch::tests::{count_yields, put, FakeNode};
 use crate::Consistency;
 
-const LIMIT: Duration = Duration::from_secs(10);
+const WAIT_LIMIT: Duration = Duration::from_secs(10);
 
 /// Creates an empty mirror at revision 4. Also returns the ID of its watch.
 pub async fn mirror(node: &mut FakeNode, store: &Client) -> (Mirror, u64) {
     let store = store.clone();
-    let beginning = tokio::spawn(async move { store.mirror("/a").await });
-    let asked = node.asked("range").await;
+    let load_task = tokio::spawn(async move { store.mirror("/a").await });
+    let request = node.expect_request("range").await;
     assert_eq!(
-        asked.consistency.as_deref(),
+        request.consistency.as_deref(),
         Some("session"),
-        "it never goes back in time"
+        "a mirror never uses a stale read"
     );
-    node.answer(asked.id, vec![Value::Array(Vec::new()), Value::Nil, 4.into(), 0.into()])
-        .await;
-    let watch = node.asked("watch").await.id;
-    node.mark(watch, 4).await;
-    (beginning.await.unwrap().unwrap(), watch)
+    node.respond(
+        request.id,
+        vec![Value::Array(Vec::new()), Value::Nil, 4.into(), 0.into()],
+    )
+    .await;
+    let watch = node.expect_request("watch").await.id;
+    node.send_progress(watch, 4).await;
+    (load_task.await.unwrap().unwrap(), watch)
 }
 
 #[tokio::test]
-async fn a_wait_asks_the_node_as_long_as_somebody_waits() {
+async fn mirror_requests_progress_only_while_a_caller_waits() {
     let mut node = FakeNode::start().await;
     let store = node.client();
     let (mirror, watch) = mirror(&mut node, &store).await;
-    let own = mirror.clone();
-    let waiting = tokio::spawn(async move { own.wait(6).await });
+    let waiter_mirror = mirror.clone();
+    let wait_task = tokio::spawn(async move { waiter_mirror.wait(6).await });
     for revision in [4, 5, 6] {
-        node.asked("watch_progress").await;
-        node.mark(watch, revision).await;
+        node.expect_request("watch_progress").await;
+        node.send_progress(watch, revision).await;
     }
-    timeout(LIMIT, waiting).await.unwrap().unwrap().unwrap();
+    timeout(WAIT_LIMIT, wait_task).await.unwrap().unwrap().unwrap();
     let error = mirror.wait_for(1_000, Duration::from_millis(50)).await.unwrap_err();
     assert_eq!(error.reason(), Some(Reason::Timeout));
     while timeout(Duration::from_millis(100), node.next()).await.is_ok() {
-        node.mark(watch, 6).await;
+        node.send_progress(watch, 6).await;
     }
-    let later = timeout(Duration::from_millis(300), node.next()).await;
-    assert!(later.is_err(), "nobody waits any more: {later:?}");
+    let next_request = timeout(Duration::from_millis(300), node.next()).await;
+    assert!(next_request.is_err(), "no caller is waiting: {next_request:?}");
 }
 
 #[tokio::test]
-async fn a_mirror_of_a_client_that_reads_the_past_does_not_go_back() {
+async fn mirror_of_a_stale_client_loads_with_a_session_read() {
     let mut node = FakeNode::start().await;
     let store = Client::builder(&node.endpoint)
         .key_file("")
         .consistency(Consistency::Stale);
     let (mirror, watch) = mirror(&mut node, &store.build().unwrap()).await;
-    node.events(watch, vec![put("/a1", 5, 1)], 5, false).await;
-    timeout(LIMIT, mirror.wait(5)).await.unwrap().unwrap();
+    node.send_events(watch, vec![put("/a1", 5, 1)], 5, false).await;
+    timeout(WAIT_LIMIT, mirror.wait(5)).await.unwrap().unwrap();
     assert_eq!(mirror.count(), Ok(1));
     assert_eq!(format!("{mirror:?}"), "Mirror(1 records at revision 5)");
 }
 
 #[tokio::test]
-async fn after_a_compaction_a_mirror_lists_again() {
+async fn mirror_reloads_after_a_compaction() {
     let mut node = FakeNode::start().await;
     let store = node.client();
     let (mut mirror, watch) = mirror(&mut node, &store).await;
-    node.events(watch, vec![put("/a1", 5, 1)], 5, false).await;
-    timeout(LIMIT, mirror.wait(5)).await.unwrap().unwrap();
+    node.send_events(watch, vec![put("/a1", 5, 1)], 5, false).await;
+    timeout(WAIT_LIMIT, mirror.wait(5)).await.unwrap().unwrap();
     node.send(watch, 7, vec!["compacted".into(), 8.into()]).await;
-    let asked = node.asked("range").await;
-    assert_eq!(mirror.count(), Ok(1), "it shows what it has");
+    let request = node.expect_request("range").await;
+    assert_eq!(
+        mirror.count(),
+        Ok(1),
+        "the mirror serves its old view during the reload"
+    );
     let record = put("/a2", 9, 1).as_array().unwrap()[1].clone();
     let records = Value::Array(vec![record]);
-    node.answer(asked.id, vec![records, Value::Nil, 9.into(), 1.into()])
+    node.respond(request.id, vec![records, Value::Nil, 9.into(), 1.into()])
         .await;
     while mirror.revision() < 9 {
-        timeout(LIMIT, mirror.changed()).await.unwrap().unwrap();
+        timeout(WAIT_LIMIT, mirror.changed()).await.unwrap().unwrap();
     }
     assert_eq!(mirror.range("").unwrap()[0].key, "/a2");
-    assert_eq!(node.asked("watch").await.arguments[1], 10.into());
+    assert_eq!(node.expect_request("watch").await.arguments[1], 10.into());
 }
 
 #[tokio::test]
-async fn others_get_their_turns_while_a_large_revision_is_put_in() {
-    const MANY: usize = 10 * AT_ONCE;
-    let mut keeper = Keeper {
+async fn applying_a_large_revision_yields_to_other_tasks() {
+    const EVENT_COUNT: usize = 10 * EVENTS_PER_YIELD;
+    let mut updater = Updater {
         client: Client::new("127.0.0.1:1").unwrap(),
         prefix: "/a".to_owned(),
-        max_bytes: MAX_BYTES,
+        max_bytes: DEFAULT_MAX_BYTES,
         view: watch::channel(View::default()).0,
-        hurry: Arc::default(),
+        progress_signal: Arc::default(),
     };
-    let event = |number| Event {
+    let event = |index| Event {
         kind: Kind::Put,
         record: Record {
-            key: format!("/a{number}"),
+            key: format!("/a{index}"),
             ..Record::default()
         },
         previous: None,
     };
-    let events = (0..MANY).map(event).collect();
-    assert!(turns(keeper.apply(events, 5, true)).await >= MANY / AT_ONCE - 1);
-    assert_eq!(keeper.view.borrow().entries.len(), MANY);
+    let events = (0..EVENT_COUNT).map(event).collect();
+    assert!(count_yields(updater.apply(events, 5, true)).await >= EVENT_COUNT / EVENTS_PER_YIELD - 1);
+    assert_eq!(updater.view.borrow().entries.len(), EVENT_COUNT);
 }
 
 #[test]
-fn a_mirror_without_its_task_does_not_pretend_to_follow() {
-    let (task, shown) = watch::channel(View::default());
+fn mirror_fails_reads_after_its_task_exits() {
+    let (task, view_receiver) = watch::channel(View::default());
     let mut mirror = Mirror {
-        shown,
-        hurry: Arc::default(),
+        view_receiver,
+        progress_signal: Arc::default(),
         io_thread: IoThread::default(),
     };
     assert_eq!(mirror.count(), Ok(0));
@@ -128,16 +135,16 @@ fn printing_a_mirror_does_not_block_the_io_thread() {
 
     impl fmt::Write for Output<'_> {
         fn write_str(&mut self, _: &str) -> fmt::Result {
-            let (view, (report, updated)) = (self.0.clone(), std::sync::mpsc::channel());
-            std::thread::spawn(move || report.send(view.send_replace(View::default())).is_ok());
-            updated.recv_timeout(LIMIT).map(drop).map_err(|_| fmt::Error)
+            let (view, (sender, receiver)) = (self.0.clone(), std::sync::mpsc::channel());
+            std::thread::spawn(move || sender.send(view.send_replace(View::default())).is_ok());
+            receiver.recv_timeout(WAIT_LIMIT).map(drop).map_err(|_| fmt::Error)
         }
     }
 
-    let (view, shown) = watch::channel(View::default());
+    let (view, view_receiver) = watch::channel(View::default());
     let mirror = Mirror {
-        shown,
-        hurry: Arc::default(),
+        view_receiver,
+        progress_signal: Arc::default(),
         io_thread: IoThread::default(),
     };
     fmt::write(&mut Output(&view), format_args!("{mirror:?}")).expect("an update was blocked");

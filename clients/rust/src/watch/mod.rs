@@ -20,40 +20,40 @@ use tokio::sync::Notify;
 use tokio::task::coop::poll_proceed;
 use tokio::time::{sleep_until, Instant};
 
-use crate::call::{CONNECT, REFUSALS_MAX};
+use crate::call::{AUTH_FAILURES_MAX, CONNECT_TIMEOUT};
 use crate::client::Client;
-use crate::error::{Error, Reason, Refusal, Result};
+use crate::connection::{Connection, ExpectedResponses, Message, Notification, SendToken};
+use crate::dispatcher::{empty_range_arguments, Dispatcher};
+use crate::error::{Error, ErrorResponse, Reason, Result};
 use crate::inbox::{Inbox, Sender};
 use crate::io_thread::{receive_until, task_panicked};
-use crate::line::{Expects, Line, Message, News, Ticket};
 use crate::record::Event;
-use crate::requests::{read_nothing, Requests};
 use crate::wire::zmtp::Failure;
-use crate::wire::{encode, unexpected, Answer, Arguments, Fields, Head};
+use crate::wire::{encode, unexpected_response, Arguments, Fields, Header, Response};
 
 /// The flow-control window: how many bytes the node may send ahead of the consumer.
-const CREDIT: u64 = 1 << 20;
+const CREDIT_BYTES: u64 = 1 << 20;
 /// Progress marks are dropped once this many messages are queued, which bounds the memory of an unread watch.
-const MARKS_MAX: u64 = 100;
+const QUEUED_MARKS_MAX: u64 = 100;
 /// The interval between progress requests. They also keep the watch alive on the node.
-const PROBE: Duration = Duration::from_secs(5);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 /// The interval between progress requests while the application is waiting for a revision.
-pub(crate) const HURRY: Duration = Duration::from_millis(20);
+pub(crate) const URGENT_PROGRESS_INTERVAL: Duration = Duration::from_millis(20);
 /// The watch fails over if a progress request gets no response within this time.
-const SILENCE: Duration = Duration::from_secs(3);
+const PROGRESS_TIMEOUT: Duration = Duration::from_secs(3);
 /// The initial delay before trying the next endpoint. It doubles until a node responds.
-const RESUME_MIN: Duration = Duration::from_millis(20);
-const RESUME_MAX: Duration = Duration::from_secs(1);
+const BACKOFF_MIN: Duration = Duration::from_millis(20);
+const BACKOFF_MAX: Duration = Duration::from_secs(1);
 /// The number of events to process before yielding to other tasks.
-pub(crate) const AT_ONCE: usize = 500;
+pub(crate) const EVENTS_PER_YIELD: usize = 500;
 /// The maximum connect timeout.
-const CONNECT_MAX: Duration = Duration::from_secs(1);
+const CONNECT_TIMEOUT_MAX: Duration = Duration::from_secs(1);
 
 /// A request to create a [`Watch`]. Created by [`Client::watch`]; awaiting it starts the watch.
 #[derive(Clone, Debug)]
 #[must_use = "the watch does not start unless you `.await` this request"]
 #[allow(clippy::struct_excessive_bools)] // the options are independent
-pub struct Watching<'a> {
+pub struct WatchRequest<'a> {
     client: &'a Client,
     prefixes: Vec<String>,
     from: Option<u64>,
@@ -82,8 +82,8 @@ impl Client {
     /// # Errors
     /// The request returns [`Reason::InvalidArgument`] for invalid options, or another [`Error`] if it cannot determine
     /// the start revision or the cluster. Later errors are delivered through the [`Watch`].
-    pub fn watch<'a>(&'a self, prefix: &str) -> Watching<'a> {
-        Watching {
+    pub fn watch<'a>(&'a self, prefix: &str) -> WatchRequest<'a> {
+        WatchRequest {
             client: self,
             prefixes: vec![prefix.to_owned()],
             from: None,
@@ -97,51 +97,51 @@ impl Client {
     }
 }
 
-impl<'a> Watching<'a> {
+impl<'a> WatchRequest<'a> {
     /// Adds another prefix to the watch.
-    pub fn and(mut self, prefix: &str) -> Watching<'a> {
+    pub fn and(mut self, prefix: &str) -> WatchRequest<'a> {
         self.prefixes.push(prefix.to_owned());
         self
     }
 
     /// Starts the watch at `revision`, inclusive. The revision must be at least 1.
-    pub fn from(mut self, revision: u64) -> Watching<'a> {
+    pub fn from(mut self, revision: u64) -> WatchRequest<'a> {
         self.from = Some(revision);
         self
     }
 
     /// Specifies the cluster that the start revision belongs to.
-    pub(crate) fn in_cluster(mut self, cluster_id: u64) -> Watching<'a> {
+    pub(crate) fn in_cluster(mut self, cluster_id: u64) -> WatchRequest<'a> {
         self.cluster_id = cluster_id;
         self
     }
 
     /// Includes the key's previous record in each event, as [`Event::previous`].
-    pub fn with_previous(mut self) -> Watching<'a> {
+    pub fn with_previous(mut self) -> WatchRequest<'a> {
         self.previous = true;
         self
     }
 
     /// Omits the values from the events.
-    pub fn keys_only(mut self) -> Watching<'a> {
+    pub fn keys_only(mut self) -> WatchRequest<'a> {
         self.keys_only = true;
         self
     }
 
     /// Delivers only put events.
-    pub fn puts_only(mut self) -> Watching<'a> {
+    pub fn puts_only(mut self) -> WatchRequest<'a> {
         self.deletes = false;
         self
     }
 
     /// Delivers only delete events.
-    pub fn deletes_only(mut self) -> Watching<'a> {
+    pub fn deletes_only(mut self) -> WatchRequest<'a> {
         self.puts = false;
         self
     }
 
     /// Coalesces events while the consumer lags, delivering only the latest change of each key.
-    pub fn latest(mut self) -> Watching<'a> {
+    pub fn latest(mut self) -> WatchRequest<'a> {
         self.latest = true;
         self
     }
@@ -162,7 +162,7 @@ impl<'a> Watching<'a> {
     }
 }
 
-impl<'a> IntoFuture for Watching<'a> {
+impl<'a> IntoFuture for WatchRequest<'a> {
     type Output = Result<Watch>;
     type IntoFuture = Pin<Box<dyn Future<Output = Result<Watch>> + Send + 'a>>;
 
@@ -181,7 +181,7 @@ impl<'a> IntoFuture for Watching<'a> {
 
 /// Determines the start revision and the cluster, and spawns the watch's task.
 async fn start_watch(
-    requests: Arc<Requests>,
+    dispatcher: Arc<Dispatcher>,
     arguments: Arguments,
     from: Option<u64>,
     cluster_id: u64,
@@ -189,45 +189,47 @@ async fn start_watch(
     let (from, cluster_id) = match from {
         Some(0) => return Err(Error::invalid("the start revision of a watch must be at least 1")),
         Some(from) => {
-            requests.find_cluster(Instant::now() + requests.timeout).await?;
+            dispatcher.discover_cluster(Instant::now() + dispatcher.timeout).await?;
             (from, cluster_id)
         }
         // Pin the start revision. Otherwise a disconnect before the first event would lose events.
         None => {
-            let reply = requests.execute(requests.request("range", read_nothing())).await?;
+            let reply = dispatcher
+                .execute(dispatcher.request("range", empty_range_arguments()))
+                .await?;
             (reply.revision + 1, reply.cluster_id)
         }
     };
     let cluster_id = if cluster_id == 0 {
-        requests.session.cluster_id()
+        dispatcher.session.cluster_id()
     } else {
         cluster_id
     };
-    let (changes, arriving) = unbounded_channel();
+    let (changes, receiver) = unbounded_channel();
     let shared = Arc::new(Shared::default());
-    let following = Following {
+    let task = WatchTask {
         arguments,
         position: Position {
-            next: from,
+            next_revision: from,
             partial: Vec::new(),
         },
         cluster_id,
-        requests,
+        dispatcher,
         shared: shared.clone(),
         changes,
-        is_served: true,
-        losses: 0,
-        patience: CONNECT,
+        has_node: true,
+        failover_count: 0,
+        connect_timeout: CONNECT_TIMEOUT,
     };
-    tokio::spawn(following.run());
+    tokio::spawn(task.run());
     Ok(Watch {
-        arriving,
+        receiver,
         shared,
         events: VecDeque::new(),
-        taken: from - 1,
+        received_revision: from - 1,
         revision: from - 1,
-        is_served: false,
-        has_ended: false,
+        has_node: false,
+        is_closed: false,
     })
 }
 
@@ -235,22 +237,22 @@ async fn start_watch(
 #[derive(Debug, Default)]
 struct Shared {
     /// The number of bytes that the application has not consumed yet.
-    untaken: AtomicU64,
+    unconsumed_bytes: AtomicU64,
     /// The number of messages that the application has not consumed yet.
-    waiting: AtomicU64,
+    queued_messages: AtomicU64,
     /// Whether the application is waiting for a revision.
-    hurries: AtomicBool,
-    woken: Notify,
+    is_progress_urgent: AtomicBool,
+    wakeup: Notify,
 }
 
 /// A message from the background task: the events of zero or more complete revisions, up to `revision`.
 #[derive(Debug)]
-struct Changes {
+struct Batch {
     events: Vec<Event>,
     revision: u64,
     size: u64,
     /// Whether a node is currently serving the watch.
-    is_served: bool,
+    has_node: bool,
 }
 
 /// A `Stream` of events in revision order. Created by [`Client::watch`].
@@ -262,14 +264,14 @@ struct Changes {
 /// a new watch after the revision of that listing.
 #[derive(Debug)]
 pub struct Watch {
-    arriving: UnboundedReceiver<Result<Changes>>,
+    receiver: UnboundedReceiver<Result<Batch>>,
     shared: Arc<Shared>,
     events: VecDeque<Event>,
     /// The revision of the last message received from the background task.
-    taken: u64,
+    received_revision: u64,
     revision: u64,
-    is_served: bool,
-    has_ended: bool,
+    has_node: bool,
+    is_closed: bool,
 }
 
 impl Watch {
@@ -303,24 +305,24 @@ impl Watch {
 
     fn poll_changes(&mut self, context: &mut Context<'_>) -> Poll<Option<Result<Vec<Event>>>> {
         if self.events.is_empty() {
-            let changes = match ready!(self.arriving.poll_recv(context)) {
+            let changes = match ready!(self.receiver.poll_recv(context)) {
                 Some(Ok(changes)) => changes,
-                _ if self.has_ended => return Poll::Ready(None),
+                _ if self.is_closed => return Poll::Ready(None),
                 other => {
-                    self.has_ended = true;
-                    let lost = || task_panicked("watch");
-                    return Poll::Ready(Some(Err(other.and_then(Result::err).unwrap_or_else(lost))));
+                    self.is_closed = true;
+                    let panic_error = || task_panicked("watch");
+                    return Poll::Ready(Some(Err(other.and_then(Result::err).unwrap_or_else(panic_error))));
                 }
             };
-            (self.taken, self.is_served) = (changes.revision, changes.is_served);
+            (self.received_revision, self.has_node) = (changes.revision, changes.has_node);
             self.events = changes.events.into();
-            self.shared.waiting.fetch_sub(1, Ordering::Relaxed);
-            let before = self.shared.untaken.fetch_sub(changes.size, Ordering::Relaxed);
-            if before >= CREDIT / 2 && before - changes.size < CREDIT / 2 {
-                self.shared.woken.notify_one();
+            self.shared.queued_messages.fetch_sub(1, Ordering::Relaxed);
+            let previous_bytes = self.shared.unconsumed_bytes.fetch_sub(changes.size, Ordering::Relaxed);
+            if previous_bytes >= CREDIT_BYTES / 2 && previous_bytes - changes.size < CREDIT_BYTES / 2 {
+                self.shared.wakeup.notify_one();
             }
         }
-        self.revision = self.taken;
+        self.revision = self.received_revision;
         Poll::Ready(Some(Ok(std::mem::take(&mut self.events).into())))
     }
 
@@ -331,14 +333,14 @@ impl Watch {
     }
 
     /// Whether a node was serving the watch as of the last message.
-    pub(crate) fn is_served(&self) -> bool {
-        self.is_served
+    pub(crate) fn has_node(&self) -> bool {
+        self.has_node
     }
 
     /// Requests a progress mark soon. The mark is delivered through `changes`.
-    pub(crate) fn hurry(&self) {
-        self.shared.hurries.store(true, Ordering::Relaxed);
-        self.shared.woken.notify_one();
+    pub(crate) fn request_progress(&self) {
+        self.shared.is_progress_urgent.store(true, Ordering::Relaxed);
+        self.shared.wakeup.notify_one();
     }
 }
 
@@ -361,8 +363,8 @@ impl Stream for Watch {
         }
         let event = self.events.pop_front();
         self.revision = match self.events.front() {
-            Some(next) => next.record.mod_revision - 1,
-            None => self.taken,
+            Some(next_event) => next_event.record.mod_revision - 1,
+            None => self.received_revision,
         };
         Poll::Ready(event.map(Ok))
     }
@@ -370,337 +372,371 @@ impl Stream for Watch {
 
 // ---------------------------------------------------------------- background task
 
-/// The position of a watch. All revisions before `next` have been received completely.
+/// The position of a watch. All revisions before `next_revision` have been received completely.
 #[derive(Debug)]
 struct Position {
-    next: u64,
-    /// The events of revision `next` received so far, if that revision is incomplete.
+    next_revision: u64,
+    /// The events of revision `next_revision` received so far, if that revision is incomplete.
     partial: Vec<Event>,
 }
 
 impl Position {
-    /// Accepts events up to revision `last`, which continues in the next frame if `more` is set. Returns the events of
-    /// the complete revisions.
-    fn take(&mut self, arrived: Vec<Event>, last: u64, more: bool) -> Vec<Event> {
-        if last < self.next {
+    /// Accepts events up to revision `last_revision`, which continues in the next frame if `has_more` is set. Returns
+    /// the events of the complete revisions.
+    fn advance(&mut self, received: Vec<Event>, last_revision: u64, has_more: bool) -> Vec<Event> {
+        if last_revision < self.next_revision {
             // A progress mark can arrive between the frames of a large revision.
             return Vec::new();
         }
         let mut events = std::mem::take(&mut self.partial);
         events.extend(
-            arrived
+            received
                 .into_iter()
-                .filter(|event| event.record.mod_revision >= self.next),
+                .filter(|event| event.record.mod_revision >= self.next_revision),
         );
-        if !more {
-            self.next = last + 1;
+        if !has_more {
+            self.next_revision = last_revision + 1;
             return events;
         }
-        self.next = last;
+        self.next_revision = last_revision;
         // Usually all the events belong to one large revision.
-        self.partial = match events.partition_point(|event| event.record.mod_revision < last) {
+        self.partial = match events.partition_point(|event| event.record.mod_revision < last_revision) {
             0 => std::mem::take(&mut events),
-            whole => events.split_off(whole),
+            complete_count => events.split_off(complete_count),
         };
         events
     }
 }
 
-struct Following {
-    requests: Arc<Requests>,
+struct WatchTask {
+    dispatcher: Arc<Dispatcher>,
     arguments: Arguments,
     position: Position,
     cluster_id: u64,
     shared: Arc<Shared>,
-    changes: UnboundedSender<Result<Changes>>,
+    changes: UnboundedSender<Result<Batch>>,
     /// Whether a node is serving the watch, as last reported to the application.
-    is_served: bool,
+    has_node: bool,
     /// The number of failovers since the last response from a node of the watch's cluster.
-    losses: usize,
+    failover_count: usize,
     /// The timeout for the next connection attempt.
-    patience: Duration,
+    connect_timeout: Duration,
 }
 
 /// The reason why a watch leaves a node.
-enum End {
+enum Disconnect {
     /// A transient failure. The watch resumes on the next endpoint.
     Lost,
     /// Authentication failed.
-    Refused(String),
+    AuthFailed(String),
     /// The node belongs to another cluster.
-    Strayed(u64),
+    WrongCluster(u64),
     Failed(Error),
     /// The application dropped the watch.
     Dropped,
 }
 
-impl Following {
+impl WatchTask {
     async fn run(mut self) {
-        let (mut place, mut pause) = (self.requests.endpoints.place(), RESUME_MIN);
+        let (mut endpoint_index, mut backoff) = (self.dispatcher.endpoints.preferred_index(), BACKOFF_MIN);
         // The number of consecutive authentication failures.
-        let mut refusals = 0;
+        let mut auth_failures = 0;
         loop {
-            let names = self.requests.endpoints.names();
-            let end = self.follow(&names[place % names.len()]).await;
-            place += 1;
-            if self.losses == 0 {
-                (pause, refusals) = (RESUME_MIN, 0);
+            let names = self.dispatcher.endpoints.names();
+            let disconnect = self.run_on_node(&names[endpoint_index % names.len()]).await;
+            endpoint_index += 1;
+            if self.failover_count == 0 {
+                (backoff, auth_failures) = (BACKOFF_MIN, 0);
             }
-            self.losses += 1;
-            if self.is_served {
-                self.is_served = false;
-                let _ = self.tell(Vec::new(), 0);
+            self.failover_count += 1;
+            if self.has_node {
+                self.has_node = false;
+                let _ = self.deliver(Vec::new(), 0);
             }
-            let error = match end {
-                End::Dropped => return,
-                End::Failed(error) => Some(error),
-                End::Lost => None,
-                End::Refused(why) => {
-                    refusals += 1;
-                    let is_final = refusals >= REFUSALS_MAX as usize * names.len();
-                    is_final.then_some(Error::Rejected(Reason::Unauthenticated, why))
+            let error = match disconnect {
+                Disconnect::Dropped => return,
+                Disconnect::Failed(error) => Some(error),
+                Disconnect::Lost => None,
+                Disconnect::AuthFailed(cause) => {
+                    auth_failures += 1;
+                    let is_final = auth_failures >= AUTH_FAILURES_MAX as usize * names.len();
+                    is_final.then_some(Error::Rejected(Reason::Unauthenticated, cause))
                 }
-                End::Strayed(other) => self.strayed(other, names.len()),
+                Disconnect::WrongCluster(other) => self.check_cluster_change(other, names.len()),
             };
             if let Some(error) = error {
                 let _ = self.changes.send(Err(error));
                 return;
             }
             tokio::select! {
-                () = tokio::time::sleep(pause) => {}
+                () = tokio::time::sleep(backoff) => {}
                 () = self.changes.closed() => return,
             }
-            pause = RESUME_MAX.min(2 * pause);
+            backoff = BACKOFF_MAX.min(2 * backoff);
         }
     }
 
     /// Returns an error if no endpoint belongs to the watch's cluster any longer.
-    fn strayed(&self, other: u64, endpoints: usize) -> Option<Error> {
-        let own = self.cluster_id;
-        let has_changed = ![0, own].contains(&self.requests.session.cluster_id());
-        (self.losses > endpoints || has_changed).then(|| {
+    fn check_cluster_change(&self, other_cluster_id: u64, endpoint_count: usize) -> Option<Error> {
+        let own_cluster_id = self.cluster_id;
+        let has_switched_cluster = ![0, own_cluster_id].contains(&self.dispatcher.session.cluster_id());
+        (self.failover_count > endpoint_count || has_switched_cluster).then(|| {
             // A node of the old cluster may still serve reads, so make the next request repeat cluster discovery.
-            self.requests.endpoints.set_checked(false);
-            let text = format!(
-                "cannot resume the watch: the cluster ID changed from {own} to {other}; list the keys and watch again"
+            self.dispatcher.endpoints.set_cluster_known(false);
+            let message = format!(
+                "cannot resume the watch: the cluster ID changed from {own_cluster_id} to {other_cluster_id}; list \
+                 the keys and watch again"
             );
-            Error::Rejected(Reason::ClusterIdMismatch, text)
+            Error::Rejected(Reason::ClusterIdMismatch, message)
         })
     }
 
     /// Runs the watch on one node until it fails there.
-    async fn follow(&mut self, endpoint: &Arc<str>) -> End {
-        let mut arriving = Inbox::new();
-        let mut node = Node {
-            line: self.requests.line(endpoint),
-            id: self.requests.session.request_id(),
-            control: self.requests.session.request_id(),
-            news: arriving.sender(),
-            credit: signed(CREDIT.saturating_sub(self.shared.untaken.load(Ordering::Relaxed))),
+    async fn run_on_node(&mut self, endpoint: &Arc<str>) -> Disconnect {
+        let mut inbox = Inbox::new();
+        let mut node = NodeWatch {
+            connection: self.dispatcher.connection(endpoint),
+            id: self.dispatcher.session.request_id(),
+            control_id: self.dispatcher.session.request_id(),
+            notifier: inbox.sender(),
+            credit: to_i64(CREDIT_BYTES.saturating_sub(self.shared.unconsumed_bytes.load(Ordering::Relaxed))),
         };
         self.position.partial.clear();
-        self.arguments[1] = self.position.next.into();
+        self.arguments[1] = self.position.next_revision.into();
         self.arguments[2] = node.credit.into();
-        let ticket = Ticket::default();
-        let watch = body("watch", node.id, &self.arguments);
-        if !node.send(node.id, watch, Expects::Stream, &ticket) || !node.probe(Expects::Stream) {
-            return End::Lost;
+        let token = SendToken::default();
+        let watch = encode_request("watch", node.id, &self.arguments);
+        if !node.send(node.id, watch, ExpectedResponses::Stream, &token)
+            || !node.request_progress(ExpectedResponses::Stream)
+        {
+            return Disconnect::Lost;
         }
         // Wait for the connection.
-        match receive_until(Instant::now() + self.patience, arriving.receive()).await {
-            Some(News::Lost(_, failure)) => {
+        match receive_until(Instant::now() + self.connect_timeout, inbox.receive()).await {
+            Some(Notification::Lost(_, failure)) => {
                 return match failure {
-                    Failure::Refused(why) => End::Refused(why),
-                    Failure::Lost(_) => End::Lost,
+                    Failure::AuthFailed(cause) => Disconnect::AuthFailed(cause),
+                    Failure::Lost(_) => Disconnect::Lost,
                 }
             }
-            Some(_) => self.patience = CONNECT,
+            Some(_) => self.connect_timeout = CONNECT_TIMEOUT,
             // The request is waiting in the send queue.
-            None if node.line.is_connected() => {}
+            None if node.connection.is_connected() => {}
             None => {
                 // The node or DNS may have high latency.
-                self.patience = CONNECT_MAX.min(2 * self.patience);
-                if ticket.take() {
-                    return End::Lost;
+                self.connect_timeout = CONNECT_TIMEOUT_MAX.min(2 * self.connect_timeout);
+                if token.claim() {
+                    return Disconnect::Lost;
                 }
             }
         }
-        let end = self.receive_all(&mut node, &mut arriving).await;
+        let disconnect = self.receive_all(&mut node, &mut inbox).await;
         // Cancel the watch explicitly, because the connection may outlive it.
-        let cancel = body("watch_cancel", node.control, &[node.id.into()]);
-        node.send(node.control, cancel, Expects::Nothing, &Ticket::default());
-        end
+        let cancel = encode_request("watch_cancel", node.control_id, &[node.id.into()]);
+        node.send(
+            node.control_id,
+            cancel,
+            ExpectedResponses::Nothing,
+            &SendToken::default(),
+        );
+        disconnect
     }
 
-    async fn receive_all(&mut self, node: &mut Node, arriving: &mut Inbox<News>) -> End {
-        let mut asked_at = Instant::now();
+    async fn receive_all(&mut self, node: &mut NodeWatch, inbox: &mut Inbox<Notification>) -> Disconnect {
+        let mut requested_at = Instant::now();
         // When the oldest request without a response was sent.
-        let mut silent_since = Some(asked_at);
+        let mut silent_since = Some(requested_at);
         loop {
-            if self.due(node) >= signed(CREDIT / 2) && !self.give_credit(node) {
-                return End::Lost;
+            if self.available_credit(node) >= to_i64(CREDIT_BYTES / 2) && !self.grant_credit(node) {
+                return Disconnect::Lost;
             }
-            let hurries = self.shared.hurries.load(Ordering::Relaxed);
-            let ask_at = asked_at + if hurries { HURRY } else { PROBE };
+            let is_progress_urgent = self.shared.is_progress_urgent.load(Ordering::Relaxed);
+            let next_request_at = requested_at
+                + if is_progress_urgent {
+                    URGENT_PROGRESS_INTERVAL
+                } else {
+                    PROGRESS_INTERVAL
+                };
             tokio::select! {
                 // After a process pause, check for a pending response before checking the timeout.
                 biased;
-                () = self.changes.closed() => return End::Dropped,
-                arrived = arriving.receive() => {
-                    let answer = match arrived {
-                        News::Answer(answer) => answer,
-                        News::Sent(_) => continue,
-                        News::Lost(..) => return End::Lost,
+                () = self.changes.closed() => return Disconnect::Dropped,
+                notification = inbox.receive() => {
+                    let response = match notification {
+                        Notification::Response(response) => response,
+                        Notification::Sent(_) => continue,
+                        Notification::Lost(..) => return Disconnect::Lost,
                     };
-                    if let Err(end) = self.receive(node, answer).await {
-                        return end;
+                    if let Err(disconnect) = self.receive(node, response).await {
+                        return disconnect;
                     }
                     silent_since = None;
                 }
-                () = self.shared.woken.notified() => {}
-                () = sleep_until(ask_at) => {
-                    self.shared.hurries.store(false, Ordering::Relaxed);
-                    asked_at = Instant::now();
-                    silent_since = silent_since.or(Some(asked_at));
-                    if !self.give_credit(node) || !node.probe(Expects::Nothing) {
-                        return End::Lost;
+                () = self.shared.wakeup.notified() => {}
+                () = sleep_until(next_request_at) => {
+                    self.shared.is_progress_urgent.store(false, Ordering::Relaxed);
+                    requested_at = Instant::now();
+                    silent_since = silent_since.or(Some(requested_at));
+                    if !self.grant_credit(node) || !node.request_progress(ExpectedResponses::Nothing) {
+                        return Disconnect::Lost;
                     }
-                    self.look_for_members();
+                    self.maybe_discover_members();
                 }
-                () = sleep_until(silent_since.unwrap_or(ask_at) + SILENCE) => return End::Lost,
+                () = sleep_until(silent_since.unwrap_or(next_request_at) + PROGRESS_TIMEOUT) => return Disconnect::Lost,
             }
         }
     }
 
     /// Refreshes the member list. A client that only watches needs this too, because all its nodes may be replaced.
-    fn look_for_members(&self) {
-        if self.requests.endpoints.is_time_to_look(Instant::now()) {
-            let requests = self.requests.clone();
-            tokio::spawn(async move { requests.find_members(requests.timeout).await });
+    fn maybe_discover_members(&self) {
+        if self.dispatcher.endpoints.should_discover_members(Instant::now()) {
+            let dispatcher = self.dispatcher.clone();
+            tokio::spawn(async move { dispatcher.discover_members(dispatcher.timeout).await });
         }
     }
 
     /// The credit that can be granted to the node now, in bytes.
-    fn due(&self, node: &Node) -> i64 {
-        signed(CREDIT) - signed(self.shared.untaken.load(Ordering::Relaxed)) - node.credit
+    fn available_credit(&self, node: &NodeWatch) -> i64 {
+        to_i64(CREDIT_BYTES) - to_i64(self.shared.unconsumed_bytes.load(Ordering::Relaxed)) - node.credit
     }
 
-    fn give_credit(&self, node: &mut Node) -> bool {
-        let credit = self.due(node).max(0);
+    fn grant_credit(&self, node: &mut NodeWatch) -> bool {
+        let credit = self.available_credit(node).max(0);
         node.credit += credit;
         let arguments = [node.id.into(), credit.into()];
         node.send(
-            node.control,
-            body("watch_credit", node.control, &arguments),
-            Expects::Nothing,
-            &Ticket::default(),
+            node.control_id,
+            encode_request("watch_credit", node.control_id, &arguments),
+            ExpectedResponses::Nothing,
+            &SendToken::default(),
         )
     }
 
-    async fn receive(&mut self, node: &mut Node, answer: Answer) -> std::result::Result<(), End> {
-        if ![0, answer.cluster_id].contains(&self.cluster_id) {
-            return Err(End::Strayed(answer.cluster_id));
+    async fn receive(&mut self, node: &mut NodeWatch, response: Response) -> std::result::Result<(), Disconnect> {
+        if ![0, response.cluster_id].contains(&self.cluster_id) {
+            return Err(Disconnect::WrongCluster(response.cluster_id));
         }
-        let mut frame = match answer.result {
+        let mut frame = match response.result {
             Ok(frame) => frame,
-            Err(refusal) => return Err(self.refused(answer.id == node.id, refusal)),
+            Err(error_response) => return Err(self.on_error_response(response.id == node.id, error_response)),
         };
-        self.cluster_id = answer.cluster_id;
-        (self.is_served, self.losses) = (true, 0);
-        let (events, last, size) = self.take(&mut frame, answer.size as u64).await.map_err(End::Failed)?;
-        self.requests.session.observe(answer.cluster_id, last);
-        node.credit -= signed(size);
+        self.cluster_id = response.cluster_id;
+        (self.has_node, self.failover_count) = (true, 0);
+        let (events, last_revision, size) = self
+            .decode_frame(&mut frame, response.size as u64)
+            .await
+            .map_err(Disconnect::Failed)?;
+        self.dispatcher.session.observe(response.cluster_id, last_revision);
+        node.credit -= to_i64(size);
         // The application cannot consume a partial revision. Withholding its credit would block the remaining frames.
-        let taken = if events.is_empty() { 0 } else { size };
-        self.tell(events, taken)
+        let unconsumed_size = if events.is_empty() { 0 } else { size };
+        self.deliver(events, unconsumed_size)
     }
 
     /// Decodes a frame. Returns the events of complete revisions, the frame's last revision, and the credit it used.
-    async fn take(&mut self, frame: &mut Fields, size: u64) -> Result<(Vec<Event>, u64, u64)> {
-        if frame.number()? != 0 {
-            let last = frame.number()?;
-            return Ok((self.position.take(Vec::new(), last, false), last, 0));
+    async fn decode_frame(&mut self, frame: &mut Fields, size: u64) -> Result<(Vec<Event>, u64, u64)> {
+        if frame.read_u64()? != 0 {
+            let last_revision = frame.read_u64()?;
+            return Ok((
+                self.position.advance(Vec::new(), last_revision, false),
+                last_revision,
+                0,
+            ));
         }
-        let (mut rows, mut events) = (frame.fields()?.ok_or_else(unexpected)?, Vec::new());
-        while let Some(row) = rows.fields()? {
+        let (mut rows, mut events) = (frame.read_array()?.ok_or_else(unexpected_response)?, Vec::new());
+        while let Some(row) = rows.read_array()? {
             events.push(Event::read(row)?);
-            if events.len() % AT_ONCE == 0 {
+            if events.len() % EVENTS_PER_YIELD == 0 {
                 tokio::task::yield_now().await;
             }
         }
-        let (last, more) = (frame.number()?, frame.flag()?);
-        Ok((self.position.take(events, last, more), last, size))
+        let (last_revision, has_more) = (frame.read_u64()?, frame.read_bool()?);
+        Ok((
+            self.position.advance(events, last_revision, has_more),
+            last_revision,
+            size,
+        ))
     }
 
     /// Passes events to the application. `size` is the credit that is freed when it consumes them.
-    fn tell(&self, events: Vec<Event>, size: u64) -> std::result::Result<(), End> {
-        if events.is_empty() && self.is_served && self.shared.waiting.load(Ordering::Relaxed) >= MARKS_MAX {
+    fn deliver(&self, events: Vec<Event>, size: u64) -> std::result::Result<(), Disconnect> {
+        if events.is_empty() && self.has_node && self.shared.queued_messages.load(Ordering::Relaxed) >= QUEUED_MARKS_MAX
+        {
             return Ok(());
         }
-        self.shared.waiting.fetch_add(1, Ordering::Relaxed);
-        self.shared.untaken.fetch_add(size, Ordering::Relaxed);
-        let changes = Changes {
+        self.shared.queued_messages.fetch_add(1, Ordering::Relaxed);
+        self.shared.unconsumed_bytes.fetch_add(size, Ordering::Relaxed);
+        let changes = Batch {
             events,
-            revision: self.position.next - 1,
+            revision: self.position.next_revision - 1,
             size,
-            is_served: self.is_served,
+            has_node: self.has_node,
         };
-        self.changes.send(Ok(changes)).map_err(|_| End::Dropped)
+        self.changes.send(Ok(changes)).map_err(|_| Disconnect::Dropped)
     }
 
-    /// Handles an error response. `is_of_watch` is false if the error is for a control request, which happens when the
+    /// Handles an error response. `is_for_watch` is false if the error is for a control request, which happens when the
     /// node has dropped the watch.
-    fn refused(&self, is_of_watch: bool, refusal: Refusal) -> End {
-        let may_differ = refusal.is_of_one_node() && self.losses + 1 < self.requests.endpoints.count();
-        let may_pass = may_differ || refusal.may_pass();
-        let error = refusal.into_error();
-        if !is_of_watch || may_pass || matches!(error, Error::Fatal(_)) {
-            End::Lost
+    fn on_error_response(&self, is_for_watch: bool, error_response: ErrorResponse) -> Disconnect {
+        let is_node_local =
+            error_response.is_node_local() && self.failover_count + 1 < self.dispatcher.endpoints.count();
+        let is_transient = is_node_local || error_response.is_transient();
+        let error = error_response.into_error();
+        if !is_for_watch || is_transient || matches!(error, Error::Fatal(_)) {
+            Disconnect::Lost
         } else {
-            End::Failed(error)
+            Disconnect::Failed(error)
         }
     }
 }
 
-fn signed(bytes: u64) -> i64 {
+fn to_i64(bytes: u64) -> i64 {
     i64::try_from(bytes).unwrap_or(i64::MAX)
 }
 
-/// A watch on one node. All its control requests use the request ID `control`.
-struct Node {
-    line: Line,
+/// A watch on one node. All its control requests use the request ID `control_id`.
+struct NodeWatch {
+    connection: Connection,
     id: u64,
-    control: u64,
-    news: Sender<News>,
+    control_id: u64,
+    notifier: Sender<Notification>,
     /// The node's remaining credit, in bytes.
     credit: i64,
 }
 
-impl Node {
-    fn send(&self, id: u64, body: Vec<u8>, expects: Expects, ticket: &Ticket) -> bool {
-        self.line.send(Message {
+impl NodeWatch {
+    fn send(&self, id: u64, body: Vec<u8>, expected_responses: ExpectedResponses, token: &SendToken) -> bool {
+        self.connection.send(Message {
             id,
             body,
-            expects,
-            ticket: ticket.clone(),
-            news: self.news.clone(),
+            expected_responses,
+            token: token.clone(),
+            notifier: self.notifier.clone(),
         })
     }
 
     /// Requests a progress mark.
-    fn probe(&self, expects: Expects) -> bool {
+    fn request_progress(&self, expected_responses: ExpectedResponses) -> bool {
         self.send(
-            self.control,
-            body("watch_progress", self.control, &[self.id.into()]),
-            expects,
-            &Ticket::default(),
+            self.control_id,
+            encode_request("watch_progress", self.control_id, &[self.id.into()]),
+            expected_responses,
+            &SendToken::default(),
         )
     }
 }
 
-fn body(op: &str, id: u64, arguments: &[Value]) -> Vec<u8> {
+fn encode_request(op: &str, id: u64, arguments: &[Value]) -> Vec<u8> {
     let mut body = Vec::new();
-    encode(&mut body, op, &Head { id, ..Head::default() }, arguments);
+    encode(
+        &mut body,
+        op,
+        &Header {
+            id,
+            ..Header::default()
+        },
+        arguments,
+    );
     body
 }
 

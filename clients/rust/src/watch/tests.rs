@@ -8,12 +8,12 @@ use crate::session::random;
 use crate::wire::zmtp::tests::{accept, listen};
 use crate::wire::zmtp::{Reader, Writer};
 
-const LIMIT: Duration = Duration::from_secs(10);
-const CLUSTER: u64 = 9;
+const WAIT_LIMIT: Duration = Duration::from_secs(10);
+const CLUSTER_ID: u64 = 9;
 
 /// A request as received by the fake node.
 #[derive(Debug)]
-pub struct Asked {
+pub struct ReceivedRequest {
     pub op: String,
     pub id: u64,
     pub consistency: Option<String>,
@@ -22,20 +22,20 @@ pub struct Asked {
 
 /// A scripted node at the other end of a client's connection.
 pub struct FakeNode {
-    port: TcpListener,
+    listener: TcpListener,
     pub endpoint: String,
     connection: Option<(Writer, Reader)>,
-    asked: VecDeque<Asked>,
+    received: VecDeque<ReceivedRequest>,
 }
 
 impl FakeNode {
     pub async fn start() -> FakeNode {
-        let (port, endpoint) = listen().await;
+        let (listener, endpoint) = listen().await;
         FakeNode {
-            port,
+            listener,
             endpoint,
             connection: None,
-            asked: VecDeque::new(),
+            received: VecDeque::new(),
         }
     }
 
@@ -44,9 +44,9 @@ impl FakeNode {
     }
 
     /// Returns the next request for this operation, skipping all others.
-    pub async fn asked(&mut self, op: &str) -> Asked {
+    pub async fn expect_request(&mut self, op: &str) -> ReceivedRequest {
         loop {
-            let next = timeout(LIMIT, self.next()).await.expect(op);
+            let next = timeout(WAIT_LIMIT, self.next()).await.expect(op);
             if next.op == op {
                 return next;
             }
@@ -54,23 +54,23 @@ impl FakeNode {
     }
 
     /// The next request.
-    pub async fn next(&mut self) -> Asked {
-        while self.asked.is_empty() {
+    pub async fn next(&mut self) -> ReceivedRequest {
+        while self.received.is_empty() {
             let Some((_, reader)) = &mut self.connection else {
-                self.connection = Some(accept(&self.port).await);
+                self.connection = Some(accept(&self.listener).await);
                 continue;
             };
             let Ok(frame) = reader.receive().await else {
                 self.connection = None;
                 continue;
             };
-            let mut rest = &*frame;
-            while !rest.is_empty() {
-                let Ok(Value::Array(mut fields)) = rmpv::decode::read_value(&mut rest) else {
-                    panic!("no request");
+            let mut remainder = &*frame;
+            while !remainder.is_empty() {
+                let Ok(Value::Array(mut fields)) = rmpv::decode::read_value(&mut remainder) else {
+                    panic!("the frame is not a request");
                 };
                 let arguments = fields.split_off(9);
-                self.asked.push_back(Asked {
+                self.received.push_back(ReceivedRequest {
                     op: fields[1].as_str().unwrap().to_owned(),
                     id: fields[2].as_u64().unwrap(),
                     consistency: fields[4].as_str().map(str::to_owned),
@@ -78,49 +78,49 @@ impl FakeNode {
                 });
             }
         }
-        self.asked.pop_front().unwrap()
+        self.received.pop_front().unwrap()
     }
 
-    pub async fn answer(&mut self, id: u64, result: Vec<Value>) {
+    pub async fn respond(&mut self, id: u64, result: Vec<Value>) {
         self.send(id, 0, result).await;
     }
 
     pub async fn send(&mut self, id: u64, status: u64, result: Vec<Value>) {
         let (writer, _) = self.connection.as_mut().unwrap();
-        writer.send(&encoded(id, status, &result)).await.unwrap();
+        writer.send(&encode_response(id, status, &result)).await.unwrap();
     }
 
-    pub async fn events(&mut self, watch: u64, events: Vec<Value>, last: u64, more: bool) {
-        let result = vec![0.into(), Value::Array(events), last.into(), more.into()];
-        self.answer(watch, result).await;
+    pub async fn send_events(&mut self, watch: u64, events: Vec<Value>, last_revision: u64, has_more: bool) {
+        let result = vec![0.into(), Value::Array(events), last_revision.into(), has_more.into()];
+        self.respond(watch, result).await;
     }
 
-    pub async fn mark(&mut self, watch: u64, revision: u64) {
-        self.answer(watch, vec![1.into(), revision.into()]).await;
+    pub async fn send_progress(&mut self, watch: u64, revision: u64) {
+        self.respond(watch, vec![1.into(), revision.into()]).await;
     }
 }
 
-fn encoded(id: u64, status: u64, result: &[Value]) -> Vec<u8> {
-    let head = [1, id, status, CLUSTER, 1, 1, 4].map(Value::from);
+fn encode_response(id: u64, status: u64, result: &[Value]) -> Vec<u8> {
+    let header = [1, id, status, CLUSTER_ID, 1, 1, 4].map(Value::from);
     let mut body = Vec::new();
-    rmpv::encode::write_value(&mut body, &Value::Array([&head[..], result].concat())).unwrap();
+    rmpv::encode::write_value(&mut body, &Value::Array([&header[..], result].concat())).unwrap();
     body
 }
 
 /// Counts how often other tasks are scheduled while `work` runs.
-pub async fn turns(work: impl Future) -> usize {
-    let mut turns = 0;
-    let others = async {
+pub async fn count_yields(work: impl Future) -> usize {
+    let mut yield_count = 0;
+    let other_task = async {
         loop {
             tokio::task::yield_now().await;
-            turns += 1;
+            yield_count += 1;
         }
     };
     tokio::select! {
         _ = work => {}
-        () = others => {}
+        () = other_task => {}
     }
-    turns
+    yield_count
 }
 
 pub fn put(key: &str, revision: u64, size: usize) -> Value {
@@ -131,9 +131,9 @@ pub fn put(key: &str, revision: u64, size: usize) -> Value {
 }
 
 /// The keys of the next events, and the revision after them.
-async fn taken(changes: &mut Watch) -> (Vec<String>, u64) {
+async fn next_keys(changes: &mut Watch) -> (Vec<String>, u64) {
     loop {
-        let events = timeout(LIMIT, changes.changes()).await.unwrap().unwrap().unwrap();
+        let events = timeout(WAIT_LIMIT, changes.changes()).await.unwrap().unwrap().unwrap();
         if !events.is_empty() {
             return (
                 events.into_iter().map(|event| event.record.key).collect(),
@@ -143,20 +143,20 @@ async fn taken(changes: &mut Watch) -> (Vec<String>, u64) {
     }
 }
 
-fn following(store: &Client) -> Following {
-    Following {
-        requests: store.0.clone(),
+fn watch_task(store: &Client) -> WatchTask {
+    WatchTask {
+        dispatcher: store.0.clone(),
         arguments: Vec::new(),
         position: Position {
-            next: 5,
+            next_revision: 5,
             partial: Vec::new(),
         },
-        cluster_id: CLUSTER,
+        cluster_id: CLUSTER_ID,
         shared: Arc::default(),
         changes: unbounded_channel().0,
-        is_served: true,
-        losses: 0,
-        patience: CONNECT,
+        has_node: true,
+        failover_count: 0,
+        connect_timeout: CONNECT_TIMEOUT,
     }
 }
 
@@ -165,58 +165,65 @@ fn keys(names: &[&str]) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn a_revision_comes_whole_whatever_comes_in_between() {
+async fn split_revision_is_delivered_complete_despite_progress_marks() {
     let mut node = FakeNode::start().await;
     let store = node.client();
     let mut changes = store.watch("/a").from(5).await.unwrap();
-    let watch = node.asked("watch").await.id;
-    node.mark(watch, 4).await;
-    node.events(watch, vec![put("/a1", 5, 1), put("/a2", 6, 1)], 6, true)
+    let watch = node.expect_request("watch").await.id;
+    node.send_progress(watch, 4).await;
+    node.send_events(watch, vec![put("/a1", 5, 1), put("/a2", 6, 1)], 6, true)
         .await;
-    node.mark(watch, 5).await;
-    node.events(watch, vec![put("/a3", 6, 1)], 6, true).await;
-    node.mark(watch, 5).await;
-    node.events(watch, vec![put("/a4", 6, 1), put("/a5", 7, 1)], 7, false)
+    node.send_progress(watch, 5).await;
+    node.send_events(watch, vec![put("/a3", 6, 1)], 6, true).await;
+    node.send_progress(watch, 5).await;
+    node.send_events(watch, vec![put("/a4", 6, 1), put("/a5", 7, 1)], 7, false)
         .await;
-    assert_eq!(taken(&mut changes).await, (keys(&["/a1"]), 5));
-    assert_eq!(taken(&mut changes).await, (keys(&["/a2", "/a3", "/a4", "/a5"]), 7));
+    assert_eq!(next_keys(&mut changes).await, (keys(&["/a1"]), 5));
+    assert_eq!(next_keys(&mut changes).await, (keys(&["/a2", "/a3", "/a4", "/a5"]), 7));
     // With `latest`, the rest of a revision may be superseded before it is sent.
-    node.events(watch, vec![put("/a6", 8, 1)], 8, true).await;
-    node.mark(watch, 9).await;
-    assert_eq!(taken(&mut changes).await, (keys(&["/a6"]), 9));
+    node.send_events(watch, vec![put("/a6", 8, 1)], 8, true).await;
+    node.send_progress(watch, 9).await;
+    assert_eq!(next_keys(&mut changes).await, (keys(&["/a6"]), 9));
 }
 
 /// Serves a watch with random frame sizes, interleaved progress marks and random disconnects.
-async fn serve_badly(mut node: FakeNode, history: Vec<(u64, String)>) {
-    let end = history.last().unwrap().0;
+async fn serve_with_faults(mut node: FakeNode, history: Vec<(u64, String)>) {
+    let final_revision = history.last().unwrap().0;
     loop {
-        let asked = node.asked("watch").await;
-        let from = asked.arguments[1].as_u64().unwrap();
-        let mut at = history.partition_point(|(revision, _)| *revision < from);
+        let request = node.expect_request("watch").await;
+        let from = request.arguments[1].as_u64().unwrap();
+        let mut offset = history.partition_point(|(revision, _)| *revision < from);
         while random(8) > 0 {
-            let next = history.get(at).map_or(end + 1, |(revision, _)| *revision);
+            let next_revision = history
+                .get(offset)
+                .map_or(final_revision + 1, |(revision, _)| *revision);
             if random(3) == 0 {
-                node.mark(asked.id, next - 1).await;
+                node.send_progress(request.id, next_revision - 1).await;
             }
-            let until = history.len().min(at + 1 + usize::try_from(random(6)).unwrap());
-            if at < until {
-                let last = history[until - 1].0;
-                let more = history.get(until).is_some_and(|(revision, _)| *revision == last);
-                let events = history[at..until].iter().map(|(revision, key)| put(key, *revision, 1));
-                node.events(asked.id, events.collect(), last, more).await;
-                at = until;
+            let end_offset = history.len().min(offset + 1 + usize::try_from(random(6)).unwrap());
+            if offset < end_offset {
+                let last_revision = history[end_offset - 1].0;
+                let has_more = history
+                    .get(end_offset)
+                    .is_some_and(|(revision, _)| *revision == last_revision);
+                let events = history[offset..end_offset]
+                    .iter()
+                    .map(|(revision, key)| put(key, *revision, 1));
+                node.send_events(request.id, events.collect(), last_revision, has_more)
+                    .await;
+                offset = end_offset;
             }
         }
         if random(2) == 0 {
             node.connection = None;
         } else {
-            node.send(asked.id, 13, vec!["full".into(), Value::Nil]).await;
+            node.send(request.id, 13, vec!["full".into(), Value::Nil]).await;
         }
     }
 }
 
 #[tokio::test]
-async fn every_event_comes_once_and_in_order_however_a_node_sends_them() {
+async fn events_arrive_once_and_in_order_under_random_faults() {
     // Revisions of 1 to 9 events, and some without any.
     let mut history = Vec::new();
     for revision in (5..105).filter(|_| random(4) > 0) {
@@ -224,132 +231,144 @@ async fn every_event_comes_once_and_in_order_however_a_node_sends_them() {
     }
     let node = FakeNode::start().await;
     let store = node.client();
-    let serving = tokio::spawn(serve_badly(node, history.clone()));
+    let server_task = tokio::spawn(serve_with_faults(node, history.clone()));
     let mut changes = store.watch("/a").from(5).await.unwrap();
-    let mut seen = Vec::new();
-    while seen.len() < history.len() {
-        let one_by_one = random(2) == 0;
-        let events = if one_by_one {
-            vec![timeout(LIMIT, changes.next()).await.unwrap().unwrap().unwrap()]
+    let mut delivered = Vec::new();
+    while delivered.len() < history.len() {
+        let reads_single_event = random(2) == 0;
+        let events = if reads_single_event {
+            vec![timeout(WAIT_LIMIT, changes.next()).await.unwrap().unwrap().unwrap()]
         } else {
-            timeout(LIMIT, changes.changes()).await.unwrap().unwrap().unwrap()
+            timeout(WAIT_LIMIT, changes.changes()).await.unwrap().unwrap().unwrap()
         };
-        seen.extend(
+        delivered.extend(
             events
                 .into_iter()
                 .map(|event| (event.record.mod_revision, event.record.key)),
         );
-        assert_eq!(seen, history[..seen.len()]);
+        assert_eq!(delivered, history[..delivered.len()]);
         // A new watch could continue from here, and would miss nothing.
-        let whole = history.partition_point(|(revision, _)| *revision <= changes.revision());
-        assert!(whole == seen.len() || (one_by_one && whole < seen.len()));
+        let complete_count = history.partition_point(|(revision, _)| *revision <= changes.revision());
+        assert!(complete_count == delivered.len() || (reads_single_event && complete_count < delivered.len()));
     }
-    serving.abort();
+    server_task.abort();
 }
 
 #[tokio::test]
-async fn a_watch_of_the_future_leaves_reads_alone() {
+async fn watch_from_a_future_revision_does_not_advance_the_session() {
     let mut node = FakeNode::start().await;
     let store = node.client();
     let mut changes = store.watch("/a").from(1_000).await.unwrap();
-    let watch = node.asked("watch").await.id;
-    node.mark(watch, 4).await;
-    assert_eq!(timeout(LIMIT, changes.changes()).await.unwrap(), Some(Ok(Vec::new())));
-    assert_eq!(store.0.session.seen(), Some((CLUSTER, 4)));
+    let watch = node.expect_request("watch").await.id;
+    node.send_progress(watch, 4).await;
+    assert_eq!(
+        timeout(WAIT_LIMIT, changes.changes()).await.unwrap(),
+        Some(Ok(Vec::new()))
+    );
+    assert_eq!(store.0.session.seen_revision(), Some((CLUSTER_ID, 4)));
 }
 
 #[tokio::test]
-async fn a_node_gets_credit_for_what_the_program_has_taken() {
+async fn credit_is_granted_as_events_are_consumed() {
     let mut node = FakeNode::start().await;
     let store = node.client();
     let mut changes = store.watch("/a").from(5).await.unwrap();
-    let asked = node.asked("watch").await;
-    let (watch, size) = (asked.id, usize::try_from(asked.arguments[2].as_u64().unwrap()).unwrap());
+    let received = node.expect_request("watch").await;
+    let (watch, size) = (
+        received.id,
+        usize::try_from(received.arguments[2].as_u64().unwrap()).unwrap(),
+    );
     // Each frame ends in the middle of a revision, as with many large ones.
-    node.events(watch, vec![put("/a1", 5, size), put("/a2", 6, 1)], 6, true)
+    node.send_events(watch, vec![put("/a1", 5, size), put("/a2", 6, 1)], 6, true)
         .await;
-    let early = timeout(Duration::from_millis(200), node.asked("watch_credit")).await;
-    assert!(early.is_err(), "nobody has taken it: {early:?}");
-    taken(&mut changes).await;
-    let arguments = node.asked("watch_credit").await.arguments;
+    let early_credit = timeout(Duration::from_millis(200), node.expect_request("watch_credit")).await;
+    assert!(
+        early_credit.is_err(),
+        "credit was granted for unconsumed events: {early_credit:?}"
+    );
+    next_keys(&mut changes).await;
+    let arguments = node.expect_request("watch_credit").await.arguments;
     assert!(arguments[1].as_u64().unwrap() >= size as u64);
     // A partial revision cannot be consumed, so its credit is returned immediately.
-    node.events(watch, vec![put("/a3", 6, size)], 6, true).await;
-    let arguments = node.asked("watch_credit").await.arguments;
+    node.send_events(watch, vec![put("/a3", 6, size)], 6, true).await;
+    let arguments = node.expect_request("watch_credit").await.arguments;
     assert!(arguments[1].as_u64().unwrap() >= size as u64);
 }
 
 #[tokio::test]
-async fn a_watch_that_continues_has_no_more_credit_than_before() {
+async fn resumed_watch_withholds_credit_for_unconsumed_events() {
     let mut node = FakeNode::start().await;
     let store = node.client();
     let mut changes = store.watch("/a").from(5).await.unwrap();
-    let asked = node.asked("watch").await;
-    let (watch, size) = (asked.id, usize::try_from(asked.arguments[2].as_u64().unwrap()).unwrap());
-    node.events(watch, vec![put("/a1", 5, size)], 5, false).await;
+    let received = node.expect_request("watch").await;
+    let (watch, size) = (
+        received.id,
+        usize::try_from(received.arguments[2].as_u64().unwrap()).unwrap(),
+    );
+    node.send_events(watch, vec![put("/a1", 5, size)], 5, false).await;
     node.send(watch, 13, vec!["full".into(), Value::Nil]).await;
-    let arguments = node.asked("watch").await.arguments;
+    let arguments = node.expect_request("watch").await.arguments;
     assert_eq!((arguments[1].as_u64(), arguments[2].as_u64()), (Some(6), Some(0)));
-    taken(&mut changes).await;
-    let arguments = node.asked("watch_credit").await.arguments;
+    next_keys(&mut changes).await;
+    let arguments = node.expect_request("watch_credit").await.arguments;
     assert_eq!(arguments[1].as_u64(), Some(size as u64));
 }
 
 #[tokio::test]
-async fn a_watch_in_a_hurry_asks_once_and_stays_with_its_node() {
+async fn progress_request_is_sent_once_and_causes_no_failover() {
     let mut node = FakeNode::start().await;
     let store = node.client();
     let changes = store.watch("/a").from(5).await.unwrap();
-    let watch = node.asked("watch").await.id;
-    node.asked("watch_progress").await;
-    node.mark(watch, 4).await;
-    changes.hurry();
-    node.asked("watch_progress").await;
-    node.mark(watch, 4).await;
-    let next = timeout(SILENCE + Duration::from_millis(500), node.next()).await;
+    let watch = node.expect_request("watch").await.id;
+    node.expect_request("watch_progress").await;
+    node.send_progress(watch, 4).await;
+    changes.request_progress();
+    node.expect_request("watch_progress").await;
+    node.send_progress(watch, 4).await;
+    let next = timeout(PROGRESS_TIMEOUT + Duration::from_millis(500), node.next()).await;
     assert!(next.is_err(), "{next:?}");
 }
 
 #[tokio::test]
-async fn a_watch_that_is_dropped_ends_at_its_node() {
+async fn dropped_watch_is_cancelled_on_the_node() {
     let mut node = FakeNode::start().await;
     let store = node.client();
     let changes = store.watch("/a").from(5).await.unwrap();
-    let watch = node.asked("watch").await.id;
-    node.mark(watch, 4).await;
+    let watch = node.expect_request("watch").await.id;
+    node.send_progress(watch, 4).await;
     drop(changes);
-    let arguments = node.asked("watch_cancel").await.arguments;
+    let arguments = node.expect_request("watch_cancel").await.arguments;
     assert_eq!(arguments[0].as_u64(), Some(watch));
 }
 
 #[tokio::test]
-async fn a_watch_that_nobody_reads_takes_no_more_and_more_memory() {
+async fn unread_watch_queues_a_bounded_number_of_progress_marks() {
     let mut node = FakeNode::start().await;
     let store = node.client();
     let mut changes = store.watch("/a").from(5).await.unwrap();
-    let watch = node.asked("watch").await.id;
+    let watch = node.expect_request("watch").await.id;
     for revision in 4..1_000 {
-        node.mark(watch, revision).await;
+        node.send_progress(watch, revision).await;
     }
-    node.events(watch, vec![put("/a1", 1_000, 1)], 1_000, false).await;
-    while store.0.session.seen() != Some((CLUSTER, 1_000)) {
+    node.send_events(watch, vec![put("/a1", 1_000, 1)], 1_000, false).await;
+    while store.0.session.seen_revision() != Some((CLUSTER_ID, 1_000)) {
         tokio::task::yield_now().await;
     }
-    assert!(changes.arriving.len() as u64 <= MARKS_MAX + 1);
-    assert_eq!(taken(&mut changes).await, (keys(&["/a1"]), 1_000));
+    assert!(changes.receiver.len() as u64 <= QUEUED_MARKS_MAX + 1);
+    assert_eq!(next_keys(&mut changes).await, (keys(&["/a1"]), 1_000));
 }
 
 #[tokio::test]
-async fn a_client_that_only_watches_learns_of_new_members() {
+async fn watch_only_client_discovers_new_members() {
     let mut node = FakeNode::start().await;
     let store = node.client();
-    let following = following(&store);
+    let task = watch_task(&store);
     tokio::time::pause();
-    following.look_for_members();
+    task.maybe_discover_members();
     tokio::time::advance(Duration::from_secs(60)).await;
     tokio::time::resume();
-    following.look_for_members();
-    let asked = node.asked("members").await;
+    task.maybe_discover_members();
+    let received = node.expect_request("members").await;
     let text = |name: &str, value: &str| (name.into(), value.into());
     let member = vec![
         ("node_id".into(), 1.into()),
@@ -357,47 +376,49 @@ async fn a_client_that_only_watches_learns_of_new_members() {
         text("client_addr", "b:2"),
         text("kind", "voter"),
     ];
-    node.answer(asked.id, vec![Value::Array(vec![Value::Map(member)])])
+    node.respond(received.id, vec![Value::Array(vec![Value::Map(member)])])
         .await;
-    let added = async {
+    let discovery = async {
         while store.0.endpoints.count() < 2 {
             tokio::task::yield_now().await;
         }
     };
-    timeout(LIMIT, added).await.unwrap();
+    timeout(WAIT_LIMIT, discovery).await.unwrap();
 }
 
 #[tokio::test]
-async fn others_get_their_turns_while_a_large_revision_is_read() {
-    const MANY: usize = 10 * AT_ONCE;
+async fn reading_a_large_revision_yields_to_other_tasks() {
+    const EVENT_COUNT: usize = 10 * EVENTS_PER_YIELD;
     let mut node = FakeNode::start().await;
     let store = node.client();
-    let events: Vec<_> = (0..MANY).map(|number| put(&format!("/a{number}"), 5, 1)).collect();
+    let events: Vec<_> = (0..EVENT_COUNT)
+        .map(|number| put(&format!("/a{number}"), 5, 1))
+        .collect();
 
-    let mut following = following(&store);
-    let frame = encoded(1, 0, &[0.into(), Value::Array(events.clone()), 5.into(), false.into()]);
-    let mut frame = Answer::decode(&mut &*frame).unwrap().result.unwrap();
-    assert!(turns(following.take(&mut frame, 1)).await >= MANY / AT_ONCE - 1);
+    let mut task = watch_task(&store);
+    let frame = encode_response(1, 0, &[0.into(), Value::Array(events.clone()), 5.into(), false.into()]);
+    let mut frame = Response::decode(&mut &*frame).unwrap().result.unwrap();
+    assert!(count_yields(task.decode_frame(&mut frame, 1)).await >= EVENT_COUNT / EVENTS_PER_YIELD - 1);
 
     let mut changes = store.watch("/a").from(5).await.unwrap();
-    let watch = node.asked("watch").await.id;
-    node.events(watch, events, 5, false).await;
+    let watch = node.expect_request("watch").await.id;
+    node.send_events(watch, events, 5, false).await;
     changes.next().await.unwrap().unwrap();
-    let rest = async {
-        for _ in 1..MANY {
+    let read_remaining = async {
+        for _ in 1..EVENT_COUNT {
             changes.next().await.unwrap().unwrap();
         }
     };
-    assert!(turns(rest).await >= MANY / AT_ONCE - 1);
+    assert!(count_yields(read_remaining).await >= EVENT_COUNT / EVENTS_PER_YIELD - 1);
 }
 
 #[test]
-fn a_watch_does_not_end_without_an_error() {
+fn watch_returns_an_error_after_its_task_panics() {
     let runtime = tokio::runtime::Runtime::new().unwrap();
-    let begun = async { Client::new("127.0.0.1:1").unwrap().watch("/a").from(5).await };
-    let mut changes = runtime.block_on(begun).unwrap();
+    let start_watch = async { Client::new("127.0.0.1:1").unwrap().watch("/a").from(5).await };
+    let mut changes = runtime.block_on(start_watch).unwrap();
     // A task that panics drops its sender.
-    changes.arriving = unbounded_channel().1;
+    changes.receiver = unbounded_channel().1;
     assert!(runtime.block_on(changes.next()).unwrap().is_err());
     assert_eq!(runtime.block_on(changes.next()), None);
 }

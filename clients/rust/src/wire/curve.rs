@@ -16,110 +16,118 @@ const MESSAGE: &[u8] = b"\x07MESSAGE";
 
 /// The peer violated the protocol or uses a different key pair.
 #[derive(Debug)]
-pub(crate) struct Broken;
+pub(crate) struct CurveError;
 
-impl From<crypto_box::aead::Error> for Broken {
-    fn from(_: crypto_box::aead::Error) -> Broken {
-        Broken
+impl From<crypto_box::aead::Error> for CurveError {
+    fn from(_: crypto_box::aead::Error) -> CurveError {
+        CurveError
     }
 }
 
-fn nonce(name: &[u8], rest: &[u8]) -> crypto_box::Nonce {
+fn nonce(prefix: &[u8], suffix: &[u8]) -> crypto_box::Nonce {
     let mut nonce = crypto_box::Nonce::default();
-    nonce[..name.len()].copy_from_slice(name);
-    nonce[name.len()..].copy_from_slice(rest);
+    nonce[..prefix.len()].copy_from_slice(prefix);
+    nonce[prefix.len()..].copy_from_slice(suffix);
     nonce
 }
 
 /// The client side of a handshake. Call `hello`, `initiate` and `ready`, in that order.
 pub(crate) struct Handshake {
     /// The long-term public key of the node's client port.
-    port: PublicKey,
-    own: SecretKey,
+    server_key: PublicKey,
+    client_key: SecretKey,
     /// The ephemeral secret key of this connection.
-    short_term: SecretKey,
+    ephemeral_key: SecretKey,
     session: Option<SalsaBox>,
 }
 
 impl Handshake {
     pub fn new(key: &UserKey) -> Handshake {
         Handshake {
-            port: key.port.into(),
-            own: key.secret.into(),
-            short_term: SecretKey::generate(&mut OsRng),
+            server_key: key.server_key.into(),
+            client_key: key.secret.into(),
+            ephemeral_key: SecretKey::generate(&mut OsRng),
             session: None,
         }
     }
 
     pub fn hello(&self) -> Vec<u8> {
-        let number = 1_u64.to_be_bytes();
-        let sealed = SalsaBox::new(&self.port, &self.short_term)
-            .encrypt(&nonce(b"CurveZMQHELLO---", &number), &[0; 64][..])
+        let nonce_counter = 1_u64.to_be_bytes();
+        let ciphertext = SalsaBox::new(&self.server_key, &self.ephemeral_key)
+            .encrypt(&nonce(b"CurveZMQHELLO---", &nonce_counter), &[0; 64][..])
             .expect("encrypting 64 bytes cannot fail");
-        let own = self.short_term.public_key();
-        [b"\x05HELLO\x01\x00", &[0; 72][..], own.as_bytes(), &number, &sealed].concat()
+        let ephemeral_public_key = self.ephemeral_key.public_key();
+        [
+            b"\x05HELLO\x01\x00",
+            &[0; 72][..],
+            ephemeral_public_key.as_bytes(),
+            &nonce_counter,
+            &ciphertext,
+        ]
+        .concat()
     }
 
     /// Builds the INITIATE command from the node's WELCOME and the client's socket properties.
-    pub fn initiate(&mut self, welcome: &[u8], properties: &[u8]) -> Result<Vec<u8>, Broken> {
-        let (number, sealed) = welcome.split_at_checked(16).ok_or(Broken)?;
-        let opened = SalsaBox::new(&self.port, &self.short_term).decrypt(&nonce(b"WELCOME-", number), sealed)?;
-        let (port, cookie) = opened.split_at_checked(KEY_BYTES).ok_or(Broken)?;
+    pub fn initiate(&mut self, welcome: &[u8], properties: &[u8]) -> Result<Vec<u8>, CurveError> {
+        let (nonce_suffix, ciphertext) = welcome.split_at_checked(16).ok_or(CurveError)?;
+        let plaintext = SalsaBox::new(&self.server_key, &self.ephemeral_key)
+            .decrypt(&nonce(b"WELCOME-", nonce_suffix), ciphertext)?;
+        let (server_key, cookie) = plaintext.split_at_checked(KEY_BYTES).ok_or(CurveError)?;
         if cookie.len() != COOKIE_BYTES {
-            return Err(Broken);
+            return Err(CurveError);
         }
-        let port = PublicKey::from(<[u8; KEY_BYTES]>::try_from(port).map_err(|_| Broken)?);
-        let session = SalsaBox::new(&port, &self.short_term);
+        let server_key = PublicKey::from(<[u8; KEY_BYTES]>::try_from(server_key).map_err(|_| CurveError)?);
+        let session = SalsaBox::new(&server_key, &self.ephemeral_key);
 
-        let mut number = [0; 16];
-        OsRng.fill_bytes(&mut number);
-        let short_term = self.short_term.public_key();
-        let vouch = SalsaBox::new(&port, &self.own).encrypt(
-            &nonce(b"VOUCH---", &number),
-            &*[&short_term.as_bytes()[..], self.port.as_bytes()].concat(),
+        let mut nonce_suffix = [0; 16];
+        OsRng.fill_bytes(&mut nonce_suffix);
+        let ephemeral_key = self.ephemeral_key.public_key();
+        let vouch = SalsaBox::new(&server_key, &self.client_key).encrypt(
+            &nonce(b"VOUCH---", &nonce_suffix),
+            &*[&ephemeral_key.as_bytes()[..], self.server_key.as_bytes()].concat(),
         )?;
-        let own = self.own.public_key();
-        let proof = [&own.as_bytes()[..], &number, &vouch, properties].concat();
-        let number = 2_u64.to_be_bytes();
-        let sealed = session.encrypt(&nonce(b"CurveZMQINITIATE", &number), &*proof)?;
+        let client_key = self.client_key.public_key();
+        let credentials = [&client_key.as_bytes()[..], &nonce_suffix, &vouch, properties].concat();
+        let nonce_suffix = 2_u64.to_be_bytes();
+        let ciphertext = session.encrypt(&nonce(b"CurveZMQINITIATE", &nonce_suffix), &*credentials)?;
         self.session = Some(session);
-        Ok([b"\x08INITIATE", cookie, &number, &sealed].concat())
+        Ok([b"\x08INITIATE", cookie, &nonce_suffix, &ciphertext].concat())
     }
 
     /// Verifies the node's READY command, which completes the handshake.
-    pub fn ready(self, ready: &[u8]) -> Result<(Sealer, Opener), Broken> {
-        let session = self.session.ok_or(Broken)?;
-        let (number, sealed) = ready.split_first_chunk().ok_or(Broken)?;
-        session.decrypt(&nonce(b"CurveZMQREADY---", number), sealed)?;
+    pub fn ready(self, ready: &[u8]) -> Result<(Encryptor, Decryptor), CurveError> {
+        let session = self.session.ok_or(CurveError)?;
+        let (nonce_counter, ciphertext) = ready.split_first_chunk().ok_or(CurveError)?;
+        session.decrypt(&nonce(b"CurveZMQREADY---", nonce_counter), ciphertext)?;
         let key = Arc::new(session);
         Ok((
-            Sealer {
+            Encryptor {
                 key: key.clone(),
-                number: 2,
+                nonce_counter: 2,
             },
-            Opener {
+            Decryptor {
                 key,
-                number: u64::from_be_bytes(*number),
+                nonce_counter: u64::from_be_bytes(*nonce_counter),
             },
         ))
     }
 }
 
 /// Encrypts outgoing messages.
-pub(crate) struct Sealer {
+pub(crate) struct Encryptor {
     key: Arc<SalsaBox>,
     /// The nonce counter. It is unique for each message.
-    number: u64,
+    nonce_counter: u64,
 }
 
-impl Sealer {
-    pub fn seal(&mut self, body: &[u8]) -> Vec<u8> {
-        self.number += 1;
-        let number = self.number.to_be_bytes();
-        let mut message = Vec::with_capacity(MESSAGE.len() + number.len() + TAG_BYTES + 1 + body.len());
+impl Encryptor {
+    pub fn encrypt(&mut self, body: &[u8]) -> Vec<u8> {
+        self.nonce_counter += 1;
+        let nonce_counter = self.nonce_counter.to_be_bytes();
+        let mut message = Vec::with_capacity(MESSAGE.len() + nonce_counter.len() + TAG_BYTES + 1 + body.len());
         message.extend_from_slice(MESSAGE);
-        message.extend_from_slice(&number);
-        let tag_at = message.len();
+        message.extend_from_slice(&nonce_counter);
+        let tag_offset = message.len();
         message.extend_from_slice(&[0; TAG_BYTES]);
         // The flags: no further frame follows.
         message.push(0);
@@ -127,37 +135,37 @@ impl Sealer {
         let tag = self
             .key
             .encrypt_in_place_detached(
-                &nonce(b"CurveZMQMESSAGEC", &number),
+                &nonce(b"CurveZMQMESSAGEC", &nonce_counter),
                 b"",
-                &mut message[tag_at + TAG_BYTES..],
+                &mut message[tag_offset + TAG_BYTES..],
             )
             .expect("a frame is at most a few megabytes");
-        message[tag_at..tag_at + TAG_BYTES].copy_from_slice(&tag);
+        message[tag_offset..tag_offset + TAG_BYTES].copy_from_slice(&tag);
         message
     }
 }
 
 /// Decrypts and authenticates incoming messages.
-pub(crate) struct Opener {
+pub(crate) struct Decryptor {
     key: Arc<SalsaBox>,
     /// The nonce counter of the last message. It must increase, which prevents replay attacks.
-    number: u64,
+    nonce_counter: u64,
 }
 
-impl Opener {
-    pub fn open(&mut self, mut message: Vec<u8>) -> Result<Vec<u8>, Broken> {
-        let head = MESSAGE.len() + 8;
-        if message.len() <= head + TAG_BYTES || !message.starts_with(MESSAGE) {
-            return Err(Broken);
+impl Decryptor {
+    pub fn decrypt(&mut self, mut message: Vec<u8>) -> Result<Vec<u8>, CurveError> {
+        let header_bytes = MESSAGE.len() + 8;
+        if message.len() <= header_bytes + TAG_BYTES || !message.starts_with(MESSAGE) {
+            return Err(CurveError);
         }
-        let number = <[u8; 8]>::try_from(&message[MESSAGE.len()..head]).map_err(|_| Broken)?;
-        if u64::from_be_bytes(number) <= self.number {
-            return Err(Broken);
+        let nonce_counter = <[u8; 8]>::try_from(&message[MESSAGE.len()..header_bytes]).map_err(|_| CurveError)?;
+        if u64::from_be_bytes(nonce_counter) <= self.nonce_counter {
+            return Err(CurveError);
         }
-        self.number = u64::from_be_bytes(number);
-        let nonce = nonce(b"CurveZMQMESSAGES", &number);
-        let mut body = message.split_off(head + TAG_BYTES);
-        let tag = GenericArray::clone_from_slice(&message[head..]);
+        self.nonce_counter = u64::from_be_bytes(nonce_counter);
+        let nonce = nonce(b"CurveZMQMESSAGES", &nonce_counter);
+        let mut body = message.split_off(header_bytes + TAG_BYTES);
+        let tag = GenericArray::clone_from_slice(&message[header_bytes..]);
         self.key.decrypt_in_place_detached(&nonce, b"", &mut body, &tag)?;
         body.remove(0);
         Ok(body)
@@ -169,43 +177,50 @@ mod tests {
     use super::*;
 
     /// Encrypts a message as a node does.
-    fn sealed(key: &SalsaBox, number: u64, body: &[u8]) -> Vec<u8> {
-        let number = number.to_be_bytes();
-        let text = key
-            .encrypt(&nonce(b"CurveZMQMESSAGES", &number), &*[b"\0", body].concat())
+    fn encrypt_as_node(key: &SalsaBox, nonce_counter: u64, body: &[u8]) -> Vec<u8> {
+        let nonce_counter = nonce_counter.to_be_bytes();
+        let ciphertext = key
+            .encrypt(&nonce(b"CurveZMQMESSAGES", &nonce_counter), &*[b"\0", body].concat())
             .unwrap();
-        [MESSAGE, &number, &text].concat()
+        [MESSAGE, &nonce_counter, &ciphertext].concat()
     }
 
     #[test]
-    fn only_new_and_whole_messages_are_opened() {
-        let (own, port) = (SecretKey::generate(&mut OsRng), SecretKey::generate(&mut OsRng));
-        let key = SalsaBox::new(&port.public_key(), &own);
-        let (first, second) = (sealed(&key, 2, b"first"), sealed(&key, 3, b""));
-        let mut opener = Opener {
+    fn replayed_truncated_and_corrupt_messages_are_rejected() {
+        let (client_key, server_key) = (SecretKey::generate(&mut OsRng), SecretKey::generate(&mut OsRng));
+        let key = SalsaBox::new(&server_key.public_key(), &client_key);
+        let (first, second) = (encrypt_as_node(&key, 2, b"first"), encrypt_as_node(&key, 3, b""));
+        let mut decryptor = Decryptor {
             key: Arc::new(key),
-            number: 1,
+            nonce_counter: 1,
         };
-        assert_eq!(opener.open(first.clone()).unwrap(), b"first");
-        assert!(opener.open(first.clone()).is_err(), "somebody has repeated it");
+        assert_eq!(decryptor.decrypt(first.clone()).unwrap(), b"first");
+        assert!(
+            decryptor.decrypt(first.clone()).is_err(),
+            "a replayed message is rejected"
+        );
         for end in 0..second.len() {
-            assert!(opener.open(second[..end].to_vec()).is_err());
+            assert!(decryptor.decrypt(second[..end].to_vec()).is_err());
         }
-        let mut damaged = sealed(&SalsaBox::new(&port.public_key(), &own), 4, b"third");
-        *damaged.last_mut().unwrap() ^= 1;
-        assert!(opener.open(damaged).is_err());
+        let mut corrupt = encrypt_as_node(&SalsaBox::new(&server_key.public_key(), &client_key), 4, b"third");
+        *corrupt.last_mut().unwrap() ^= 1;
+        assert!(decryptor.decrypt(corrupt).is_err());
         assert_eq!(
-            opener
-                .open(sealed(&SalsaBox::new(&port.public_key(), &own), 5, b""))
+            decryptor
+                .decrypt(encrypt_as_node(
+                    &SalsaBox::new(&server_key.public_key(), &client_key),
+                    5,
+                    b""
+                ))
                 .unwrap(),
             b""
         );
     }
 
     #[test]
-    fn a_port_that_answers_anything_else_is_no_node() {
+    fn handshake_rejects_garbage_welcome_and_ready() {
         let key = UserKey {
-            port: [1; 32],
+            server_key: [1; 32],
             secret: [2; 32],
         };
         for length in [0, 15, 16, 100, 160, 1_000] {

@@ -7,16 +7,16 @@ use rmpv::decode::read_value_with_max_depth;
 use rmpv::encode::write_value;
 use rmpv::Value;
 
-use crate::error::{Error, Refusal, Result};
+use crate::error::{Error, ErrorResponse, Result};
 
 const VERSION: u64 = 1;
 
 // Limits that every node enforces.
-pub(crate) const REQUEST_BYTES: usize = 1_572_864;
-pub(crate) const FRAME_REQUESTS: usize = 1_000;
-pub(crate) const FRAME_BYTES: usize = 1 << 20;
+pub(crate) const REQUEST_BYTES_MAX: usize = 1_572_864;
+pub(crate) const FRAME_REQUESTS_MAX: usize = 1_000;
+pub(crate) const FRAME_BYTES_MAX: usize = 1 << 20;
 /// A session spans fewer serials than this.
-pub(crate) const SESSION_SERIALS: usize = 4_096;
+pub(crate) const SERIAL_WINDOW: usize = 4_096;
 
 /// The nesting limit for decoding, which prevents a stack overflow. Each array level counts twice.
 const DEPTH_MAX: usize = 64;
@@ -26,7 +26,7 @@ pub(crate) type Arguments = Vec<Value>;
 
 /// The request header: the fields that precede the arguments.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Head {
+pub(crate) struct Header {
     pub id: u64,
     pub timeout_ms: u64,
     pub consistency: Option<&'static str>,
@@ -37,30 +37,30 @@ pub(crate) struct Head {
 }
 
 /// Appends an encoded request to a buffer.
-pub(crate) fn encode(into: &mut Vec<u8>, op: &str, head: &Head, arguments: &[Value]) {
-    let (client_id, serial, low_water) = head
+pub(crate) fn encode(buffer: &mut Vec<u8>, op: &str, header: &Header, arguments: &[Value]) {
+    let (client_id, serial, low_water) = header
         .session
         .map_or((None, None, None), |(client_id, serial, low_water)| {
             (Some(client_id), Some(serial), Some(low_water))
         });
-    let seen = head
+    let seen = header
         .seen
         .map(|(cluster_id, revision)| Value::Array(vec![cluster_id.into(), revision.into()]));
     let fields = [
         VERSION.into(),
         op.into(),
-        head.id.into(),
-        nil_or((head.timeout_ms > 0).then_some(head.timeout_ms)),
-        nil_or(head.consistency),
+        header.id.into(),
+        nil_or((header.timeout_ms > 0).then_some(header.timeout_ms)),
+        nil_or(header.consistency),
         nil_or(seen),
         nil_or(client_id),
         nil_or(serial),
         nil_or(low_water),
     ];
     let count = u32::try_from(fields.len() + arguments.len()).expect("a request has few arguments");
-    rmp::encode::write_array_len(into, count).expect("writing to a Vec cannot fail");
+    rmp::encode::write_array_len(buffer, count).expect("writing to a Vec cannot fail");
     for field in fields.iter().chain(arguments) {
-        write_value(into, field).expect("writing to a Vec cannot fail");
+        write_value(buffer, field).expect("writing to a Vec cannot fail");
     }
 }
 
@@ -76,12 +76,12 @@ pub(crate) fn nil_or(value: Option<impl Into<Value>>) -> Value {
 
 /// A response from a node, or one message of a stream.
 #[derive(Debug)]
-pub(crate) struct Answer {
+pub(crate) struct Response {
     pub id: u64,
     pub cluster_id: u64,
     /// The revision of the store at the time of the response.
     pub revision: u64,
-    pub result: std::result::Result<Fields, Refusal>,
+    pub result: std::result::Result<Fields, ErrorResponse>,
     /// The encoded size in bytes.
     pub size: usize,
 }
@@ -96,36 +96,36 @@ impl From<rmpv::decode::Error> for Malformed {
     }
 }
 
-impl Answer {
+impl Response {
     /// Decodes the next response and advances `frame` past it.
-    pub fn decode(frame: &mut &[u8]) -> std::result::Result<Answer, Malformed> {
-        let before = frame.len();
+    pub fn decode(frame: &mut &[u8]) -> std::result::Result<Response, Malformed> {
+        let length_before = frame.len();
         let Value::Array(fields) = read_value_with_max_depth(frame, DEPTH_MAX)? else {
             return Err(Malformed);
         };
         let mut fields = Fields(fields.into_iter());
-        let mut number = || fields.next().as_u64().ok_or(Malformed);
-        if number()? != VERSION {
+        let mut next_u64 = || fields.next().as_u64().ok_or(Malformed);
+        if next_u64()? != VERSION {
             return Err(Malformed);
         }
-        let (id, status, cluster_id) = (number()?, number()?, number()?);
-        let (_node_id, _term, revision) = (number()?, number()?, number()?);
+        let (id, status, cluster_id) = (next_u64()?, next_u64()?, next_u64()?);
+        let (_node_id, _term, revision) = (next_u64()?, next_u64()?, next_u64()?);
         let result = if status == 0 {
             Ok(fields)
         } else {
             let message = fields.next().as_str().unwrap_or_default().to_owned();
-            Err(Refusal {
+            Err(ErrorResponse {
                 status,
                 message,
                 details: fields.next(),
             })
         };
-        Ok(Answer {
+        Ok(Response {
             id,
             cluster_id,
             revision,
             result,
-            size: before - frame.len(),
+            size: length_before - frame.len(),
         })
     }
 }
@@ -136,7 +136,7 @@ pub(crate) struct Fields(std::vec::IntoIter<Value>);
 
 impl Fields {
     #[cfg(test)]
-    pub fn of(values: Vec<Value>) -> Fields {
+    pub fn from_values(values: Vec<Value>) -> Fields {
         Fields(values.into_iter())
     }
 
@@ -145,52 +145,52 @@ impl Fields {
         self.0.next().unwrap_or(Value::Nil)
     }
 
-    pub fn number(&mut self) -> Result<u64> {
-        self.next().as_u64().ok_or_else(unexpected)
+    pub fn read_u64(&mut self) -> Result<u64> {
+        self.next().as_u64().ok_or_else(unexpected_response)
     }
 
-    pub fn flag(&mut self) -> Result<bool> {
-        self.next().as_bool().ok_or_else(unexpected)
+    pub fn read_bool(&mut self) -> Result<bool> {
+        self.next().as_bool().ok_or_else(unexpected_response)
     }
 
-    pub fn text(&mut self) -> Result<String> {
+    pub fn read_string(&mut self) -> Result<String> {
         match self.next() {
-            Value::String(text) => text.into_str().ok_or_else(unexpected),
-            _ => Err(unexpected()),
+            Value::String(text) => text.into_str().ok_or_else(unexpected_response),
+            _ => Err(unexpected_response()),
         }
     }
 
-    pub fn bytes(&mut self) -> Result<Option<Vec<u8>>> {
+    pub fn read_bytes(&mut self) -> Result<Option<Vec<u8>>> {
         match self.next() {
             Value::Binary(bytes) => Ok(Some(bytes)),
             Value::Nil => Ok(None),
-            _ => Err(unexpected()),
+            _ => Err(unexpected_response()),
         }
     }
 
     /// Reads an array, or `None` for nil.
-    pub fn fields(&mut self) -> Result<Option<Fields>> {
+    pub fn read_array(&mut self) -> Result<Option<Fields>> {
         match self.next() {
             Value::Array(fields) => Ok(Some(Fields(fields.into_iter()))),
             Value::Nil => Ok(None),
-            _ => Err(unexpected()),
+            _ => Err(unexpected_response()),
         }
     }
 
     /// Reads an array of arrays, decoding each inner array with `read`.
-    pub fn rows<T>(&mut self, read: impl Fn(Fields) -> Result<T>) -> Result<Vec<T>> {
-        let rows = self.fields()?.ok_or_else(unexpected)?;
+    pub fn read_rows<T>(&mut self, read: impl Fn(Fields) -> Result<T>) -> Result<Vec<T>> {
+        let rows = self.read_array()?.ok_or_else(unexpected_response)?;
         rows.0
             .map(|row| match row {
                 Value::Array(fields) => read(Fields(fields.into_iter())),
-                _ => Err(unexpected()),
+                _ => Err(unexpected_response()),
             })
             .collect()
     }
 }
 
 /// The error for a response that this version cannot interpret.
-pub(crate) fn unexpected() -> Error {
+pub(crate) fn unexpected_response() -> Error {
     Error::Fatal("unexpected response format from a node; this client may be too old".to_owned())
 }
 
@@ -198,7 +198,7 @@ pub(crate) fn unexpected() -> Error {
 mod tests {
     use super::*;
 
-    fn bytes(hex: &str) -> Vec<u8> {
+    fn from_hex(hex: &str) -> Vec<u8> {
         let digits = (0..hex.len()).step_by(2);
         digits
             .map(|at| u8::from_str_radix(&hex[at..at + 2], 16).unwrap())
@@ -206,44 +206,56 @@ mod tests {
     }
 
     #[test]
-    fn requests_and_answers_are_those_of_the_documentation() {
+    fn encoding_matches_the_protocol_documentation() {
         let mut request = Vec::new();
-        let head = Head {
+        let header = Header {
             id: 1,
             timeout_ms: 5_000,
             session: Some((77, 1, 1)),
-            ..Head::default()
+            ..Header::default()
         };
-        encode(&mut request, "put", &head, &["/a".into(), Value::Binary(b"v".to_vec())]);
-        assert_eq!(request, bytes("9b01a370757401cd1388c0c04d0101a22f61c40176"));
-        let frame = bytes(
+        encode(
+            &mut request,
+            "put",
+            &header,
+            &["/a".into(), Value::Binary(b"v".to_vec())],
+        );
+        assert_eq!(request, from_hex("9b01a370757401cd1388c0c04d0101a22f61c40176"));
+        let frame = from_hex(
             "98010200cf001f6966da0ed808cf00075200bb436133020297a22f61c4017602020100cf000001a2a3c1d932\
              99010603cf001f6966da0ed808cf00075200bb4361330204b56b6579206d757374206e6f7420626520656d707479c0",
         );
-        let mut rest = &*frame;
-        let first = Answer::decode(&mut rest).unwrap();
+        let mut remainder = &*frame;
+        let first = Response::decode(&mut remainder).unwrap();
         assert_eq!(
             (first.id, first.cluster_id, first.revision, first.size),
             (2, 8_841_614_744_016_904, 2, 44)
         );
-        let mut record = first.result.unwrap().fields().unwrap().unwrap();
+        let mut record = first.result.unwrap().read_array().unwrap().unwrap();
         assert_eq!(
-            (record.text(), record.bytes()),
+            (record.read_string(), record.read_bytes()),
             (Ok("/a".to_owned()), Ok(Some(b"v".to_vec())))
         );
-        let second = Answer::decode(&mut rest).unwrap();
-        let refusal = second.result.unwrap_err();
-        assert_eq!((refusal.status, &*refusal.message), (3, "key must not be empty"));
-        assert!(rest.is_empty());
+        let second = Response::decode(&mut remainder).unwrap();
+        let error_response = second.result.unwrap_err();
+        assert_eq!(
+            (error_response.status, &*error_response.message),
+            (3, "key must not be empty")
+        );
+        assert!(remainder.is_empty());
     }
 
     #[test]
-    fn bytes_that_are_no_answer_do_no_harm() {
-        let answer = bytes("98010200cf001f6966da0ed808cf00075200bb436133020297a22f61c4017602020100cf000001a2a3c1d932");
-        for end in 0..answer.len() {
-            assert!(Answer::decode(&mut &answer[..end]).is_err(), "cut after {end} bytes");
+    fn decoding_malformed_responses_does_not_panic() {
+        let response =
+            from_hex("98010200cf001f6966da0ed808cf00075200bb436133020297a22f61c4017602020100cf000001a2a3c1d932");
+        for end in 0..response.len() {
+            assert!(
+                Response::decode(&mut &response[..end]).is_err(),
+                "cut after {end} bytes"
+            );
         }
-        let mut wrong = vec![
+        let mut malformed_frames = vec![
             b"HTTP/1.1 400 Bad Request".to_vec(),
             vec![0xc0],
             vec![0x90],
@@ -257,17 +269,19 @@ mod tests {
             vec![0x91; 1 << 20],
         ];
         // Every single-bit corruption of a valid response.
-        wrong.extend((0..8 * answer.len()).map(|bit| {
-            let mut damaged = answer.clone();
-            damaged[bit / 8] ^= 1 << (bit % 8);
-            damaged
+        malformed_frames.extend((0..8 * response.len()).map(|bit| {
+            let mut corrupt = response.clone();
+            corrupt[bit / 8] ^= 1 << (bit % 8);
+            corrupt
         }));
-        for frame in wrong {
-            let mut rest = &*frame;
-            while !rest.is_empty() {
-                let before = rest.len();
-                match Answer::decode(&mut rest) {
-                    Ok(answer) => assert!(rest.len() < before && answer.size == before - rest.len()),
+        for frame in malformed_frames {
+            let mut remainder = &*frame;
+            while !remainder.is_empty() {
+                let length_before = remainder.len();
+                match Response::decode(&mut remainder) {
+                    Ok(response) => {
+                        assert!(remainder.len() < length_before && response.size == length_before - remainder.len());
+                    }
                     Err(Malformed) => break,
                 }
             }

@@ -14,11 +14,11 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use crate::support::{until, Cluster};
+use crate::support::{wait_until, Cluster};
 
 pub const ASSIGNMENTS: &str = "/cluster/brokers/1";
 pub const ASSIGNMENT: &str = "/cluster/brokers/1/default/t";
-pub const LIMIT: Duration = Duration::from_secs(60);
+pub const WAIT_LIMIT: Duration = Duration::from_secs(60);
 /// The request timeout of a broker's client.
 pub const REQUEST_TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -62,10 +62,10 @@ async fn forward(mut client: TcpStream, target: String, mut link: watch::Receive
             }
         }
         // The stream has a gap, so the connection closes when the fault ends.
-        let mut discarded = sink();
+        let mut discard_sink = sink();
         tokio::select! {
             _ = link.wait_for(|link| *link != Link::LosingResponses) => Ok(()),
-            result = copy(&mut responses, &mut discarded) => result.map(drop),
+            result = copy(&mut responses, &mut discard_sink) => result.map(drop),
         }
     };
     tokio::select! {
@@ -77,8 +77,8 @@ async fn forward(mut client: TcpStream, target: String, mut link: watch::Receive
 
 /// Starts a node that advertises an address without service, so that no client can bypass its proxy.
 pub async fn start_node() -> Cluster {
-    let unserved = start_proxy(String::new(), watch::channel(Link::Partitioned).1).await;
-    let cluster = Cluster::with(1, &[&format!("--client-advertise={unserved}")]);
+    let dead_address = start_proxy(String::new(), watch::channel(Link::Partitioned).1).await;
+    let cluster = Cluster::start_with(1, &[&format!("--client-advertise={dead_address}")]);
     cluster.client().revision().await.unwrap();
     cluster
 }
@@ -120,7 +120,7 @@ impl Broker {
     }
 
     pub async fn watch(&self, prefix: &str) -> WatchStream {
-        timeout(LIMIT, self.store.watch(prefix)).await.unwrap().unwrap()
+        timeout(WAIT_LIMIT, self.store.watch(prefix)).await.unwrap().unwrap()
     }
 
     /// Returns after the client has given up on every request that is in flight now. The link must be down.
@@ -135,23 +135,23 @@ impl Broker {
     }
 
     pub async fn wait_for_stop(&self) -> String {
-        until(LIMIT, || self.stop_message().is_some()).await;
+        wait_until(WAIT_LIMIT, || self.stop_message().is_some()).await;
         self.stop_message().unwrap()
     }
 }
 
-pub async fn value_of(client: &Client, key: &str) -> Option<Value> {
+pub async fn read_json(client: &Client, key: &str) -> Option<Value> {
     let record = client.get(key).await.unwrap()?;
     Some(serde_json::from_slice(&record.value).unwrap())
 }
 
 pub async fn next_event(events: &mut WatchStream) -> WatchEvent {
-    timeout(LIMIT, events.next()).await.unwrap().unwrap().unwrap()
+    timeout(WAIT_LIMIT, events.next()).await.unwrap().unwrap().unwrap()
 }
 
 /// Asserts that a stopped broker gets no further event, and can neither read nor write.
 pub async fn assert_stopped(broker: &Broker, mut events: WatchStream, evidence: &str) {
-    while let Some(event) = timeout(LIMIT, events.next()).await.unwrap() {
+    while let Some(event) = timeout(WAIT_LIMIT, events.next()).await.unwrap() {
         assert!(event.is_err(), "{event:?}");
     }
     let message = broker.wait_for_stop().await;
@@ -159,7 +159,7 @@ pub async fn assert_stopped(broker: &Broker, mut events: WatchStream, evidence: 
     let store = &broker.store;
     let errors = [
         broker.put("/stale/put", 1).await.err(),
-        store.put_with_ttl("/stale/ttl", json!(1), LIMIT).await.err(),
+        store.put_with_ttl("/stale/ttl", json!(1), WAIT_LIMIT).await.err(),
         store.delete(ASSIGNMENT).await.err(),
         store.allocate_monotonic_id("stale").await.err(),
         store.get(ASSIGNMENT, MetaOptions::None).await.err(),

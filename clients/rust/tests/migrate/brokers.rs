@@ -37,7 +37,7 @@ pub struct Group {
     /// The index of the next entry for the learner, and the number of entries that it has acknowledged in this term.
     next_index: usize,
     match_count: usize,
-    sent: Vec<(Rpc, Value)>,
+    sent_requests: Vec<(Rpc, Value)>,
     pub learners: Vec<(u64, String)>,
     /// The fence's term, and the time of its last heartbeat.
     fence: Option<(u64, Instant)>,
@@ -108,7 +108,7 @@ impl Group {
             if self.rng.u8(..100) == 0 {
                 self.purged_count = self.commit_index + 1;
             }
-            if let (0, Some((rpc, duplicate))) = (self.rng.u8(..3), self.rng.choice(&self.sent)) {
+            if let (0, Some((rpc, duplicate))) = (self.rng.u8(..3), self.rng.choice(&self.sent_requests)) {
                 return Some((*rpc, duplicate.clone(), None));
             }
         }
@@ -133,7 +133,7 @@ impl Group {
             (Rpc::AppendEntries, request, end)
         };
         if self.changes_left > 0 {
-            self.sent.push((rpc, request.clone()));
+            self.sent_requests.push((rpc, request.clone()));
         }
         Some((rpc, request, Some(end)))
     }
@@ -291,7 +291,7 @@ impl ClusterAdmin for Broker {
             json!({"Membership": state.membership})
         });
         group.commit_index += 1;
-        group.sent.clear();
+        group.sent_requests.clear();
         group.learners.push((node_id, addr.clone()));
         tokio::spawn(self.clone().replicate(addr));
         Ok(Response::new(AddNodeResponse {
@@ -326,7 +326,7 @@ impl Brokers {
         }
         let id = json!({"leader_id": {"term": 0, "node_id": 0}, "index": 0});
         let payload = json!({"Membership": state.membership});
-        let purged_count = usize::from(!state.migrated().is_empty());
+        let purged_count = usize::from(!state.expected_after_migration().is_empty());
         let group = Arc::new(Mutex::new(Group {
             rng: Rng::with_seed(seed),
             term: 1,
@@ -335,7 +335,7 @@ impl Brokers {
             purged_count,
             next_index: 0,
             match_count: 0,
-            sent: Vec::new(),
+            sent_requests: Vec::new(),
             learners: Vec::new(),
             fence: None,
             fence_count: 0,
@@ -353,37 +353,37 @@ impl Brokers {
             services: (1..=3).map(broker).collect(),
             runtimes: vec![None, None, None],
         };
-        (0..3).for_each(|number| brokers.restart(number));
+        (0..3).for_each(|index| brokers.restart(index));
         brokers
     }
 
-    pub fn restart(&mut self, number: usize) {
+    pub fn restart(&mut self, index: usize) {
         let mut runtime = tokio::runtime::Builder::new_multi_thread();
         let runtime = runtime.worker_threads(1).enable_all().build().unwrap();
-        let broker = self.services[number].clone();
+        let broker = self.services[index].clone();
         let mut server = Server::builder();
         if let Some((ca, identity)) = broker.tls.clone() {
             let tls = ServerTlsConfig::new().identity(identity).client_ca_root(ca);
             server = server.tls_config(tls).unwrap();
         }
-        let entered = runtime.enter();
-        let incoming = TcpIncoming::bind(self.addresses[number].parse().unwrap()).unwrap();
+        let runtime_guard = runtime.enter();
+        let incoming = TcpIncoming::bind(self.addresses[index].parse().unwrap()).unwrap();
         let router = server
             .add_service(RaftTransportServer::new(broker.clone()))
             .add_service(ClusterAdminServer::new(broker));
         runtime.spawn(router.serve_with_incoming(incoming.with_nodelay(Some(true))));
-        drop(entered);
-        self.runtimes[number] = Some(runtime);
+        drop(runtime_guard);
+        self.runtimes[index] = Some(runtime);
     }
 
-    pub fn stop(&mut self, number: usize) {
-        let runtime = self.runtimes[number].take();
+    pub fn stop(&mut self, index: usize) {
+        let runtime = self.runtimes[index].take();
         // An async test may not drop a runtime on its own thread.
         std::thread::spawn(move || drop(runtime)).join().unwrap();
     }
 
     pub fn stop_all(&mut self) {
-        (0..3).for_each(|number| self.stop(number));
+        (0..3).for_each(|index| self.stop(index));
     }
 
     /// Panics if an assertion of a broker has failed, because that poisons the lock.

@@ -31,7 +31,7 @@ const KEYS: [&str; 8] = [
 
 impl State {
     /// Returns the keys and counters that danube-raft must hold after a migration.
-    pub fn migrated(&self) -> BTreeMap<String, Value> {
+    pub fn expected_after_migration(&self) -> BTreeMap<String, Value> {
         let is_copied = |key: &str, ttl_ms: &Option<u64>| ttl_ms.is_none() && !CURSORS.contains(&key);
         let records = self.records.iter().filter(|(key, (_, ttl_ms))| is_copied(key, ttl_ms));
         let counters = self.counters.iter();

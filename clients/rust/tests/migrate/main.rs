@@ -28,11 +28,11 @@ use brokers::{Brokers, LEADER_LEASE, TOKEN};
 use history::State;
 use support::{danube_raft, eventually, free_address, Cluster};
 
-const LIMIT: Duration = Duration::from_secs(120);
+const WAIT_LIMIT: Duration = Duration::from_secs(120);
 const PROMPT: &str = "Stop all brokers now";
-const STALE: &str = "may lack the brokers' last changes";
-const FOREIGN: &str = "already holds other Danube metadata";
-const RUNNING: &str = "accepts connections";
+const STALE_COPY_ERROR: &str = "may lack the brokers' last changes";
+const FOREIGN_METADATA_ERROR: &str = "already holds other Danube metadata";
+const BROKER_RUNNING_ERROR: &str = "accepts connections";
 const COUNTER: &str = "/schemas/_global/next_schema_id";
 
 struct Run {
@@ -43,8 +43,8 @@ struct Run {
 
 impl Run {
     /// Reads the output up to a line that contains `text`. Returns false if the tool exits before that.
-    async fn prints(&mut self, text: &str) -> bool {
-        while let Some(line) = timeout(LIMIT, self.stdout.next_line()).await.unwrap().unwrap() {
+    async fn read_until(&mut self, text: &str) -> bool {
+        while let Some(line) = timeout(WAIT_LIMIT, self.stdout.next_line()).await.unwrap().unwrap() {
             if line.contains(text) {
                 return true;
             }
@@ -53,12 +53,16 @@ impl Run {
     }
 
     async fn wait_for(&mut self, text: &str) {
-        assert!(self.prints(text).await, "expected {text:?}: {:?}", self.finish().await);
+        assert!(
+            self.read_until(text).await,
+            "expected {text:?}: {:?}",
+            self.finish().await
+        );
     }
 
     /// Waits for the tool to exit, and returns its error message if it fails.
     async fn finish(&mut self) -> Result<(), String> {
-        let status = timeout(LIMIT, self.child.wait()).await.unwrap().unwrap();
+        let status = timeout(WAIT_LIMIT, self.child.wait()).await.unwrap().unwrap();
         let mut message = String::new();
         let stderr = self.child.stderr.as_mut().unwrap();
         tokio::io::AsyncReadExt::read_to_string(stderr, &mut message)
@@ -77,7 +81,7 @@ impl Run {
     }
 
     async fn assert_fails_before_prompt(&mut self, expected: &str) {
-        assert!(!self.prints(PROMPT).await, "expected {expected:?}");
+        assert!(!self.read_until(PROMPT).await, "expected {expected:?}");
         self.assert_fails(expected).await;
     }
 }
@@ -158,7 +162,7 @@ impl Migration {
         if let Err(message) = run.finish().await {
             // A machine that stalls for a whole leader lease makes this failure correct.
             assert!(
-                message.contains(STALE) && run.started_at.elapsed() > LEADER_LEASE,
+                message.contains(STALE_COPY_ERROR) && run.started_at.elapsed() > LEADER_LEASE,
                 "{message}"
             );
             self.run(&[("--allow-stale", "")]).finish().await.unwrap();
@@ -169,11 +173,11 @@ impl Migration {
     async fn stop_until_final(&mut self) {
         self.brokers.stop_all();
         let read = || std::fs::read_to_string(self.file()).unwrap();
-        support::until(LIMIT, || read().contains("\"is_final\": true")).await;
+        support::wait_until(WAIT_LIMIT, || read().contains("\"is_final\": true")).await;
     }
 
     async fn assert_migrated(&self, store: &Client) {
-        let expected = self.brokers.group().state().migrated();
+        let expected = self.brokers.group().state().expected_after_migration();
         assert_eq!(contents(store).await, expected);
     }
 }
@@ -226,16 +230,16 @@ async fn random_histories_and_interruptions_match_the_model() {
         } else {
             let revision = store.revision().await.unwrap() + rng.u64(1..4);
             migration.brokers.stop_all();
-            let killing = async {
+            let progress = async {
                 eventually(async || store.revision().await.unwrap(), |now| *now >= revision).await;
             };
             tokio::select! {
-                () = killing => run.child.kill().await.unwrap(),
+                () = progress => run.child.kill().await.unwrap(),
                 _ = run.child.wait() => {}
             }
         }
         migration.run(&[("--allow-stale", "")]).finish().await.unwrap();
-        expected.extend(migration.brokers.group().state().migrated());
+        expected.extend(migration.brokers.group().state().expected_after_migration());
         assert_eq!(contents(&store).await, expected, "seed {seed}");
     }
 }
@@ -270,17 +274,17 @@ async fn copy_is_not_imported_after_the_fence_has_lapsed() {
     let mut migration = Migration::small(&cluster);
     let mut run = migration.run_to_prompt().await;
     migration.brokers.group().elect();
-    run.assert_fails(STALE).await;
+    run.assert_fails(STALE_COPY_ERROR).await;
     migration
         .run(&[("--allow-stale", ""), ("--timeout", "1")])
-        .assert_fails(RUNNING)
+        .assert_fails(BROKER_RUNNING_ERROR)
         .await;
 
     // The tool is killed at the prompt.
     std::fs::remove_file(migration.file()).unwrap();
     migration.run_to_prompt().await.child.kill().await.unwrap();
     migration.brokers.stop_all();
-    migration.run(&[]).assert_fails(STALE).await;
+    migration.run(&[]).assert_fails(STALE_COPY_ERROR).await;
 
     // The brokers are unreachable for long enough to elect a leader, and then stop.
     let mut migration = Migration::small(&cluster);
@@ -289,7 +293,7 @@ async fn copy_is_not_imported_after_the_fence_has_lapsed() {
     sleep(LEADER_LEASE).await;
     migration.brokers.stop_all();
     run.assert_fails("lost contact with broker").await;
-    migration.run(&[]).assert_fails(STALE).await;
+    migration.run(&[]).assert_fails(STALE_COPY_ERROR).await;
     assert_eq!(contents(&cluster.client()).await, BTreeMap::new());
 
     migration.run(&[("--allow-stale", "")]).finish().await.unwrap();
@@ -320,10 +324,10 @@ async fn import_resumes_from_the_file_after_the_destination_fails() {
 
     // Patched brokers have changed the metadata, so the file must not be imported again.
     store.put("/topics/default/a", "1").await.unwrap();
-    migration.run(&[]).assert_fails(FOREIGN).await;
+    migration.run(&[]).assert_fails(FOREIGN_METADATA_ERROR).await;
     store.put("/topics/default/a", "0").await.unwrap();
     assert_eq!(store.allocate_id(COUNTER).await.unwrap(), 8);
-    migration.run(&[]).assert_fails(FOREIGN).await;
+    migration.run(&[]).assert_fails(FOREIGN_METADATA_ERROR).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -363,7 +367,7 @@ async fn restarted_broker_makes_a_final_copy_stale() {
     migration.brokers.stop(0);
     let proxy = TcpListener::bind(&migration.brokers.addresses[0]).await.unwrap();
     tokio::spawn(async move { while proxy.accept().await.is_ok() {} });
-    migration.run(&[]).assert_fails(STALE).await;
+    migration.run(&[]).assert_fails(STALE_COPY_ERROR).await;
     migration.run(&[("--allow-stale", "")]).finish().await.unwrap();
     migration.assert_migrated(&cluster.client()).await;
 }
@@ -389,7 +393,10 @@ async fn unusable_destination_fails_before_the_prompt() {
         .assert_fails_before_prompt("failed to read from danube-raft")
         .await;
     store.put("/cluster/MY_CLUSTER", "null").await.unwrap();
-    migration.run(&[]).assert_fails_before_prompt(FOREIGN).await;
+    migration
+        .run(&[])
+        .assert_fails_before_prompt(FOREIGN_METADATA_ERROR)
+        .await;
     store.delete_prefix("/").await.unwrap();
     migration
         .run(&[("--file", "missing/copy.json")])
@@ -398,7 +405,10 @@ async fn unusable_destination_fails_before_the_prompt() {
     assert_eq!(migration.brokers.group().learners, []);
 
     store.put("/danube/storage/b", "null").await.unwrap();
-    migration.run(&[]).assert_fails_before_prompt(FOREIGN).await;
+    migration
+        .run(&[])
+        .assert_fails_before_prompt(FOREIGN_METADATA_ERROR)
+        .await;
     store.delete_prefix("/").await.unwrap();
     std::fs::write(migration.file(), "notes").unwrap();
     migration.run(&[]).assert_fails_before_prompt("is not a copy").await;
@@ -465,7 +475,7 @@ async fn malformed_addresses_exit_with_code_2() {
         ("--listen", "127.0.0.1"),
         ("--listen", "0.0.0.0:0"),
     ] {
-        let status = timeout(LIMIT, migration.run(&[option]).child.wait()).await;
+        let status = timeout(WAIT_LIMIT, migration.run(&[option]).child.wait()).await;
         assert_eq!(status.unwrap().unwrap().code(), Some(2), "{option:?}");
     }
 }
@@ -497,9 +507,9 @@ async fn tls_token_and_access_key_are_used_and_checked() {
         return eprintln!("skipped: the TLS test, because openssl is not installed");
     };
     danube_raft(directory.path(), &["key", "new"]);
-    let cluster = Cluster::with(1, &[&format!("--cluster-key-file={}", path("cluster.key"))]);
+    let cluster = Cluster::start_with(1, &[&format!("--cluster-key-file={}", path("cluster.key"))]);
     let store = Client::builder(&cluster.endpoints()).key_file(path("admin.key"));
-    let store = store.timeout(LIMIT).build().unwrap();
+    let store = store.timeout(WAIT_LIMIT).build().unwrap();
     store.revision().await.unwrap();
     let add_user = format!(
         "user add partial --read * --write /auth/* --write /cluster/* --write /namespaces/* --write /schemas/* \

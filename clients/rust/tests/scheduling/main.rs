@@ -21,7 +21,7 @@ use support::Cluster;
 const DELAY: Duration = Duration::from_secs(6);
 const TTL: Duration = Duration::from_secs(8);
 /// The hard limit for each wait.
-const LIMIT: Duration = Duration::from_secs(60);
+const WAIT_LIMIT: Duration = Duration::from_secs(60);
 const CONCURRENT_SEEDS: usize = 4;
 /// More writes than a session can have between its oldest and its newest serial.
 const BEYOND_SERIAL_WINDOW: usize = 4_200;
@@ -61,13 +61,13 @@ async fn unpolled_put_does_not_block_later_writes() {
     let cluster = Cluster::start(1);
     let store = cluster.client();
     let mut unpolled = store.put("/unpolled", "").into_future();
-    let early = (&mut unpolled).now_or_never();
+    let early_result = (&mut unpolled).now_or_never();
     for _ in 0..BEYOND_SERIAL_WINDOW / 100 {
         try_join_all((0..100).map(|_| store.put("/other", "").into_future()))
             .await
             .unwrap();
     }
-    let written = match early {
+    let written = match early_result {
         Some(written) => written,
         None => unpolled.await,
     };
@@ -78,16 +78,19 @@ async fn unpolled_put_does_not_block_later_writes() {
 async fn paused_clock_does_not_expire_requests_or_leases() {
     let cluster = Cluster::start(1);
     let store = connect(&cluster).await;
-    let (lease, mirror) = (store.lease(LIMIT).await.unwrap(), store.mirror("/a").await.unwrap());
-    let started = tokio::time::Instant::now();
+    let (lease, mirror) = (
+        store.lease(WAIT_LIMIT).await.unwrap(),
+        store.mirror("/a").await.unwrap(),
+    );
+    let started_at = tokio::time::Instant::now();
     let written = lease.hold(store.put("/b", "").into_future()).await.unwrap().unwrap();
     mirror.wait(written.revision).await.unwrap();
     assert_eq!(
-        started.elapsed(),
+        started_at.elapsed(),
         Duration::ZERO,
         "a timer of the client advanced the clock"
     );
-    tokio::time::sleep(100 * LIMIT).await;
+    tokio::time::sleep(100 * WAIT_LIMIT).await;
     assert_eq!((lease.state(), mirror.state()), (State::Connected, State::Connected));
     lease.release().await.unwrap();
 }

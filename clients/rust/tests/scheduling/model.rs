@@ -29,10 +29,10 @@ pub enum Outcome {
         value: Vec<u8>,
         revision: u64,
     },
-    /// The records under `prefix`, which must reflect the revision `floor`.
+    /// The records under `prefix`, which must reflect the revision `min_revision`.
     Read {
         prefix: String,
-        floor: u64,
+        min_revision: u64,
         records: Vec<Record>,
     },
     Events(Vec<Record>),
@@ -47,9 +47,9 @@ struct Watcher(Watch, Vec<Record>);
 struct Application {
     store: Client,
     /// The prefix of all keys of this seed.
-    root: String,
+    root_prefix: String,
     /// The prefix of the keys in the history.
-    data: String,
+    data_prefix: String,
     first_revision: u64,
     mirror: Mirror,
     watchers: Vec<Mutex<Watcher>>,
@@ -59,9 +59,9 @@ struct Application {
 
 pub struct Model {
     application: Arc<Application>,
-    operations: usize,
+    operation_count: usize,
     /// The revision of the newest acknowledged put.
-    floor: u64,
+    min_revision: u64,
     leases: Vec<Lease>,
     outcomes: Vec<Outcome>,
 }
@@ -85,23 +85,23 @@ impl Watcher {
 impl Application {
     async fn watch(&self, store: &Client) -> Result<Watcher> {
         Ok(Watcher(
-            store.watch(&self.data).from(self.first_revision).await?,
+            store.watch(&self.data_prefix).from(self.first_revision).await?,
             Vec::new(),
         ))
     }
 
-    async fn read_mirror(&self, mirror: &Mirror, floor: u64) -> Result<Outcome> {
-        mirror.wait(floor).await?;
+    async fn read_mirror(&self, mirror: &Mirror, min_revision: u64) -> Result<Outcome> {
+        mirror.wait(min_revision).await?;
         let records = mirror.range("")?.into_iter().map(Arc::unwrap_or_clone).collect();
         Ok(Outcome::Read {
-            prefix: self.data.clone(),
-            floor,
+            prefix: self.data_prefix.clone(),
+            min_revision,
             records,
         })
     }
 
     fn lease_key(&self, lease: &Lease) -> String {
-        format!("{}held/leases/{}", self.root, lease.id())
+        format!("{}held/leases/{}", self.root_prefix, lease.id())
     }
 
     async fn register(&self) -> Result<Outcome> {
@@ -121,12 +121,12 @@ impl Application {
     async fn write_under_lock(&self, index: usize) -> Result<Outcome> {
         let lock = self
             .store
-            .lock(&format!("{}held/locks/{index}", self.root))
+            .lock(&format!("{}held/locks/{index}", self.root_prefix))
             .ttl(TTL)
             .await?;
         let section = self.critical_sections[index].try_lock();
         ensure(section.is_ok(), "a lock has two holders")?;
-        let fenced = Transaction::when([lock.fence()]).then([Step::put(&format!("{}fenced", self.root), "")]);
+        let fenced = Transaction::when([lock.fence()]).then([Step::put(&format!("{}fenced", self.root_prefix), "")]);
         ensure(
             lock.hold(self.store.transact(&fenced)).await??.held,
             "a lock has expired",
@@ -139,15 +139,15 @@ impl Application {
 
 impl Model {
     pub async fn new(store: Client, seed: u64) -> Model {
-        let (root, data) = (format!("/{seed}/"), format!("/{seed}/data/"));
+        let (root_prefix, data_prefix) = (format!("/{seed}/"), format!("/{seed}/data/"));
         let mut application = Application {
             first_revision: store.revision().await.unwrap() + 1,
-            mirror: store.mirror(&data).await.unwrap(),
+            mirror: store.mirror(&data_prefix).await.unwrap(),
             watchers: Vec::new(),
             critical_sections: Default::default(),
             store,
-            root,
-            data,
+            root_prefix,
+            data_prefix,
         };
         for _ in 0..WATCHES {
             let watcher = application.watch(&application.store).await.unwrap();
@@ -156,8 +156,8 @@ impl Model {
         let lease = application.register().await.unwrap();
         let mut model = Model {
             application: Arc::new(application),
-            operations: 0,
-            floor: 0,
+            operation_count: 0,
+            min_revision: 0,
             leases: Vec::new(),
             outcomes: Vec::new(),
         };
@@ -166,10 +166,13 @@ impl Model {
     }
 
     pub fn new_operation(&mut self, random: &mut Random) -> Operation {
-        self.operations += 1;
-        let (app, floor) = (self.application.clone(), self.floor);
+        self.operation_count += 1;
+        let (app, min_revision) = (self.application.clone(), self.min_revision);
         let (kind, index) = (random.below(16), random.below(KEYS));
-        let (key, value) = (format!("{}{index}", app.data), self.operations.to_string().into_bytes());
+        let (key, value) = (
+            format!("{}{index}", app.data_prefix),
+            self.operation_count.to_string().into_bytes(),
+        );
         // The first lease lives for the whole run.
         let lease = (kind == 0 && self.leases.len() > 1).then(|| self.leases.pop().unwrap());
         Box::pin(async move {
@@ -177,15 +180,24 @@ impl Model {
                 (_, Some(lease)) => app.release(lease).await,
                 (0 | 1, _) => app.register().await,
                 (2 | 3, _) => app.write_under_lock(index % LOCKS).await,
-                (4, _) => app.watch(&app.store).await?.read_until(floor).await,
-                (5 | 6, _) => app.watchers[index % WATCHES].lock().await.read_until(floor).await,
-                (7, _) => app.read_mirror(&app.store.mirror(&app.data).await?, floor).await,
-                (8, _) => app.read_mirror(&app.mirror, floor).await,
+                (4, _) => app.watch(&app.store).await?.read_until(min_revision).await,
+                (5 | 6, _) => {
+                    app.watchers[index % WATCHES]
+                        .lock()
+                        .await
+                        .read_until(min_revision)
+                        .await
+                }
+                (7, _) => {
+                    app.read_mirror(&app.store.mirror(&app.data_prefix).await?, min_revision)
+                        .await
+                }
+                (8, _) => app.read_mirror(&app.mirror, min_revision).await,
                 (9, _) => {
-                    let records = app.store.range(&app.data).await?.records;
+                    let records = app.store.range(&app.data_prefix).await?.records;
                     Ok(Outcome::Read {
-                        prefix: app.data.clone(),
-                        floor,
+                        prefix: app.data_prefix.clone(),
+                        min_revision,
                         records,
                     })
                 }
@@ -193,7 +205,7 @@ impl Model {
                     let records = app.store.get(&key).await?.into_iter().collect();
                     Ok(Outcome::Read {
                         prefix: key,
-                        floor,
+                        min_revision,
                         records,
                     })
                 }
@@ -208,7 +220,7 @@ impl Model {
     pub fn record(&mut self, outcome: Outcome) {
         match outcome {
             Outcome::Lease(lease) => return self.leases.push(lease),
-            Outcome::Put { revision, .. } => self.floor = self.floor.max(revision),
+            Outcome::Put { revision, .. } => self.min_revision = self.min_revision.max(revision),
             _ => {}
         }
         self.outcomes.push(outcome);
@@ -219,7 +231,7 @@ impl Model {
         let app = self.application.clone();
         let end = app
             .store
-            .put(&format!("{}end", app.data), "end")
+            .put(&format!("{}end", app.data_prefix), "end")
             .await
             .unwrap()
             .revision;
@@ -241,8 +253,12 @@ impl Model {
             assert_ne!(lease.state(), State::Lost);
             assert!(app.store.get(&app.lease_key(&lease)).await.unwrap().is_some());
         }
-        let held = format!("{}held/", app.root);
-        eventually(async || observer.range(&held).await.unwrap().records, Vec::is_empty).await;
+        let held_prefix = format!("{}held/", app.root_prefix);
+        eventually(
+            async || observer.range(&held_prefix).await.unwrap().records,
+            Vec::is_empty,
+        )
+        .await;
     }
 }
 
@@ -252,8 +268,15 @@ fn check_outcome(outcome: &Outcome, history: &[Record]) {
             let record = history.iter().find(|record| record.value == *value);
             assert_eq!(record.map(|record| record.mod_revision), Some(*revision));
         }
-        Outcome::Read { prefix, floor, records } => {
-            let revision = records.iter().map(|record| record.mod_revision).fold(*floor, u64::max);
+        Outcome::Read {
+            prefix,
+            min_revision,
+            records,
+        } => {
+            let revision = records
+                .iter()
+                .map(|record| record.mod_revision)
+                .fold(*min_revision, u64::max);
             let state: BTreeMap<_, _> = history
                 .iter()
                 .filter(|record| record.mod_revision <= revision && record.key.starts_with(prefix))

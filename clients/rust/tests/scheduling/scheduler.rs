@@ -19,7 +19,7 @@ use tokio::time::timeout;
 
 use crate::model::{Model, Operation, Outcome};
 use crate::support::Cluster;
-use crate::{connect, DELAY, LIMIT};
+use crate::{connect, DELAY, WAIT_LIMIT};
 
 const WORKERS: usize = 2;
 const BLOCKING_TASKS: usize = 20;
@@ -39,26 +39,26 @@ impl Random {
 }
 
 /// An operation after a poll, with its result if it has completed.
-type Polled = (Operation, Option<Result<Outcome>>);
+type PollResult = (Operation, Option<Result<Outcome>>);
 
 struct Scheduler {
     random: Random,
     model: Model,
-    loaded: Runtime,
-    idle: Runtime,
+    loaded_runtime: Runtime,
+    idle_runtime: Runtime,
     pending: Vec<Operation>,
     /// The operations that are not polled again before the end of the run.
     delayed: Vec<Operation>,
     /// The number of operations on the loaded runtime, and the channel through which they return.
-    spawned: usize,
-    returns: (Sender<Polled>, Receiver<Polled>),
+    spawned_count: usize,
+    return_channel: (Sender<PollResult>, Receiver<PollResult>),
 }
 
 fn current_thread() -> Runtime {
     Builder::new_current_thread().enable_all().build().unwrap()
 }
 
-fn loaded_runtime() -> Runtime {
+fn start_loaded_runtime() -> Runtime {
     let runtime = Builder::new_multi_thread()
         .worker_threads(WORKERS)
         .enable_all()
@@ -75,7 +75,7 @@ fn loaded_runtime() -> Runtime {
     runtime
 }
 
-async fn poll_for(mut operation: Operation, limit: Duration) -> Polled {
+async fn poll_for(mut operation: Operation, limit: Duration) -> PollResult {
     let result = timeout(limit, &mut operation).await.ok();
     (operation, result)
 }
@@ -86,12 +86,12 @@ pub fn run(cluster: &Cluster, seed: u64) {
     let mut scheduler = Scheduler {
         random: Random(seed),
         model,
-        loaded: loaded_runtime(),
-        idle: current_thread(),
+        loaded_runtime: start_loaded_runtime(),
+        idle_runtime: current_thread(),
         pending: Vec::new(),
         delayed: Vec::new(),
-        spawned: 0,
-        returns: channel(),
+        spawned_count: 0,
+        return_channel: channel(),
     };
     scheduler.run_phase(true);
     let thaw_at = scheduler.freeze_workers();
@@ -99,16 +99,16 @@ pub fn run(cluster: &Cluster, seed: u64) {
     sleep(thaw_at.saturating_duration_since(Instant::now()));
     scheduler.run_phase(false);
     scheduler.complete_all();
-    let check = async { timeout(LIMIT, scheduler.model.check(&cluster.client())).await };
+    let check = async { timeout(WAIT_LIMIT, scheduler.model.check(&cluster.client())).await };
     current_thread().block_on(check).expect("the final check timed out");
 }
 
 impl Scheduler {
     fn run_phase(&mut self, may_delay: bool) {
         for _ in 0..STEPS_PER_PHASE {
-            while let Ok(polled) = self.returns.1.try_recv() {
-                self.spawned -= 1;
-                self.accept(polled);
+            while let Ok(poll_result) = self.return_channel.1.try_recv() {
+                self.spawned_count -= 1;
+                self.accept(poll_result);
             }
             let operation = if self.pending.is_empty() || self.random.below(2) == 0 {
                 self.model.new_operation(&mut self.random)
@@ -120,14 +120,14 @@ impl Scheduler {
     }
 
     fn schedule(&mut self, mut operation: Operation, may_delay: bool) {
-        let moment = Duration::from_millis(self.random.below(5) as u64);
+        let poll_time = Duration::from_millis(self.random.below(5) as u64);
         match self.random.below(10) {
             0 => drop(operation),
-            1 | 2 => self.spawn(operation, moment),
-            3 => self.spawn(operation, LIMIT),
-            4 | 5 => self.accept(self.idle.block_on(poll_for(operation, moment))),
-            6 => self.accept(current_thread().block_on(poll_for(operation, moment))),
-            7 if may_delay => match self.idle.block_on(async { (&mut operation).now_or_never() }) {
+            1 | 2 => self.spawn(operation, poll_time),
+            3 => self.spawn(operation, WAIT_LIMIT),
+            4 | 5 => self.accept(self.idle_runtime.block_on(poll_for(operation, poll_time))),
+            6 => self.accept(current_thread().block_on(poll_for(operation, poll_time))),
+            7 if may_delay => match self.idle_runtime.block_on(async { (&mut operation).now_or_never() }) {
                 None => self.delayed.push(operation),
                 result => self.accept((operation, result)),
             },
@@ -139,13 +139,13 @@ impl Scheduler {
     }
 
     fn spawn(&mut self, operation: Operation, limit: Duration) {
-        let returns = self.returns.0.clone();
-        self.spawned += 1;
-        self.loaded
-            .spawn(async move { returns.send(poll_for(operation, limit).await).is_ok() });
+        let return_channel = self.return_channel.0.clone();
+        self.spawned_count += 1;
+        self.loaded_runtime
+            .spawn(async move { return_channel.send(poll_for(operation, limit).await).is_ok() });
     }
 
-    fn accept(&mut self, (operation, result): Polled) {
+    fn accept(&mut self, (operation, result): PollResult) {
         match result {
             Some(result) => self
                 .model
@@ -156,35 +156,35 @@ impl Scheduler {
 
     /// Blocks all workers of the loaded runtime for `DELAY`, and returns when that ends.
     fn freeze_workers(&self) -> Instant {
-        let frozen = Arc::new(Barrier::new(WORKERS + 1));
+        let barrier = Arc::new(Barrier::new(WORKERS + 1));
         for _ in 0..WORKERS {
-            let frozen = frozen.clone();
-            self.loaded.spawn(async move {
-                frozen.wait();
+            let barrier = barrier.clone();
+            self.loaded_runtime.spawn(async move {
+                barrier.wait();
                 sleep(DELAY);
             });
         }
-        frozen.wait();
+        barrier.wait();
         Instant::now() + DELAY
     }
 
     fn complete_all(&mut self) {
         // The operations run concurrently, because one may hold a lock that another waits for.
         let runtime = Runtime::new().unwrap();
-        let deadline = Instant::now() + LIMIT;
+        let deadline = Instant::now() + WAIT_LIMIT;
         self.pending.append(&mut self.delayed);
-        while self.spawned + self.pending.len() > 0 {
+        while self.spawned_count + self.pending.len() > 0 {
             for operation in self.pending.drain(..) {
-                let returns = self.returns.0.clone();
-                self.spawned += 1;
-                runtime.spawn(async move { returns.send(poll_for(operation, LIMIT).await).is_ok() });
+                let return_channel = self.return_channel.0.clone();
+                self.spawned_count += 1;
+                runtime.spawn(async move { return_channel.send(poll_for(operation, WAIT_LIMIT).await).is_ok() });
             }
-            let polled = self
-                .returns
+            let poll_result = self
+                .return_channel
                 .1
                 .recv_timeout(deadline.saturating_duration_since(Instant::now()));
-            self.spawned -= 1;
-            self.accept(polled.expect("an operation hangs or has panicked"));
+            self.spawned_count -= 1;
+            self.accept(poll_result.expect("an operation hangs or has panicked"));
         }
     }
 }

@@ -14,7 +14,7 @@ use tempfile::TempDir;
 
 const DANUBE_RAFT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../scripts/run");
 /// Runs its arguments until stdin closes, which happens when the test exits. A frozen node is resumed first.
-const UNTIL_CLOSED: &str = r#"
+const RUN_UNTIL_STDIN_CLOSES: &str = r#"
 "$@" & node=$!
 echo "$node"
 cat > /dev/null
@@ -23,13 +23,13 @@ kill "$node" 2> /dev/null
 wait "$node""#;
 
 /// The limit for a state that a cluster reaches asynchronously.
-const SETTLE: Duration = Duration::from_secs(30);
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Polls until `condition` holds. Panics after `limit`.
-pub async fn until(limit: Duration, condition: impl Fn() -> bool) {
-    let end = Instant::now() + limit;
+pub async fn wait_until(limit: Duration, condition: impl Fn() -> bool) {
+    let deadline = Instant::now() + limit;
     while !condition() {
-        assert!(Instant::now() < end, "the condition still fails after {limit:?}");
+        assert!(Instant::now() < deadline, "the condition still fails after {limit:?}");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }
@@ -38,13 +38,13 @@ pub async fn until(limit: Duration, condition: impl Fn() -> bool) {
 ///
 /// A node reports its own view of the leader and the members, which can lag behind a completed request.
 pub async fn eventually<T: std::fmt::Debug>(read: impl AsyncFn() -> T, condition: impl Fn(&T) -> bool) -> T {
-    let end = Instant::now() + SETTLE;
+    let deadline = Instant::now() + SETTLE_TIMEOUT;
     loop {
         let result = read().await;
         if condition(&result) {
             return result;
         }
-        assert!(Instant::now() < end, "still {result:?} after {SETTLE:?}");
+        assert!(Instant::now() < deadline, "still {result:?} after {SETTLE_TIMEOUT:?}");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }
@@ -58,15 +58,15 @@ fn ps(arguments: &[&str]) -> Vec<String> {
 
 /// Runs a `danube-raft` command in a directory, and asserts that it succeeds.
 pub fn danube_raft(directory: &Path, arguments: &[&str]) {
-    let done = Command::new(DANUBE_RAFT)
+    let outcome = Command::new(DANUBE_RAFT)
         .args(arguments)
         .current_dir(directory)
         .output()
         .unwrap();
     assert!(
-        done.status.success(),
+        outcome.status.success(),
         "{arguments:?}: {}",
-        String::from_utf8_lossy(&done.stderr)
+        String::from_utf8_lossy(&outcome.stderr)
     );
 }
 
@@ -83,7 +83,7 @@ impl Node {
     fn start(&mut self) {
         let log = File::options().create(true).append(true).open(&self.log_path).unwrap();
         let mut shell = Command::new("sh")
-            .args(["-c", UNTIL_CLOSED, "sh", DANUBE_RAFT, "node", "start"])
+            .args(["-c", RUN_UNTIL_STDIN_CLOSES, "sh", DANUBE_RAFT, "node", "start"])
             .args(&self.arguments)
             .env("DANUBE_RAFT_LOG_LEVEL", "warning")
             .stdin(Stdio::piped())
@@ -103,9 +103,12 @@ impl Node {
         self.wait();
         // The kernel kills the children asynchronously. They stay zombies if no init process reaps them.
         let is_running = |state: &String| !state.starts_with('Z');
-        let end = Instant::now() + SETTLE;
+        let deadline = Instant::now() + SETTLE_TIMEOUT;
         while !children.is_empty() && ps(&["-o", "stat=", "-p", &children]).iter().any(is_running) {
-            assert!(Instant::now() < end, "processes {children} outlive their supervisor");
+            assert!(
+                Instant::now() < deadline,
+                "processes {children} outlive their supervisor"
+            );
             std::thread::sleep(Duration::from_millis(10));
         }
     }
@@ -116,9 +119,9 @@ impl Node {
 
     /// Sends a signal to all processes of the node.
     pub fn signal_all(&self, name: &str) {
-        let all = r#"kill "$1" "$2" $(ps -o pid= --ppid "$2")"#;
-        let done = Command::new("sh").args(["-c", all, "sh", name, &self.pid]).status();
-        assert!(done.unwrap().success());
+        let script = r#"kill "$1" "$2" $(ps -o pid= --ppid "$2")"#;
+        let outcome = Command::new("sh").args(["-c", script, "sh", name, &self.pid]).status();
+        assert!(outcome.unwrap().success());
     }
 
     pub fn restart(&mut self) {
@@ -153,9 +156,9 @@ impl Drop for Node {
 
 /// Returns a free address that no other test gets. The port is below the kernel's ephemeral range.
 pub fn free_address() -> String {
-    static NEXT: AtomicU16 = AtomicU16::new(0);
+    static NEXT_OFFSET: AtomicU16 = AtomicU16::new(0);
     loop {
-        let offset = u32::from(NEXT.fetch_add(1, Ordering::Relaxed));
+        let offset = u32::from(NEXT_OFFSET.fetch_add(1, Ordering::Relaxed));
         let address = format!("127.0.0.1:{}", 10_000 + (std::process::id() * 97 + offset) % 20_000);
         if TcpListener::bind(&address).is_ok() {
             return address;
@@ -170,30 +173,30 @@ pub struct Cluster {
 
 impl Cluster {
     pub fn start(count: usize) -> Cluster {
-        Cluster::with(count, &[])
+        Cluster::start_with(count, &[])
     }
 
     /// Starts nodes with additional command-line options.
-    pub fn with(count: usize, options: &[&str]) -> Cluster {
+    pub fn start_with(count: usize, options: &[&str]) -> Cluster {
         let directory = TempDir::new().unwrap();
         let addresses: Vec<String> = (0..2 * count).map(|_| free_address()).collect();
-        let (raft, clients) = addresses.split_at(count);
+        let (raft_addresses, client_addresses) = addresses.split_at(count);
         let mut nodes: Vec<Node> = (0..count)
-            .map(|number| {
-                let data = directory.path().join(number.to_string());
+            .map(|index| {
+                let data = directory.path().join(index.to_string());
                 let mut arguments = vec![
                     format!("--data-dir={}", data.display()),
-                    format!("--raft-listen={}", raft[number]),
-                    format!("--client-listen={}", clients[number]),
+                    format!("--raft-listen={}", raft_addresses[index]),
+                    format!("--client-listen={}", client_addresses[index]),
                     "--health-listen=".to_owned(),
                 ];
                 if count > 1 {
-                    arguments.push(format!("--seed-nodes={}", raft.join(",")));
+                    arguments.push(format!("--seed-nodes={}", raft_addresses.join(",")));
                 }
                 arguments.extend(options.iter().map(ToString::to_string));
-                let log_path = directory.path().join(format!("{number}.log"));
+                let log_path = directory.path().join(format!("{index}.log"));
                 Node {
-                    endpoint: clients[number].clone(),
+                    endpoint: client_addresses[index].clone(),
                     arguments,
                     log_path,
                     shell: None,
@@ -207,32 +210,29 @@ impl Cluster {
 
     /// Starts another node with the original nodes as its seeds. Returns its Raft address.
     pub fn add(&mut self) -> String {
-        let number = self.nodes.len();
-        let (raft, endpoint) = (free_address(), free_address());
+        let index = self.nodes.len();
+        let (raft_address, endpoint) = (free_address(), free_address());
         let mut arguments = self.nodes[0].arguments.clone();
-        arguments[0] = format!(
-            "--data-dir={}",
-            self.directory.path().join(number.to_string()).display()
-        );
-        arguments[1] = format!("--raft-listen={raft}");
+        arguments[0] = format!("--data-dir={}", self.directory.path().join(index.to_string()).display());
+        arguments[1] = format!("--raft-listen={raft_address}");
         arguments[2] = format!("--client-listen={endpoint}");
         let mut node = Node {
             endpoint,
             arguments,
-            log_path: self.directory.path().join(format!("{number}.log")),
+            log_path: self.directory.path().join(format!("{index}.log")),
             shell: None,
             pid: String::new(),
         };
         node.start();
         self.nodes.push(node);
-        raft
+        raft_address
     }
 
     /// Runs `danube-raft node recover` for a stopped node.
-    pub fn recover(&self, number: usize, options: &[&str]) {
+    pub fn recover(&self, index: usize, options: &[&str]) {
         let mut arguments = vec!["node", "recover"];
         // The data directory and the two listen addresses.
-        arguments.extend(self.nodes[number].arguments[..3].iter().map(String::as_str));
+        arguments.extend(self.nodes[index].arguments[..3].iter().map(String::as_str));
         danube_raft(self.directory.path(), &[&arguments, options].concat());
     }
 

@@ -65,8 +65,11 @@ impl Destination {
 
     /// The nodes check the permissions and limits of steps even if the conditions, as here, cannot hold.
     async fn dry_run(&self, steps: impl IntoIterator<Item = Step>) -> Result<()> {
-        let never = [Condition::exists("/cluster/key"), Condition::absent("/cluster/key")];
-        let outcome = self.client.transact(&Transaction::when(never).then(steps)).await;
+        let contradiction = [Condition::exists("/cluster/key"), Condition::absent("/cluster/key")];
+        let outcome = self
+            .client
+            .transact(&Transaction::when(contradiction).then(steps))
+            .await;
         outcome.context("danube-raft does not accept the metadata")?;
         Ok(())
     }
@@ -77,7 +80,7 @@ impl Destination {
         let (mut batches, mut batch_bytes): (Vec<Vec<Write>>, usize) = (Vec::new(), 0);
         for (key, value) in &copy.values {
             match existing.remove(key) {
-                Some(found) if found == value.as_bytes() => continue,
+                Some(actual) if actual == value.as_bytes() => continue,
                 Some(_) => bail!(foreign_metadata(key)),
                 None => {}
             }
@@ -95,7 +98,7 @@ impl Destination {
         for (name, &last_id) in &copy.counters {
             let key = format!("{COUNTER_PREFIX}{name}");
             let (condition, allocated) = match existing.remove(&key) {
-                Some(found) => (Condition::value(&key, &*found), serde_json::from_slice(&found).ok()),
+                Some(actual) => (Condition::value(&key, &*actual), serde_json::from_slice(&actual).ok()),
                 None => (Condition::absent(&key), Some(0)),
             };
             let missing = allocated.and_then(|allocated| last_id.checked_sub(allocated));

@@ -73,8 +73,8 @@ impl Fence {
                 leader_id: LeaderId { term, node_id },
                 committed: true,
             };
-            let accepted = try_join_all(voters.iter_mut().map(|voter| voter.send_heartbeat(vote, limit))).await?;
-            if accepted.iter().all(|is_accepted| *is_accepted) {
+            let acceptances = try_join_all(voters.iter_mut().map(|voter| voter.send_heartbeat(vote, limit))).await?;
+            if acceptances.iter().all(|is_accepted| *is_accepted) {
                 let logs = try_join_all(voters.iter_mut().map(|voter| voter.last_log_id(limit))).await?;
                 let newest = logs.into_iter().max().flatten();
                 let read_state = |replica: &Replica| {
@@ -129,10 +129,10 @@ impl Voter {
                  `danube-admin cluster remove-node`)"
             )
         })?;
-        let found = info.node_id;
+        let actual = info.node_id;
         ensure!(
-            found == id,
-            "expected broker {id} at {address}, but found broker {found}"
+            actual == id,
+            "expected broker {id} at {address}, but found broker {actual}"
         );
         Ok(Voter {
             id,

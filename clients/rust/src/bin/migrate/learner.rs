@@ -84,7 +84,7 @@ impl Learner {
     /// Waits until `read` returns a value for the replica.
     pub async fn wait_for<T>(&mut self, limit: Duration, read: impl Fn(&Replica) -> Option<T>) -> Result<T> {
         let mut replica = self.replica.clone();
-        let polling = async move {
+        let poll_replica = async move {
             loop {
                 if let Some(value) = read(&replica.borrow_and_update()) {
                     return Ok(value);
@@ -92,7 +92,7 @@ impl Learner {
                 replica.changed().await.context("the learner's Raft port has closed")?;
             }
         };
-        self.wait(limit, polling).await?
+        self.wait(limit, poll_replica).await?
     }
 
     /// Waits for an operation that depends on replication, and explains why replication fails.

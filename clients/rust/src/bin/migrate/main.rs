@@ -117,14 +117,15 @@ async fn migrate(options: &Options) -> Result<()> {
         None => export(options, &destination, limit).await?,
     };
     let file = options.file.display();
-    let imported = destination.import(&copy).await;
-    imported
+    let import_result = destination.import(&copy).await;
+    import_result
         .with_context(|| format!("failed to import {file} (keep the file, and run the command again to resume)"))?;
     // A service manager may have restarted a broker during the import.
     check_stopped(&copy, options).await?;
     println!(
         "Imported and verified {} key(s) and {} counter(s). Reset the brokers' message storage before you start the \
-         patched brokers, or consumers may receive old messages instead of new ones: see docs/guides/danube-migration.md.",
+         patched brokers, or consumers may receive old messages instead of new ones: see \
+         docs/guides/danube-migration.md.",
         copy.values.len(),
         copy.counters.len()
     );
@@ -145,15 +146,15 @@ async fn export(options: &Options, destination: &Destination, limit: Duration) -
     destination.check_import(&MetadataCopy::new(records, counters)).await?;
 
     let (fence, mut copy) = Fence::raise(&mut learner, &credentials, limit).await?;
-    let holding = tokio::spawn(fence.hold());
+    let fence_task = tokio::spawn(fence.hold());
     copy.admin_urls.extend(options.brokers.iter().cloned());
     save(&copy, &options.file).await?;
     let file = options.file.display();
-    if !holding.is_finished() {
+    if !fence_task.is_finished() {
         println!("The metadata is read-only, and saved in {file}. Stop all brokers now.");
         println!("Do not interrupt this tool: brokers that resume after a pause can delete their stored messages.");
     }
-    if let Err(error) = holding.await? {
+    if let Err(error) = fence_task.await? {
         bail!("{error:#}, so {}", stale_copy(&options.file));
     }
     copy.is_final = true;

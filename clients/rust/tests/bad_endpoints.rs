@@ -12,14 +12,14 @@ use support::Cluster;
 use tokio::runtime::Runtime;
 use tokio::time::timeout;
 
-const LIMIT: Duration = Duration::from_secs(30);
+const WAIT_LIMIT: Duration = Duration::from_secs(30);
 
 /// Listens on a local port. Each connection receives `greeting`, and is closed once the client has sent data.
-fn port(greeting: &'static [u8]) -> String {
-    let port = TcpListener::bind("127.0.0.1:0").unwrap();
-    let address = port.local_addr().unwrap().to_string();
+fn start_fake_server(greeting: &'static [u8]) -> String {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = listener.local_addr().unwrap().to_string();
     std::thread::spawn(move || {
-        for stream in port.incoming() {
+        for stream in listener.incoming() {
             // The client may have disconnected.
             let _ = stream.and_then(|mut stream| {
                 stream.write_all(greeting)?;
@@ -39,67 +39,70 @@ fn client(endpoints: &str, timeout: Duration) -> Client {
 }
 
 #[tokio::test]
-async fn an_endpoint_that_is_no_node_is_told_in_time() {
+async fn non_node_endpoint_fails_in_time_with_its_cause() {
     // The kernel accepts the connections, but nothing reads from them.
-    let silent = TcpListener::bind("127.0.0.1:0").unwrap();
-    let short = Duration::from_millis(1_500);
+    let silent_listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let short_timeout = Duration::from_millis(1_500);
     let endpoints = [
-        (silent.local_addr().unwrap().to_string(), ""),
+        (silent_listener.local_addr().unwrap().to_string(), ""),
         ("127.0.0.1:1".to_owned(), "refused"),
-        (port(b""), "closed by the peer"),
-        (port(b"HTTP/1.1 400 Bad Request\r\n\r\n"), "not a danube-raft node"),
+        (start_fake_server(b""), "closed by the peer"),
+        (
+            start_fake_server(b"HTTP/1.1 400 Bad Request\r\n\r\n"),
+            "not a danube-raft node",
+        ),
         // The name is syntactically invalid, so no DNS query is sent.
         ("a..b:7750".to_owned(), "cannot resolve \"a..b\""),
     ];
-    let all: Vec<&str> = endpoints.iter().map(|(endpoint, _)| &**endpoint).collect();
-    let all = all.join(", ");
-    let tries = endpoints
+    let all_endpoints: Vec<&str> = endpoints.iter().map(|(endpoint, _)| &**endpoint).collect();
+    let all_endpoints = all_endpoints.join(", ");
+    let attempts = endpoints
         .iter()
-        .map(|(endpoint, said)| (&**endpoint, *said))
-        .chain([(&*all, "")]);
-    let tries = tries.map(|(endpoint, said)| async move {
-        let began = Instant::now();
-        let error = client(endpoint, short).put("/a", "1").await.unwrap_err();
+        .map(|(endpoint, expected_message)| (&**endpoint, *expected_message))
+        .chain([(&*all_endpoints, "")]);
+    let attempts = attempts.map(|(endpoint, expected_message)| async move {
+        let started_at = Instant::now();
+        let error = client(endpoint, short_timeout).put("/a", "1").await.unwrap_err();
         assert_eq!(error.reason(), Some(Reason::NoConnection), "{error}");
         assert!(
-            error.message().contains(endpoint) && error.message().contains(said),
+            error.message().contains(endpoint) && error.message().contains(expected_message),
             "{error}"
         );
         assert!(
-            began.elapsed() < short + Duration::from_secs(1),
+            started_at.elapsed() < short_timeout + Duration::from_secs(1),
             "after {:?}: {error}",
-            began.elapsed()
+            started_at.elapsed()
         );
     });
-    futures_util::future::join_all(tries).await;
+    futures_util::future::join_all(attempts).await;
 }
 
 #[test]
-fn a_client_outlives_bad_endpoints_dropped_futures_and_its_runtime() {
+fn client_survives_bad_endpoints_cancellation_and_runtime_exit() {
     let cluster = Cluster::start(1);
-    let silent = TcpListener::bind("127.0.0.1:0").unwrap();
+    let silent_listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let endpoints = [
-        silent.local_addr().unwrap().to_string(),
-        port(b""),
-        port(b"SSH-2.0-OpenSSH_9.2\r\n"),
+        silent_listener.local_addr().unwrap().to_string(),
+        start_fake_server(b""),
+        start_fake_server(b"SSH-2.0-OpenSSH_9.2\r\n"),
         "a..b:7750".to_owned(),
         cluster.endpoints(),
     ];
-    let store = client(&endpoints.join(","), LIMIT);
+    let store = client(&endpoints.join(","), WAIT_LIMIT);
     for version in 1..=2 {
         let written = Runtime::new().unwrap().block_on(async { store.put("/a", "1").await });
         assert_eq!(written.unwrap().version, version);
     }
     Runtime::new().unwrap().block_on(async {
         // More writes than the session's window has slots.
-        let given_up = (0..5_000).map(|number| {
+        let cancelled_puts = (0..5_000).map(|number| {
             let store = store.clone();
             tokio::spawn(async move { timeout(Duration::from_millis(number % 20), store.put("/dropped", "1")).await })
         });
-        for task in given_up.collect::<Vec<_>>() {
+        for task in cancelled_puts.collect::<Vec<_>>() {
             let _ = task.await.unwrap();
         }
-        let began = Instant::now();
+        let started_at = Instant::now();
         let tasks = (0..1_000).map(|_| {
             let store = store.clone();
             tokio::spawn(async move { store.allocate_id("/ids").await.unwrap() })
@@ -108,22 +111,22 @@ fn a_client_outlives_bad_endpoints_dropped_futures_and_its_runtime() {
         for task in tasks.collect::<Vec<_>>() {
             ids.insert(task.await.unwrap());
         }
-        assert!(ids.into_iter().eq(1..=1_000), "each write has happened once");
-        assert!(began.elapsed() < LIMIT / 2);
-        if let Some(address) = version_6(cluster.endpoints()).await {
-            assert_eq!(client(&address, LIMIT).put("/6", "1").await.unwrap().version, 1);
+        assert!(ids.into_iter().eq(1..=1_000), "each write is applied exactly once");
+        assert!(started_at.elapsed() < WAIT_LIMIT / 2);
+        if let Some(address) = start_ipv6_proxy(cluster.endpoints()).await {
+            assert_eq!(client(&address, WAIT_LIMIT).put("/6", "1").await.unwrap().version, 1);
         }
     });
 }
 
 /// Starts a proxy to the node on `[::1]`. Returns `None` if this host has no IPv6.
-async fn version_6(node: String) -> Option<String> {
-    let port = tokio::net::TcpListener::bind("[::1]:0").await.ok()?;
-    let address = port.local_addr().unwrap().to_string();
+async fn start_ipv6_proxy(node: String) -> Option<String> {
+    let listener = tokio::net::TcpListener::bind("[::1]:0").await.ok()?;
+    let address = listener.local_addr().unwrap().to_string();
     tokio::spawn(async move {
-        while let Ok((mut stream, _)) = port.accept().await {
-            let mut other = tokio::net::TcpStream::connect(&node).await.unwrap();
-            tokio::spawn(async move { tokio::io::copy_bidirectional(&mut stream, &mut other).await });
+        while let Ok((mut stream, _)) = listener.accept().await {
+            let mut upstream = tokio::net::TcpStream::connect(&node).await.unwrap();
+            tokio::spawn(async move { tokio::io::copy_bidirectional(&mut stream, &mut upstream).await });
         }
     });
     Some(address)
@@ -131,16 +134,16 @@ async fn version_6(node: String) -> Option<String> {
 
 /// All processes of the node are stopped, as if its host hung. Its connections stay open.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_write_happens_once_though_a_frozen_node_has_a_copy_of_it() {
+async fn write_queued_on_a_frozen_node_is_applied_once() {
     let mut cluster = Cluster::start(3);
     let endpoints = cluster.endpoints();
-    let any = cluster.client();
-    any.put("/first", "1").await.unwrap();
-    let leader = cluster.leader(&any).await;
-    let store = client(&format!("{},{endpoints}", leader.endpoint), LIMIT);
+    let setup_client = cluster.client();
+    setup_client.put("/first", "1").await.unwrap();
+    let leader = cluster.leader(&setup_client).await;
+    let store = client(&format!("{},{endpoints}", leader.endpoint), WAIT_LIMIT);
     store.put("/first", "2").await.unwrap();
     leader.signal_all("-STOP");
-    let began = Instant::now();
+    let started_at = Instant::now();
     let tasks = (0..300).map(|number| {
         let store = store.clone();
         tokio::spawn(async move { store.put(&format!("/task/{number}"), "1").await.unwrap().version })
@@ -149,12 +152,12 @@ async fn a_write_happens_once_though_a_frozen_node_has_a_copy_of_it() {
         assert_eq!(task.await.unwrap(), 1);
     }
     // This allows for the attempt timeout at the frozen node and for an election.
-    assert!(began.elapsed() < LIMIT / 2);
+    assert!(started_at.elapsed() < WAIT_LIMIT / 2);
     leader.signal_all("-CONT");
     // This write completes only after the node has processed the requests that were queued there.
-    let thawed = client(&leader.endpoint, LIMIT);
-    thawed.put("/last", "1").await.unwrap();
-    let listing = thawed.range("/task/").await.unwrap();
+    let resumed_client = client(&leader.endpoint, WAIT_LIMIT);
+    resumed_client.put("/last", "1").await.unwrap();
+    let listing = resumed_client.range("/task/").await.unwrap();
     assert_eq!(listing.records.len(), 300);
     assert!(listing.records.iter().all(|record| record.version == 1));
 }

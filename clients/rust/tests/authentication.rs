@@ -12,7 +12,7 @@ use tokio::time::timeout;
 
 /// The request timeout. An authentication failure must be reported much sooner.
 const TIMEOUT: Duration = Duration::from_secs(30);
-const SOON: Duration = Duration::from_secs(8);
+const FAIL_FAST_LIMIT: Duration = Duration::from_secs(8);
 
 fn client(endpoints: &str, key_file: impl Into<PathBuf>) -> Client {
     Client::builder(endpoints)
@@ -23,36 +23,36 @@ fn client(endpoints: &str, key_file: impl Into<PathBuf>) -> Client {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_serves_those_who_have_a_key() {
-    let (directory, others) = (TempDir::new().unwrap(), TempDir::new().unwrap());
-    let open = Cluster::start(1);
+async fn node_serves_only_clients_with_a_valid_access_key() {
+    let (directory, other_directory) = (TempDir::new().unwrap(), TempDir::new().unwrap());
+    let open_cluster = Cluster::start(1);
     danube_raft(directory.path(), &["key", "new"]);
     let cluster_key = format!("--cluster-key-file={}/cluster.key", directory.path().display());
-    let cluster = Cluster::with(1, &[&cluster_key]);
-    danube_raft(others.path(), &["key", "new"]);
+    let cluster = Cluster::start_with(1, &[&cluster_key]);
+    danube_raft(other_directory.path(), &["key", "new"]);
     let (endpoint, admin) = (&cluster.endpoints(), directory.path().join("admin.key"));
 
     let store = client(endpoint, &admin);
-    everything_works(&store).await;
+    assert_large_and_concurrent_requests_work(&store).await;
     let text = std::fs::read_to_string(&admin).unwrap();
     let from_text = Client::builder(endpoint).key(text).timeout(TIMEOUT).build().unwrap();
     assert_eq!(from_text.count("/large").await.unwrap(), 1);
 
-    let none = refusal(&client(endpoint, "")).await;
+    let no_key_error = expect_auth_failure(&client(endpoint, "")).await;
     assert!(
-        none.starts_with(endpoint) && none.contains("requires an access key: set DANUBE_RAFT_KEY_FILE"),
-        "{none}"
+        no_key_error.starts_with(endpoint) && no_key_error.contains("requires an access key: set DANUBE_RAFT_KEY_FILE"),
+        "{no_key_error}"
     );
-    let foreign = refusal(&client(endpoint, others.path().join("admin.key"))).await;
+    let foreign_key_error = expect_auth_failure(&client(endpoint, other_directory.path().join("admin.key"))).await;
     assert!(
-        foreign.contains("belongs to another cluster") && foreign.contains("user key add"),
-        "{foreign}"
+        foreign_key_error.contains("belongs to another cluster") && foreign_key_error.contains("user key add"),
+        "{foreign_key_error}"
     );
-    open.client().put("/a", "1").await.unwrap();
-    let needless = refusal(&client(&open.endpoints(), &admin)).await;
+    open_cluster.client().put("/a", "1").await.unwrap();
+    let unexpected_key_error = expect_auth_failure(&client(&open_cluster.endpoints(), &admin)).await;
     assert!(
-        needless.contains("does not use access keys") && needless.contains("admin.key"),
-        "{needless}"
+        unexpected_key_error.contains("does not use access keys") && unexpected_key_error.contains("admin.key"),
+        "{unexpected_key_error}"
     );
 
     let as_admin = |arguments: &[&str]| {
@@ -61,38 +61,45 @@ async fn a_node_serves_those_who_have_a_key() {
     };
     as_admin(&["user", "add", "broker", "--write", "*"]);
     let broker = directory.path().join("broker.key");
-    let running = client(endpoint, &broker);
-    assert_eq!(running.put("/a", "1").await.unwrap().version, 1);
+    let broker_client = client(endpoint, &broker);
+    assert_eq!(broker_client.put("/a", "1").await.unwrap().version, 1);
     as_admin(&["user", "key", "remove", "broker", "broker"]);
-    refusal(&running).await;
+    expect_auth_failure(&broker_client).await;
     // An endpoint that is down may recover, but a client that has never had a response does not wait for it.
     for endpoints in [endpoint, &format!("127.0.0.1:1,{endpoint}")] {
-        let removed = refusal(&client(endpoints, &broker)).await;
+        let removed_key_error = expect_auth_failure(&client(endpoints, &broker)).await;
         assert!(
-            removed.contains("rejected the access key") && removed.contains("user key add"),
-            "{removed}"
+            removed_key_error.contains("rejected the access key") && removed_key_error.contains("user key add"),
+            "{removed_key_error}"
         );
     }
     assert_eq!(store.get("/a").await.unwrap().unwrap().version, 1);
 }
 
 /// Asserts that a write fails authentication quickly, and returns the message.
-async fn refusal(store: &Client) -> String {
-    let began = Instant::now();
+async fn expect_auth_failure(store: &Client) -> String {
+    let started_at = Instant::now();
     let error = store.put("/a", "wrong").await.unwrap_err();
     assert_eq!(error.reason(), Some(Reason::Unauthenticated), "{error}");
-    assert!(began.elapsed() < SOON, "after {:?}: {error}", began.elapsed());
+    assert!(
+        started_at.elapsed() < FAIL_FAST_LIMIT,
+        "after {:?}: {error}",
+        started_at.elapsed()
+    );
     #[cfg(feature = "danube")]
     {
         // A broker must not wait for nodes that reject its access key.
-        let opened = timeout(SOON, danube_raft_client::danube::Store::open(store)).await;
-        assert_eq!(opened.unwrap().unwrap_err().reason(), Some(Reason::Unauthenticated));
+        let open_result = timeout(FAIL_FAST_LIMIT, danube_raft_client::danube::Store::open(store)).await;
+        assert_eq!(
+            open_result.unwrap().unwrap_err().reason(),
+            Some(Reason::Unauthenticated)
+        );
     }
     error.message().to_owned()
 }
 
 /// Exercises large frames and many concurrent requests on one connection.
-async fn everything_works(store: &Client) {
+async fn assert_large_and_concurrent_requests_work(store: &Client) {
     let mut changes = store.watch("/many/").await.unwrap();
     for size in [0, 255, 65_535, 65_536, 300_000] {
         let value: Vec<u8> = (0..size).map(|at: u32| at.to_le_bytes()[0]).collect();

@@ -20,40 +20,40 @@ use crate::batching::Batching;
 use crate::inbox::Sender;
 use crate::io_thread::IoThread;
 use crate::key::Keyring;
-use crate::session::locked;
-use crate::wire::zmtp::{shake_hands, Failure, Reader, Writer};
-use crate::wire::{Answer, FRAME_BYTES, FRAME_REQUESTS};
+use crate::session::lock_mutex;
+use crate::wire::zmtp::{perform_handshake, Failure, Reader, Writer};
+use crate::wire::{Response, FRAME_BYTES_MAX, FRAME_REQUESTS_MAX};
 
 /// The timeout for the TCP connect and the handshake.
-const CONNECT_MAX: Duration = Duration::from_secs(2);
+const CONNECT_TIMEOUT_MAX: Duration = Duration::from_secs(2);
 /// A connection is considered lost when the peer has been unreachable for this long.
-const VANISHED: Duration = Duration::from_secs(4);
+const DEAD_PEER_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// A notification from the connection to a request.
 #[derive(Debug)]
-pub(crate) enum News {
+pub(crate) enum Notification {
     /// The message left the send queue at this time. This notification does not wake the request.
     Sent(Instant),
-    Answer(Answer),
+    Response(Response),
     /// The connection that this request needs was refused or lost.
     Lost(u64, Failure),
 }
 
 /// The number of responses that a message expects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Expects {
+pub(crate) enum ExpectedResponses {
     Nothing,
     One,
     /// Any number of responses, until the first error.
     Stream,
 }
 
-/// Resolves the race between sending a message and withdrawing it. Only the first call of `take` returns true.
+/// Resolves the race between sending a message and withdrawing it. Only the first call of `claim` returns true.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Ticket(Arc<AtomicBool>);
+pub(crate) struct SendToken(Arc<AtomicBool>);
 
-impl Ticket {
-    pub fn take(&self) -> bool {
+impl SendToken {
+    pub fn claim(&self) -> bool {
         !self.0.swap(true, Ordering::Relaxed)
     }
 }
@@ -62,32 +62,32 @@ impl Ticket {
 pub(crate) struct Message {
     pub id: u64,
     pub body: Vec<u8>,
-    pub expects: Expects,
-    pub ticket: Ticket,
-    pub news: Sender<News>,
+    pub expected_responses: ExpectedResponses,
+    pub token: SendToken,
+    pub notifier: Sender<Notification>,
 }
 
 /// A handle to a connection's send queue.
 #[derive(Clone, Debug)]
-pub(crate) struct Line {
+pub(crate) struct Connection {
     queue: UnboundedSender<Message>,
     has_connected: Arc<AtomicBool>,
 }
 
-impl Line {
+impl Connection {
     /// Spawns the connection's task, which keeps `io_thread` running until the last queued message is sent.
-    pub fn open(endpoint: Arc<str>, keyring: Arc<Keyring>, batching: Arc<Batching>, io_thread: IoThread) -> Line {
+    pub fn open(endpoint: Arc<str>, keyring: Arc<Keyring>, batching: Arc<Batching>, io_thread: IoThread) -> Connection {
         let (queue, messages) = unbounded_channel();
-        let line = Line {
+        let connection = Connection {
             queue,
             has_connected: Arc::default(),
         };
-        let has_connected = line.has_connected.clone();
+        let has_connected = connection.has_connected.clone();
         tokio::spawn(async move {
             serve(endpoint, keyring, &batching, messages, &has_connected).await;
             drop(io_thread);
         });
-        line
+        connection
     }
 
     /// Queues a message to be sent once connected. Returns false if the connection is closed.
@@ -95,16 +95,16 @@ impl Line {
         self.queue.send(message).is_ok()
     }
 
-    pub fn has_ended(&self) -> bool {
+    pub fn is_closed(&self) -> bool {
         self.queue.is_closed()
     }
 
     pub fn is_connected(&self) -> bool {
-        self.has_connected.load(Ordering::Relaxed) && !self.has_ended()
+        self.has_connected.load(Ordering::Relaxed) && !self.is_closed()
     }
 
     /// The number of handles. The client and each watch hold one while they use the connection, a request only briefly.
-    pub fn owners(&self) -> usize {
+    pub fn handle_count(&self) -> usize {
         self.queue.strong_count()
     }
 }
@@ -116,30 +116,30 @@ async fn serve(
     mut messages: UnboundedReceiver<Message>,
     has_connected: &AtomicBool,
 ) {
-    let waiting = Waiting::default();
+    let pending = PendingRequests::default();
     // The first message of the next frame.
-    let mut held = None;
+    let mut carried_over = None;
     let failure = match connect(&endpoint, &keyring).await {
         Ok((writer, reader)) => {
             has_connected.store(true, Ordering::Relaxed);
             tokio::select! {
-                failure = send_all(writer, batching, &mut messages, &mut held, &waiting) => failure,
-                failure = receive_all(reader, &waiting) => failure,
+                failure = send_all(writer, batching, &mut messages, &mut carried_over, &pending) => failure,
+                failure = receive_all(reader, &pending) => failure,
             }
         }
         Err(failure) => failure,
     };
     tracing::debug!("{endpoint}: {failure:?}");
     messages.close();
-    for (id, (news, _)) in locked(&waiting.0).answers.drain() {
-        news.send(News::Lost(id, failure.clone()));
+    for (id, (notifier, _)) in lock_mutex(&pending.0).requests.drain() {
+        notifier.send(Notification::Lost(id, failure.clone()));
     }
-    let lose = |message: Message| {
-        message.news.send(News::Lost(message.id, failure.clone()));
+    let report_loss = |message: Message| {
+        message.notifier.send(Notification::Lost(message.id, failure.clone()));
     };
-    held.into_iter().for_each(lose);
+    carried_over.into_iter().for_each(report_loss);
     while let Some(message) = messages.recv().await {
-        lose(message);
+        report_loss(message);
     }
 }
 
@@ -157,81 +157,83 @@ async fn connect(endpoint: &Arc<str>, keyring: &Keyring) -> Result<(Writer, Read
             let (key, source) = (key.as_ref(), &*source);
             Box::pin(async move {
                 let stream = TcpStream::connect(address).await?;
-                prepare(&stream)?;
-                shake_hands(stream, key, source).await
+                configure_socket(&stream)?;
+                perform_handshake(stream, key, source).await
             })
         })
         .collect();
     if attempts.is_empty() {
         return Err(Failure::Lost(format!("{endpoint} did not resolve to any address")));
     }
-    let failure = match timeout(CONNECT_MAX, select_ok(attempts)).await {
-        Ok(Ok((connection, _))) => return Ok(connection),
+    let failure = match timeout(CONNECT_TIMEOUT_MAX, select_ok(attempts)).await {
+        Ok(Ok((halves, _))) => return Ok(halves),
         Ok(Err(failure)) => failure,
         Err(_) => Failure::Lost(format!("timed out connecting to {endpoint}")),
     };
     match (failure, key) {
-        (Failure::Refused(why), Some(key)) => {
-            keyring.refused(endpoint, &key);
-            Err(Failure::Refused(format!("{endpoint} {why}")))
+        (Failure::AuthFailed(cause), Some(key)) => {
+            keyring.record_rejection(endpoint, &key);
+            Err(Failure::AuthFailed(format!("{endpoint} {cause}")))
         }
-        (Failure::Refused(why), None) => Err(Failure::Refused(format!("{endpoint} {why}"))),
-        (lost, _) => Err(lost),
+        (Failure::AuthFailed(cause), None) => Err(Failure::AuthFailed(format!("{endpoint} {cause}"))),
+        (other, _) => Err(other),
     }
 }
 
 /// Configures TCP so that the kernel detects a dead peer, whether the connection is idle or sending.
-fn prepare(stream: &TcpStream) -> std::io::Result<()> {
+fn configure_socket(stream: &TcpStream) -> std::io::Result<()> {
     stream.set_nodelay(true)?;
     let socket = SockRef::from(stream);
-    let second = VANISHED / 4;
-    let probes = TcpKeepalive::new().with_time(2 * second).with_interval(second);
+    let probe_interval = DEAD_PEER_TIMEOUT / 4;
+    let keepalive = TcpKeepalive::new()
+        .with_time(2 * probe_interval)
+        .with_interval(probe_interval);
     #[cfg(not(windows))]
-    let probes = probes.with_retries(2);
-    socket.set_tcp_keepalive(&probes)?;
+    let keepalive = keepalive.with_retries(2);
+    socket.set_tcp_keepalive(&keepalive)?;
     #[cfg(target_os = "linux")]
-    socket.set_tcp_user_timeout(Some(VANISHED))?;
+    socket.set_tcp_user_timeout(Some(DEAD_PEER_TIMEOUT))?;
     Ok(())
 }
 
 /// The requests that are waiting for responses, by request ID.
 #[derive(Debug, Default)]
-struct Waiting(Mutex<Table>);
+struct PendingRequests(Mutex<PendingTable>);
 
 #[derive(Debug, Default)]
-struct Table {
-    answers: HashMap<u64, (Sender<News>, Expects)>,
+struct PendingTable {
+    requests: HashMap<u64, (Sender<Notification>, ExpectedResponses)>,
     /// The table size at which abandoned requests are removed.
     sweep_at: usize,
 }
 
-impl Waiting {
+impl PendingRequests {
     fn add(&self, message: &Message) {
-        if message.expects == Expects::Nothing {
+        if message.expected_responses == ExpectedResponses::Nothing {
             return;
         }
-        let mut table = locked(&self.0);
-        if table.answers.len() >= table.sweep_at {
-            table.answers.retain(|_, (news, _)| !news.is_closed());
-            table.sweep_at = 2 * table.answers.len() + FRAME_REQUESTS;
+        let mut table = lock_mutex(&self.0);
+        if table.requests.len() >= table.sweep_at {
+            table.requests.retain(|_, (notifier, _)| !notifier.is_closed());
+            table.sweep_at = 2 * table.requests.len() + FRAME_REQUESTS_MAX;
         }
         table
-            .answers
-            .insert(message.id, (message.news.clone(), message.expects));
+            .requests
+            .insert(message.id, (message.notifier.clone(), message.expected_responses));
     }
 
-    fn deliver(&self, answer: Answer) {
-        let mut table = locked(&self.0);
-        let id = answer.id;
-        let is_last = match table.answers.get(&id) {
-            Some((news, expects)) => {
-                let is_last = *expects == Expects::One || answer.result.is_err();
-                !news.send(News::Answer(answer)) || is_last
+    fn deliver(&self, response: Response) {
+        let mut table = lock_mutex(&self.0);
+        let id = response.id;
+        let is_last = match table.requests.get(&id) {
+            Some((notifier, expected_responses)) => {
+                let is_last = *expected_responses == ExpectedResponses::One || response.result.is_err();
+                !notifier.send(Notification::Response(response)) || is_last
             }
             None => false,
         };
         if is_last {
-            table.answers.remove(&id);
+            table.requests.remove(&id);
         }
     }
 }
@@ -241,11 +243,11 @@ async fn send_all(
     mut writer: Writer,
     batching: &Batching,
     messages: &mut UnboundedReceiver<Message>,
-    held: &mut Option<Message>,
-    waiting: &Waiting,
+    carried_over: &mut Option<Message>,
+    pending: &PendingRequests,
 ) -> Failure {
     loop {
-        let mut next = match held.take() {
+        let mut next = match carried_over.take() {
             Some(message) => Some(message),
             None => messages.recv().await,
         };
@@ -256,15 +258,15 @@ async fn send_all(
         let mut frame = Vec::new();
         let (mut count, now) = (0, Instant::now());
         while let Some(mut message) = next.take() {
-            if count == FRAME_REQUESTS || (count > 0 && frame.len() + message.body.len() > FRAME_BYTES) {
-                *held = Some(message);
+            if count == FRAME_REQUESTS_MAX || (count > 0 && frame.len() + message.body.len() > FRAME_BYTES_MAX) {
+                *carried_over = Some(message);
                 break;
             }
-            if message.ticket.take() {
+            if message.token.claim() {
                 count += 1;
-                waiting.add(&message);
+                pending.add(&message);
                 // Report this before writing, so that it precedes the response on the same channel.
-                message.news.send_without_waking(News::Sent(now));
+                message.notifier.send_without_waking(Notification::Sent(now));
                 frame.append(&mut message.body);
             }
             next = messages.try_recv().ok();
@@ -277,23 +279,23 @@ async fn send_all(
     }
 }
 
-async fn receive_all(mut reader: Reader, waiting: &Waiting) -> Failure {
+async fn receive_all(mut reader: Reader, pending: &PendingRequests) -> Failure {
     let mut bytes_since_yield = 0;
     loop {
         let frame = match reader.receive().await {
             Ok(frame) => frame,
             Err(failure) => return failure,
         };
-        let mut rest = &*frame;
-        while !rest.is_empty() {
-            match Answer::decode(&mut rest) {
-                Ok(answer) => waiting.deliver(answer),
+        let mut remainder = &*frame;
+        while !remainder.is_empty() {
+            match Response::decode(&mut remainder) {
+                Ok(response) => pending.deliver(response),
                 Err(_) => return Failure::Lost("the peer is not a danube-raft node".to_owned()),
             }
         }
         // Decoding a megabyte of events takes milliseconds, and the next frame may be ready. Let other tasks run.
         bytes_since_yield += frame.len();
-        if bytes_since_yield >= FRAME_BYTES {
+        if bytes_since_yield >= FRAME_BYTES_MAX {
             bytes_since_yield = 0;
             yield_now().await;
         }
@@ -307,103 +309,103 @@ pub(crate) mod tests {
     use crate::key::Source;
     use crate::wire::zmtp::tests::{accept, listen};
 
-    const LIMIT: Duration = Duration::from_secs(10);
+    const WAIT_LIMIT: Duration = Duration::from_secs(10);
 
-    fn open(endpoint: &str) -> Line {
+    fn open(endpoint: &str) -> Connection {
         let keyring = Arc::new(Keyring::new(Source::Nothing).unwrap());
-        Line::open(endpoint.into(), keyring, Arc::default(), IoThread::default())
+        Connection::open(endpoint.into(), keyring, Arc::default(), IoThread::default())
     }
 
-    fn message(id: u64, size: usize, inbox: &Inbox<News>) -> Message {
+    fn message(id: u64, size: usize, inbox: &Inbox<Notification>) -> Message {
         Message {
             id,
             body: vec![0xc0; size],
-            expects: Expects::One,
-            ticket: Ticket::default(),
-            news: inbox.sender(),
+            expected_responses: ExpectedResponses::One,
+            token: SendToken::default(),
+            notifier: inbox.sender(),
         }
     }
 
-    pub async fn next(arriving: &mut Inbox<News>) -> News {
-        // `News::Sent` does not wake the receiver.
+    pub async fn next(inbox: &mut Inbox<Notification>) -> Notification {
+        // `Notification::Sent` does not wake the receiver.
         let mut ticks = tokio::time::interval(Duration::from_millis(1));
         let poll = async {
             loop {
                 tokio::select! {
-                    news = arriving.receive() => return news,
+                    notification = inbox.receive() => return notification,
                     _ = ticks.tick() => {}
                 }
             }
         };
-        timeout(LIMIT, poll).await.expect("no news")
+        timeout(WAIT_LIMIT, poll).await.expect("no notification arrived")
     }
 
     #[tokio::test]
-    async fn who_waits_for_a_lost_connection_is_told() {
-        let (port, endpoint) = listen().await;
-        let line = open(&endpoint);
-        let mut arriving = Inbox::new();
+    async fn lost_connection_notifies_all_pending_requests() {
+        let (listener, endpoint) = listen().await;
+        let connection = open(&endpoint);
+        let mut inbox = Inbox::new();
         // More data than the kernel buffers for a node that does not read.
-        let all = 1..=20;
-        for id in all.clone() {
-            assert!(line.send(message(id, 1_500_000, &arriving)));
+        let ids = 1..=20;
+        for id in ids.clone() {
+            assert!(connection.send(message(id, 1_500_000, &inbox)));
         }
-        let node = accept(&port).await;
-        assert!(matches!(next(&mut arriving).await, News::Sent(_)));
+        let node = accept(&listener).await;
+        assert!(matches!(next(&mut inbox).await, Notification::Sent(_)));
         drop(node);
-        let mut lost = Vec::new();
-        while lost.len() < all.clone().count() {
-            if let News::Lost(id, _) = next(&mut arriving).await {
-                lost.push(id);
+        let mut lost_ids = Vec::new();
+        while lost_ids.len() < ids.clone().count() {
+            if let Notification::Lost(id, _) = next(&mut inbox).await {
+                lost_ids.push(id);
             }
         }
-        lost.sort_unstable();
-        assert!(lost.into_iter().eq(all));
-        assert!(line.has_ended() && !line.send(message(21, 1, &arriving)));
+        lost_ids.sort_unstable();
+        assert!(lost_ids.into_iter().eq(ids));
+        assert!(connection.is_closed() && !connection.send(message(21, 1, &inbox)));
     }
 
     #[tokio::test]
-    async fn a_message_that_was_withdrawn_is_not_sent() {
-        let (port, endpoint) = listen().await;
-        let line = open(&endpoint);
-        let mut arriving = Inbox::new();
-        let withdrawn = message(1, 10, &arriving);
-        assert!(withdrawn.ticket.take());
-        assert!(line.send(withdrawn) && line.send(message(2, 3, &arriving)));
-        let (_writer, mut reader) = accept(&port).await;
+    async fn withdrawn_message_is_not_sent() {
+        let (listener, endpoint) = listen().await;
+        let connection = open(&endpoint);
+        let mut inbox = Inbox::new();
+        let withdrawn_message = message(1, 10, &inbox);
+        assert!(withdrawn_message.token.claim());
+        assert!(connection.send(withdrawn_message) && connection.send(message(2, 3, &inbox)));
+        let (_writer, mut reader) = accept(&listener).await;
         assert_eq!(reader.receive().await.unwrap().len(), 3);
-        assert!(matches!(next(&mut arriving).await, News::Sent(_)));
+        assert!(matches!(next(&mut inbox).await, Notification::Sent(_)));
     }
 
     #[tokio::test]
-    async fn a_connection_ends_with_its_last_owner() {
-        let (port, endpoint) = listen().await;
-        let line = open(&endpoint);
-        let (_writer, mut reader) = accept(&port).await;
-        drop(line);
-        assert!(timeout(LIMIT, reader.receive()).await.unwrap().is_err());
+    async fn connection_closes_when_its_last_handle_is_dropped() {
+        let (listener, endpoint) = listen().await;
+        let connection = open(&endpoint);
+        let (_writer, mut reader) = accept(&listener).await;
+        drop(connection);
+        assert!(timeout(WAIT_LIMIT, reader.receive()).await.unwrap().is_err());
     }
 
     #[tokio::test]
-    async fn the_table_forgets_those_that_nobody_waits_for() {
-        let waiting = Waiting::default();
-        let arriving = Inbox::new();
-        waiting.add(&message(0, 1, &arriving));
+    async fn abandoned_requests_are_swept_from_the_table() {
+        let pending = PendingRequests::default();
+        let inbox = Inbox::new();
+        pending.add(&message(0, 1, &inbox));
         for id in 1..=10_000 {
-            waiting.add(&message(id, 1, &Inbox::new()));
+            pending.add(&message(id, 1, &Inbox::new()));
         }
-        let table = locked(&waiting.0);
-        assert!(table.answers.contains_key(&0) && table.answers.len() <= 2 * FRAME_REQUESTS);
+        let table = lock_mutex(&pending.0);
+        assert!(table.requests.contains_key(&0) && table.requests.len() <= 2 * FRAME_REQUESTS_MAX);
     }
 
     #[tokio::test]
-    async fn a_name_without_an_address_is_told() {
+    async fn unresolvable_host_name_is_reported() {
         // The name is syntactically invalid, so no DNS query is sent.
-        let mut arriving = Inbox::new();
-        assert!(open("a..b:7750").send(message(1, 1, &arriving)));
-        match next(&mut arriving).await {
-            News::Lost(1, failure) => assert!(
-                matches!(&failure, Failure::Lost(why) if why.starts_with("cannot resolve \"a..b\"")),
+        let mut inbox = Inbox::new();
+        assert!(open("a..b:7750").send(message(1, 1, &inbox)));
+        match next(&mut inbox).await {
+            Notification::Lost(1, failure) => assert!(
+                matches!(&failure, Failure::Lost(cause) if cause.starts_with("cannot resolve \"a..b\"")),
                 "{failure:?}"
             ),
             other => panic!("{other:?}"),
@@ -412,20 +414,20 @@ pub(crate) mod tests {
 
     /// Shutting down a runtime closes its connections, so that no request waits on them forever.
     #[test]
-    fn a_line_ends_with_its_runtime() {
+    fn connection_closes_when_its_runtime_shuts_down() {
         let runtime = || {
             tokio::runtime::Builder::new_current_thread()
                 .enable_all()
                 .build()
                 .unwrap()
         };
-        let first = runtime();
-        let (line, _port) = first.block_on(async {
-            let (port, endpoint) = listen().await;
-            (open(&endpoint), port)
+        let owner_runtime = runtime();
+        let (connection, _listener) = owner_runtime.block_on(async {
+            let (listener, endpoint) = listen().await;
+            (open(&endpoint), listener)
         });
-        assert!(!line.has_ended());
-        drop(first);
-        assert!(line.has_ended());
+        assert!(!connection.is_closed());
+        drop(owner_runtime);
+        assert!(connection.is_closed());
     }
 }

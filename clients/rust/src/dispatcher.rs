@@ -1,0 +1,645 @@
+//! Request I/O: connection pooling, concurrency limits and cluster discovery. The retry policy is in the `call` module.
+//!
+//! Any thread may use `Dispatcher::call`. The other async methods run on the client's I/O thread.
+
+use std::collections::HashMap;
+use std::fmt;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use rmpv::Value;
+use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::time::{sleep, timeout_at, Instant};
+
+use crate::batching::Batching;
+use crate::call::{Attempt, Call, Reply, Request, CONNECT_TIMEOUT};
+use crate::connection::{Connection, ExpectedResponses, Message, Notification, SendToken};
+use crate::endpoints::{choose_cluster, EndpointStatus, Endpoints};
+use crate::error::{Error, Reason, Result};
+use crate::inbox::Inbox;
+use crate::io_thread::{receive_until, IoThread};
+use crate::key::Keyring;
+use crate::session::{lock_mutex, Session, Write};
+use crate::state;
+use crate::wire::zmtp::Failure;
+use crate::wire::{payload_bytes, Arguments};
+
+/// The total weight of the writes in flight. A node appends the writes that arrive together as one entry, so a wide
+/// window saves CPU time.
+const WRITES_MAX: usize = 1_024;
+/// The weight of a write that is large or may touch many keys. With more than 256 such writes in flight, attempts would
+/// time out while they wait in the node.
+const HEAVY_WRITE_WEIGHT: u32 = 4;
+/// A write is large if its key and values together exceed this size.
+const LIGHT_WRITE_BYTES: usize = 1_024;
+/// Lock requests can block for a long time. They have their own limit so that they cannot starve reads.
+const LOCKS_MAX: usize = 16_384;
+/// Lease renewals have their own limit so that they do not wait behind a backlog of reads.
+const RENEWALS_MAX: usize = 1_024;
+const OTHER_REQUESTS_MAX: usize = 1_024;
+/// The maximum number of watches per connection. A node accepts up to 1,000.
+const WATCHES_MAX: usize = 500;
+/// The maximum timeout, 24 days. Much longer deadlines could overflow the clock.
+const TIMEOUT_MAX: Duration = Duration::from_secs(24 * 24 * 60 * 60);
+/// The timeout for fetching an endpoint's cluster ID.
+const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(1);
+/// The delay before retrying a request that a node of another cluster rejected.
+const MISMATCH_RETRY_DELAY: Duration = Duration::from_millis(100);
+
+/// The arguments of an empty range read, which needs no permission. The response carries the current revision and
+/// confirms that the node serves reads.
+pub(crate) fn empty_range_arguments() -> Arguments {
+    let (nil, disabled, empty) = (Value::Nil, Value::Boolean(false), Value::from(""));
+    vec![
+        empty.clone(),
+        nil.clone(),
+        nil.clone(),
+        nil,
+        disabled.clone(),
+        disabled.clone(),
+        disabled,
+        empty.clone(),
+        empty,
+    ]
+}
+
+/// The connections, the session and the settings of a client.
+pub(crate) struct Dispatcher {
+    pub io_thread: IoThread,
+    pub session: Session,
+    pub endpoints: Endpoints,
+    pub timeout: Duration,
+    pub consistency: &'static str,
+    keyring: Arc<Keyring>,
+    batching: Arc<Batching>,
+    connections: Mutex<HashMap<Arc<str>, Vec<Connection>>>,
+    /// Held during cluster discovery. Contains the time and the result of the last attempt.
+    last_discovery: tokio::sync::Mutex<Option<(Instant, Result<()>)>>,
+    write_permits: Semaphore,
+    lock_permits: Semaphore,
+    renewal_permits: Semaphore,
+    other_permits: Semaphore,
+}
+
+impl fmt::Debug for Dispatcher {
+    /// Prints only the endpoints, because applications log structs that contain a client.
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str(&self.endpoints.names().join(","))
+    }
+}
+
+impl Dispatcher {
+    pub fn new(endpoints: Endpoints, keyring: Keyring, timeout: Duration, consistency: &'static str) -> Dispatcher {
+        Dispatcher {
+            io_thread: IoThread::default(),
+            session: Session::new(),
+            endpoints,
+            timeout: timeout.min(TIMEOUT_MAX),
+            consistency,
+            keyring: Arc::new(keyring),
+            batching: Arc::default(),
+            connections: Mutex::default(),
+            last_discovery: tokio::sync::Mutex::default(),
+            write_permits: Semaphore::new(WRITES_MAX),
+            lock_permits: Semaphore::new(LOCKS_MAX),
+            renewal_permits: Semaphore::new(RENEWALS_MAX),
+            other_permits: Semaphore::new(OTHER_REQUESTS_MAX),
+        }
+    }
+
+    /// Creates a request with this client's default settings.
+    pub fn request(&self, op: &'static str, arguments: Arguments) -> Request {
+        Request {
+            op,
+            arguments,
+            timeout: self.timeout,
+            consistency: Some(self.consistency),
+            cluster_id: 0,
+            is_single_attempt: false,
+        }
+    }
+
+    /// Returns a connection to the endpoint with capacity for another watch, opening one if necessary.
+    pub fn connection(&self, endpoint: &Arc<str>) -> Connection {
+        let mut pool = lock_mutex(&self.connections);
+        pool.retain(|_, connections| {
+            connections.retain(|connection| !connection.is_closed());
+            !connections.is_empty()
+        });
+        let connections = pool.entry(endpoint.clone()).or_default();
+        if let Some(connection) = connections
+            .iter()
+            .find(|connection| connection.handle_count() <= WATCHES_MAX)
+        {
+            return connection.clone();
+        }
+        let connection = Connection::open(
+            endpoint.clone(),
+            self.keyring.clone(),
+            self.batching.clone(),
+            self.io_thread.clone(),
+        );
+        connections.push(connection.clone());
+        connection
+    }
+
+    fn is_connected(&self, endpoint: &str) -> bool {
+        let pool = lock_mutex(&self.connections);
+        pool.get(endpoint)
+            .is_some_and(|connections| connections.iter().any(Connection::is_connected))
+    }
+
+    /// Submits a request to the I/O thread and waits for its outcome.
+    pub async fn call(self: &Arc<Self>, request: Request) -> Result<Reply> {
+        let dispatcher = self.clone();
+        let work = || async move {
+            let is_write = request.is_write();
+            let reply = dispatcher.execute(request).await?;
+            Ok((reply, is_write.then(|| dispatcher.batching.track_result())))
+        };
+        self.io_thread.run(work).await.map(|(reply, _collected)| reply)
+    }
+
+    /// Runs a request, after determining which cluster to use if necessary.
+    ///
+    /// The rare steps are boxed to keep the future small, because every put and get allocates one.
+    pub async fn execute(&self, mut request: Request) -> Result<Reply> {
+        let started_at = Instant::now();
+        let deadline = started_at + request.timeout;
+        if self.endpoints.is_cluster_known() && self.endpoints.should_discover_members(started_at) {
+            // Refresh the members first, because the current node may be partitioned from the others.
+            Box::pin(self.discover_members(request.timeout / 2)).await;
+        }
+        loop {
+            if !self.endpoints.is_cluster_known() {
+                Box::pin(self.discover_cluster(deadline)).await?;
+            }
+            request.timeout = time_left(deadline);
+            let result = self.run(&self.endpoints, &request, CONNECT_TIMEOUT).await;
+            let Err(Error::Rejected(Reason::ClusterIdMismatch, _)) = result else {
+                return result;
+            };
+            // The request had no effect. A retry may go to another endpoint, or to another cluster.
+            let has_switched_cluster = ![0, self.session.cluster_id()].contains(&request.cluster_id);
+            // Retry only if there is time for a response. Otherwise a rejected write would become Uncertain.
+            if has_switched_cluster || time_left(deadline) <= 2 * MISMATCH_RETRY_DELAY {
+                return result;
+            }
+            sleep(MISMATCH_RETRY_DELAY).await;
+        }
+    }
+
+    /// Discovers the endpoints of all members, because the configured nodes may all be replaced over time. Also moves
+    /// away from a node that has no leader.
+    pub async fn discover_members(&self, time_limit: Duration) {
+        let mut request = self.request("members", Vec::new());
+        request.timeout = DISCOVERY_TIMEOUT.min(time_limit).max(Duration::from_millis(1));
+        let Ok(mut reply) = self.run(&self.endpoints, &request, CONNECT_TIMEOUT).await else {
+            return;
+        };
+        let (Value::Array(members), is_leader_view) = (reply.result.next(), reply.result.next()) else {
+            return;
+        };
+        let addresses: Vec<String> = members
+            .iter()
+            .flat_map(|member| member.as_map().into_iter().flatten())
+            .filter(|(name, _)| name.as_str() == Some("client_addr"))
+            .filter_map(|(_, address)| address.as_str().map(str::to_owned))
+            .collect();
+        self.endpoints.add_members(&addresses);
+        if is_leader_view.as_bool() != Some(true) {
+            self.endpoints.deprioritize(self.endpoints.preferred_index());
+        }
+    }
+
+    /// Determines which cluster to use. Fails if the endpoints belong to two clusters that both have a leader.
+    pub async fn discover_cluster(&self, deadline: Instant) -> Result<()> {
+        let requested_at = Instant::now();
+        let Ok(mut last_discovery) = timeout_at(deadline, self.last_discovery.lock()).await else {
+            let message = "timed out fetching the cluster ID; the request was not sent".to_owned();
+            return Err(Error::Rejected(Reason::NoConnection, message));
+        };
+        match &*last_discovery {
+            // Reuse the result of a concurrent discovery, even a failure. Repeating it for each waiter is too slow.
+            Some((at, result)) if *at >= requested_at => return result.clone(),
+            _ if self.endpoints.is_cluster_known() => return Ok(()),
+            _ => {}
+        }
+        let query_deadline = Instant::now() + time_left(deadline) / 2;
+        let mut statuses = self.query_endpoints(CONNECT_TIMEOUT, time_left(query_deadline)).await;
+        if statuses.is_empty() && time_left(query_deadline) > CONNECT_TIMEOUT {
+            // Retry with a longer connect timeout, in case the nodes or DNS have high latency.
+            statuses = self.query_endpoints(DISCOVERY_TIMEOUT, time_left(query_deadline)).await;
+        }
+        let result = choose_cluster(&self.session, &self.endpoints, &statuses);
+        *last_discovery = Some((Instant::now(), result.clone()));
+        result
+    }
+
+    /// Fetches the cluster IDs of the configured endpoints or, if none responds, of the discovered endpoints.
+    async fn query_endpoints(&self, connect_timeout: Duration, time_limit: Duration) -> Vec<EndpointStatus> {
+        let names = self.endpoints.names();
+        let configured_count = self.endpoints.configured_count();
+        for indexes in [0..configured_count, configured_count..names.len()] {
+            let queries = indexes.map(|index| self.query_endpoint(index, &names[index], connect_timeout, time_limit));
+            // From this host, a member's advertised address may lead to a node of another cluster.
+            let is_trusted = |status: &EndpointStatus| {
+                status.index < configured_count || status.cluster_id == self.session.cluster_id()
+            };
+            let statuses: Vec<EndpointStatus> = join_all(queries)
+                .await
+                .into_iter()
+                .flatten()
+                .filter(is_trusted)
+                .collect();
+            if !statuses.is_empty() {
+                return statuses;
+            }
+        }
+        Vec::new()
+    }
+
+    /// Fetches the cluster ID of one endpoint. `connect_timeout` is the connect timeout.
+    async fn query_endpoint(
+        &self,
+        index: usize,
+        name: &Arc<str>,
+        connect_timeout: Duration,
+        time_limit: Duration,
+    ) -> Option<EndpointStatus> {
+        let mut request = self.request("leadership_poll", Vec::new());
+        (request.timeout, request.is_single_attempt) = (DISCOVERY_TIMEOUT.min(time_limit), true);
+        let endpoint = Endpoints::new(vec![name.clone()]);
+        let mut reply = self.run(&endpoint, &request, connect_timeout).await.ok()?;
+        Some(EndpointStatus {
+            index,
+            cluster_id: reply.cluster_id,
+            has_leader: reply.result.read_u64().is_ok_and(|leader| leader != 0),
+            revision: reply.revision,
+        })
+    }
+
+    /// Waits until the request is within the client's concurrency limits, and assigns the serial of a write.
+    async fn admit(&self, request: &Request) -> (SemaphorePermit<'_>, Option<Write<'_>>) {
+        let permits = match request.op {
+            _ if request.is_write() => self.write_permits.acquire_many(write_weight(request)),
+            "lock" => self.lock_permits.acquire_many(1),
+            "lease_keep_alive" => self.renewal_permits.acquire_many(1),
+            _ => self.other_permits.acquire_many(1),
+        };
+        let permits = permits.await.expect("the semaphores are never closed");
+        if request.is_write() {
+            (permits, Some(self.session.start_write().await))
+        } else {
+            (permits, None)
+        }
+    }
+
+    /// Runs a request against these endpoints. If the future is dropped, attempts already sent may still take effect.
+    async fn run(&self, endpoints: &Endpoints, request: &Request, connect_timeout: Duration) -> Result<Reply> {
+        let (started_at, start_uptime) = (Instant::now(), state::uptime());
+        let Ok((_permits, write)) = timeout_at(started_at + request.timeout, self.admit(request)).await else {
+            let message = "the request was not sent: this client has too many requests in flight".to_owned();
+            return Err(Error::Rejected(Reason::Overloaded, message));
+        };
+        let mut call = Call::new(&self.session, endpoints, request, write, connect_timeout, started_at);
+        let mut inbox = Inbox::new();
+        let mut queued: Option<QueuedAttempt> = None;
+        loop {
+            // The call times out only here, after everything that has arrived was processed below.
+            if queued.is_none() {
+                let now = Instant::now();
+                call.suspended_time = state::uptime().saturating_sub(start_uptime + (now - started_at));
+                queued = call.next(now)?.map(|attempt| self.enqueue(attempt, &inbox));
+            }
+            loop {
+                let until = queued.as_ref().map_or(call.wait_until, |queued| queued.check_at);
+                match receive_until(until, inbox.receive()).await {
+                    Some(Notification::Sent(at)) => {
+                        queued = None;
+                        call.on_sent(at);
+                    }
+                    Some(Notification::Response(response)) => {
+                        if let Some(reply) = call.receive(response, Instant::now())? {
+                            return Ok(reply);
+                        }
+                    }
+                    Some(Notification::Lost(id, failure)) => {
+                        queued = queued.filter(|queued| queued.id != id);
+                        call.on_connection_failure(id, failure, Instant::now())?;
+                    }
+                    None => break,
+                }
+            }
+            let Some(unsent) = &mut queued else { continue };
+            let (now, is_connected) = (Instant::now(), self.is_connected(&unsent.endpoint));
+            let limit = if is_connected {
+                unsent.send_until
+            } else {
+                unsent.connect_until
+            };
+            if now < limit {
+                unsent.check_at = limit;
+            } else if let Some(withdrawn) = queued.take_if(|queued| queued.token.claim()) {
+                if is_connected {
+                    call.on_stalled(now);
+                } else {
+                    call.on_connection_failure(withdrawn.id, Failure::Lost(String::new()), now)?;
+                }
+            }
+        }
+    }
+
+    /// Puts an attempt into the send queue of its endpoint. The connection reports on it to `inbox`.
+    fn enqueue(&self, attempt: Attempt, inbox: &Inbox<Notification>) -> QueuedAttempt {
+        let (id, token) = (attempt.id, SendToken::default());
+        let message = Message {
+            id,
+            body: attempt.body,
+            expected_responses: ExpectedResponses::One,
+            token: token.clone(),
+            notifier: inbox.sender(),
+        };
+        if !self.connection(&attempt.endpoint).send(message) {
+            inbox
+                .sender()
+                .send(Notification::Lost(id, Failure::Lost(String::new())));
+        }
+        QueuedAttempt {
+            id,
+            endpoint: attempt.endpoint,
+            check_at: attempt.connect_until.min(attempt.send_until),
+            connect_until: attempt.connect_until,
+            send_until: attempt.send_until,
+            token,
+        }
+    }
+}
+
+/// An attempt that has not been sent yet. Dropping it withdraws the attempt, so that it cannot take effect later.
+struct QueuedAttempt {
+    id: u64,
+    endpoint: Arc<str>,
+    /// When the request next checks whether the attempt was sent or has timed out.
+    check_at: Instant,
+    connect_until: Instant,
+    send_until: Instant,
+    token: SendToken,
+}
+
+impl Drop for QueuedAttempt {
+    fn drop(&mut self) {
+        self.token.claim();
+    }
+}
+
+/// The share of `WRITES_MAX` that a write takes.
+fn write_weight(write: &Request) -> u32 {
+    let has_one_key = matches!(
+        write.op,
+        "put" | "put_with_ttl" | "delete" | "compare_and_swap" | "allocate_id"
+    );
+    if has_one_key && payload_bytes(&write.arguments) <= LIGHT_WRITE_BYTES {
+        1
+    } else {
+        HEAVY_WRITE_WEIGHT
+    }
+}
+
+fn time_left(deadline: Instant) -> Duration {
+    deadline
+        .saturating_duration_since(Instant::now())
+        .max(Duration::from_millis(1))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicUsize, Ordering};
+
+    use futures_util::FutureExt as _;
+    use tokio::net::TcpListener;
+    use tokio::task::unconstrained;
+    use tokio::time::timeout;
+
+    use super::*;
+    use crate::key::Source;
+    use crate::wire::zmtp::tests::{accept, listen};
+    use crate::wire::zmtp::Reader;
+
+    const WAIT_LIMIT: Duration = Duration::from_secs(10);
+    const CLUSTER_ID: u64 = 9;
+
+    fn dispatcher(names: &[&str], timeout: Duration) -> Arc<Dispatcher> {
+        let endpoints = Endpoints::parse(&names.join(",")).unwrap();
+        let keyring = Keyring::new(Source::Nothing).unwrap();
+        Arc::new(Dispatcher::new(endpoints, keyring, timeout, "session"))
+    }
+
+    fn put(dispatcher: &Dispatcher) -> Request {
+        dispatcher.request("put", vec!["/k".into(), Value::Binary(b"v".to_vec())])
+    }
+
+    /// The operations and IDs of the requests in the next frame.
+    async fn receive_requests(reader: &mut Reader) -> Vec<(String, u64)> {
+        let frame = timeout(WAIT_LIMIT, reader.receive()).await.unwrap().unwrap();
+        let (mut remainder, mut received) = (&*frame, Vec::new());
+        while !remainder.is_empty() {
+            let request = rmpv::decode::read_value(&mut remainder).unwrap();
+            received.push((request[1].as_str().unwrap().to_owned(), request[2].as_u64().unwrap()));
+        }
+        received
+    }
+
+    fn encode_response(id: u64) -> Vec<u8> {
+        let fields = [1, id, 0, CLUSTER_ID, 1, 1, 4, 4].map(Value::from).to_vec();
+        let mut body = Vec::new();
+        rmpv::encode::write_value(&mut body, &Value::Array(fields)).unwrap();
+        body
+    }
+
+    #[tokio::test]
+    async fn cancelled_write_is_not_sent_later() {
+        let (listener, endpoint) = listen().await;
+        let dispatcher = dispatcher(&[&endpoint], WAIT_LIMIT);
+        let mut cancelled_put = Box::pin(dispatcher.call(put(&dispatcher)));
+        assert!((&mut cancelled_put).now_or_never().is_none());
+        drop(cancelled_put);
+        let node = async {
+            let (mut writer, mut reader) = accept(&listener).await;
+            let received = receive_requests(&mut reader).await;
+            writer.send(&encode_response(received[0].1)).await.unwrap();
+            received
+        };
+        let read = dispatcher.call(dispatcher.request("get", vec!["/k".into()]));
+        let (result, received) = futures_util::future::join(read, node).await;
+        assert_eq!(result.unwrap().cluster_id, CLUSTER_ID);
+        assert_eq!(received.len(), 1);
+        assert_eq!(received[0].0, "get");
+    }
+
+    /// Starts 2,000 copies of a write, and counts those that get a serial while no response arrives.
+    async fn count_admitted(op: &'static str, arguments: Arguments) -> u64 {
+        let (_listener, endpoint) = listen().await;
+        let dispatcher = dispatcher(&[&endpoint], WAIT_LIMIT);
+        let request = dispatcher.request(op, arguments);
+        let mut writes: Vec<_> = (0..2_000)
+            .map(|_| {
+                Box::pin(unconstrained(dispatcher.run(
+                    &dispatcher.endpoints,
+                    &request,
+                    WAIT_LIMIT,
+                )))
+            })
+            .collect();
+        assert!(writes.iter_mut().all(|write| write.now_or_never().is_none()));
+        drop(writes);
+        assert_eq!(
+            dispatcher.write_permits.available_permits(),
+            WRITES_MAX,
+            "cancelled writes free the window"
+        );
+        dispatcher.session.low_water() - 1
+    }
+
+    #[tokio::test]
+    async fn window_admits_more_light_writes_than_heavy_writes() {
+        let put = |bytes| vec!["/k".into(), Value::Binary(vec![0; bytes])];
+        assert_eq!(count_admitted("put", put(LIGHT_WRITE_BYTES - 2)).await, 1_024);
+        assert_eq!(count_admitted("put", put(LIGHT_WRITE_BYTES - 1)).await, 256);
+        assert_eq!(count_admitted("delete", vec!["/k".into()]).await, 1_024);
+        assert_eq!(count_admitted("delete_prefix", vec!["/k".into()]).await, 256);
+    }
+
+    #[tokio::test]
+    async fn concurrent_requests_time_out_if_all_endpoints_hang() {
+        // The kernel accepts the connections, but no greeting is ever sent.
+        let listeners = [listen().await, listen().await, listen().await];
+        let names = listeners.each_ref().map(|(_, name)| &**name);
+        let dispatcher = dispatcher(&names, Duration::from_millis(500));
+        let started_at = Instant::now();
+        let tasks: Vec<_> = (0..1_000)
+            .map(|_| {
+                let dispatcher = dispatcher.clone();
+                tokio::spawn(async move { dispatcher.call(put(&dispatcher)).await.unwrap_err() })
+            })
+            .collect();
+        for task in tasks {
+            let error = timeout(WAIT_LIMIT, task).await.expect("a request hangs").unwrap();
+            let is_overloaded = error.reason() == Some(Reason::Overloaded);
+            assert!(
+                is_overloaded || error.message().starts_with("no connection to"),
+                "{error}"
+            );
+        }
+        assert!(
+            started_at.elapsed() < Duration::from_secs(3),
+            "{:?}",
+            started_at.elapsed()
+        );
+    }
+
+    #[tokio::test]
+    async fn short_timeout_does_not_wait_for_a_running_discovery() {
+        let listeners = [listen().await, listen().await];
+        let names = listeners.each_ref().map(|(_, name)| &**name);
+        let dispatcher = dispatcher(&names, WAIT_LIMIT);
+        let mut long_call = Box::pin(dispatcher.call(put(&dispatcher)));
+        assert!((&mut long_call).now_or_never().is_none());
+        let mut short_call = put(&dispatcher);
+        short_call.timeout = Duration::from_millis(50);
+        let started_at = Instant::now();
+        let short_call = dispatcher.call(short_call);
+        let error = tokio::select! {
+            _ = long_call => panic!("the long request completed without a node"),
+            result = short_call => result.unwrap_err(),
+        };
+        assert_eq!(error.reason(), Some(Reason::NoConnection));
+        assert!(
+            started_at.elapsed() < Duration::from_millis(500),
+            "{:?}",
+            started_at.elapsed()
+        );
+    }
+
+    /// Responds to every message with garbage.
+    async fn serve_garbage(listener: TcpListener, connections: Arc<AtomicUsize>) {
+        loop {
+            let (mut writer, mut reader) = accept(&listener).await;
+            connections.fetch_add(1, Ordering::Relaxed);
+            tokio::spawn(async move {
+                while reader.receive().await.is_ok() && writer.send(b"\xc1\xff what?").await.is_ok() {}
+            });
+        }
+    }
+
+    #[tokio::test]
+    async fn garbage_responses_cause_a_bounded_number_of_reconnects() {
+        let (listener, endpoint) = listen().await;
+        let connections = Arc::new(AtomicUsize::new(0));
+        let node = tokio::spawn(serve_garbage(listener, connections.clone()));
+        let dispatcher = dispatcher(&[&endpoint], Duration::from_millis(600));
+        let started_at = Instant::now();
+        let error = timeout(WAIT_LIMIT, dispatcher.call(put(&dispatcher)))
+            .await
+            .unwrap()
+            .unwrap_err();
+        assert!(
+            matches!(error, Error::Uncertain(_)),
+            "the peer may have applied the write: {error}"
+        );
+        assert!(started_at.elapsed() >= Duration::from_millis(600));
+        let count = connections.load(Ordering::Relaxed);
+        assert!((2..20).contains(&count), "{count} connections");
+        node.abort();
+    }
+
+    #[tokio::test]
+    async fn maximum_timeout_does_not_overflow() {
+        let (listener, endpoint) = listen().await;
+        let dispatcher = dispatcher(&[&endpoint], Duration::MAX);
+        let node = async {
+            let (mut writer, mut reader) = accept(&listener).await;
+            let received = receive_requests(&mut reader).await;
+            writer.send(&encode_response(received[0].1)).await.unwrap();
+            (writer, reader)
+        };
+        let (result, _node) = futures_util::future::join(dispatcher.call(put(&dispatcher)), node).await;
+        assert_eq!(result.unwrap().revision, 4);
+    }
+
+    #[tokio::test]
+    async fn full_send_queue_is_not_a_connection_failure() {
+        let (listener, endpoint) = listen().await;
+        let dispatcher = dispatcher(&[&endpoint], Duration::from_millis(500));
+        let (connection, mut inbox) = (dispatcher.connection(&endpoint.into()), Inbox::new());
+        // More data than the kernel buffers for a node that does not read.
+        assert!(connection.send(Message {
+            id: 0,
+            body: vec![0; 64 << 20],
+            expected_responses: ExpectedResponses::Nothing,
+            token: SendToken::default(),
+            notifier: inbox.sender(),
+        }));
+        let _node = accept(&listener).await;
+        assert!(matches!(
+            crate::connection::tests::next(&mut inbox).await,
+            Notification::Sent(_)
+        ));
+        let error = dispatcher.call(put(&dispatcher)).await.unwrap_err();
+        assert_eq!(error.reason(), Some(Reason::Overloaded), "{error}");
+    }
+
+    #[tokio::test]
+    async fn lease_renewal_does_not_wait_behind_reads() {
+        let dispatcher = dispatcher(&["a:1"], WAIT_LIMIT);
+        dispatcher.other_permits.forget_permits(OTHER_REQUESTS_MAX);
+        let is_admitted = |op| {
+            dispatcher
+                .admit(&dispatcher.request(op, Vec::new()))
+                .now_or_never()
+                .is_some()
+        };
+        assert!(!is_admitted("get") && is_admitted("lease_keep_alive"));
+    }
+}
