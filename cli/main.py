@@ -17,7 +17,7 @@ from typing import Annotated, Any
 import typer
 from typer.main import get_command
 
-from danube_raft.node.system.inherited import forget_inherited
+from danube_raft.node.system.inherited import reset_inherited_state
 
 from . import ui
 from .bench.command import bench
@@ -223,7 +223,7 @@ def _finish(code: int) -> int:
 def main(arguments: list[str] | None = None) -> None:
     """Run the command line and exit."""
     accept_any_text()
-    forget_inherited()
+    reset_inherited_state()
     try:
         code = _run(sys.argv[1:] if arguments is None else arguments)
     except BrokenPipeError:

@@ -29,7 +29,7 @@ from danube_raft.client.core.link import dealer, open_context, whole_ms
 from danube_raft.client.core.watch_protocol import PROBE_MS
 from danube_raft.errors import DanubeRaftError, NoConnection, Timeout
 from danube_raft.kv.gc_tuning import collector_paused
-from danube_raft.net import find, is_literal, unresolved
+from danube_raft.net import describe_dns_failures, is_ip_address, resolve
 from danube_raft.wire import client as wire
 from danube_raft.wire.codec import pack
 from danube_raft.wire.limits import MAX_INTEGER
@@ -147,11 +147,11 @@ class Load:
         self.sockets: list[zmq.Socket[bytes]] = []
         with contextlib.ExitStack() as failed:
             failed.callback(self.close)
-            addresses = [each if is_literal(each) else find(each) for each in endpoints]
+            addresses = [each if is_ip_address(each) else resolve(each) for each in endpoints]
             for number in range(connections):
                 endpoint, address = endpoints[number % len(endpoints)], addresses[number % len(endpoints)]
                 if not address:
-                    raise NoConnection(unresolved([endpoint]) or f"cannot connect to {endpoint}")
+                    raise NoConnection(describe_dns_failures([endpoint]) or f"cannot connect to {endpoint}")
                 self.sockets.append(dealer(self._context, keyring.key_for(endpoint)))
                 self.sockets[-1].ipv6 = address.startswith("[")
                 self.sockets[-1].connect(f"tcp://{address}")

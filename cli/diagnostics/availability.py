@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from danube_raft.node.readiness import NOT_CAUGHT_UP, missing, unsound
+from danube_raft.node.readiness import NOT_CAUGHT_UP, fault_reasons, missing_member_reasons
 
 from .data_loss import find_conflicts
 from .remark import NOTE, OK, PROBLEM, WARNING, Remark, or_else
@@ -78,7 +78,7 @@ def _problem(node: SeenNode, reason: str) -> Remark:
 
 
 def _leaderless(node: SeenNode, survey: Survey) -> Iterator[Remark]:
-    first, *others = missing(node.status) or ["no leader"]
+    first, *others = missing_member_reasons(node.status) or ["no leader"]
     if survey.leader_name:
         yield Remark(
             PROBLEM,
@@ -110,7 +110,7 @@ def _unready(node: SeenNode, survey: Survey) -> Iterator[Remark]:
             f"the leader receives no messages from {node.name}",
             "check the network from that node to the leader",
         )
-    yield from (_problem(node, reason) for reason in unsound(status))
+    yield from (_problem(node, reason) for reason in fault_reasons(status))
     if etcd := node.diagnostics.get("etcd_unready"):
         remark = _problem(node, etcd)
         yield remark._replace(step=remark.step or "check its log; the node retries automatically")

@@ -17,7 +17,7 @@ from pathlib import Path
 from danube_raft.errors import DanubeRaftError
 from danube_raft.etcd_file.writer import write_etcd_file
 from danube_raft.kv.restorer import restore
-from danube_raft.node.system.prctl import die_with_parent, set_name
+from danube_raft.node.system.prctl import die_with_parent, set_process_name
 from danube_raft.storage import snapshot_file
 
 NICENESS = 10
@@ -35,7 +35,7 @@ def convert(path: Path) -> None:
 
 if __name__ == "__main__":
     die_with_parent(int(sys.argv[2]))
-    set_name(b"etcd-snapshot")
+    set_process_name(b"etcd-snapshot")
     os.nice(NICENESS)
     with suppress(OSError):
         Path("/proc/self/oom_score_adj").write_text("1000")

@@ -2,11 +2,11 @@
 
 A handler owns no socket, clock or source of randomness. The event loop (`transport/loop.py`), the tests' stepped node
 and the simulator all drive it in the same way. They call `start` once. In each iteration they then call `receive` for
-every pending message, call `turn` once, and send the contents of `outbox`. `now` is monotonic time in milliseconds.
+every pending message, call `tick` once, and send the contents of `outbox`. `now` is monotonic time in milliseconds.
 
 An edge is a message channel, named after its far end: "kv-server", "consensus", "log-writer", "supervisor", "clients".
 Three edges lead to other nodes: "peers" receives from them (and replies to their probes), "links" sends to them, and
-"questions" probes whichever node listens at an address.
+"probes" probes whichever node listens at an address.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ SUPERVISOR = "supervisor"
 CLIENTS = "clients"
 PEERS = "peers"
 LINKS = "links"
-QUESTIONS = "questions"
+PROBES = "probes"
 AUTHENTICATOR = "authenticator"
 """The edge on which ZeroMQ requests authentication of new connections. It delivers no messages to the handler."""
 SEED = "seed:"
@@ -46,12 +46,12 @@ class Handler:
     name = ""
     done = False
     """Whether the handler has finished. Only the bootstrap handler ever finishes."""
-    patient = ""
+    muted_edge = ""
     """An edge that need not wake the process. Its messages are received with the next other message or timer."""
 
     def __init__(self) -> None:
         self.outbox: list[tuple[str, Any]] = []
-        """(edge, message) pairs to send, in order. The driver drains the list after every `turn`."""
+        """(edge, message) pairs to send, in order. The driver drains the list after every `tick`."""
 
     @property
     def ready(self) -> bool:
@@ -62,16 +62,16 @@ class Handler:
         """Initialize the handler. Called once, before any other method."""
 
     def receive(self, edge: str, message: Any, now: int) -> None:
-        """Process one message, now or in `turn`."""
+        """Process one message, now or in `tick`."""
 
-    def turn(self, now: int) -> None:
+    def tick(self, now: int) -> None:
         """Process the messages received in this event-loop iteration, and run the timers that are due."""
 
     def resume(self, pause_ms: int, now: int) -> None:
         """Note that the process was unable to handle messages and timers for at least `pause_ms`."""
 
     def next_timer(self) -> int:
-        """Return when to call `turn` if no message arrives, in monotonic ms; NEVER if no timer is set."""
+        """Return when to call `tick` if no message arrives, in monotonic ms; NEVER if no timer is set."""
         return NEVER
 
     def report(self, now: int) -> Mapping[str, object]:  # noqa: ARG002
@@ -81,8 +81,8 @@ class Handler:
         """
         return {}
 
-    def leave(self, now: int) -> bool:  # noqa: ARG002
-        """Return whether this process may exit. During shutdown, this is called after each `turn` until it may."""
+    def can_exit(self, now: int) -> bool:  # noqa: ARG002
+        """Return whether this process may exit. During shutdown, this is called after each `tick` until it may."""
         return True
 
     def close(self) -> None:
@@ -93,15 +93,15 @@ Envelope = tuple[bytes, ...]
 """The address of a reply: all frames before the body. The first one is the identity of the connection."""
 
 
-EVERYBODY = b"*"
+SUPERUSER = b"*"
 """Used in place of a caller's credentials by the node's own processes, which have all permissions."""
-_BEHALF = b"\0for "
+_CALLER_SEPARATOR = b"\0for "
 
 
 class Credentials(NamedTuple):
     """The credentials presented by a client of the etcd port. `kv_server/access.py` maps them to a user."""
 
-    is_open: bool
+    has_open_access: bool
     """Whether the client has all permissions while authentication is disabled."""
     token: bytes = b""
     """Contains no space."""
@@ -109,26 +109,26 @@ class Credentials(NamedTuple):
     """The common name in the client's verified certificate."""
 
     def pack(self) -> bytes:
-        """Encode the credentials as the `user` argument of `on_behalf`."""
+        """Encode the credentials as the `user` argument of `pack_caller`."""
         assert b" " not in self.token, "the rest of the token would be taken for a verified name"
         return b"%d %b %b" % self
 
     @classmethod
     def unpack(cls, packed: bytes) -> Credentials:
         """Decode the result of `pack`. Any other bytes yield no credentials."""
-        is_open, token, name = (*packed.split(b" ", 2), b"", b"")[:3]
-        return cls(is_open == b"1", token, name)
+        has_open_access, token, name = (*packed.split(b" ", 2), b"", b"")[:3]
+        return cls(has_open_access == b"1", token, name)
 
 
-def on_behalf(user: bytes, host: bytes = b"") -> bytes:
+def pack_caller(user: bytes, host: bytes = b"") -> bytes:
     """Build the second envelope frame, with which a node process sends requests for `user`, connected from `host`."""
-    return user + _BEHALF + host
+    return user + _CALLER_SEPARATOR + host
 
 
-def behalf_of(envelope: Envelope) -> tuple[bytes, bytes]:
+def unpack_caller(envelope: Envelope) -> tuple[bytes, bytes]:
     """Return the user and host named in an envelope, or two empty values. Any client can forge them."""
-    user, mark, host = envelope[1].rpartition(_BEHALF) if len(envelope) > 2 else (b"", b"", b"")
-    return (user, host) if mark else (b"", b"")
+    user, separator, host = envelope[1].rpartition(_CALLER_SEPARATOR) if len(envelope) > 2 else (b"", b"", b"")
+    return (user, host) if separator else (b"", b"")
 
 
 class FromClient(NamedTuple):
@@ -142,13 +142,13 @@ class FromClient(NamedTuple):
     """The connection's file descriptor, used to look up the client's address; -1 if unknown."""
 
 
-class ClientGone(NamedTuple):
+class ClientDisconnected(NamedTuple):
     """A reply could not be sent because the connection with this identity is closed."""
 
     identity: bytes
 
 
-class ClientSlow(NamedTuple):
+class ClientQueueFull(NamedTuple):
     """The connection's queue is full, so a reply and all later replies of that iteration were dropped."""
 
     identity: bytes
@@ -164,7 +164,7 @@ class FromPeer(NamedTuple):
     """The public key of the connection, in Z85. Empty if the node has no cluster key."""
 
 
-class Peers(NamedTuple):
+class SetPeers(NamedTuple):
     """Instructs the links edge to maintain links to exactly these (node ID, Raft address) pairs."""
 
     addresses: tuple[tuple[int, str], ...]
@@ -177,7 +177,7 @@ class ToPeer(NamedTuple):
     message: peer.Message
 
 
-class Question(NamedTuple):
+class PeerProbe(NamedTuple):
     """A probe for whichever node listens at `address`. The reply is a FromPeer whose envelope is the address."""
 
     address: str
@@ -185,13 +185,13 @@ class Question(NamedTuple):
     message: peer.Message
 
 
-class NoNode(NamedTuple):
+class NotRaftPort(NamedTuple):
     """The listener at this address is not a Raft port."""
 
     address: str
 
 
-class Unsent(NamedTuple):
+class SendFailed(NamedTuple):
     """A message that could not be sent because the link is down or its queue is full."""
 
     header: peer.Header

@@ -26,7 +26,7 @@ BOUNDS_S = (
 _BOUNDS_NS = tuple(round(bound * 1_000_000_000) for bound in BOUNDS_S)
 
 
-def stopped() -> int:
+def null_stopwatch() -> int:
     """A stopwatch that does not run, for tests and the simulator: durations mean nothing in virtual time."""
     return 0
 
@@ -37,45 +37,45 @@ class Histogram:
     def __init__(self) -> None:
         self._counts = [0] * (len(BOUNDS_S) + 1)
         self._sum_ns = 0
-        self._longest_ns = 0
-        self._taken = (0, 0)
-        """The count and the sum at the last `take`."""
+        self._max_ns = 0
+        self._last_totals = (0, 0)
+        """The count and the sum at the last `summarize_recent`."""
 
     def observe(self, duration_ns: int, count: int = 1) -> None:
         """Record a duration `count` times. The upper bound of a bucket is inclusive."""
         self._counts[bisect_left(_BOUNDS_NS, duration_ns)] += count
         self._sum_ns += duration_ns * count
-        if duration_ns > self._longest_ns:  # noqa: PLR1730 -- without a call
-            self._longest_ns = duration_ns
+        if duration_ns > self._max_ns:  # noqa: PLR1730 -- without a call
+            self._max_ns = duration_ns
 
-    def take(self) -> Durations:
+    def summarize_recent(self) -> Durations:
         """Summarise the durations recorded since the last call."""
-        (count, sum_ns), self._taken = self._taken, (sum(self._counts), self._sum_ns)
-        longest_ns, self._longest_ns = self._longest_ns, 0
-        return self._taken[0] - count, round((self._sum_ns - sum_ns) / 1e6, 2), round(longest_ns / 1e6, 2)
+        (count, sum_ns), self._last_totals = self._last_totals, (sum(self._counts), self._sum_ns)
+        max_ns, self._max_ns = self._max_ns, 0
+        return self._last_totals[0] - count, round((self._sum_ns - sum_ns) / 1e6, 2), round(max_ns / 1e6, 2)
 
     def report(self) -> HistogramCounts:
         """For the status report: the count of each bucket (one more than there are bounds) and the sum in seconds."""
         return {"counts": list(self._counts), "sum_s": self._sum_ns / 1_000_000_000}
 
 
-SAMPLE_MS = 5_000
-SAMPLES = 120
+SAMPLE_INTERVAL_MS = 5_000
+SAMPLES_MAX = 120
 
 
 class Samples:
     """Ten minutes of samples, one row every few seconds, so that the web UI can show a fault after the fact."""
 
     def __init__(self) -> None:
-        self._rows: deque[tuple[int, tuple[float, ...]]] = deque(maxlen=SAMPLES)
+        self._rows: deque[tuple[int, tuple[float, ...]]] = deque(maxlen=SAMPLES_MAX)
 
     def is_due(self, now: int) -> bool:
         """Whether it is time for another row."""
-        return not self._rows or now - self._rows[-1][0] >= SAMPLE_MS
+        return not self._rows or now - self._rows[-1][0] >= SAMPLE_INTERVAL_MS
 
-    def add(self, now: int, *figures: float) -> None:
-        self._rows.append((now, figures))
+    def add(self, now: int, *values: float) -> None:
+        self._rows.append((now, values))
 
     def report(self, now: int) -> list[tuple[float, ...]]:
         """Return the rows, oldest first. The first field of each row is its age in ms."""
-        return [(now - at, *figures) for at, figures in self._rows]
+        return [(now - sampled_at, *values) for sampled_at, values in self._rows]

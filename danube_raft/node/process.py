@@ -24,8 +24,8 @@ from danube_raft.errors import Fatal
 from danube_raft.node.boot import Boot
 from danube_raft.node.handler import ETCD, SUPERVISOR
 from danube_raft.node.system import logs
-from danube_raft.node.system.prctl import die_with_parent, set_name
-from danube_raft.node.transport.local_edge import end_context, ipc_address, open_context
+from danube_raft.node.system.prctl import die_with_parent, set_process_name
+from danube_raft.node.transport.local_edge import close_context, ipc_address, open_context
 from danube_raft.node.transport.loop import Endpoint, Loop
 from danube_raft.node.wiring import build
 from danube_raft.wire.local import FailureReport
@@ -98,7 +98,7 @@ def run(process: str, boot: Boot) -> int:
         for endpoint in endpoints.values():
             endpoint.close()
         # Also closes sockets that an error has left open.
-        end_context(context)
+        close_context(context)
     return 0
 
 
@@ -110,10 +110,10 @@ def main() -> int:
         signal.signal(number, signal.SIG_IGN)
     boot = Boot.from_line(sys.stdin.buffer.readline())
     die_with_parent(boot.pid)
-    set_name(f"dr-{process}".encode())
+    set_process_name(f"dr-{process}".encode())
     faulthandler.enable()
     faulthandler.register(signal.SIGUSR1, all_threads=True)
-    logs.set_up(boot.config, process, boot.identity.node_id)
+    logs.configure(boot.config, process, boot.identity.node_id)
     raise_descriptor_limit()
     boot = boot._replace(pid=os.getpid())
     if process == ETCD:

@@ -13,7 +13,7 @@ NOT_CAUGHT_UP = "this node has not caught up with a leader since it started: try
 """The error for a request that needs current state or the users' access keys. `doctor` shows it up to the colon."""
 
 
-def _finding(report: str) -> str:
+def _first_sentence(report: str) -> str:
     """The first sentence of a status field.
 
     Nodes of 0.2.0 append destructive advice, which the finding alone does not justify.
@@ -21,7 +21,7 @@ def _finding(report: str) -> str:
     return report.partition(". ")[0]
 
 
-def missing(status: CoreStatus) -> list[str]:
+def missing_member_reasons(status: CoreStatus) -> list[str]:
     """Return the reasons that name the members a leaderless node is waiting for."""
     if status.get("leader_id") or not status.get("missing"):
         return []
@@ -30,16 +30,16 @@ def missing(status: CoreStatus) -> list[str]:
         return [reason]
     return [
         reason,
-        f"{_finding(status['lost'])}; check whether its data volume is mounted and data_dir is correct",
+        f"{_first_sentence(status['lost'])}; check whether its data volume is mounted and data_dir is correct",
     ]
 
 
-def unsound(status: CoreStatus) -> list[str]:
+def fault_reasons(status: CoreStatus) -> list[str]:
     """Return the reasons that apply whether or not the node has a leader."""
     reasons = []
     if status.get("other_cluster"):
         reasons.append(
-            f"{_finding(status['other_cluster'])}; check seed_nodes, which must list the nodes of one cluster only"
+            f"{_first_sentence(status['other_cluster'])}; check seed_nodes, which must list the nodes of one cluster only"
         )
     if status.get("read_only"):
         reasons.append(

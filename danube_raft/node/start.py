@@ -30,7 +30,7 @@ from danube_raft import errors
 from danube_raft.config import Config, split_address, unread_variables
 from danube_raft.config.values import PATHS
 from danube_raft.errors import ConfigInvalid
-from danube_raft.net import bindable
+from danube_raft.net import resolve_for_bind
 from danube_raft.node.boot import cluster_keys, node_keys
 from danube_raft.node.bootstrap.handler import Forming
 from danube_raft.node.rejoin import identify
@@ -40,12 +40,12 @@ from danube_raft.node.supervisor.supervisor import Supervisor
 from danube_raft.node.supervisor.systemd import Systemd
 from danube_raft.node.supervisor.view import NodeView
 from danube_raft.node.system import logs
-from danube_raft.node.system.inherited import forget_inherited
+from danube_raft.node.system.inherited import reset_inherited_state
 from danube_raft.node.system.signals import StopRequest
-from danube_raft.node.transport.authenticator import check_library
-from danube_raft.node.transport.client_port import own_address
+from danube_raft.node.transport.authenticator import check_libzmq
+from danube_raft.node.transport.client_port import resolve_listen_address
 from danube_raft.node.transport.loop import Loop
-from danube_raft.node.transport.peers import forming_endpoints
+from danube_raft.node.transport.peers import bootstrap_endpoints
 from danube_raft.storage.auth_marker import AuthMarker
 from danube_raft.storage.data_dir import NODE_ID_LIMIT, DataDir
 from danube_raft.version import __version__, interpreter
@@ -119,7 +119,7 @@ def belongs(
         handler = Forming(config, data_dir, secrets.randbelow, lambda: time.time_ns() // 1_000_000)
         if view is not None:
             view.waits_for = lambda: handler.waiting
-        with forming_endpoints(config, node_keys(cluster, data_dir)) as endpoints:
+        with bootstrap_endpoints(config, node_keys(cluster, data_dir)) as endpoints:
             Loop(handler, endpoints, config, stop_descriptors).run()
         return handler.done
     promise = data_dir.founding()
@@ -134,9 +134,9 @@ def belongs(
 
 def _check_port(name: str, address: str) -> None:
     """Raise PortInUse before any process starts. This is an early check: the listener's own bind can still fail."""
-    host, port = split_address(name, own_address(address))
+    host, port = split_address(name, resolve_listen_address(address))
     try:
-        family, end = bindable(host, port)
+        family, end = resolve_for_bind(host, port)
         with socket.socket(family, socket.SOCK_STREAM) as probe:
             probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             probe.bind(end)
@@ -150,18 +150,18 @@ def serve(config: Config, program_pipe: int | None = None) -> int:
     `program_pipe` closes when the embedding application stops the node or exits.
     """
     os.umask(0o077)
-    logs.set_up(config, "supervisor")
+    logs.configure(config, "supervisor")
     stop = StopRequest(program_pipe)
     descriptors = (stop.descriptor,)
     systemd = Systemd(embedded=program_pipe is not None)
     # The node changes into its data directory, so paths must be absolute.
     paths: dict[str, Any] = {name: str(Path(path).absolute()) for name in PATHS if (path := getattr(config, name))}
     config = replace(config, **paths)
-    check_library()
+    check_libzmq()
     cluster = cluster_keys(config)
     with held_data_dir(config, inheritable=True) as data_dir:
         found = data_dir.identity()
-        logs.set_up(config, "supervisor", 0 if found is None else found.node_id)
+        logs.configure(config, "supervisor", 0 if found is None else found.node_id)
         log.info("danube-raft %s, Python %s", __version__, interpreter())
         if not config.cluster_key_file:
             log.info(
@@ -195,7 +195,7 @@ def main() -> int:
     The settings arrive as one JSON line on standard input, which closes when the application exits or stops the node.
     A fatal error is written to standard output as JSON.
     """
-    forget_inherited()
+    reset_inherited_state()
     config = Config.from_json(sys.stdin.buffer.readline().decode())
     try:
         return serve(config, sys.stdin.fileno())

@@ -26,13 +26,13 @@ from danube_raft.node.handler import (
     LINKS,
     LOG,
     PEERS,
-    QUESTIONS,
+    PROBES,
     SUPERVISOR,
     Handler,
 )
 from danube_raft.node.transport.authenticator import AUTHENTICATION_FAILURE, Authenticator, ConnectionLimit
-from danube_raft.node.transport.client_port import ClientPort, Connections
-from danube_raft.node.transport.local_edge import Address, LocalEdge, etcd_address
+from danube_raft.node.transport.client_port import ClientPort, ConnectionCounter
+from danube_raft.node.transport.local_edge import EdgeAddress, LocalEdge, etcd_address
 from danube_raft.node.transport.loop import Endpoint
 from danube_raft.storage.data_dir import SNAPSHOTS_DIR
 from danube_raft.wire.local import ProgressReport
@@ -57,7 +57,7 @@ def build(
     boot: Boot,
     context: zmq.Context[Any],
     ports: zmq.Context[Any],
-    address: Address,
+    address: EdgeAddress,
     endpoints: dict[str, Endpoint],
     own_process: bool,
     settled: Callable[[], None] = lambda: None,
@@ -94,7 +94,7 @@ def build(
         return _log_writer(boot, progress)
     if process == CONSENSUS:
         from danube_raft.node.consensus.handler import Consensus  # noqa: PLC0415
-        from danube_raft.node.transport.peer_probe import Questions  # noqa: PLC0415
+        from danube_raft.node.transport.peer_probe import ProbeSocket  # noqa: PLC0415
         from danube_raft.node.transport.peers import PeerLinks, PeerPort  # noqa: PLC0415
 
         consensus, keys = Consensus(boot, random.SystemRandom(), wall_clock_ms, counters), boot.keys
@@ -102,7 +102,7 @@ def build(
             endpoints[AUTHENTICATOR] = Authenticator(ports, counters, consensus.knows)
         endpoints[PEERS] = PeerPort(ports, boot.config, counters, keys)
         endpoints[LINKS] = PeerLinks(context, counters, keys)
-        endpoints[QUESTIONS] = Questions(context, boot.config, counters, keys.cluster if keys else ())
+        endpoints[PROBES] = ProbeSocket(context, boot.config, counters, keys.cluster if keys else ())
         return consensus
     handler = _kv_server(boot, counters, progress, own_process, settled)
     limit = ConnectionLimit(boot.config.connections_max)
@@ -111,7 +111,7 @@ def build(
     )
     for_etcd = etcd_address(boot.sockets) if own_process and boot.config.etcd_listen else ""
     port = endpoints[CLIENTS] = ClientPort(ports, boot.config, counters, boot.keys, for_etcd)
-    endpoints[Connections.NAME] = Connections(ports, port.socket, counters)
+    endpoints[ConnectionCounter.NAME] = ConnectionCounter(ports, port.socket, counters)
     return handler
 
 
@@ -148,6 +148,6 @@ def _kv_server(
 
     snapshots = SnapshotDir(Path(boot.config.data_dir) / SNAPSHOTS_DIR, boot.identity.cluster_id)
     files = SnapshotFiles(snapshots, counters, progress, settled, boot.read_only)
-    begin: forked_job.Begin = forked_job.Forked if own_process else forked_job.Sliced
+    begin: forked_job.StartJob = forked_job.ForkedJob if own_process else forked_job.SlicedJob
     marker = AuthMarker(Path(boot.config.data_dir))
     return KvServer(boot, counters, files, begin, time.perf_counter_ns, THIS_HOST, marker)

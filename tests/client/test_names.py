@@ -18,7 +18,7 @@ from skip_policy import NO_IPV6
 from danube_raft import errors
 from danube_raft.client.core.keyring import Keyring
 from danube_raft.client.core.link import Link, now_ms, open_context
-from danube_raft.net import find
+from danube_raft.net import resolve
 from danube_raft.wire import client as wire
 
 LIMIT_MS = 10_000
@@ -134,7 +134,7 @@ def test_attempts_that_end_before_the_name_is_known_leave_nothing_open(names):
 def test_a_link_local_address_keeps_its_interface(names):
     """As that of a neighbour in `.local`."""
     names.addresses["neighbour.local"] = ["fe80::1%1"]
-    assert find("neighbour.local:7750") == "[fe80::1%1]:7750"
+    assert resolve("neighbour.local:7750") == "[fe80::1%1]:7750"
 
 
 def test_a_link_learns_its_address_although_there_was_no_descriptor_left(names):
@@ -154,7 +154,7 @@ def test_a_link_learns_its_address_although_there_was_no_descriptor_left(names):
 def test_no_descriptor_for_a_selector_ends_the_search(names, monkeypatch):
     names.addresses["db"] = ["127.0.0.1", DEAD]
     monkeypatch.setattr(selectors, "DefaultSelector", Mock(side_effect=OSError(errno.EMFILE, "too many")))
-    assert find("db:1") == ""
+    assert resolve("db:1") == ""
 
 
 def test_a_search_without_a_thread_leaves_nothing_open(names, monkeypatch):

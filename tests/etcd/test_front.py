@@ -18,7 +18,7 @@ from real_node import until
 from danube_raft.errors import NoLeader, Overloaded, Unauthenticated, Uncertain
 from danube_raft.grpc.exchange import Caller
 from danube_raft.node.etcd import front, health
-from danube_raft.node.handler import Credentials, on_behalf
+from danube_raft.node.handler import Credentials, pack_caller
 from tests.etcd.gateway import ask, leader_of
 from tests.etcd.test_guards import failure, play
 from tests.etcd.test_port import Call, FakeLink, record, reply
@@ -199,7 +199,9 @@ def port_for(user, is_admin=False, text=b"up 1\n"):
 def test_a_certificate_names_a_user_unless_all_are_admins(user, is_admin):
     _, served, client = port_for(user, is_admin)
     exchange = SimpleNamespace(caller=client.server.caller, headers=SimpleNamespace(fields={}))
-    assert served._callers.client(exchange).user == on_behalf(Credentials(is_admin, name=user.encode()).pack(), b"host")
+    assert served._callers.client(exchange).user == pack_caller(
+        Credentials(is_admin, name=user.encode()).pack(), b"host"
+    )
 
 
 @pytest.mark.parametrize(

@@ -14,8 +14,8 @@ from danube_raft.errors import NoLeader
 from danube_raft.node.etcd import cluster
 from danube_raft.node.etcd.front import LeaderPoll
 from danube_raft.node.supervisor.etcd_process import STUCK_MS
-from danube_raft.node.transport.client_port import HUNG_UP_MS
-from danube_raft.node.transport.node_link import LOST
+from danube_raft.node.transport.client_port import REBIND_AFTER_PAUSE_MS
+from danube_raft.node.transport.node_link import LOST_REPLY
 from tests.etcd.gateway import ask, leader_of
 from tests.etcd.test_guards import failure
 from tests.etcd.test_port import Call, FakeLink, reply
@@ -65,7 +65,7 @@ def test_a_watch_and_a_request_outlive_a_pause_that_ends_all_other_connections(s
         server.suspend()
         try:
             with sent(address, "kv/put", key=KEY) as put:
-                assert is_silent(put, HUNG_UP_MS + 1_100)
+                assert is_silent(put, REBIND_AFTER_PAUSE_MS + 1_100)
                 server.resume()
                 answer = json.load(put.getresponse())
         finally:
@@ -78,7 +78,7 @@ async def test_a_poll_that_fails_does_not_mean_that_there_is_no_leader():
     """After a long pause the poll is overdue, and clients that reconnect at that moment would lose their watches."""
     link, told = FakeLink(), []
     LeaderPoll(link, told.append).check()
-    for answer in (reply(7, 2, ""), LOST, reply(7, 2, ""), LOST, LOST):
+    for answer in (reply(7, 2, ""), LOST_REPLY, reply(7, 2, ""), LOST_REPLY, LOST_REPLY):
         link.asked[-1][2](answer)
     assert told == [True, True, False]
 

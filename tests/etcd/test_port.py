@@ -127,21 +127,21 @@ class FakeLink:
         self.frames = []
         self.asked = []
 
-    def with_room(self):
+    def link_for_watch(self):
         return self
 
     def watch(self, user, op, arguments, frame):
         self.frames.append(frame)
         return len(self.frames)
 
-    def ask(self, user, op, arguments, done, *options, **named):
+    def request(self, user, op, arguments, done, *options, **named):
         self.asked.append((op, arguments, done))
         return len(self.asked)
 
-    def tell(self, user, op, *arguments):
+    def send_one_way(self, user, op, *arguments):
         self.told.append((op, *arguments))
 
-    def forget(self, number):
+    def remove_watch(self, number):
         pass
 
 
@@ -277,8 +277,8 @@ async def test_silent_watches_are_kept_alive(monkeypatch):
     try:
         number = link.watch(b"", "watch", ("a",), print)
         told = []
-        monkeypatch.setattr(link, "tell", lambda *request: told.append(request))
-        link._sweeping.cancel()
+        monkeypatch.setattr(link, "send_one_way", lambda *request: told.append(request))
+        link._sweep_handle.cancel()
         link._sweep()
         assert told == [(b"", "watch_credit", number, 0)]
     finally:

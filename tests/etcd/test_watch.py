@@ -7,7 +7,7 @@ import pytest
 from danube_raft.config import Config
 from danube_raft.errors import Compacted, PermissionDenied
 from danube_raft.node.etcd.watches import encoding, progress, range_watch, starts, stream
-from danube_raft.node.transport.node_link import LOST
+from danube_raft.node.transport.node_link import LOST_REPLY
 from tests.etcd.test_guards import failure, set_window
 from tests.etcd.test_port import Call, FakeLink, record, reply, watching
 
@@ -140,7 +140,7 @@ async def test_created_keeps_the_order_of_the_requests_when_a_watch_needs_a_retr
     call = Call(PATH)
     for number in (-(2**63), 2**63 - 1):
         call.send(create_request={"key": b"a", "watch_id": number})
-    call.link.frames[0](LOST)
+    call.link.frames[0](LOST_REPLY)
     call.link.frames[1](mark(5))
     call.link.frames[1](events(6))
     assert headers(call) == []
@@ -179,7 +179,9 @@ async def test_a_denied_watch_has_the_reason_that_clients_compare():
     assert [(each.watch_id, each.cancel_reason) for each in call.answers()] == [(-1, reason)]
 
 
-@pytest.mark.parametrize(("last", "expected"), [(mark(9), [9, 3, 9]), (LOST, [9, 3, 4]), (COMPACTED, [9, 3, 4, 0])])
+@pytest.mark.parametrize(
+    ("last", "expected"), [(mark(9), [9, 3, 9]), (LOST_REPLY, [9, 3, 4]), (COMPACTED, [9, 3, 4, 0])]
+)
 async def test_past_events_have_the_revision_of_the_store_only_if_no_others_precede_it(last, expected):
     call = Call(PATH)
     call.send(create_request={"key": b"a", "start_revision": 2})
@@ -210,7 +212,7 @@ async def test_only_a_window_of_watches_starts_at_once(monkeypatch):
     assert len(call.link.frames) == 3
     call.send(cancel_request={"watch_id": 1})
     assert len(call.link.frames) == 4
-    call.link.frames[2](LOST)
+    call.link.frames[2](LOST_REPLY)
     assert len(call.link.frames) == 5
     call.link.frames[3](mark(5))
     call.link.frames[4](mark(5))

@@ -11,7 +11,7 @@ from kv_driver import dump
 from stepped import CLUSTER_ID, NODE_ID, SteppedNode
 
 from danube_raft.kv.machine import Machine
-from danube_raft.node.handler import CLIENTS, KV, ClientGone, FromClient, FromPeer
+from danube_raft.node.handler import CLIENTS, KV, ClientDisconnected, FromClient, FromPeer
 from danube_raft.wire import peer
 from danube_raft.wire.codec import Malformed
 from danube_raft.wire.local import Committed
@@ -72,7 +72,7 @@ class Attacked:
         node.advance(1)
         node.replies.clear()
         if first % (count * TURNS) == 0:
-            node.kv.receive(CLIENTS, ClientGone(connection), node.now)
+            node.kv.receive(CLIENTS, ClientDisconnected(connection), node.now)
             self.look(first)
 
     def flood(self, number):

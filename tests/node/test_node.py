@@ -9,7 +9,7 @@ from stepped import CLUSTER_ID, ENVELOPE, NODE_ID, SteppedNode
 from danube_raft import errors
 from danube_raft.config import Config
 from danube_raft.kv.limits import FEATURE_LEVEL
-from danube_raft.node.handler import CLIENTS, CONSENSUS, KV, LOG, ClientGone, FromClient, FromPeer
+from danube_raft.node.handler import CLIENTS, CONSENSUS, KV, LOG, ClientDisconnected, FromClient, FromPeer
 from danube_raft.node.kv_server.watches import REPORT_EVERY_MS
 from danube_raft.wire import local, peer
 from danube_raft.wire.client import pack_request
@@ -319,7 +319,7 @@ def test_a_connection_that_is_gone_takes_its_streams_along():
     node = SteppedNode()
     node.send("watch", "/a")
     node.settle()
-    node.kv.receive(CLIENTS, ClientGone(ENVELOPE[0]), node.now)
+    node.kv.receive(CLIENTS, ClientDisconnected(ENVELOPE[0]), node.now)
     assert node.ask("status")[2]["watchers"] == 0
     # Regression: the deadline of their next progress mark woke the process in a busy loop.
     node.advance(node.config.watch_progress_ms + 1)

@@ -8,14 +8,15 @@ They model TCP and ZeroMQ, with `client/core/link.py` at one end and `ClientPort
   detect this only by a timeout.
 - A node that stops closes its connections. The client is notified a little later, once it is reachable. Messages in
   flight may be lost, but those that arrive are a prefix of those sent.
-- A node detects a client's state only when it sends to it: the client is disconnected (`ClientGone`), or has not read
-  the last `queue_messages` messages (`ClientSlow`). There is no other notification that a client has exited.
+- A node detects a client's state only when it sends to it: the client is disconnected (`ClientDisconnected`), or has
+  not read the last `queue_messages` messages (`ClientQueueFull`). There is no other notification that a client has
+  exited.
 - Identities are never reused, so a node cannot mistake a new connection for an old one.
 """
 
 from collections import Counter, deque
 
-from danube_raft.node.handler import ClientGone, ClientSlow
+from danube_raft.node.handler import ClientDisconnected, ClientQueueFull
 from tests.simulator.schedule import MS, SECOND
 
 LATENCY_US = 200
@@ -175,10 +176,10 @@ class Connection:
         if self._gone:
             self._told = True
             self._connections.counts["watchers_told_gone"] += 1
-            return ClientGone(self.envelope[0])
+            return ClientDisconnected(self.envelope[0])
         if len(self._to_client.waiting) + len(self.inbox) >= self._connections.queue_messages:
             self._connections.counts["watchers_told_slow"] += 1
-            return ClientSlow(self.envelope[0])
+            return ClientQueueFull(self.envelope[0])
         self._to_client.send(body)
         return None
 

@@ -15,7 +15,7 @@ from functools import partial
 from typing import NamedTuple
 
 from danube_raft import errors
-from danube_raft.node.handler import EVERYBODY, ClientGone, Credentials, on_behalf
+from danube_raft.node.handler import SUPERUSER, ClientDisconnected, Credentials, pack_caller
 from danube_raft.wire.client import (
     FRAME_EVENTS,
     LINEARIZABLE,
@@ -268,8 +268,8 @@ class Logins:
         """`done` gets the status and the result of the first response; the status is None after a timeout."""
         is_open = not self._has_keys or self._random.random() < 0.5
         exchange = Exchange(op, tuple(args), login, is_open, node.node_id, len(self._view.committed), barrier)
-        sender = EVERYBODY if login is None else Credentials(is_open, login.token).pack()
-        envelope = (b"etcd-%d" % len(self.exchanges), on_behalf(sender), b"")
+        sender = SUPERUSER if login is None else Credentials(is_open, login.token).pack()
+        envelope = (b"etcd-%d" % len(self.exchanges), pack_caller(sender), b"")
         self.exchanges.append(exchange)
         self._by_envelope[envelope] = exchange, done
         is_watch = op == "watch_range"
@@ -285,13 +285,13 @@ class Logins:
             done(None, ())
 
     def answer(self, envelope, body):
-        """Take a node's response. Returns ClientGone if the client has left."""
+        """Take a node's response. Returns ClientDisconnected if the client has left."""
         exchange, done = self._by_envelope[envelope]
         if HASH in body and (exchange.op != "user_login" or exchange.login is not None):
             raise Violation(f"a response contains a password hash: {exchange}")
         if exchange.is_over:
             self._watching.pop(envelope, None)
-            return ClientGone(envelope[0])
+            return ClientDisconnected(envelope[0])
         for reply in unpack_replies(body):
             status, result = reply[R_STATUS], reply[R_RESULT:]
             if not exchange.replies:

@@ -21,16 +21,16 @@ from danube_raft.node.handler import (
     LINKS,
     LOG,
     PEERS,
-    QUESTIONS,
+    PROBES,
     SUPERVISOR,
     FromClient,
     FromPeer,
     LinkDown,
     OpenPort,
-    Peers,
-    Unsent,
+    SendFailed,
+    SetPeers,
 )
-from danube_raft.node.histogram import stopped
+from danube_raft.node.histogram import null_stopwatch
 from danube_raft.node.kv_server.snapshot_files import SnapshotFiles
 from danube_raft.node.log_writer.handler import LogWriter
 from danube_raft.node.log_writer.snapshot_io import SnapshotStage
@@ -173,7 +173,7 @@ class Node:
             # Like releases up to 0.3.0, so that its followers use the history check for an old leader.
             self._consensus._boot_nonce = 0
         disk = self.disk
-        log_writer = LogWriter(start, disk, disk.mark, stage, stopped, self._free_bytes)
+        log_writer = LogWriter(start, disk, disk.mark, stage, null_stopwatch, self._free_bytes)
         handlers = {LOG: log_writer, CONSENSUS: self._consensus, KV: self._kv}
         self._arrivals, self._linked = {}, {}
         self.role, self.low_space = _STARTING, False
@@ -288,7 +288,7 @@ class Node:
     def from_peer(self, frame):
         if self.up:
             header, message = peer.unpack(frame)
-            edge = QUESTIONS if isinstance(message, peer.NodeInfo) else PEERS
+            edge = PROBES if isinstance(message, peer.NodeInfo) else PEERS
             # The envelope of a question is the id of the node that asks; that of a reply is the address that was asked.
             envelope = message.raft_addr if isinstance(message, peer.NodeInfo) else str(header.sender)
             self._processes[CONSENSUS].deliver([(edge, FromPeer((envelope.encode(),), header, message))])
@@ -319,13 +319,13 @@ class Node:
                 between.setdefault(edge, []).append(message)
                 self._tell(name, edge, message)
             elif edge == LINKS:
-                if isinstance(message, Peers):
+                if isinstance(message, SetPeers):
                     self._linked = dict(message.addresses)
                 elif not self._send(message):
-                    trouble = [*trouble, (LINKS, Unsent(*message))]
+                    trouble = [*trouble, (LINKS, SendFailed(*message))]
             elif edge == CLIENTS:
                 self._answer(message, troubled)
-            elif edge == QUESTIONS:
+            elif edge == PROBES:
                 self._ask(message)
             elif edge == PEERS:
                 (asker,), reply = message

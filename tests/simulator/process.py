@@ -1,6 +1,6 @@
 """One process of a node in virtual time. It replaces the event loop of `node/transport/loop.py` with scheduled events.
 
-- An iteration (`turn`) starts some time after a message arrives, or when a timer is due. An iteration that sends
+- An iteration (`tick`) starts some time after a message arrives, or when a timer is due. An iteration that sends
   messages takes time. The messages leave at its end, and the next iteration starts after that.
 - An iteration that sends nothing consumes no time and no random numbers. The trace therefore depends only on what a
   handler sends, and not on how often or in which order it polls its own state.
@@ -181,7 +181,7 @@ class Process:
         return False
 
     def _end_turn(self):
-        if not self._survives(self.handler.turn):
+        if not self._survives(self.handler.tick):
             return
         said = list(self.handler.outbox)
         self.handler.outbox.clear()

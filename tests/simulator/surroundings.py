@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from typing import NamedTuple
 
-from danube_raft.node.handler import ClientGone, ClientSlow, Envelope
+from danube_raft.node.handler import ClientDisconnected, ClientQueueFull, Envelope
 from danube_raft.wire.credentials import NodeKeys
 from tests.simulator.checks.facts import Fact
 from tests.simulator.network import Network
@@ -16,7 +16,7 @@ class Surroundings(NamedTuple):
     trace: Trace
     network: Network
     tell: Callable[[Fact], None]
-    reply: Callable[[int, Envelope, bytes, int], ClientGone | ClientSlow | None]
+    reply: Callable[[int, Envelope, bytes, int], ClientDisconnected | ClientQueueFull | None]
     """Takes (node id, envelope, body, when it was made): an answer to a client.
 
     What it returns is told to the kv-server.

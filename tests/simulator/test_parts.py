@@ -17,7 +17,7 @@ from danube_raft.errors import Corrupt, DiskFailed
 from danube_raft.node.handler import Handler
 from danube_raft.node.kv_server.snapshot_files import SnapshotFiles
 from danube_raft.node.kv_server.snapshot_scheduler import SNAPSHOT_CHILD, made_of, write_snapshot
-from danube_raft.node.system.forked_job import Sliced
+from danube_raft.node.system.forked_job import SlicedJob
 from danube_raft.storage.durable_mark import Mark, decode, encode
 from danube_raft.storage.entry_format import ZERO_CHAIN
 from danube_raft.storage.recovery import Beginning
@@ -205,7 +205,7 @@ class Echo(Handler):
         self.heard.append((now, message))
         self.outbox.append((edge, message))
 
-    def turn(self, now):
+    def tick(self, now):
         self.turned.append(now)
         if now >= self.wake_at:
             self.wake_at = NEVER
@@ -379,14 +379,14 @@ def test_an_unhurried_is_the_product_s_in_more_steps():
             SNAPSHOT_CHILD,
             partial(write_snapshot, SnapshotFiles(MemorySnapshots(MemoryFolder(), 77), Counter()), machine),
         )
-        job.give(ZERO_CHAIN)
+        job.send_input(ZERO_CHAIN)
         for polls in itertools.count(1):
             outcome = job.poll()
             if outcome is not None:
                 return made_of(outcome), polls
         raise AssertionError
 
-    expected, _ = made(Sliced)
+    expected, _ = made(SlicedJob)
     steps = set()
     for seed in range(20):
         outcome, polls = made(beginner(random.Random(seed), []))

@@ -4,7 +4,7 @@ This is the product's own in-thread mechanism, with smaller steps and longer pau
 """
 
 from danube_raft.kv.snapshot import encode
-from danube_raft.node.system.forked_job import Sliced
+from danube_raft.node.system.forked_job import SlicedJob
 
 
 def split(chunks, size):
@@ -23,14 +23,14 @@ def beginner(source, begun, is_slow=lambda: True):
 
     def begin(name, work):
         if not is_slow():
-            begun.append(Sliced(name, work))
+            begun.append(SlicedJob(name, work))
             return begun[-1]
         size = source.choice((50, 500, 5_000) if name == b"dr-snapshot" else (500, 5_000))
 
         def slowly(machine):
             return split(encode(machine), size)
 
-        begun.append(Sliced(name, work, slowly, source.choice((1, 5, 40))))
+        begun.append(SlicedJob(name, work, slowly, source.choice((1, 5, 40))))
         return begun[-1]
 
     return begin

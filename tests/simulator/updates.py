@@ -23,8 +23,8 @@ class OldKvServer(SeenKvServer):
     def receive(self, edge, message, now):
         _in_old_version(self.level, super().receive, edge, message, now)
 
-    def turn(self, now):
-        _in_old_version(self.level, super().turn, now)
+    def tick(self, now):
+        _in_old_version(self.level, super().tick, now)
 
 
 def _in_old_version(level, step, *arguments):

@@ -12,7 +12,7 @@ from dataclasses import replace
 from danube_raft.config import Config
 from danube_raft.node.boot import Identity, answer_prepare_init
 from danube_raft.node.bootstrap.handler import Forming
-from danube_raft.node.handler import PEERS, FromPeer, Unsent
+from danube_raft.node.handler import PEERS, FromPeer, SendFailed
 from danube_raft.wire import peer
 from danube_raft.wire.entry import unpack_configuration
 from tests.simulator.memory_ledger import MemoryLedger
@@ -82,7 +82,7 @@ class Host:
         self._acts += 1
         try:
             what(node)
-            node.turn(self.world.now)
+            node.tick(self.world.now)
             self._at("before sending")
         except CrashError:
             self.crash()
@@ -127,7 +127,7 @@ class Host:
             sent = peer.unpack(peer.pack(*message))
             question = FromPeer((self.address.encode(), edge.encode()), *sent)
             if not self.world.carry(self.address, to_address, PEERS, question):
-                node.receive(edge, Unsent(*message), self.world.now)
+                node.receive(edge, SendFailed(*message), self.world.now)
 
     def _check_answer(self, said):
         if isinstance(said, peer.PrepareInitReply) and said.promised:

@@ -206,7 +206,7 @@ def _check_log(node, truth):
     index, last = node.said.purged_index + 1, node.said.last_index
     while index <= last:
         node.log.receive(CONSENSUS, local.ReadLog(index, last, 1 << 20), node.now)
-        node.log.turn(node.now)
+        node.log.tick(node.now)
         chunks = [message for _, message in node.log.outbox if isinstance(message, local.LogChunk)]
         node.log.outbox.clear()
         for entry in chunks[0].entries:

@@ -151,7 +151,7 @@ def find(target):
         entries = {}
         while first + len(entries) <= last:
             writer.receive(CONSENSUS, local.ReadLog(first + len(entries), last, 1 << 20), 0)
-            writer.turn(0)
+            writer.tick(0)
             chunk = writer.outbox.pop()[1].entries
             if not chunk:
                 raise Unusable(f"entry {first + len(entries)} cannot be read")

@@ -26,7 +26,7 @@ from danube_raft.node.kv_server.snapshot_files import SnapshotFiles
 from danube_raft.node.kv_server.snapshot_scheduler import SNAPSHOT_CHILD, made_of, write_snapshot
 from danube_raft.node.log_writer.handler import LogWriter
 from danube_raft.node.log_writer.snapshot_io import SnapshotStage
-from danube_raft.node.system.forked_job import Failed, Forked
+from danube_raft.node.system.forked_job import ForkedJob, JobFailure
 from danube_raft.storage.data_dir import DataDir
 from danube_raft.storage.durable_mark import NAME, MarkFile
 from danube_raft.storage.entry_format import CHAIN_BYTES
@@ -205,7 +205,7 @@ class Work:
                 self._start()
         # Long enough for the durable mark to catch up in each iteration.
         self._now += 1_000
-        self._writer.turn(self._now)
+        self._writer.tick(self._now)
         self._take()
 
     def close(self):
@@ -221,11 +221,11 @@ class Work:
         self._promise(number, local.Write(self._next(), cut, entries, HardState(step.term, step.vote)))
 
     def _snapshot(self, number, step):
-        job = Forked(SNAPSHOT_CHILD, partial(write_snapshot, self._saved, _state(*step)))
-        job.give(self._chains[step.index])
+        job = ForkedJob(SNAPSHOT_CHILD, partial(write_snapshot, self._saved, _state(*step)))
+        job.send_input(self._chains[step.index])
         while (outcome := job.poll()) is None:
             select.select([], [], [], POLL_S)
-        assert not isinstance(outcome, Failed), outcome.reason
+        assert not isinstance(outcome, JobFailure), outcome.reason
         promise(number)
         self._saved.made(made_of(outcome))
 
@@ -237,12 +237,12 @@ class Work:
         what = (step.index, step.term, chain, meta.size, meta.sha256)
         for offset in range(0, meta.size, PIECE_BYTES):
             self._tell(local.StageChunk(*what, offset, data[offset : offset + PIECE_BYTES]))
-            self._writer.turn(0)
+            self._writer.tick(0)
         self._take()
         self._last = max(self._last, step.index)
         point = local.InstallPoint(self._next(), *step, chain, step.index * 10, CONFIGURATION)
         self._promise(number, point)
-        self._writer.turn(self._now)
+        self._writer.tick(self._now)
         self._take()
         self._saved.install(*step)
 

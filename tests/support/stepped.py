@@ -19,9 +19,9 @@ from danube_raft.node.handler import (
     LINKS,
     LOG,
     PEERS,
-    QUESTIONS,
+    PROBES,
     SUPERVISOR,
-    ClientSlow,
+    ClientQueueFull,
     FromClient,
     FromPeer,
     OpenPort,
@@ -133,12 +133,12 @@ class SteppedNode:
         self._queues[name] = []
         for edge, message in queue:
             handler.receive(edge, message, self.now)
-        handler.turn(self.now)
+        handler.tick(self.now)
         out, handler.outbox[:] = list(handler.outbox), []
         for edge, message in out:
             self._route(name, edge, message)
         for identity in self._dropped:
-            self.kv.receive(CLIENTS, ClientSlow(identity), self.now)
+            self.kv.receive(CLIENTS, ClientQueueFull(identity), self.now)
         self._dropped.clear()
         return busy or bool(out)
 
@@ -170,7 +170,7 @@ class SteppedNode:
     def _route(self, sender, edge, message):
         if edge == SUPERVISOR:
             return
-        if edge == QUESTIONS:
+        if edge == PROBES:
             self.questions.append(message)
         elif edge == LINKS:
             if isinstance(message, ToPeer):
@@ -205,7 +205,7 @@ class SteppedNode:
 
     def answer(self, item):
         """Queue the reply to a query for consensus."""
-        self._queues[CONSENSUS].append((QUESTIONS, item))
+        self._queues[CONSENSUS].append((PROBES, item))
 
     def take(self, number, envelope=ENVELOPE):
         """Remove and return the replies to one request so far."""

@@ -12,7 +12,7 @@ from stepped import CLUSTER_ID, QUIET_LIMIT, SteppedNode
 
 from danube_raft.config import Config
 from danube_raft.errors import Corrupt, Fatal
-from danube_raft.node.handler import LOG, FromPeer, Unsent
+from danube_raft.node.handler import LOG, FromPeer, SendFailed
 from danube_raft.node.rejoin import identify
 from danube_raft.storage.data_dir import DataDir
 from danube_raft.storage.durable_mark import NAME, MarkFile
@@ -184,7 +184,7 @@ class SteppedCluster:
         to = item.header.receiver
         if to in self.down or to not in self.nodes or self.cut & {to, sender.node_id}:
             self.dropped[to] += 1
-            sender.peer_message(Unsent(item.header, item.message))
+            sender.peer_message(SendFailed(item.header, item.message))
         else:
             header, message = peer.unpack(peer.pack(item.header, item.message))
             self.nodes[to].peer_message(FromPeer((b"peer", b""), header, message))

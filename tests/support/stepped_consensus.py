@@ -87,9 +87,9 @@ class SteppedConsensus(SteppedHandler):
             (chosen,) = self.take(local.LoadSnapshot)
             self.receive(KV, local.Applied(chosen.index))
 
-    def turn(self):
+    def tick(self):
         before = len(self.sent)
-        super().turn()
+        super().tick()
         writes = [message.seq for _, message in self.sent[before:] if isinstance(message, local.Write)]
         if writes and not self.hangs:
             self.receive(LOG, local.Durable(writes[-1]))
@@ -140,7 +140,7 @@ class SteppedConsensus(SteppedHandler):
         """Win an election with the vote of node 3."""
         while self.handler.report(self.now)["role"] == "follower":
             self.now = max(self.now, self.handler.next_timer())
-            self.turn()
+            self.tick()
         self.hear(3, peer.PreVoteReply(self.term + 1, True))
         self.term += 1
         self.hear(3, peer.VoteReply(True))
@@ -151,7 +151,7 @@ class SteppedConsensus(SteppedHandler):
         end = self.now + ms
         while self.now < end:
             self.now = min(end, self.handler.next_timer())
-            self.turn()
+            self.tick()
             self.hear(1, peer.HeartbeatReply(0, match, 2, True))
 
     @property

@@ -17,11 +17,11 @@ class SteppedHandler:
         """Deliver these messages together, and run one iteration."""
         for message in messages:
             self.handler.receive(edge, message, self.now)
-        self.turn()
+        self.tick()
 
-    def turn(self):
+    def tick(self):
         """Run one iteration. A timer that is due right afterwards would make a real process spin."""
-        self.handler.turn(self.now)
+        self.handler.tick(self.now)
         self.sent += self.handler.outbox
         self.handler.outbox.clear()
         assert self.handler.next_timer() > self.now, "it spins"
@@ -30,7 +30,7 @@ class SteppedHandler:
         end = self.now + ms
         while self.now < end:
             self.now = min(self.handler.next_timer(), end)
-            self.turn()
+            self.tick()
 
     def peek(self, kind):
         """The messages of this kind in `sent`."""

@@ -14,7 +14,7 @@ from danube_raft.node.handler import CLIENTS, CONSENSUS, FromClient, OpenPort
 from danube_raft.node.kv_server.admission import FIRST_ROUND
 from danube_raft.node.kv_server.handler import KvServer
 from danube_raft.node.kv_server.snapshot_files import SnapshotFiles
-from danube_raft.node.system.forked_job import Sliced
+from danube_raft.node.system.forked_job import SlicedJob
 from danube_raft.storage.snapshot_store import SnapshotDir
 from danube_raft.wire import local
 from danube_raft.wire.client import pack_request, unpack_replies
@@ -70,7 +70,7 @@ class SteppedKv(SteppedHandler):
         config=TINY,
         node_id=1,
         boot_epoch=1,
-        begin=Sliced,
+        begin=SlicedJob,
         store=None,
         read_only=False,
         keys=None,
@@ -84,7 +84,7 @@ class SteppedKv(SteppedHandler):
         saved = SnapshotFiles(self.store, self.counters, settled=self._settle, read_only=read_only)
         self.kv = KvServer(boot, self.counters, saved, begin)
         super().__init__(self.kv)
-        self.turn()
+        self.tick()
 
     def _settle(self):
         self.settled += 1
@@ -120,7 +120,7 @@ class SteppedKv(SteppedHandler):
     def make(self, term=1):
         """Request a snapshot and complete it."""
         self.kv.snapshots.request(self.now)
-        self.turn()
+        self.tick()
         return self.snapshot(term)
 
     # ---------------------------------------------------------------- clients
@@ -132,7 +132,7 @@ class SteppedKv(SteppedHandler):
 
     def ask(self, op, number, *args, **header):
         self.send(op, number, *args, **header)
-        self.turn()
+        self.tick()
 
     def replies(self, number):
         """All replies to a request so far: (status, revision, result…)."""

@@ -23,7 +23,7 @@ from danube_raft import errors
 from danube_raft.client.core.claim import Claim
 from danube_raft.client.core.endpoints import Endpoints
 from danube_raft.client.core.session import ClientSession
-from danube_raft.net import unresolved
+from danube_raft.net import describe_dns_failures
 from danube_raft.wire import client as wire
 from danube_raft.wire import codec, limits
 from danube_raft.wire.declarations import WRITE
@@ -373,7 +373,7 @@ class Call:
         # An endpoint that has never responded may be the wrong port, such as the Raft port or the etcd port.
         hint = "" if self._endpoints.answered else "; check that the endpoints are client ports"
         if not self._attempts:
-            trouble = unresolved(self._endpoints.names)
+            trouble = describe_dns_failures(self._endpoints.names)
             hint = f": {trouble}" if trouble else hint and f"{hint} of running nodes"
             return errors.NoConnection(f"no connection to {names} {waited}; the request was not sent{hint}")
         if self._has_effect and self._unsettled:

@@ -34,7 +34,7 @@ from danube_raft.client.core.keyring import HANDSHAKE_FAILED, CurveKey, Keyring
 from danube_raft.client.core.poller import new_poller
 from danube_raft.client.core.shield import run_shielded
 from danube_raft.errors import InvalidArgument, Overloaded, Rejected
-from danube_raft.net import is_literal, keep_alive, search
+from danube_raft.net import enable_keepalive, is_ip_address, resolve_in_background
 
 T = TypeVar("T")
 
@@ -167,7 +167,7 @@ def _open_dealer(socket: _Socket, context: zmq.Context[Any], key: CurveKey | Non
     socket.open(context, zmq.DEALER)
     socket.linger = 0
     socket.setsockopt(zmq.IMMEDIATE, 1)
-    keep_alive(socket, VANISHED_MS)
+    enable_keepalive(socket, VANISHED_MS)
     if key is not None:
         socket.curve_serverkey, socket.curve_publickey, socket.curve_secretkey = key
 
@@ -189,7 +189,7 @@ class Link:
         self.endpoint = endpoint
         self._keyring = keyring
         self._key = keyring.key_for(endpoint)
-        self._searching = not is_literal(endpoint)
+        self._searching = not is_ip_address(endpoint)
         self._address = endpoint
         """The literal address, or an empty string if name resolution failed."""
         self.socket = _Socket()
@@ -222,7 +222,7 @@ class Link:
 
     def _start_search(self, context: zmq.Context[Any]) -> None:
         try:
-            search(context, self.endpoint, self.monitor)
+            resolve_in_background(context, self.endpoint, self.monitor)
         except (zmq.ZMQError, RuntimeError) as error:
             raise _no_socket(error) from None
         except ValueError as error:

@@ -33,7 +33,7 @@ from typing import Any
 from danube_raft.config import SEEDS_MAX, Config, is_address
 from danube_raft.node.boot import asked_for
 from danube_raft.node.bootstrap.seeds import Seeds
-from danube_raft.node.handler import PEERS, FromPeer, Handler, ToPeer, Unsent
+from danube_raft.node.handler import PEERS, FromPeer, Handler, SendFailed, ToPeer
 from danube_raft.storage.data_dir import FOUNDING_MAX_BYTES, NODE_ID_LIMIT, DataDir
 from danube_raft.wire import peer
 from danube_raft.wire.codec import Malformed
@@ -96,7 +96,7 @@ class Forming(Handler):
             return
         if edge == PEERS:
             self._question(message)
-        elif isinstance(message, Unsent):
+        elif isinstance(message, SendFailed):
             if isinstance(message.message, peer.GetNodeInfo):
                 self._seeds.unsent(edge, now)
         elif isinstance(message.message, peer.NodeInfo):
@@ -105,7 +105,7 @@ class Forming(Handler):
         elif isinstance(message.message, peer.PrepareInitReply):
             self._promise_of(message.header.sender, message.message)
 
-    def turn(self, now: int) -> None:
+    def tick(self, now: int) -> None:
         """Send the requests that are due, take the next possible step, and log what is missing."""
         self._now = now
         if self.done:

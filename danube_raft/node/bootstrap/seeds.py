@@ -15,7 +15,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from danube_raft.config import is_address
-from danube_raft.net import unresolved
+from danube_raft.net import describe_dns_failures
 from danube_raft.node.handler import SEED
 from danube_raft.wire.entry import VOTER, Member
 from danube_raft.wire.peer import NodeInfo
@@ -134,7 +134,7 @@ class Seeds:
         found = []
         silent = [seed.address for seed in self.others if not seed.is_recent(now)]
         if silent:
-            trouble = unresolved(silent)
+            trouble = describe_dns_failures(silent)
             found.append(f"waiting for {_and(silent)} to respond{f': {trouble}' if trouble else self._hint}")
         elif len(self.others) == len(self._all):
             found.append(f"this node, {self._me.raft_addr}, is not among its own seed nodes {_listed(self.addresses)}")

@@ -75,7 +75,7 @@ class Discovery:
     def next_timer(self) -> int:
         return min(self._ask_at, self._join_at)
 
-    def turn(self, core: Core, now: int) -> list[tuple[int, peer.Join]]:
+    def tick(self, core: Core, now: int) -> list[tuple[int, peer.Join]]:
         """Send the probes that are due, and return Join messages for the members (including this node if it leads).
 
         Raises RemovedFromCluster or PromisesLost.

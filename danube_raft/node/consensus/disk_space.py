@@ -65,7 +65,7 @@ class DiskSpace:
                     extra={"fields": fields},
                 )
 
-    def turn(self, core: Core, now: int) -> list[DiskSpaceStatus]:
+    def tick(self, core: Core, now: int) -> list[DiskSpaceStatus]:
         """Transfer leadership if necessary. Returns an update for the kv-server if the space status has changed."""
         core.low_space = self.low
         if self.low and core.role == "leader" and now >= self._hand_over_at:

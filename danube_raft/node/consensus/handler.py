@@ -44,13 +44,13 @@ from danube_raft.node.handler import (
     PEER_RECEIVED_BYTES,
     PEER_SENT_BYTES,
     PEERS,
-    QUESTIONS,
+    PROBES,
     FromPeer,
     Handler,
     LinkDown,
-    NoNode,
+    NotRaftPort,
+    SendFailed,
     ToPeer,
-    Unsent,
 )
 from danube_raft.node.histogram import Samples
 from danube_raft.raft.core import Core
@@ -172,14 +172,14 @@ class Consensus(Handler):
             self._known_core().disconnected(message.node_id, now)
         elif edge == LINKS:
             self._unsent(message, now)
-        elif edge == QUESTIONS:
+        elif edge == PROBES:
             self._housekeeping_at = now
             self._replied(message, now)
 
     def resume(self, pause_ms: int, now: int) -> None:
         self._elections.paused(pause_ms, now)
 
-    def turn(self, now: int) -> None:
+    def tick(self, now: int) -> None:
         """Append the pending batches, run due timers, and send the core's output."""
         core = self._core
         if core is None:
@@ -189,12 +189,12 @@ class Consensus(Handler):
         if now >= core.next_timer():
             core.timer(now)
         if due := now >= self._housekeeping_at:
-            self._changes.turn(core, now)
-            self._for_kv += self._space.turn(core, now)
+            self._changes.tick(core, now)
+            self._for_kv += self._space.tick(core, now)
         output = core.take_output()
         self._pass_on(output, now)
         if self._history.is_due:
-            self._history.turn(core, now)
+            self._history.tick(core, now)
         if due or output.role is not None or core.needs_snapshot:
             self._housekeeping(core, now)
         # Send to the kv-server before the peers, because clients are waiting for its responses.
@@ -205,7 +205,7 @@ class Consensus(Handler):
         for to, term, message in output.messages:
             self._send_in_term(to, term, message)
         # The leader's disk usually beats the followers' acks. Not waking for it saves one iteration per write.
-        self.patient = LOG if core.waits_for_peers and not self._history_responder.is_waiting else ""
+        self.muted_edge = LOG if core.waits_for_peers and not self._history_responder.is_waiting else ""
 
     def _housekeeping(self, core: Core, now: int) -> None:
         """Do the work that ordinary writes and reads do not trigger: snapshots, membership and logging.
@@ -213,12 +213,12 @@ class Consensus(Handler):
         This runs when a timer is due, after any message that does not concern writes or reads, and with the first
         message after a heartbeat interval has passed.
         """
-        self._snapshots.turn(core, self._kv_loaded, self._history.leader_term_starts, now)
-        self._leaderless.turn(core, now)
+        self._snapshots.tick(core, self._kv_loaded, self._history.leader_term_starts, now)
+        self._leaderless.tick(core, now)
         if core.commit_index > self._marked_index and not core.passive:
             self._marked_index = core.commit_index
             self.outbox.append((LOG, local.CommitIndex(core.commit_index)))
-        for to, join in self._discovery.turn(core, now):
+        for to, join in self._discovery.tick(core, now):
             if to == self._identity.node_id:
                 self._changes.join(core, to, self._identity.boot_epoch, join, now)
             else:
@@ -517,19 +517,19 @@ class Consensus(Handler):
         self._housekeeping_at = now
         self._changes.join(core, header.sender, header.boot_epoch, message, now)
 
-    def _replied(self, answer: FromPeer | NoNode, now: int) -> None:
+    def _replied(self, answer: FromPeer | NotRaftPort, now: int) -> None:
         """Process the reply to a probe."""
         core = self._core
         if core is None:
             return  # the probe predates the last start
-        if isinstance(answer, NoNode):
+        if isinstance(answer, NotRaftPort):
             self._lookup.replied(answer.address, answer, now)
         elif isinstance(answer.message, peer.NodeInfo):
             address = answer.envelope[0].decode()
             self._lookup.replied(address, answer.message, now)
             self._discovery.receive(core, address, answer.message, now)
 
-    def _unsent(self, unsent: Unsent, now: int) -> None:
+    def _unsent(self, unsent: SendFailed, now: int) -> None:
         """Handle a message that the link could not send.
 
         If a message is lost later in transit, Raft or the kv-server retries after a timeout.

@@ -74,7 +74,7 @@ class HistoryCheck:
         """The newest deferred AppendEntries, unless this node has rejected it."""
         self._compared_index = 0
         self.is_due = False
-        """Whether `turn` has work to do."""
+        """Whether `tick` has work to do."""
         self.leader_term_starts = b""
         """The packed term starts of the leader; empty if it has sent none."""
 
@@ -139,7 +139,7 @@ class HistoryCheck:
     def _is_pending(self, core: Core) -> bool:
         return not self._has_passed and (core.term, core.leader_id) == (self._term, self._leader_id)
 
-    def turn(self, core: Core, now: int) -> None:
+    def tick(self, core: Core, now: int) -> None:
         """Start the check, or retry its request. The caller has passed all pending writes to the log-writer."""
         self.is_due = False
         if not self._is_pending(core) or self._is_reading or core.installing:

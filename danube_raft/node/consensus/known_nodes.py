@@ -20,7 +20,7 @@ import logging
 
 from danube_raft.config import NEVER, Config
 from danube_raft.node.boot import Identity
-from danube_raft.node.handler import FromPeer, Peers
+from danube_raft.node.handler import FromPeer, SetPeers
 from danube_raft.raft.core import Core
 from danube_raft.wire import peer
 from danube_raft.wire.credentials import NodeKeys
@@ -161,7 +161,7 @@ class KnownNodes:
             self._joining = joining
             self._changed = True
 
-    def new_peers(self, core: Core, now: int) -> Peers | None:
+    def new_peers(self, core: Core, now: int) -> SetPeers | None:
         """The peers for the links, if any address has changed."""
         if 0 < self.elsewhere[0] <= core.committed_configuration[0]:
             self.elsewhere = (0, Configuration())
@@ -188,7 +188,7 @@ class KnownNodes:
         if addresses == self.addresses:
             return None
         self.addresses = addresses
-        return Peers(tuple(addresses.items()))
+        return SetPeers(tuple(addresses.items()))
 
     def next_timer(self) -> int:
         """When the link to a former member closes."""
@@ -341,7 +341,7 @@ class Leaderless:
         self.log_at = NEVER
         self._nodes = nodes
 
-    def turn(self, core: Core, now: int) -> None:
+    def tick(self, core: Core, now: int) -> None:
         if core.leader_id:
             self.log_at = NEVER
         elif self.log_at == NEVER:

@@ -1,6 +1,6 @@
 """Probes addresses to identify the nodes that listen there.
 
-Links lead to known nodes, whereas a probe (`Question`) goes to whichever node listens at the address. With a cluster
+Links lead to known nodes, whereas a probe (`PeerProbe`) goes to whichever node listens at the address. With a cluster
 key, the reply shows only that the node possesses that key; it does not authenticate the node's ID.
 """
 
@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import Any, NamedTuple
 
 from danube_raft.node.boot import Identity
-from danube_raft.node.handler import QUESTIONS, NoNode, Question
+from danube_raft.node.handler import PROBES, NotRaftPort, PeerProbe
 from danube_raft.wire import peer
 
 ASK_MS = 400
@@ -40,7 +40,7 @@ class Lookup:
     def send(self, address: str, receiver: int, message: peer.Message) -> None:
         """Send a message to node `receiver` (0: any) at `address`."""
         header = peer.Header(self._me.cluster_id, self._me.node_id, receiver, 0, self._me.boot_epoch)
-        self._outbox.append((QUESTIONS, Question(address, header, message)))
+        self._outbox.append((PROBES, PeerProbe(address, header, message)))
 
     def find(self, address: str, now: int) -> NodeAt | None:
         """Return the last reply from `address`, however old, and probe again, at most once per `ASK_MS`."""
@@ -52,6 +52,6 @@ class Lookup:
             self.ask(address)
         return self._found.get(address)
 
-    def replied(self, address: str, info: peer.NodeInfo | NoNode, now: int) -> None:
+    def replied(self, address: str, info: peer.NodeInfo | NotRaftPort, now: int) -> None:
         if address in self._asked_at:
-            self._found[address] = NodeAt(now, None if isinstance(info, NoNode) else info)
+            self._found[address] = NodeAt(now, None if isinstance(info, NotRaftPort) else info)

@@ -135,7 +135,7 @@ class MemberChanges:
             node = self.joining[sender] = JoiningNode(member, replaces, core.last_index, now)
             self._connect()
         # Repeat this on every Join, because the core forgets the node when its term ends, and may win the next term
-        # before `turn` has seen the change.
+        # before `tick` has seen the change.
         core.bring_up(sender, now)
         node.seen_at, node.feature_level = now, join.feature_level
         self._check_at = min(self._check_at, now + CHECK_MS)
@@ -155,7 +155,7 @@ class MemberChanges:
         there = None if found is None else found.info
         return there is not None and (there.node_id, there.key) == (new.node_id, new.key)
 
-    def turn(self, core: Core, now: int) -> None:
+    def tick(self, core: Core, now: int) -> None:
         """Admit the joining nodes that have caught up."""
         if now < self._check_at:
             return

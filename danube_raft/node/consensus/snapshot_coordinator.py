@@ -86,7 +86,7 @@ class SnapshotCoordinator:
         """Last index of the snapshot that this node is receiving; 0: none."""
         return self._receiver.arriving_index
 
-    def turn(self, core: Core, kv_loaded: bool, leader_term_starts: bytes, now: int) -> None:
+    def tick(self, core: Core, kv_loaded: bool, leader_term_starts: bytes, now: int) -> None:
         """Act on the messages received. The caller must already have taken and dispatched the core's output."""
         self._choose(core)
         if not self._has_state:
@@ -94,14 +94,14 @@ class SnapshotCoordinator:
         point = self._receiver.install(core, now) if kv_loaded or not self._has_state else None
         if point is not None:
             self._outbox.append((LOG, point._replace(term_starts=leader_term_starts)))
-        self._sender.turn(core.progress, core.followers, self._retention.newest, core.purged_index, now)
+        self._sender.tick(core.progress, core.followers, self._retention.newest, core.purged_index, now)
         pinned = self._sender.pinned(now)
         if self._may_purge or pinned != self._pinned:
             self._pinned = pinned
             self._purge(core, pinned, now)
 
     def is_idle(self, core: Core) -> bool:
-        """Whether `turn` has nothing to do."""
+        """Whether `tick` has nothing to do."""
         return not (
             core.needs_snapshot
             or self._may_purge

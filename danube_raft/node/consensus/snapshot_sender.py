@@ -126,7 +126,7 @@ class SnapshotSender:
             if state == "snapshot" or (to in self._asked and self._asked[to][0] <= newest.index)
         ]
 
-    def turn(
+    def tick(
         self,
         progress: Mapping[int, str],
         matches: Mapping[int, int],

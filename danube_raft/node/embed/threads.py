@@ -27,9 +27,9 @@ from danube_raft.node.boot import Boot, cluster_keys, next_boot
 from danube_raft.node.handler import PROCESSES, SUPERVISOR
 from danube_raft.node.rejoin import renew
 from danube_raft.node.start import belongs, held_data_dir
-from danube_raft.node.transport.authenticator import check_library
-from danube_raft.node.transport.local_edge import LocalEdge, end_context, inproc_address, open_context
-from danube_raft.node.transport.loop import Endpoint, Loop, drained
+from danube_raft.node.transport.authenticator import check_libzmq
+from danube_raft.node.transport.local_edge import LocalEdge, close_context, inproc_address, open_context
+from danube_raft.node.transport.loop import Endpoint, Loop, drain
 from danube_raft.node.wiring import build
 from danube_raft.wire.local import Ready, StatusReport, Stop
 from danube_raft.wire.status import ProcessStatus
@@ -84,7 +84,7 @@ class ThreadedNode:
 
     def _run(self) -> None:
         try:
-            check_library()
+            check_libzmq()
             cluster = cluster_keys(self._config)
             with held_data_dir(self._config, inheritable=False) as data_dir:
                 if belongs(self._config, data_dir, (self._woken.fileno(),), cluster=cluster):
@@ -115,7 +115,7 @@ class ThreadedNode:
             thread.join(JOIN_S)
         for edge in edges.values():
             edge.close()
-        end_context(context)
+        close_context(context)
 
     def _watch(self, edges: dict[str, LocalEdge]) -> None:
         """Wait until the application stops the node or a thread exits."""
@@ -127,7 +127,7 @@ class ThreadedNode:
         while all(thread.is_alive() for thread in self._threads):
             events = dict(poller.poll(self._config.progress_ms))
             for edge in edges.values():
-                for message in drained(edge):
+                for message in drain(edge):
                     if isinstance(message, Ready):
                         missing.discard(message.name)
                     elif isinstance(message, StatusReport):
@@ -158,4 +158,4 @@ class ThreadedNode:
                 self._errors.append(bug)
             for endpoint in endpoints.values():
                 endpoint.close()
-            end_context(ports)
+            close_context(ports)

@@ -215,7 +215,7 @@ class LeaderPoll:
 
     def check(self) -> None:
         """Query the node's current leader, then follow leader changes."""
-        self._link.ask(b"", "leadership_poll", (0, 0, 0), self._checked, timeout_ms=CHECK_MS)
+        self._link.request(b"", "leadership_poll", (0, 0, 0), self._checked, timeout_ms=CHECK_MS)
 
     def _checked(self, reply: Reply) -> None:
         if reply[R_STATUS]:
@@ -230,4 +230,4 @@ class LeaderPoll:
             return
         leader, term, _ = reply[R_RESULT:]
         self._changed(leader != 0)
-        self._link.ask(b"", "leadership_poll", (term, leader, POLL_MS), self._polled, timeout_ms=2 * POLL_MS)
+        self._link.request(b"", "leadership_poll", (term, leader, POLL_MS), self._polled, timeout_ms=2 * POLL_MS)

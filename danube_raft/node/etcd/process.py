@@ -13,7 +13,7 @@ import sys
 from danube_raft.config import split_address
 from danube_raft.errors import DanubeRaftError, PortInUse
 from danube_raft.grpc.port import GrpcPort
-from danube_raft.net import bindable
+from danube_raft.net import resolve_for_bind
 from danube_raft.node.boot import Boot
 from danube_raft.node.etcd.front import Front, LeaderPoll
 from danube_raft.node.etcd.scrapes import Scrapes
@@ -22,7 +22,7 @@ from danube_raft.node.etcd.tls import Certificates, user_of
 from danube_raft.node.handler import ETCD, ETCD_LEVEL, SUPERVISOR
 from danube_raft.node.transport.local_edge import (
     LocalEdge,
-    end_context,
+    close_context,
     etcd_address,
     ipc_address,
     open_context,
@@ -55,7 +55,7 @@ def serve(boot: Boot) -> int:
         return 1
     finally:
         edge.close()
-        end_context(context)
+        close_context(context)
     return 0
 
 
@@ -119,7 +119,7 @@ class _Process:
     async def _status(self) -> NodeStatus:
         """The node's status; empty if the node does not respond."""
         replies: asyncio.Queue[Reply] = asyncio.Queue(1)
-        self._link.ask(b"", "status", (), replies.put_nowait)
+        self._link.request(b"", "status", (), replies.put_nowait)
         reply = await replies.get()
         return {} if reply[R_STATUS] else status_of(reply)
 
@@ -150,7 +150,7 @@ class _Process:
 
 def bound_to(address: str) -> socket.socket:
     """Return a socket bound to this address, which may contain a host name. Raises OSError."""
-    family, end = bindable(*split_address("etcd_listen", address))
+    family, end = resolve_for_bind(*split_address("etcd_listen", address))
     opened = socket.socket(family)
     opened.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
     opened.bind(end)

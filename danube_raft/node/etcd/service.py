@@ -24,8 +24,8 @@ from danube_raft.grpc.call import Rpc, Status
 from danube_raft.grpc.exchange import ignore
 from danube_raft.kv.users import NO_CREDENTIALS
 from danube_raft.node.etcd.records import DENIALS, EtcdError, plaintext_refusal, refusal_of, refused
-from danube_raft.node.handler import EVERYBODY, Credentials, on_behalf
-from danube_raft.node.transport.node_link import LOST, NodeLink, Reply
+from danube_raft.node.handler import SUPERUSER, Credentials, pack_caller
+from danube_raft.node.transport.node_link import LOST_REPLY, NodeLink, Reply
 from danube_raft.wire.client import EMPTY_READ, LINEARIZABLE, R_RESULT, R_STATUS
 from danube_raft.wire.limits import REQUEST_MS
 from danube_raft.wire.status import NodeStatus
@@ -56,7 +56,7 @@ class Ask(NamedTuple):
     """The user on whose behalf the node serves the request. None means the client."""
 
 
-NODE = on_behalf(EVERYBODY)
+NODE = pack_caller(SUPERUSER)
 """The user for the port's own requests. It has unrestricted access."""
 BARRIER = Ask(*EMPTY_READ, LINEARIZABLE, user=NODE)
 """After its response, the node has applied every change that was acknowledged before."""
@@ -77,7 +77,7 @@ class Client(NamedTuple):
     link: NodeLink
     user: bytes
     """The user on whose behalf the node serves the requests; see `NodeLink`."""
-    credentials: Credentials = Credentials(is_open=False)
+    credentials: Credentials = Credentials(has_open_access=False)
     """The credentials that are packed into `user`."""
     host: str = ""
     is_token_ignored: bool = False
@@ -144,7 +144,7 @@ class Execution:
         """Resume the plan with a reply, or start it if `reply` is None."""
         if self._is_alone and self._op == "range":
             # Drop the page. Otherwise the plan could acquire a lock for a client that is gone.
-            reply = LOST
+            reply = LOST_REPLY
         denied, self._ask = self._ask, None
         if reply is not None and reply[R_STATUS] in DENIALS and denied is not None:
             self._send(BARRIER, partial(self._resend, denied))
@@ -182,7 +182,7 @@ class Execution:
         elif timeout_ms == PATIENT:
             timeout_ms = self._timeout_ms
         link = self._client.link
-        number = link.ask(user or self._client.user, op, arguments, done, consistency, timeout_ms)
+        number = link.request(user or self._client.user, op, arguments, done, consistency, timeout_ms)
         self._op, self._number = op, number
         if self._is_alone and op in (WAIT, "range"):
             link.abandon(number)

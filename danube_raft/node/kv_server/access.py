@@ -26,12 +26,12 @@ from danube_raft.errors import DanubeRaftError, NoLeader, PermissionDenied, Unau
 from danube_raft.kv.lease_access import KEYS_LEVEL, LeaseAccess
 from danube_raft.kv.permissions import Rights
 from danube_raft.kv.users import INVALID_TOKEN, NO_CREDENTIALS, Holder, User, key_of_user, why_unknown
-from danube_raft.node.handler import EVERYBODY, Credentials, Envelope, behalf_of
+from danube_raft.node.handler import SUPERUSER, Credentials, Envelope, unpack_caller
 from danube_raft.node.kv_server.requests import ClientRequest
 from danube_raft.node.kv_server.service import Replica, Service
 from danube_raft.node.kv_server.tokens import Tokens
 from danube_raft.node.readiness import NOT_CAUGHT_UP
-from danube_raft.node.system.logs import LINES_MAX, LineLimit
+from danube_raft.node.system.logs import LINES_MAX, LogRateLimiter
 from danube_raft.wire import permissions
 from danube_raft.wire.client import ARGS, CLIENT_ID, OP, SERIAL, needs_serial
 from danube_raft.wire.commands import ANONYMOUS, Command, command_of, command_of_key
@@ -73,7 +73,7 @@ class Access(Service):
         """Rejections to log in this event-loop iteration."""
         self._more_refusals = 0
         """Number of further rejections, which are only counted."""
-        self._lines = LineLimit(log, "denied access for %d more requests")
+        self._lines = LogRateLimiter(log, "denied access for %d more requests")
         self.tokens = Tokens(replica.identity.cluster_id, keys)
         replica.check = self.check
 
@@ -84,10 +84,10 @@ class Access(Service):
 
         The etcd process connects with this node's key and forwards its client's credentials in the envelope.
         """
-        user = behalf_of(envelope)[0] if not self.has_keys or key == self._replica.identity.key else b""
+        user = unpack_caller(envelope)[0] if not self.has_keys or key == self._replica.identity.key else b""
         if not user:
             return key
-        if user == EVERYBODY:
+        if user == SUPERUSER:
             return next(iter(self._admins), key)
         is_open, token, name = Credentials.unpack(user)
         users = self._replica.machine.users
@@ -228,12 +228,12 @@ class Access(Service):
         self.wake()
         return error
 
-    def turn(self, now: int) -> None:
+    def tick(self, now: int) -> None:
         """Log the rejections of this iteration."""
         for refusal in self._refusals:
-            if self._lines.allows(now):
+            if self._lines.should_log(now):
                 log.warning("access denied: %s", refusal)
-        self._lines.leave_out(self._more_refusals, now)
+        self._lines.add_suppressed(self._more_refusals, now)
         self._refusals.clear()
         self._more_refusals = 0
         self.wake(self._lines.due_at)

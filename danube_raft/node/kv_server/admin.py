@@ -110,7 +110,7 @@ class StatusService(Service):
         self._asked.add(number)
         self.wake()
 
-    def turn(self, now: int) -> None:  # noqa: ARG002
+    def tick(self, now: int) -> None:  # noqa: ARG002
         self._replica.send(*[StatusRequest(number, number > self._next) for number in sorted(self._asked)])
         self._asked.clear()
         self._next += 2
@@ -122,7 +122,9 @@ class StatusService(Service):
                 self._counted,
                 (self._replica.requests, self._replica.replies.errors.total()),
             )
-            self._samples.add(now, self._counted[0] - before[0], self._counted[1] - before[1], *writes.take())
+            self._samples.add(
+                now, self._counted[0] - before[0], self._counted[1] - before[1], *writes.summarize_recent()
+            )
 
     def _answer(self, message: StatusReply, now: int) -> None:
         requests = [request for _, request in self._waiting.take(lambda number: number == message.id)]
@@ -177,7 +179,7 @@ class UsageService(Service):
         self._replica = replica
         self._queue = queue
         self._watches = watches
-        self._begin = partial(Usage, host.address_of, access.name, access.may_name_host, watches.request_of)
+        self._begin = partial(Usage, host.peer_address, access.name, access.may_name_host, watches.request_of)
         self._until = 0
 
     def _answer(self, request: ClientRequest, now: int) -> None:
@@ -194,7 +196,7 @@ class UsageService(Service):
         if now >= self._until:
             replies.usage = None
         elif replies.usage is not None:
-            replies.usage.turn(now)
+            replies.usage.tick(now)
 
 
 class MemberService(Service):
@@ -243,7 +245,7 @@ class MemberService(Service):
         members: list[MemberStatus] = [{**row, "etcd_url": urls.get(row["node_id"], "")} for row in rows]
         return members, *result[1:]
 
-    def turn(self, now: int) -> None:
+    def tick(self, now: int) -> None:
         for _, request in self._waiting.late(now):
             error = Uncertain if request.fields[OP] == "change_members" else Timeout
             self._replica.refuse(request, error("timed out waiting for the leader to respond; retry the request"))
@@ -292,7 +294,7 @@ class LeadershipService(Service):
         for _, request in self._waiting.take(lambda known: known != present):
             self._answer(request)
 
-    def turn(self, now: int) -> None:
+    def tick(self, now: int) -> None:
         for _, request in self._waiting.late(now):
             self._answer(request)
         self.wake(self._waiting.deadline)
@@ -320,7 +322,7 @@ class Announcement(Service):
     def state_replaced(self, now: int) -> None:
         self.wake(now + ANNOUNCE_MS)
 
-    def turn(self, now: int) -> None:
+    def tick(self, now: int) -> None:
         """Propose an announcement if the state differs from the configuration."""
         machine, role = self._replica.machine, self._replica.role
         node_id, is_exposed = self._replica.identity.node_id, self._replica.config.is_exposed

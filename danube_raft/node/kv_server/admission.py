@@ -167,7 +167,7 @@ class Admission(Service):
             self._goal, self._ask_at = space.read_only_index, NEVER
             self.wake()
 
-    def turn(self, now: int) -> None:
+    def tick(self, now: int) -> None:
         if self.caught_up:
             return
         if now >= self._ask_at:

@@ -177,7 +177,7 @@ class DeleteService(Service):
 
     # ---------------------------------------------------------------- scheduling
 
-    def turn(self, now: int) -> None:
+    def tick(self, now: int) -> None:
         """Expire overdue requests, and propose the next delete once the previous one is applied."""
         for delete, _ in self._waiting.late(now):
             self._refuse(

@@ -36,7 +36,7 @@ from danube_raft.node.kv_server.level_raiser import LevelRaiser
 from danube_raft.node.kv_server.requests import ClientRequest
 from danube_raft.node.kv_server.service import Replica, Service
 from danube_raft.node.kv_server.writes import WriteService
-from danube_raft.node.system.forked_job import ABANDONED, Begin, Encode, Failed, Outcome, Work, Worker
+from danube_raft.node.system.forked_job import ABANDONED, Encode, JobFailure, JobRunner, Outcome, StartJob, Work
 from danube_raft.storage.snapshot_store import SnapshotDir
 from danube_raft.wire.client import ARGS
 from danube_raft.wire.entry import Entry, unpack_configuration
@@ -70,7 +70,7 @@ class DigestService(Service):
         admission: Admission,
         writes: WriteService,
         snapshots: SnapshotDir,
-        begin: Begin,
+        begin: StartJob,
         raiser: LevelRaiser,
         confirmation: LevelConfirmation,
     ) -> None:
@@ -81,7 +81,7 @@ class DigestService(Service):
         self._raiser = raiser
         self._confirmation = confirmation
         self._snapshots = snapshots
-        self._worker = Worker(begin, replica.config.snapshot_max_ms)
+        self._worker = JobRunner(begin, replica.config.snapshot_max_ms)
         self._hashed_index = 0
         """Log index of the state that is being hashed, or was hashed last."""
         self._compared: deque[int] = deque(maxlen=KEPT)
@@ -124,7 +124,7 @@ class DigestService(Service):
         if self._judged[1].hopeful:
             self._judge(self._judged[0], waits=False)
         self._compared.append(index)
-        if self._worker.busy:
+        if self._worker.is_busy:
             log.info(
                 "skipped the digest at index %d: the digest at index %d is still in progress",
                 index,
@@ -133,11 +133,11 @@ class DigestService(Service):
             return
         self._hashed_index = index
         self._worker.start(DIGEST_CHILD, partial(hash_state, machine), partial(self._hashed, index), now)
-        self._worker.give(b"begin")
+        self._worker.send_input(b"begin")
 
-    def turn(self, now: int) -> None:
+    def tick(self, now: int) -> None:
         """Poll the hashing job, compare new reports, and request the next digest if it is due."""
-        self._worker.turn(now)
+        self._worker.tick(now)
         for index in self._replica.machine.digests.take_news():
             self._judge(index)
             self._raiser.record_reports(index)
@@ -150,7 +150,7 @@ class DigestService(Service):
     def _hashed(self, index: int, outcome: Outcome, now: int) -> None:  # noqa: ARG002
         if outcome is ABANDONED:
             return
-        if isinstance(outcome, Failed):
+        if isinstance(outcome, JobFailure):
             self._failed += 1
             log.warning("failed to compute the digest at index %d: %s", index, outcome.reason)
             return
@@ -223,7 +223,7 @@ class DigestService(Service):
         node can report.
         """
         interval_ms = self._raiser.digest_interval_ms(is_first=not self._has_asked)
-        return NEVER if interval_ms is None or self._worker.busy else self._last_at + interval_ms
+        return NEVER if interval_ms is None or self._worker.is_busy else self._last_at + interval_ms
 
     # ---------------------------------------------------------------- clients
 
@@ -232,7 +232,7 @@ class DigestService(Service):
 
         A second digest would be skipped by every node that is still hashing.
         """
-        if not self._worker.busy:
+        if not self._worker.is_busy:
             self._writes.write(request, now)
         elif self._hashed_index in self._compared:
             self._replica.answer(request, (self._hashed_index,))

@@ -28,13 +28,13 @@ from danube_raft.node.handler import (
     CLIENTS,
     CONSENSUS,
     KV,
-    ClientGone,
-    ClientSlow,
+    ClientDisconnected,
+    ClientQueueFull,
     Envelope,
     FromClient,
     Handler,
 )
-from danube_raft.node.histogram import Histogram, Stopwatch, stopped
+from danube_raft.node.histogram import Histogram, Stopwatch, null_stopwatch
 from danube_raft.node.kv_server.access import Access
 from danube_raft.node.kv_server.admin import (
     Announcement,
@@ -59,7 +59,7 @@ from danube_raft.node.kv_server.usage import LARGE_BYTES
 from danube_raft.node.kv_server.user_queries import UserQueries
 from danube_raft.node.kv_server.watches import WatchService
 from danube_raft.node.kv_server.writes import WriteService
-from danube_raft.node.system.forked_job import Begin, Sliced
+from danube_raft.node.system.forked_job import SlicedJob, StartJob
 from danube_raft.node.system.host import NO_HOST, Host
 from danube_raft.storage.auth_marker import AuthMarker
 from danube_raft.wire import local
@@ -96,8 +96,8 @@ class KvServer(Handler):
         boot: Boot,
         counters: Counter[str],
         files: SnapshotFiles,
-        begin: Begin = Sliced,
-        stopwatch: Stopwatch = stopped,
+        begin: StartJob = SlicedJob,
+        stopwatch: Stopwatch = null_stopwatch,
         host: Host = NO_HOST,
         marker: AuthMarker | None = None,
     ) -> None:
@@ -141,20 +141,20 @@ class KvServer(Handler):
             confirmation,
             Housekeeping(replica, self.writes),
             self.deletes,
-            # Must follow the services that propose commands in their `turn`.
+            # Must follow the services that propose commands in their `tick`.
             self.writes,
             LockService(replica, self.writes, queue),
             self.reads,
             self.snapshots,
             self.watches,
-            # Must follow the services that queue reads in their `turn`.
+            # Must follow the services that queue reads in their `tick`.
             queue,
             LeadershipService(replica),
             self._status,
             self._usage,
             MemberService(replica),
             Announcement(replica, self.writes),
-            # Must follow the services that can deny access in their `turn`.
+            # Must follow the services that can deny access in their `tick`.
             self.access,
         )
         self._connect_services()
@@ -192,10 +192,10 @@ class KvServer(Handler):
                     self._postponed.append(message)
                 else:
                     self._from_client(message, now)
-            elif isinstance(message, ClientGone):
+            elif isinstance(message, ClientDisconnected):
                 self.watches.connection_closed(message.identity)
                 self._queue.connection_closed(message.identity)
-            elif isinstance(message, ClientSlow):
+            elif isinstance(message, ClientQueueFull):
                 self.watches.connection_full(message.identity, now)
         elif edge == CONSENSUS:
             for take in self._messages[type(message)]:
@@ -203,7 +203,7 @@ class KvServer(Handler):
         elif isinstance(message, local.SupervisorReport):
             self._status.of_supervisor = message.status
 
-    def turn(self, now: int) -> None:
+    def tick(self, now: int) -> None:
         """Run each service that is due, then send the responses."""
         if self._postponed:
             postponed, self._postponed = self._postponed, []
@@ -214,7 +214,7 @@ class KvServer(Handler):
         for service, wake_at in timers.items():
             if wake_at <= now:
                 timers[service] = NEVER
-                service.turn(now)
+                service.tick(now)
         if self._credit.due(len(self.outbox) > 0, now):
             replica.send(local.Applied(replica.machine.applied_index, replica.machine.feature_level))
         if replica.slow.lines.due_at <= now:
@@ -231,7 +231,7 @@ class KvServer(Handler):
             return 0
         return min(self._credit.until, self.replica.slow.lines.due_at, *self.replica.timers.values())
 
-    def leave(self, now: int) -> bool:
+    def can_exit(self, now: int) -> bool:
         """See Handler. A node that does not serve yet has no clients to wait for."""
         self.deletes.leave()
         return not self.admission.caught_up or self.admission.leave(self.writes.batches.waiting_commands, now)

@@ -69,7 +69,7 @@ class Housekeeping(Service):
         self._time_base_ms, self._time_at_ms = entry.stamp_ms, now
         self.wake(now + DUE_MS)
 
-    def turn(self, now: int) -> None:
+    def tick(self, now: int) -> None:
         if self._is_release_due:
             self._is_release_due = False
             self._memory.release(self._replica.machine)

@@ -75,7 +75,7 @@ class LevelConfirmation(Service):
             self._earlier_batches = [batch for batch in self._earlier_batches if batch in unapplied]
         return bool(self._earlier_batches)
 
-    def turn(self, now: int) -> None:
+    def tick(self, now: int) -> None:
         """Propose this node's confirmation if the state lacks it."""
         is_unconfirmed = self._replica.identity.node_id in self._replica.machine.unconfirmed
         self.listen(is_unconfirmed)

@@ -76,7 +76,7 @@ class LevelRaiser(Service):
             self._wait_until = now + READY_WAIT_MS
             self.wake(self._wait_until)
 
-    def turn(self, now: int) -> None:  # noqa: ARG002
+    def tick(self, now: int) -> None:  # noqa: ARG002
         """End the wait."""
         if awaited := self._describe_awaited():
             log.warning(

@@ -114,7 +114,7 @@ class LockService(Service):
         self._queues.clear()
         self.wake()
 
-    def turn(self, now: int) -> None:
+    def tick(self, now: int) -> None:
         """Re-evaluate the waiters whose queue has changed, and respond to those whose wait time has expired."""
         for token, request in self._waiting.changed(self._replica.machine.history):
             self._look(token, request)

@@ -106,7 +106,7 @@ class ReadQueue(Service):
         self.waiting_bytes += request.size
         self.wake()
 
-    def turn(self, now: int) -> None:
+    def tick(self, now: int) -> None:
         while self._waiting and not self._is_spent():
             request, read = self._next()
             if request.envelope[0] in self._closed:
@@ -210,7 +210,7 @@ class ReadService(Service):
     def state_replaced(self, now: int) -> None:  # noqa: ARG002
         self.wake()
 
-    def turn(self, now: int) -> None:
+    def tick(self, now: int) -> None:
         """Fail overdue reads, serve ready reads, and send the next round if any reads have joined it."""
         for need, request in self._waiting.late(now):
             self._refuse(need, request, now)

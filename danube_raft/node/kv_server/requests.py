@@ -14,9 +14,9 @@ import msgpack
 
 from danube_raft.config import NEVER, Config
 from danube_raft.errors import BY_CODE, DanubeRaftError, LeaseExists
-from danube_raft.node.handler import CLIENTS, EVERYBODY, Envelope, behalf_of
+from danube_raft.node.handler import CLIENTS, SUPERUSER, Envelope, unpack_caller
 from danube_raft.node.kv_server.usage import LARGE_BYTES, Origin, Usage
-from danube_raft.node.system.logs import LineLimit
+from danube_raft.node.system.logs import LogRateLimiter
 from danube_raft.wire import codec
 from danube_raft.wire.client import OP, R_RESULT, STATUS_OK, TIMEOUT_MS, VERSION, Request, is_request
 from danube_raft.wire.limits import REQUEST_MS
@@ -119,7 +119,7 @@ def _is_lost_race(envelope: Envelope, status: int) -> bool:
     The backup scheduler (`supervisor/backups.py`) is the only part of a node that requests a lease on the node's own
     behalf.
     """
-    return status == LeaseExists.code and behalf_of(envelope)[0] == EVERYBODY
+    return status == LeaseExists.code and unpack_caller(envelope)[0] == SUPERUSER
 
 
 class Replies:
@@ -232,7 +232,7 @@ class SlowRequests:
     def __init__(self, config: Config) -> None:
         self._config = config
         self.limit_ms = config.slow_request_ms or NEVER
-        self.lines = LineLimit(log, "slow request: %d more were not logged")
+        self.lines = LogRateLimiter(log, "slow request: %d more were not logged")
         self.total = 0
 
     def is_slow(self, took_ms: int) -> bool:
@@ -254,7 +254,7 @@ class SlowRequests:
     def completed(self, op: str, since: int, now: int, stages: tuple[tuple[str, int], ...]) -> None:
         """Count and log a slow request that arrived at `since`."""
         self.total += 1
-        if not self.lines.allows(now):
+        if not self.lines.should_log(now):
             return
         parts: dict[str, int] = {}
         begun = since

@@ -3,8 +3,8 @@
 A service implements one feature of the kv-server. It declares the client operations and consensus messages that it
 handles, and overrides the hooks that it needs. `handler.py` calls these hooks through a list of services.
 
-**An idle service costs nothing.** Its `turn` runs only after it has called `wake`, which it does when a request, a
-message or an applied entry creates work, and at the end of each `turn` for its next timer. `applied` is called only
+**An idle service costs nothing.** Its `tick` runs only after it has called `wake`, which it does when a request, a
+message or an applied entry creates work, and at the end of each `tick` for its next timer. `applied` is called only
 for services that have called `listen`. An event-loop iteration therefore touches one timer table and the services that
 have work.
 """
@@ -70,7 +70,7 @@ class Service:
     _replica: Replica
 
     def wake(self, at: int = 0) -> None:
-        """Schedule `turn` for time `at` or earlier. The default is the current event-loop iteration."""
+        """Schedule `tick` for time `at` or earlier. The default is the current event-loop iteration."""
         timers = self._replica.timers
         if at < timers[self]:  # noqa: PLR1730 -- avoids the cost of calling min()
             timers[self] = at
@@ -98,7 +98,7 @@ class Service:
     def state_replaced(self, now: int) -> None:
         """Called after a snapshot has replaced the replica's state."""
 
-    def turn(self, now: int) -> None:
+    def tick(self, now: int) -> None:
         """Do the work that is due, then call `wake` for the next timer. Runs after pending messages are received."""
 
     def report(self) -> KvStatus:
@@ -129,7 +129,7 @@ class Replica:
         self.requests = self.received_bytes = 0
         """Totals over all clients since the process started."""
         self.timers: dict[Service, int] = {}
-        """Time of each service's next `turn`, in monotonic ms. Services run in the order of this dict."""
+        """Time of each service's next `tick`, in monotonic ms. Services run in the order of this dict."""
         self.listeners: dict[Service, None] = {}
         """The listening services, as an ordered set."""
         self.check: Callable[[ClientRequest], None] = lambda _: None

@@ -41,7 +41,7 @@ from danube_raft.node.kv_server.reads import ReadQueue
 from danube_raft.node.kv_server.requests import ClientRequest
 from danube_raft.node.kv_server.service import Replica, Service
 from danube_raft.node.kv_server.snapshot_files import SnapshotFiles
-from danube_raft.node.system.forked_job import ABANDONED, Begin, Encode, Failed, Outcome, Work, Worker
+from danube_raft.node.system.forked_job import ABANDONED, Encode, JobFailure, JobRunner, Outcome, StartJob, Work
 from danube_raft.storage.snapshot_file import SnapshotMeta
 from danube_raft.wire import codec, local
 from danube_raft.wire.client import ARGS
@@ -125,7 +125,7 @@ class SnapshotService(Service):
         replica: Replica,
         queue: ReadQueue,
         files: SnapshotFiles,
-        begin: Begin,
+        begin: StartJob,
         replace_state: Callable[[Machine, int], None],
         caught_up: Callable[[], bool],
     ) -> None:
@@ -145,7 +145,7 @@ class SnapshotService(Service):
         self._queue = queue
         self._replace_state = replace_state
         self._caught_up = caught_up
-        self._worker = Worker(begin, replica.config.snapshot_max_ms)
+        self._worker = JobRunner(begin, replica.config.snapshot_max_ms)
         self._making = SnapshotDone(0, 0, b"", 0, b"", 0, b"")
         """The snapshot in progress, without the fields that are available only on completion."""
         self.wake_at_bytes = NEVER
@@ -210,7 +210,7 @@ class SnapshotService(Service):
     @property
     def busy(self) -> bool:
         """Whether a snapshot is being written or verified."""
-        return self._worker.busy
+        return self._worker.is_busy
 
     def request(self, now: int) -> None:
         """Take a snapshot as soon as no job is running and the failure backoff has elapsed."""
@@ -237,21 +237,21 @@ class SnapshotService(Service):
         elif not self.busy:
             work = partial(check_snapshot, self.files, meta)
             self._worker.start(CHECK_CHILD, work, partial(self._checked, meta), now)
-            self._worker.give(b"begin")
+            self._worker.send_input(b"begin")
             self.wake()
 
     def _chain_read(self, point: Chain, now: int) -> None:  # noqa: ARG002
         """Pass the chain hash to the snapshot job that is waiting for it."""
         if point.index == self._making.index:
             assert point.term == self._making.term, "an applied entry is committed, so its term cannot change"
-            self._worker.give(point.chain)
+            self._worker.send_input(point.chain)
 
     # ---------------------------------------------------------------- scheduling
 
-    def turn(self, now: int) -> None:
+    def tick(self, now: int) -> None:
         """Poll the background job, or start a snapshot if one is due."""
         self.wake_at_bytes = NEVER
-        self._worker.turn(now)
+        self._worker.tick(now)
         if not self.busy:
             self._begin_if_due(now)
         if self.busy:
@@ -311,7 +311,7 @@ class SnapshotService(Service):
 
     def _made(self, outcome: Outcome, now: int) -> None:
         making = self._making
-        if isinstance(outcome, Failed):
+        if isinstance(outcome, JobFailure):
             try:
                 self.files.store.discard(making.index, making.term)
             except DiskFailed as error:
@@ -322,7 +322,7 @@ class SnapshotService(Service):
                 self._due_at = self._paused_until = now + self._replica.config.snapshot_backoff_max_ms
                 log.warning("failed to take a snapshot at index %d: %s", making.index, outcome.reason)
         else:
-            took_ms = now - self._worker.began_at
+            took_ms = now - self._worker.started_at
             self._taken += 1
             self._durations.observe(took_ms * 1_000_000)
             self._set_backoff(took_ms)
@@ -338,7 +338,7 @@ class SnapshotService(Service):
                 meta.index,
             )
         elif outcome is not ABANDONED:
-            if isinstance(outcome, Failed):
+            if isinstance(outcome, JobFailure):
                 log.warning("failed to verify the snapshot at index %d: %s", meta.index, outcome.reason)
             else:
                 damage = outcome.decode(errors="replace")

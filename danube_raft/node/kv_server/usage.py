@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterable, Iterator
 from random import Random
 from typing import Any, Final, NamedTuple
 
-from danube_raft.node.handler import Envelope, behalf_of
+from danube_raft.node.handler import Envelope, unpack_caller
 from danube_raft.wire.arguments import COUNTERS_PREFIX
 from danube_raft.wire.client import ARGS, OP, Request
 from danube_raft.wire.declarations import WATCH, WRITE
@@ -216,7 +216,7 @@ class Usage:
         if len(self._senders) >= CONNECTIONS_MAX:
             self._senders.clear()
         host, port = self._address_of(descriptor)
-        named = behalf_of(envelope)[1]
+        named = unpack_caller(envelope)[1]
         if named and not self._is_trusted(key):
             named = b""
         if named:
@@ -249,7 +249,7 @@ class Usage:
             row[SENT] += size
             row[ERRORS] += 1
 
-    def turn(self, now: int) -> None:
+    def tick(self, now: int) -> None:
         """Rotate periods and windows, and rank the responses that are sent in this event-loop iteration."""
         if now >= self._period_ends_at:
             self._start_period(now)

@@ -12,7 +12,7 @@ from typing import Any
 from danube_raft.errors import PermissionDenied
 from danube_raft.kv.accounts import Account
 from danube_raft.kv.users import User
-from danube_raft.node.handler import EVERYBODY, behalf_of
+from danube_raft.node.handler import SUPERUSER, unpack_caller
 from danube_raft.node.kv_server.access import Access
 from danube_raft.node.kv_server.reads import Query
 from danube_raft.node.kv_server.requests import ClientRequest
@@ -61,7 +61,7 @@ class UserQueries:
         return (found,), len(found) + sum(map(len, found.values()))
 
     def _login(self, request: ClientRequest) -> Answer:
-        if behalf_of(request.envelope)[0] != EVERYBODY:
+        if unpack_caller(request.envelope)[0] != SUPERUSER:
             raise PermissionDenied("user_login is only for the node's etcd port")
         accounts, name = self._replica.machine.users.accounts, request.fields[ARGS]
         account = accounts.by_name.get(name)

@@ -31,7 +31,7 @@ from danube_raft.config import NEVER
 from danube_raft.errors import DanubeRaftError, InvalidArgument, Overloaded, Timeout
 from danube_raft.kv.events import EventOptions, Selection, check_complete, compacted, event_bytes, poll
 from danube_raft.kv.watches import Watches
-from danube_raft.node.handler import Envelope, behalf_of
+from danube_raft.node.handler import Envelope, unpack_caller
 from danube_raft.node.kv_server.key_waiters import KeyWaiters
 from danube_raft.node.kv_server.reads import ReadQueue
 from danube_raft.node.kv_server.requests import ClientRequest
@@ -152,7 +152,7 @@ class WatchService(Service):
             raise Overloaded(f"this connection has reached the limit of {len(mine)} watches")
         credit = min(credit, self._config.watch_credit_max_bytes)
         chosen = EventOptions(*options)._replace(exact=request.fields[OP] == "watch_key", span=span)
-        is_relayed = any(behalf_of(request.envelope))
+        is_relayed = any(unpack_caller(request.envelope))
         if from_revision is not None and not is_relayed:
             # Like etcd, the etcd port serves the events of its compaction revision without previous records.
             check_complete(self._replica.machine.history, chosen, from_revision - 1)
@@ -279,7 +279,7 @@ class WatchService(Service):
 
     # ---------------------------------------------------------------- sending
 
-    def turn(self, now: int) -> None:
+    def tick(self, now: int) -> None:
         """Send new events as credit allows, complete polls, and send progress marks."""
         self._feed(now)
         self._answer_positions()

@@ -33,7 +33,7 @@ from danube_raft.errors import (
 from danube_raft.kv.machine import Machine
 from danube_raft.kv.results import Result, explain, nested_bytes
 from danube_raft.kv.transaction import visits
-from danube_raft.node.handler import behalf_of
+from danube_raft.node.handler import unpack_caller
 from danube_raft.node.histogram import Histogram
 from danube_raft.node.kv_server.access import Access
 from danube_raft.node.kv_server.reads import ReadQueue
@@ -337,7 +337,7 @@ def _page_of_leases(request: ClientRequest, rows: tuple[Any, ...]) -> tuple[Any,
 
     Clients of releases 0.1.0 and 0.2.0 request the next page from the last ID plus one, and fail beyond those limits.
     """
-    if any(behalf_of(request.envelope)):
+    if any(unpack_caller(request.envelope)):
         return rows
     end = next((end for end in (MAX_INTEGER, FIRST_NEGATIVE_LEASE) if request.fields[ARGS] < end), None)
     return rows if end is None else tuple([row for row in rows if row[0] < end])
@@ -406,7 +406,7 @@ class WriteService(Service):
         self.batches.add(command, len(codec.pack(command)), done)
         self.wake()
 
-    def turn(self, now: int) -> None:
+    def tick(self, now: int) -> None:
         """Propose this iteration's batch, retry lost proposals, and fail overdue requests."""
         proposals, replica = self.batches, self._replica
         replica.send(*proposals.flush(now))

@@ -7,7 +7,7 @@
   is being written. A CommitIndex within a group takes effect after the group's fsync, never before a preceding write.
 - Writes are numbered 1, 2, 3 … within a boot. `Durable(seq)` is sent only after the fsync that covers seq, and after
   the term and vote are also in the durable mark (`storage/mark_keeper.py`).
-- A failed write is never acknowledged and never retried. The error propagates from `turn` and terminates the process.
+- A failed write is never acknowledged and never retried. The error propagates from `tick` and terminates the process.
 - If the log is corrupt, or has lost a vote or an acknowledged entry, the process exits with PromisesLost. At startup
   this happens before it sends anything. The supervisor then assigns the node a new ID.
 - If the leader's snapshot contradicts the hash chain of this log, the process exits with HistoryConflict.
@@ -27,7 +27,7 @@ from danube_raft.config import NEVER
 from danube_raft.errors import Corrupt, HistoryConflict, PromisesLost
 from danube_raft.node.boot import Boot
 from danube_raft.node.handler import CONSENSUS, LOG, Handler
-from danube_raft.node.histogram import Histogram, Stopwatch, stopped
+from danube_raft.node.histogram import Histogram, Stopwatch, null_stopwatch
 from danube_raft.node.log_writer.snapshot_io import SnapshotStage
 from danube_raft.storage.durable_mark import MarkFile
 from danube_raft.storage.log_store import LogStore
@@ -60,7 +60,7 @@ class LogWriter(Handler):
         store: LogStore,
         slots: MarkFile,
         stage: SnapshotStage,
-        stopwatch: Stopwatch = stopped,
+        stopwatch: Stopwatch = null_stopwatch,
         free_bytes: Callable[[], int] | None = None,
     ) -> None:
         super().__init__()
@@ -108,14 +108,14 @@ class LogWriter(Handler):
         )
 
     def receive(self, edge: str, message: Any, now: int) -> None:
-        """Queue a message for `turn`, so that writes that arrive together share one fsync."""
+        """Queue a message for `tick`, so that writes that arrive together share one fsync."""
         assert edge == CONSENSUS
         assert isinstance(message, _Job), f"the log-writer takes no {type(message).__name__}"
         assert not (self._read_only and isinstance(message, _CHANGES)), "a passive node changes nothing"
         self._now = now
         self._waiting.append(message)
 
-    def turn(self, now: int) -> None:
+    def tick(self, now: int) -> None:
         """Execute the queued jobs, up to one full group of writes or the same number of bytes read.
 
         Any error terminates the process.
@@ -133,7 +133,7 @@ class LogWriter(Handler):
         if self._free_bytes is not None and now >= self._look_at:
             self._look_at = now + self._space_check_ms
             self._stage.tick(now)
-            self._send(local.FreeSpace(self._free_bytes(), self._syncs.take()))
+            self._send(local.FreeSpace(self._free_bytes(), self._syncs.summarize_recent()))
 
     def next_timer(self) -> int:
         """Now, if jobs are left; else when the durable mark or the measurement of free space is due."""

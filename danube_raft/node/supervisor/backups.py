@@ -29,7 +29,7 @@ from danube_raft import errors
 from danube_raft.config import Config
 from danube_raft.node.handler import KV
 from danube_raft.node.supervisor.view import NodeView
-from danube_raft.node.transport.client_port import OwnPort
+from danube_raft.node.transport.client_port import LoopbackClient
 from danube_raft.storage.data_dir import SNAPSHOTS_DIR
 from danube_raft.storage.files import DISK, guarded, is_directory
 from danube_raft.storage.snapshot_file import SYNC_BYTES, UNFINISHED_SUFFIX, Chunks, SnapshotMeta, verify
@@ -81,7 +81,7 @@ class Backups:
         self._config = config
         self._view = view
         self._directory = Path(config.backup_dir)
-        self._port = OwnPort(config.client_listen)
+        self._port = LoopbackClient(config.client_listen)
         self._closing = threading.Event()
         self._renew_at: float | None = None
         """When to renew the lease; None if this node does not hold it."""
@@ -146,7 +146,7 @@ class Backups:
     def _ask(self, op: str, *arguments: Any, consistency: str | None = None) -> tuple[Any, ...]:
         """Send a request to this node and return the result, or raise the error in the response."""
         body = client.pack_request(op, 1, *arguments, timeout_ms=REQUEST_MS, consistency=consistency)
-        (reply,) = client.unpack_replies(self._port.ask(body, 2 * REQUEST_MS, self._view.keys, as_admin=True))
+        (reply,) = client.unpack_replies(self._port.request(body, 2 * REQUEST_MS, self._view.keys, as_admin=True))
         if reply[client.R_STATUS]:
             raise errors.from_wire(reply[client.R_STATUS], reply[client.R_RESULT])
         return reply[client.R_RESULT :]

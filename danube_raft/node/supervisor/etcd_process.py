@@ -22,7 +22,7 @@ from danube_raft.node.handler import ETCD, ETCD_LEVEL
 from danube_raft.node.supervisor.child import CAUSE_MS, Child
 from danube_raft.node.supervisor.view import ProcessView, Restart
 from danube_raft.node.transport.local_edge import LocalEdge
-from danube_raft.node.transport.loop import drained
+from danube_raft.node.transport.loop import drain
 from danube_raft.wire.local import (
     FailureReport,
     MetricsReply,
@@ -114,7 +114,7 @@ class EtcdProcess:
         self._close(child)
 
     def _receive(self, child: Child, now: int) -> None:
-        for message in drained(child.edge):
+        for message in drain(child.edge):
             if isinstance(message, ProgressReport):
                 child.view.progressed(now)
             elif isinstance(message, StatusReport):

@@ -18,9 +18,9 @@ from typing import Any
 
 from danube_raft.errors import Overloaded, Rejected
 from danube_raft.node.handler import CONSENSUS, KV
-from danube_raft.node.readiness import missing, unsound
+from danube_raft.node.readiness import fault_reasons, missing_member_reasons
 from danube_raft.node.supervisor.view import DOWN, FORMING, STOPPING, NodeView
-from danube_raft.node.transport.client_port import OwnPort
+from danube_raft.node.transport.client_port import LoopbackClient
 from danube_raft.wire import client
 from danube_raft.wire.credentials import NodeKeys
 
@@ -50,7 +50,7 @@ def unhealthy(view: NodeView, now: int) -> list[str]:
     return reasons
 
 
-def unready(view: NodeView, now: int, port: OwnPort) -> list[str]:
+def unready(view: NodeView, now: int, port: LoopbackClient) -> list[str]:
     """Reasons why the node is not ready; may take up to `ANSWER_MS`."""
     if view.phase == FORMING:
         return [view.waits_for() or "the node is starting"]
@@ -58,10 +58,10 @@ def unready(view: NodeView, now: int, port: OwnPort) -> list[str]:
     # The consensus report may be a second old. A successful read shows that there is a leader, so it takes precedence.
     status = view.report(CONSENSUS) | view.report(KV)
     if reasons:
-        reasons += missing(status)
+        reasons += missing_member_reasons(status)
     elif etcd := view.etcd_unready:
         reasons = [etcd]
-    return reasons + unsound(status)
+    return reasons + fault_reasons(status)
 
 
 def _starting(view: NodeView) -> list[str]:
@@ -74,12 +74,12 @@ def _starting(view: NodeView) -> list[str]:
     ]
 
 
-def _refused_read(port: OwnPort, keys: NodeKeys | None) -> list[str]:
+def _refused_read(port: LoopbackClient, keys: NodeKeys | None) -> list[str]:
     """Return why the readiness read failed. An overloaded node counts as ready, because it is serving at capacity."""
     op, arguments = client.EMPTY_READ
     read = client.pack_request(op, 1, *arguments, timeout_ms=READ_MS, consistency=client.LINEARIZABLE)
     try:
-        (reply,) = client.unpack_replies(port.ask(read, ANSWER_MS, keys))
+        (reply,) = client.unpack_replies(port.request(read, ANSWER_MS, keys))
     except Rejected as error:
         return [error.message]
     served = reply[client.R_STATUS] in (client.STATUS_OK, Overloaded.code)
@@ -93,7 +93,7 @@ def health(view: NodeView, now: int) -> dict[str, Any]:
     return {"status": status, "reasons": reasons}
 
 
-def readiness(view: NodeView, now: int, port: OwnPort) -> dict[str, Any]:
+def readiness(view: NodeView, now: int, port: LoopbackClient) -> dict[str, Any]:
     """The body of /ready; its status is "ready" or "not ready". May take up to `ANSWER_MS`."""
     reasons = unready(view, now, port)
     return {"status": "not ready" if reasons else "ready", "reasons": reasons}

@@ -29,10 +29,10 @@ from typing import Any
 
 from danube_raft.config import Config, is_loopback, split_address
 from danube_raft.errors import PortInUse
-from danube_raft.net import bindable
+from danube_raft.net import resolve_for_bind
 from danube_raft.node.supervisor.health import health, readiness
 from danube_raft.node.supervisor.view import NodeView
-from danube_raft.node.transport.client_port import OwnPort
+from danube_raft.node.transport.client_port import LoopbackClient
 from danube_raft.node.transport.loop import monotonic_ms
 
 HEAD_S = 2.0
@@ -61,14 +61,14 @@ class HealthPort(ThreadingMixIn, TCPServer):
         host, port = split_address("health_listen", address)
         self.tells_all = config.health_open or is_loopback(host)
         try:
-            self.address_family, end = bindable(host, port)
+            self.address_family, end = resolve_for_bind(host, port)
             super().__init__(end, _Request)
         except OSError as error:
             raise PortInUse(
                 f"cannot listen on {address} (health_listen): {error.strerror or error}; give each node on this host "
                 'its own address, or set health_listen to "" to disable the HTTP port'
             ) from None
-        self.own_port = OwnPort(config.client_listen)
+        self.own_port = LoopbackClient(config.client_listen)
         self._thread = threading.Thread(target=self._accept, name="danube-raft-health", daemon=True)
         self._thread.start()
 

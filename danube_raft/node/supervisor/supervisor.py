@@ -29,7 +29,7 @@ from danube_raft import errors
 from danube_raft.config import Config
 from danube_raft.node.boot import Boot, next_boot
 from danube_raft.node.handler import CONSENSUS, KV, LOG, PROCESSES, SUPERVISOR
-from danube_raft.node.readiness import missing, unsound
+from danube_raft.node.readiness import fault_reasons, missing_member_reasons
 from danube_raft.node.rejoin import renew
 from danube_raft.node.supervisor.child import CAUSE_MS, Child, cause, crashed, is_cause
 from danube_raft.node.supervisor.etcd_process import EtcdProcess
@@ -37,8 +37,8 @@ from danube_raft.node.supervisor.restarts import ROOM_AGAIN, Ending, FullDisk, R
 from danube_raft.node.supervisor.systemd import Systemd
 from danube_raft.node.supervisor.view import NodeView, ProcessView
 from danube_raft.node.transport.local_edge import RUN_DIR, LocalEdge, ipc_address, open_context
-from danube_raft.node.transport.loop import drained, monotonic_ms
-from danube_raft.node.transport.socket_dir import clear_run_dir, socket_dir
+from danube_raft.node.transport.loop import drain, monotonic_ms
+from danube_raft.node.transport.socket_dir import choose_socket_dir, clear_run_dir
 from danube_raft.storage.data_dir import DataDir
 from danube_raft.wire.credentials import ClusterKey
 from danube_raft.wire.local import FailureReport, ProgressReport, Ready, StatusReport, SupervisorReport
@@ -172,7 +172,7 @@ class Supervisor:
         boot = next_boot(self._config, self._data_dir, self._cluster, read_only=self._full_disk.read_only)
         identity = boot.identity
         clear_run_dir(self._data_dir.path / RUN_DIR)
-        boot = boot._replace(sockets=socket_dir(Path(RUN_DIR)))
+        boot = boot._replace(sockets=choose_socket_dir(Path(RUN_DIR)))
         self._etcd.boot = boot
         for name in PROCESSES:
             self._children.append(self._start_child(name, boot, self._stuck_ms[name]))
@@ -276,7 +276,7 @@ class Supervisor:
         return any(descriptor in events for descriptor in stop_descriptors)
 
     def _receive(self, child: Child, now: int) -> None:
-        for message in drained(child.edge):
+        for message in drain(child.edge):
             if isinstance(message, ProgressReport):
                 child.view.progressed(now, message.activity)
             elif isinstance(message, StatusReport):
@@ -295,7 +295,7 @@ class Supervisor:
         view = self._view
         status = view.report(CONSENSUS) | view.report(KV)
         work = [f"{name} is {doing}" for name, doing in view.long_work().items()]
-        reasons = work + missing(status) + unsound(status)
+        reasons = work + missing_member_reasons(status) + fault_reasons(status)
         self._systemd.status("; ".join(reasons) or view.etcd_unready or status.get("role", "starting"))
         # This end of the edge can send only after it has received a message.
         if view.report(KV) and self._told != (news := view.diagnostics()):

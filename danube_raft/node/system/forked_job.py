@@ -21,35 +21,36 @@ from danube_raft.config import NEVER
 from danube_raft.errors import DiskFailed
 from danube_raft.kv.machine import Machine
 from danube_raft.kv.snapshot import encode
-from danube_raft.node.system.prctl import die_with_parent, set_name
+from danube_raft.node.system.prctl import die_with_parent, set_process_name
 
 Work: TypeAlias = Generator[None, bytes, bytes]
 """Work on a frozen state. Before its first `yield` it captures the state that it needs. That `yield` evaluates to the
-data passed to `give`, and each later `yield` ends a step. The generator returns its result or raises DiskFailed."""
+data passed to `send_input`, and each later `yield` ends a step. The generator returns its result or raises
+DiskFailed."""
 Encode: TypeAlias = Callable[[Machine], Iterator[bytes]]
 
 
-class Failed(NamedTuple):
+class JobFailure(NamedTuple):
     """The outcome of a job that produced no result. `reason` is human-readable."""
 
     reason: str
 
 
-Outcome: TypeAlias = bytes | Failed
-ABANDONED = Failed("the result is no longer needed")
+Outcome: TypeAlias = bytes | JobFailure
+ABANDONED = JobFailure("the result is no longer needed")
 
 
 class BackgroundJob(Protocol):
     """A job in progress."""
 
-    pause_ms: int
+    poll_interval_ms: int
     """The interval between calls to `poll`."""
 
     @property
     def pid(self) -> int:
         """The PID of the process that does the work; 0 if the job has no process of its own."""
 
-    def give(self, data: bytes) -> None:
+    def send_input(self, data: bytes) -> None:
         """Supply the data that the work is waiting for."""
 
     def poll(self) -> Outcome | None:
@@ -59,25 +60,25 @@ class BackgroundJob(Protocol):
         """Abort the job. It has ended only once `poll` returns an outcome: a child blocked on the disk dies late."""
 
 
-Begin: TypeAlias = Callable[[bytes, Callable[[Encode], Work]], BackgroundJob]
+StartJob: TypeAlias = Callable[[bytes, Callable[[Encode], Work]], BackgroundJob]
 """Starts a job under a name of at most 15 bytes. The state may change as soon as the call returns."""
 
 
-class Worker:
-    """Runs one job at a time for its owner, which calls `turn` at `poll_at`. Aborts a job that exceeds `max_ms`."""
+class JobRunner:
+    """Runs one job at a time for its owner, which calls `tick` at `poll_at`. Aborts a job that exceeds `max_ms`."""
 
-    def __init__(self, begin: Begin, max_ms: int) -> None:
+    def __init__(self, start_job: StartJob, max_ms: int) -> None:
         self.poll_at = NEVER
-        self._begin = begin
+        self._start_job = start_job
         self._max_ms = max_ms
         self._job: BackgroundJob | None = None
-        self.began_at = 0
-        self._verdict: Failed | None = None
+        self.started_at = 0
+        self._abort_reason: JobFailure | None = None
         """Why the job was aborted."""
-        self._done: Callable[[Outcome, int], None] = lambda _outcome, _now: None
+        self._on_done: Callable[[Outcome, int], None] = lambda _outcome, _now: None
 
     @property
-    def busy(self) -> bool:
+    def is_busy(self) -> bool:
         """Whether a job is in progress. This includes an abandoned job that has not ended yet."""
         return self._job is not None
 
@@ -87,40 +88,40 @@ class Worker:
         return 0 if self._job is None else self._job.pid
 
     def start(
-        self, name: bytes, work: Callable[[Encode], Work], done: Callable[[Outcome, int], None], now: int
+        self, name: bytes, work: Callable[[Encode], Work], on_done: Callable[[Outcome, int], None], now: int
     ) -> None:
-        """Start a job. When it ends, `done` is called with its outcome and the current time."""
+        """Start a job. When it ends, `on_done` is called with its outcome and the current time."""
         assert self._job is None, "one job at a time"
-        self._job = self._begin(name, work)
-        self._done, self.began_at, self._verdict = done, now, None
-        self.poll_at = now + self._job.pause_ms
+        self._job = self._start_job(name, work)
+        self._on_done, self.started_at, self._abort_reason = on_done, now, None
+        self.poll_at = now + self._job.poll_interval_ms
 
-    def give(self, data: bytes) -> None:
+    def send_input(self, data: bytes) -> None:
         """Supply the data that the job is waiting for."""
         if self._job is not None:
-            self._job.give(data)
+            self._job.send_input(data)
 
     def abandon(self, now: int) -> None:
         """Abort the job, if there is one. Its outcome will be ABANDONED."""
         if self._job is not None:
-            self._verdict = ABANDONED
+            self._abort_reason = ABANDONED
             self._job.kill()
             self.poll_at = now
 
-    def turn(self, now: int) -> None:
+    def tick(self, now: int) -> None:
         """Check on the job if that is due."""
         if self._job is None or now < self.poll_at:
             return
-        outcome, took_ms = self._job.poll(), now - self.began_at
-        if outcome is None and self._verdict is None and took_ms >= self._max_ms:
-            self._verdict = Failed(f"timed out after {took_ms} ms")
+        outcome, elapsed_ms = self._job.poll(), now - self.started_at
+        if outcome is None and self._abort_reason is None and elapsed_ms >= self._max_ms:
+            self._abort_reason = JobFailure(f"timed out after {elapsed_ms} ms")
             self._job.kill()
             outcome = self._job.poll()
         if outcome is None:
-            self.poll_at = now + self._job.pause_ms
+            self.poll_at = now + self._job.poll_interval_ms
             return
         self._job, self.poll_at = None, NEVER
-        self._done(self._verdict or outcome, now)
+        self._on_done(self._abort_reason or outcome, now)
 
 
 SLICE_STEPS = 4
@@ -129,7 +130,7 @@ SLICE_PAUSE_MS = 1
 """Time between two slices, for everything else that the thread does."""
 
 
-class Sliced:
+class SlicedJob:
     """A `BackgroundJob` that runs in slices in the owner's event loop, for threads and for virtual time.
 
     The owner blocks once, while the mutable part of the state is copied: about 0.5 s per million records.
@@ -142,26 +143,26 @@ class Sliced:
         name: bytes,  # noqa: ARG002 -- for a process
         work: Callable[[Encode], Work],
         encode: Encode = encode,
-        pause_ms: int = SLICE_PAUSE_MS,
+        poll_interval_ms: int = SLICE_PAUSE_MS,
     ) -> None:
-        self.pause_ms = pause_ms
+        self.poll_interval_ms = poll_interval_ms
         self._work = work(encode)
         next(self._work)
-        self._given: bytes | None = None
+        self._input: bytes | None = None
         self._outcome: Outcome | None = None
 
-    def give(self, data: bytes) -> None:
-        self._given = data
+    def send_input(self, data: bytes) -> None:
+        self._input = data
 
     def poll(self) -> Outcome | None:
-        if self._outcome is None and self._given is not None:
+        if self._outcome is None and self._input is not None:
             try:
                 for _ in range(SLICE_STEPS):
-                    self._work.send(self._given)
-            except StopIteration as end:
-                self._outcome = end.value
+                    self._work.send(self._input)
+            except StopIteration as stop:
+                self._outcome = stop.value
             except DiskFailed as error:
-                self._outcome = Failed(error.message)
+                self._outcome = JobFailure(error.message)
         return self._outcome
 
     def kill(self) -> None:
@@ -170,16 +171,16 @@ class Sliced:
 
 
 POLL_MS = 100
-NICE = 10
+NICENESS = 10
 MESSAGE_MAX_BYTES = 2048
 """The maximum size of a message between parent and child. It fits in the pipe buffer, so writing never blocks."""
 
-_IGNORED = (signal.SIGINT, signal.SIGPIPE)
+_IGNORED_SIGNALS = (signal.SIGINT, signal.SIGPIPE)
 """A terminal sends SIGINT to all processes, and the supervisor handles it. An orphaned child exits without SIGPIPE."""
-_DEFAULT = (signal.SIGTERM, signal.SIGUSR1, signal.SIGHUP, signal.SIGUSR2)
+_DEFAULT_SIGNALS = (signal.SIGTERM, signal.SIGUSR1, signal.SIGHUP, signal.SIGUSR2)
 
 
-class Forked:
+class ForkedJob:
     """A `BackgroundJob` that runs in a forked child, on the state as of the fork.
 
     The parent pauses only for the fork itself. Rules for the child:
@@ -195,36 +196,36 @@ class Forked:
       always exits through `os._exit`.
     """
 
-    pause_ms = POLL_MS
+    poll_interval_ms = POLL_MS
 
     def __init__(self, name: bytes, work: Callable[[Encode], Work]) -> None:
         self.pid = 0
         self._outcome: Outcome | None = None
         self._to_child: int | None = None
         self._from_child: int | None = None
-        parent = os.getpid()
-        of_child: list[int] = []
+        parent_pid = os.getpid()
+        child_fds: list[int] = []
         # Block signals so that the child cannot run the node's signal handlers before it has reset them.
-        blocked = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
+        previous_mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
         try:
-            readable, self._to_child = os.pipe()
-            of_child.append(readable)
-            self._from_child, writable = os.pipe()
-            of_child.append(writable)
+            read_fd, self._to_child = os.pipe()
+            child_fds.append(read_fd)
+            self._from_child, write_fd = os.pipe()
+            child_fds.append(write_fd)
             os.set_blocking(self._from_child, False)
             pid = os.fork()
             if pid == 0:
-                _live(name, work, parent, readable, writable)
+                _child_main(name, work, parent_pid, read_fd, write_fd)
             self.pid = pid
         except OSError as error:
-            self._outcome = Failed(f"cannot fork a child process: {error.strerror or error}")
+            self._outcome = JobFailure(f"cannot fork a child process: {error.strerror or error}")
             self._close()
         finally:
-            signal.pthread_sigmask(signal.SIG_SETMASK, blocked)
-            for number in of_child:
-                os.close(number)
+            signal.pthread_sigmask(signal.SIG_SETMASK, previous_mask)
+            for fd in child_fds:
+                os.close(fd)
 
-    def give(self, data: bytes) -> None:
+    def send_input(self, data: bytes) -> None:
         """See BackgroundJob. `poll` detects a child that has died."""
         if self._to_child is not None:
             with suppress(BrokenPipeError):
@@ -242,9 +243,9 @@ class Forked:
             data = os.read(self._from_child, MESSAGE_MAX_BYTES)
         self._close()
         self.pid = 0
-        code = os.waitstatus_to_exitcode(status)
-        reason = data.decode(errors="replace") or f"the child process exited with status {code}"
-        self._outcome = Failed(reason) if code else data
+        exit_code = os.waitstatus_to_exitcode(status)
+        reason = data.decode(errors="replace") or f"the child process exited with status {exit_code}"
+        self._outcome = JobFailure(reason) if exit_code else data
         return self._outcome
 
     def kill(self) -> None:
@@ -252,55 +253,55 @@ class Forked:
             os.kill(self.pid, signal.SIGKILL)
 
     def _close(self) -> None:
-        for number in (self._to_child, self._from_child):
-            if number is not None:
-                os.close(number)
+        for fd in (self._to_child, self._from_child):
+            if fd is not None:
+                os.close(fd)
         self._to_child = self._from_child = None
 
 
-def _live(name: bytes, work: Callable[[Encode], Work], parent: int, readable: int, writable: int) -> NoReturn:
+def _child_main(name: bytes, work: Callable[[Encode], Work], parent_pid: int, read_fd: int, write_fd: int) -> NoReturn:
     """The main function of the forked child."""
-    code = 1
+    exit_code = 1
     try:
         try:
-            _prepare(name, parent, (readable, writable))
-            os.write(writable, _do(work, parent, readable))
-            code = 0
+            _prepare_child(name, parent_pid, (read_fd, write_fd))
+            os.write(write_fd, _run_steps(work, parent_pid, read_fd))
+            exit_code = 0
         finally:
             error = sys.exception()
             if error is not None:
                 reason = error.message if isinstance(error, DiskFailed) else repr(error)
-                os.write(writable, reason.encode(errors="replace")[:MESSAGE_MAX_BYTES])
+                os.write(write_fd, reason.encode(errors="replace")[:MESSAGE_MAX_BYTES])
     finally:
-        os._exit(code)
+        os._exit(exit_code)
 
 
-def _do(work: Callable[[Encode], Work], parent: int, readable: int) -> bytes:
+def _run_steps(work: Callable[[Encode], Work], parent_pid: int, read_fd: int) -> bytes:
     steps = work(encode)
     next(steps)
-    given = os.read(readable, MESSAGE_MAX_BYTES)
+    data = os.read(read_fd, MESSAGE_MAX_BYTES)
     try:
         # An empty read means that the parent has died.
-        while given and os.getppid() == parent:
-            steps.send(given)
-    except StopIteration as end:
-        return bytes(end.value)
+        while data and os.getppid() == parent_pid:
+            steps.send(data)
+    except StopIteration as stop:
+        return bytes(stop.value)
     os._exit(1)
 
 
-def _prepare(name: bytes, parent: int, pipes: tuple[int, int]) -> None:
+def _prepare_child(name: bytes, parent_pid: int, pipes: tuple[int, int]) -> None:
     gc.disable()
-    die_with_parent(parent)
-    set_name(name)
+    die_with_parent(parent_pid)
+    set_process_name(name)
     signal.set_wakeup_fd(-1)
     faulthandler.disable()
-    for number in _DEFAULT:
-        signal.signal(number, signal.SIG_DFL)
-    for number in _IGNORED:
-        signal.signal(number, signal.SIG_IGN)
+    for signum in _DEFAULT_SIGNALS:
+        signal.signal(signum, signal.SIG_DFL)
+    for signum in _IGNORED_SIGNALS:
+        signal.signal(signum, signal.SIG_IGN)
     _close_all_but(pipes)
     signal.pthread_sigmask(signal.SIG_SETMASK, ())
-    os.nice(NICE)
+    os.nice(NICENESS)
 
 
 def _close_all_but(pipes: tuple[int, int]) -> None:
@@ -310,5 +311,5 @@ def _close_all_but(pipes: tuple[int, int]) -> None:
             # The descriptor of the listing itself is closed already.
             with suppress(OSError):
                 os.close(int(path.name))
-    for number in range(3):
-        assert os.open(os.devnull, os.O_RDWR) == number, "the lowest free descriptor"
+    for fd in range(3):
+        assert os.open(os.devnull, os.O_RDWR) == fd, "the lowest free descriptor"

@@ -24,10 +24,10 @@ class Host(NamedTuple):
     """The kv-server's interface to the host."""
 
     facts: Callable[[], HostDiagnostics] = HostDiagnostics
-    address_of: Callable[[int], tuple[str, int]] = lambda _: ("", 0)
+    peer_address: Callable[[int], tuple[str, int]] = lambda _: ("", 0)
 
 
-def _numbers(path: Path) -> dict[str, int]:
+def _read_counters(path: Path) -> dict[str, int]:
     """Parse a kernel file with a name and a number on each line. The result is empty if the file is unreadable."""
     with suppress(OSError):
         return {
@@ -37,24 +37,24 @@ def _numbers(path: Path) -> dict[str, int]:
     return {}
 
 
-def memory_left(group: Path) -> int | None:
+def available_memory(cgroup: Path) -> int | None:
     """Return the bytes that this process can still allocate: the host's available memory, or less under a cgroup limit.
 
-    `group` is the directory of the process's own cgroup.
+    `cgroup` is the directory of the process's own cgroup.
     """
-    available = _numbers(Path("/proc/meminfo")).get("MemAvailable")
-    left = [] if available is None else [1_024 * available]
-    for each in (group, *group.parents):
+    available = _read_counters(Path("/proc/meminfo")).get("MemAvailable")
+    headrooms = [] if available is None else [1_024 * available]
+    for directory in (cgroup, *cgroup.parents):
         # Without a limit, the file is missing or says "max".
         with suppress(OSError, ValueError):
-            limit, used = (int((each / name).read_text()) for name in ("memory.max", "memory.current"))
+            limit, used = (int((directory / name).read_text()) for name in ("memory.max", "memory.current"))
             # The kernel reclaims the page cache under memory pressure.
-            stat = _numbers(each / "memory.stat")
-            left.append(limit - used + stat.get("inactive_file", 0) + stat.get("active_file", 0))
-    return min(left, default=None)
+            stat = _read_counters(directory / "memory.stat")
+            headrooms.append(limit - used + stat.get("inactive_file", 0) + stat.get("active_file", 0))
+    return min(headrooms, default=None)
 
 
-def _own_group() -> Path:
+def _current_cgroup() -> Path:
     with suppress(OSError):
         for line in Path("/proc/self/cgroup").read_text(errors="replace").splitlines():
             if line.startswith("0::/"):
@@ -62,7 +62,7 @@ def _own_group() -> Path:
     return CGROUPS
 
 
-def facts() -> HostDiagnostics:
+def read_facts() -> HostDiagnostics:
     """Return this process's clock and resource usage, for `diagnostics`."""
     limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
     try:
@@ -72,35 +72,35 @@ def facts() -> HostDiagnostics:
         descriptors = limit
     return {
         "wall_ms": time.time_ns() // 1_000_000,
-        "memory_bytes": 1_024 * _numbers(Path("/proc/self/status")).get("VmRSS", 0),
-        "memory_left_bytes": memory_left(_own_group()),
+        "memory_bytes": 1_024 * _read_counters(Path("/proc/self/status")).get("VmRSS", 0),
+        "memory_left_bytes": available_memory(_current_cgroup()),
         "descriptors": descriptors,
         "descriptors_max": limit,
     }
 
 
-def processor_times() -> tuple[int, int]:
+def cpu_times() -> tuple[int, int]:
     """Return this thread's CPU time and run-queue wait time, in ns; zeros if the kernel does not track them."""
     try:
-        ran, waited, *_ = Path("/proc/thread-self/schedstat").read_bytes().split()
-        return int(ran), int(waited)
+        run_ns, wait_ns, *_ = Path("/proc/thread-self/schedstat").read_bytes().split()
+        return int(run_ns), int(wait_ns)
     except (OSError, ValueError):
         return 0, 0
 
 
-def address_of(descriptor: int) -> tuple[str, int]:
+def peer_address(descriptor: int) -> tuple[str, int]:
     """Host and port at the other end of a connection that ZeroMQ holds; empty if it is closed."""
     # Do not duplicate the descriptor: `socket.fromfd` leaks the duplicate if the number now belongs to a file.
     with suppress(OSError, ValueError):
-        borrowed = socket.socket(fileno=descriptor)
+        connection = socket.socket(fileno=descriptor)
         try:
-            found = borrowed.getpeername()
+            address = connection.getpeername()
         finally:
-            borrowed.detach()
-        if isinstance(found, tuple):
-            return str(found[0]).removeprefix("::ffff:"), int(found[1])
+            connection.detach()
+        if isinstance(address, tuple):
+            return str(address[0]).removeprefix("::ffff:"), int(address[1])
     return "", 0
 
 
 NO_HOST = Host()
-THIS_HOST = Host(facts, address_of)
+THIS_HOST = Host(read_facts, peer_address)

@@ -6,7 +6,7 @@ import os
 import signal
 
 
-def forget_inherited() -> None:
+def reset_inherited_state() -> None:
     """Undo the signal and stream settings that this process inherited from its parent.
 
     While SIGCHLD is ignored, the kernel discards the exit status of children. Blocked signals are never delivered. If a

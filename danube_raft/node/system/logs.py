@@ -18,12 +18,12 @@ from typing import Any
 
 from danube_raft.config import NEVER, Config
 
-_TIME = "%Y-%m-%dT%H:%M:%S"
+_TIME_FORMAT = "%Y-%m-%dT%H:%M:%S"
 
 log = logging.getLogger("danube_raft.logs")
 
 
-class JsonLines(logging.Formatter):
+class JsonFormatter(logging.Formatter):
     """Formats a log record as one JSON object."""
 
     def __init__(self, process: str, node_id: int) -> None:
@@ -32,7 +32,7 @@ class JsonLines(logging.Formatter):
         self._node_id = node_id
 
     def format(self, record: logging.LogRecord) -> str:
-        seconds = time.strftime(_TIME, time.gmtime(record.created))
+        seconds = time.strftime(_TIME_FORMAT, time.gmtime(record.created))
         fields: dict[str, Any] = {
             "time": f"{seconds}.{int(record.msecs):03d}Z",
             "level": record.levelname.lower(),
@@ -47,8 +47,8 @@ class JsonLines(logging.Formatter):
         return json.dumps(fields, default=str)
 
 
-def _text_lines(process: str) -> logging.Formatter:
-    formatter = logging.Formatter(f"%(asctime)s.%(msecs)03dZ %(levelname)-7s {process} %(message)s", _TIME)
+def _text_formatter(process: str) -> logging.Formatter:
+    formatter = logging.Formatter(f"%(asctime)s.%(msecs)03dZ %(levelname)-7s {process} %(message)s", _TIME_FORMAT)
     formatter.converter = time.gmtime
     return formatter
 
@@ -57,11 +57,11 @@ def _log_uncaught(kind: type[BaseException], error: BaseException, trace: Traceb
     log.critical("terminated by %s: %s", kind.__name__, error, exc_info=(kind, error, trace))
 
 
-def set_up(config: Config, process: str, node_id: int = 0) -> None:
+def configure(config: Config, process: str, node_id: int = 0) -> None:
     """Configure logging for `process` from `log_level` and `log_format`. May be called again with the node ID."""
     as_json = config.log_format == "json"
     handler = logging.StreamHandler(sys.stderr)
-    handler.setFormatter(JsonLines(process, node_id) if as_json else _text_lines(process))
+    handler.setFormatter(JsonFormatter(process, node_id) if as_json else _text_formatter(process))
     root = logging.getLogger("danube_raft")
     root.handlers[:] = [handler]
     root.propagate = False
@@ -71,46 +71,47 @@ def set_up(config: Config, process: str, node_id: int = 0) -> None:
 
 
 LINES_MAX = 5
-"""Lines that a `LineLimit` allows per `WINDOW_MS`."""
+"""Lines that a `LogRateLimiter` allows per `WINDOW_MS`."""
 WINDOW_MS = 1_000
 
 
-class LineLimit:
+class LogRateLimiter:
     """Rate-limits one kind of log line to a few per second, and logs how many were suppressed.
 
-    `left_out` is the format of that summary, with `%d` for the count. `tick` logs it, and must be called at `due_at`.
+    `summary_format` is the format of that summary, with `%d` for the count. `tick` logs it, and must be called at
+    `due_at`.
     """
 
-    def __init__(self, logger: logging.Logger, left_out: str) -> None:
+    def __init__(self, logger: logging.Logger, summary_format: str) -> None:
         self._logger = logger
-        self._text = left_out
+        self._summary_format = summary_format
         self.due_at = NEVER
-        self._window_end = self._lines = self._left_out = 0
+        self._window_end = self._logged_count = self._suppressed_count = 0
 
-    def allows(self, now: int) -> bool:
+    def should_log(self, now: int) -> bool:
         """Whether to log one more line now."""
         self.tick(now)
-        if self._lines < LINES_MAX:
-            self._lines += 1
+        if self._logged_count < LINES_MAX:
+            self._logged_count += 1
             return True
-        self._left_out += 1
+        self._suppressed_count += 1
         self.due_at = self._window_end
         return False
 
-    def leave_out(self, count: int, now: int) -> None:
-        """Count lines that the caller suppressed without calling `allows`."""
+    def add_suppressed(self, count: int, now: int) -> None:
+        """Count lines that the caller suppressed without calling `should_log`."""
         self.tick(now)
         if count:
-            self._left_out += count
+            self._suppressed_count += count
             self.due_at = self._window_end
 
     def tick(self, now: int) -> None:
         """Start a new window if the current one has ended."""
         if now < self._window_end:
             return
-        if self._left_out:
-            fields = {"left_out": self._left_out}
-            self._logger.warning(self._text, self._left_out, extra={"fields": fields})
+        if self._suppressed_count:
+            fields = {"left_out": self._suppressed_count}
+            self._logger.warning(self._summary_format, self._suppressed_count, extra={"fields": fields})
         self._window_end = now + WINDOW_MS
-        self._lines = self._left_out = 0
+        self._logged_count = self._suppressed_count = 0
         self.due_at = NEVER

@@ -16,15 +16,15 @@ _PR_SET_NAME = 15
 _prctl = getattr(ctypes.CDLL(None), "prctl", None)
 
 
-def die_with_parent(parent: int) -> None:
+def die_with_parent(parent_pid: int) -> None:
     """Have this process killed when its parent dies, or exit now if it already has. Safe to call in a forked child."""
     if _prctl is not None:
         _prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
-    if os.getppid() != parent:
+    if os.getppid() != parent_pid:
         os._exit(1)
 
 
-def set_name(name: bytes) -> None:
+def set_process_name(name: bytes) -> None:
     """Set the name that `top` and `ps -o comm` show. It is truncated to 15 bytes."""
     if _prctl is not None:
         _prctl(_PR_SET_NAME, name, 0, 0, 0)

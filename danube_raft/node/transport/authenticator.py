@@ -35,7 +35,7 @@ from danube_raft.wire.credentials import JOINING_LABEL, ClusterKey, NodeKeys, de
 HANDSHAKE_MS = 3_000
 """A connection that has not completed the handshake within this time is closed."""
 LIBZMQ_MIN = (4, 3, 5)
-LOG_MS = 10_000
+LOG_INTERVAL_MS = 10_000
 
 SUCCESS = b"200"
 TEMPORARY_ERROR = b"300"
@@ -43,13 +43,13 @@ TEMPORARY_ERROR = b"300"
 AUTHENTICATION_FAILURE = b"400"
 """The client's libzmq reports the failure and never retries on that socket."""
 
-_DOMAIN = b"danube-raft"
-_ADDRESS = "inproc://zeromq.zap.01"
+_ZAP_DOMAIN = b"danube-raft"
+_ZAP_ADDRESS = "inproc://zeromq.zap.01"
 
 log = logging.getLogger("danube_raft.authenticator")
 
 
-def check_library() -> None:
+def check_libzmq() -> None:
     """Raise Fatal if this libzmq cannot reject unknown keys."""
     if zmq.zmq_version_info() < LIBZMQ_MIN or not zmq.has("curve"):
         raise Fatal(
@@ -57,9 +57,9 @@ def check_library() -> None:
         )
 
 
-def guard(port: zmq.Socket[bytes], keys: NodeKeys | None, label: str) -> None:
+def require_authentication(port: zmq.Socket[bytes], keys: NodeKeys | None, label: str) -> None:
     """Route each connection to `port` through the authenticator. `label` selects the port's server key."""
-    port.setsockopt(zmq.ZAP_DOMAIN, _DOMAIN)
+    port.setsockopt(zmq.ZAP_DOMAIN, _ZAP_DOMAIN)
     port.setsockopt(zmq.HANDSHAKE_IVL, HANDSHAKE_MS)
     if keys is not None:
         # Fail closed: reject all connections if there is no authenticator.
@@ -68,18 +68,20 @@ def guard(port: zmq.Socket[bytes], keys: NodeKeys | None, label: str) -> None:
         port.curve_secretkey = derive_secret(keys.cluster[0].secret, label)
 
 
-def prove(socket: zmq.Socket[bytes], cluster: ClusterKey, label: str, own: bytes | None) -> None:
-    """Make the next connections of `socket` expect the cluster's server key `label` and authenticate with `own`.
+def set_credentials(socket: zmq.Socket[bytes], cluster_key: ClusterKey, label: str, secret_key: bytes | None) -> None:
+    """Make the next connections of `socket` expect the cluster's server key `label` and authenticate with `secret_key`.
 
-    If the secret key `own` is None, they show only possession of the cluster key.
+    If the secret key `secret_key` is None, they show only possession of the cluster key.
     """
-    own = own or derive_secret(cluster.secret, JOINING_LABEL)
-    socket.curve_secretkey, socket.curve_publickey = own, public_key(own).encode()
-    socket.curve_serverkey = public_key(derive_secret(cluster.secret, label)).encode()
+    secret_key = secret_key or derive_secret(cluster_key.secret, JOINING_LABEL)
+    socket.curve_secretkey, socket.curve_publickey = secret_key, public_key(secret_key).encode()
+    socket.curve_serverkey = public_key(derive_secret(cluster_key.secret, label)).encode()
 
 
-def connect(socket: zmq.Socket[bytes], address: str, keys: NodeKeys | None, label: str, own: bytes | None) -> list[str]:
-    """Connect to a node's port at a literal address; see `prove`. Returns the endpoints to pass to `disconnect`.
+def connect(
+    socket: zmq.Socket[bytes], address: str, keys: NodeKeys | None, label: str, secret_key: bytes | None
+) -> list[str]:
+    """Connect to a node's port at a literal address; see `set_credentials`. Returns the endpoints to pass to `disconnect`.
 
     During a cluster key rotation the port uses one of two keys, so this starts two connections, of which only the
     matching one succeeds. ZeroMQ does not connect a socket to the same address twice, so the second port number is
@@ -87,101 +89,104 @@ def connect(socket: zmq.Socket[bytes], address: str, keys: NodeKeys | None, labe
     """
     socket.ipv6 = address.startswith("[")
     host, _, port = address.rpartition(":")
-    ends = [f"tcp://{host}:{'0' * number}{port}" for number in range(len(keys.cluster) if keys else 1)]
-    for number, end in enumerate(ends):
+    endpoints = [f"tcp://{host}:{'0' * key_index}{port}" for key_index in range(len(keys.cluster) if keys else 1)]
+    for key_index, endpoint in enumerate(endpoints):
         if keys is not None:
-            prove(socket, keys.cluster[number], label, own)
-        socket.connect(end)
-    return ends
+            set_credentials(socket, keys.cluster[key_index], label, secret_key)
+        socket.connect(endpoint)
+    return endpoints
 
 
 class ConnectionLimit:
     """Limits connections by counting the process's file descriptors.
 
     Counting is slow when there are many, so it is repeated only when the capacity found last time is used up, and at
-    most once per `COUNT_MS`. Temporarily closing the port is not an option: libzmq would also close its connections.
+    most once per `RECOUNT_MS`. Temporarily closing the port is not an option: libzmq would also close its connections.
     """
 
-    COUNT_MS = 100
+    RECOUNT_MS = 100
 
-    def __init__(self, most: int) -> None:
-        self._most = most or resource.getrlimit(resource.RLIMIT_NOFILE)[0] // 2
-        self._free = self._count_at = 0
+    def __init__(self, max_descriptors: int) -> None:
+        self._max_descriptors = max_descriptors or resource.getrlimit(resource.RLIMIT_NOFILE)[0] // 2
+        self._free_slots = self._recount_at = 0
 
-    def take(self, now: int) -> bool:
+    def try_reserve(self, now: int) -> bool:
         """Reserve capacity for one more connection. Returns False if there is none."""
-        if not self._free and now >= self._count_at:
-            self._count_at = now + self.COUNT_MS
-            self._free = max(self._most - self._taken(), 0)
-        if not self._free:
+        if not self._free_slots and now >= self._recount_at:
+            self._recount_at = now + self.RECOUNT_MS
+            self._free_slots = max(self._max_descriptors - self._count_descriptors(), 0)
+        if not self._free_slots:
             return False
-        self._free -= 1
+        self._free_slots -= 1
         return True
 
-    def _taken(self) -> int:
+    def _count_descriptors(self) -> int:
         try:
             return len(os.listdir("/proc/self/fd"))  # noqa: PTH208 -- faster, and there may be many
         except OSError:
             # Connections still in their handshake can use up every descriptor, and counting needs one too.
-            return self._most
+            return self._max_descriptors
 
 
 class Authenticator:
     """Authenticates connections to the only port of this context. As a loop endpoint, it yields no handler messages.
 
-    `knows` checks a client's public key ("" without a cluster key). `refusal` is the ZAP status for an unknown key. If
-    `places` is given, clients for which `trusts` is false are rejected while the port is at its connection limit.
+    `is_known_key` checks a client's public key ("" without a cluster key). `rejection_status` is the ZAP status for an
+    unknown key. If `limit` is given, clients for which `is_trusted_key` is false are rejected while the port is at its
+    connection limit.
     """
 
     def __init__(
         self,
         context: zmq.Context[Any],
         counters: Counter[str],
-        knows: Callable[[str], bool],
-        refusal: bytes = TEMPORARY_ERROR,
-        places: ConnectionLimit | None = None,
-        trusts: Callable[[str], bool] = lambda _: False,
+        is_known_key: Callable[[str], bool],
+        rejection_status: bytes = TEMPORARY_ERROR,
+        limit: ConnectionLimit | None = None,
+        is_trusted_key: Callable[[str], bool] = lambda _: False,
     ) -> None:
         self.socket: zmq.Socket[bytes] = context.socket(zmq.REP)
         self.socket.linger = 0
-        self.socket.bind(_ADDRESS)
+        self.socket.bind(_ZAP_ADDRESS)
         self._counters = counters
-        self._knows = knows
-        self._refusal = refusal
-        self._places = places
-        self._trusts = trusts
-        self._refused = self._log_at = 0
+        self._is_known_key = is_known_key
+        self._rejection_status = rejection_status
+        self._limit = limit
+        self._is_trusted_key = is_trusted_key
+        self._unlogged_rejections = self._log_at = 0
 
     def receive(self) -> Sequence[Any] | None:
         """Serve one ZAP request."""
         try:
-            version, number, _domain, address, _identity, _mechanism, *proof = self.socket.recv_multipart(zmq.NOBLOCK)
+            version, request_id, _domain, address, _identity, _mechanism, *credentials = self.socket.recv_multipart(
+                zmq.NOBLOCK
+            )
         except zmq.Again:
             return None
-        key = z85.encode(proof[0]) if proof else b""
-        answer = self._answer(key.decode(), address.decode())
+        public_key = z85.encode(credentials[0]) if credentials else b""
+        status = self._authenticate(public_key.decode(), address.decode())
         # The key becomes the "User-Id" of every message of the connection.
-        self.socket.send_multipart([version, number, answer, b"", key, b""], zmq.NOBLOCK)
+        self.socket.send_multipart([version, request_id, status, b"", public_key, b""], zmq.NOBLOCK)
         return ()
 
-    def _answer(self, key: str, address: str) -> bytes:
+    def _authenticate(self, public_key: str, address: str) -> bytes:
         now = monotonic_ms()
-        if not self._knows(key):
-            passes = ", which is normal while nodes start" if self._refusal == TEMPORARY_ERROR else ""
-            self._refuse(address, f"its public key is unknown to this node{passes}", now)
-            return self._refusal
-        if self._places is None or self._trusts(key) or self._places.take(now):
+        if not self._is_known_key(public_key):
+            hint = ", which is normal while nodes start" if self._rejection_status == TEMPORARY_ERROR else ""
+            self._record_rejection(address, f"its public key is unknown to this node{hint}", now)
+            return self._rejection_status
+        if self._limit is None or self._is_trusted_key(public_key) or self._limit.try_reserve(now):
             return SUCCESS
-        self._refuse(address, "the limit connections_max has been reached", now)
+        self._record_rejection(address, "the limit connections_max has been reached", now)
         return TEMPORARY_ERROR
 
-    def _refuse(self, address: str, why: str, now: int) -> None:
-        """Count a rejection, and log a summary at most once per `LOG_MS`."""
+    def _record_rejection(self, address: str, reason: str, now: int) -> None:
+        """Count a rejection, and log a summary at most once per `LOG_INTERVAL_MS`."""
         self._counters["connections_refused"] += 1
-        self._refused += 1
+        self._unlogged_rejections += 1
         if now >= self._log_at:
-            log.info("rejected %d connections, most recently from %s: %s", self._refused, address, why)
-            self._refused, self._log_at = 0, now + LOG_MS
+            log.info("rejected %d connections, most recently from %s: %s", self._unlogged_rejections, address, reason)
+            self._unlogged_rejections, self._log_at = 0, now + LOG_INTERVAL_MS
 
     def send(self, messages: list[Any]) -> list[Any]:
         """Never called: `receive` sends the ZAP replies."""

@@ -18,51 +18,54 @@ import math
 from collections.abc import Callable
 from typing import Final
 
-CONTENDED: Final = 0.3
+CONTENTION_THRESHOLD: Final = 0.3
 """Below this contention, batches do not wait."""
-CLIENT_S: Final = 0.004
-"""The wait per additional client, which is multiplied by the contention in excess of `CONTENDED`."""
-MOST: Final = 0.6
+WAIT_PER_CLIENT_S: Final = 0.004
+"""The wait per additional client, which is multiplied by the contention in excess of `CONTENTION_THRESHOLD`."""
+AWAITED_CLIENT_SHARE: Final = 0.6
 """The share of the clients that a batch waits for. The last ones may not return."""
-MEASURE_S: Final = 0.1
+MEASURE_INTERVAL_S: Final = 0.1
 
-ProcessorTimes = Callable[[], tuple[int, int]]
+CpuTimes = Callable[[], tuple[int, int]]
 """Returns this thread's CPU time and its run-queue wait time."""
 
 
 class BatchWindow:
     """Decides how long the next batch waits, and for how many requests."""
 
-    def __init__(self, max_s: float, times: ProcessorTimes) -> None:
-        self.enough = 0
+    def __init__(self, max_s: float, cpu_times: CpuTimes) -> None:
+        self.target_size = 0
         """The number of requests at which the next batch is sent immediately."""
         self.closes_at = 0.0
         """The deadline for sending the next batch."""
         self._max_s = max_s
-        self._times = times
-        self._clients = 0
+        self._cpu_times = cpu_times
+        self._client_count = 0
         self._contention = 0.0
-        self._measured = times()
+        self._last_cpu_times = cpu_times()
         self._measure_at = 0.0
 
-    def count(self, under_way: int) -> None:
+    def record_in_flight(self, in_flight: int) -> None:
         """Record the number of requests in flight. The maximum between two batches is used."""
-        self._clients = max(self._clients, under_way)
+        self._client_count = max(self._client_count, in_flight)
 
-    def sent(self, requests: int, now: float) -> None:
-        """Record that a batch of `requests` requests was sent, and open the window for the next batch."""
-        clients, self._clients = min(self._clients, 2 * requests - 1), 0
+    def record_batch(self, batch_size: int, now: float) -> None:
+        """Record that a batch of `batch_size` requests was sent, and open the window for the next batch."""
+        client_count, self._client_count = min(self._client_count, 2 * batch_size - 1), 0
         wait_s = 0.0
-        if clients > 1:
-            wait_s = min(self._max_s, CLIENT_S * (clients - 1) * (self._measure(now) - CONTENDED))
-        self.enough = math.ceil(MOST * clients) if wait_s > 0 else 0
+        if client_count > 1:
+            wait_s = min(
+                self._max_s,
+                WAIT_PER_CLIENT_S * (client_count - 1) * (self._measure_contention(now) - CONTENTION_THRESHOLD),
+            )
+        self.target_size = math.ceil(AWAITED_CLIENT_SHARE * client_count) if wait_s > 0 else 0
         self.closes_at = now + wait_s
 
-    def _measure(self, now: float) -> float:
+    def _measure_contention(self, now: float) -> float:
         """Return the contention: the fraction of this thread's runnable time that it spent waiting for a CPU."""
         if now >= self._measure_at:
-            self._measure_at = now + MEASURE_S
-            before, self._measured = self._measured, self._times()
-            ran, waited = self._measured[0] - before[0], self._measured[1] - before[1]
-            self._contention = waited / (ran + waited) if min(ran, waited) > 0 else 0.0
+            self._measure_at = now + MEASURE_INTERVAL_S
+            previous, self._last_cpu_times = self._last_cpu_times, self._cpu_times()
+            run_ns, wait_ns = self._last_cpu_times[0] - previous[0], self._last_cpu_times[1] - previous[1]
+            self._contention = wait_ns / (run_ns + wait_ns) if min(run_ns, wait_ns) > 0 else 0.0
         return self._contention

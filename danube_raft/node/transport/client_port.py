@@ -14,35 +14,35 @@ import zmq
 
 from danube_raft.config import WILDCARDS, Config, split_address
 from danube_raft.errors import NoConnection, PortInUse, Timeout
-from danube_raft.net import find, is_literal, keep_alive, lookup, unresolved
+from danube_raft.net import describe_dns_failures, enable_keepalive, is_ip_address, lookup, resolve
 from danube_raft.node.handler import (
-    EVERYBODY,
-    ClientGone,
-    ClientSlow,
+    SUPERUSER,
+    ClientDisconnected,
+    ClientQueueFull,
     Envelope,
     FromClient,
     OpenPort,
-    on_behalf,
+    pack_caller,
 )
-from danube_raft.node.transport.authenticator import connect, guard
-from danube_raft.node.transport.local_edge import FIRST_THREAD, attach, open_context
+from danube_raft.node.transport.authenticator import connect, require_authentication
+from danube_raft.node.transport.local_edge import DEFAULT_IO_THREAD, attach, open_context
 from danube_raft.node.transport.loop import monotonic_ms
 from danube_raft.wire.credentials import CLIENT_PORT_LABEL, NodeKeys
 from danube_raft.wire.status import CLIENT_CONNECTIONS
 
 _MORE_FOLLOWS = int(zmq.NOBLOCK | zmq.SNDMORE)
-_SOURCE = int(zmq.SRCFD)
+_SOURCE_FD = int(zmq.SRCFD)
 CLIENT_FRAMES_MAX = 4
 """Identity, REQ's correlation id, empty frame, body. No client needs more."""
-RECEIVED_MAX = 16
+RECEIVE_QUEUE_MAX = 16
 """The receive queue length per connection, in messages of up to `client_frame_max_bytes`. More wait at the client."""
-VANISHED_MS = 60_000
+KEEPALIVE_TIMEOUT_MS = 60_000
 """The port closes a connection when the client's host has been unreachable for this long, or the client has read
 nothing from a full queue for this long. Otherwise the connection would hold its file descriptor forever."""
-HUNG_UP_MS = 2_500
+REBIND_AFTER_PAUSE_MS = 2_500
 """After a longer pause, 0.1.0 clients may have disconnected: they use ZeroMQ heartbeats with a 4 s timeout. The margin
 exists because two readings of the loop's clock may be 1.5 s apart without a pause."""
-UNBIND_S = 3.0
+UNBIND_TIMEOUT_S = 3.0
 """ZeroMQ closes a port within this time, in another thread.
 
 It takes a few milliseconds, unless the machine is overloaded.
@@ -67,13 +67,13 @@ def read_frames(
         frame = socket.recv(zmq.NOBLOCK, copy=False)
     except zmq.Again:
         return None
-    key = str(frame.get("User-Id")) if has_keys else ""
+    public_key = str(frame.get("User-Id")) if has_keys else ""
     frames = [frame.bytes]
     while frame.more:
         frame = socket.recv(zmq.NOBLOCK, copy=False)
         if len(frames) <= limit:
             frames.append(frame.bytes)
-    return (frames if len(frames) <= limit else []), key, frame
+    return (frames if len(frames) <= limit else []), public_key, frame
 
 
 def local_address(address: str) -> str:
@@ -84,28 +84,28 @@ def local_address(address: str) -> str:
     return f"{host}:{port}"
 
 
-def own_address(address: str) -> str:
+def resolve_listen_address(address: str) -> str:
     """Resolve a listen address, preferring IPv4. A host name that cannot be resolved is returned unchanged."""
-    if split_address("", address)[0] in WILDCARDS or is_literal(address):
+    if split_address("", address)[0] in WILDCARDS or is_ip_address(address):
         return address
-    return next(iter(sorted(lookup(address), key=lambda literal: literal[0] == "[")), address)
+    return next(iter(sorted(lookup(address), key=lambda ip_address: ip_address[0] == "[")), address)
 
 
 def listen(socket: zmq.Socket[bytes], address: str) -> None:
     """Bind to a TCP address, which may contain a host name. Raises PortInUse."""
-    address = own_address(address)
-    trouble = unresolved([address])
+    address = resolve_listen_address(address)
+    dns_failure = describe_dns_failures([address])
     socket.ipv6 = address.startswith("[")
     try:
         socket.bind(f"tcp://{address}")
     except zmq.ZMQError as error:
         socket.close()
         raise PortInUse(
-            f"cannot listen on {address}: {trouble or error.strerror or error}; free the port or correct the address"
+            f"cannot listen on {address}: {dns_failure or error.strerror or error}; free the port or correct the address"
         ) from None
 
 
-def listen_again(socket: zmq.Socket[bytes]) -> None:
+def rebind(socket: zmq.Socket[bytes]) -> None:
     """Close all connections to a port, and listen at the same address again. Raises PortInUse.
 
     This avoids a crash in libzmq 4.3.5: if a remote end that uses ZeroMQ heartbeats disconnects while more of its
@@ -116,12 +116,12 @@ def listen_again(socket: zmq.Socket[bytes]) -> None:
         return
     # Unbinding also closes the accepted connections.
     socket.unbind(address)
-    until = time.monotonic() + UNBIND_S
+    deadline = time.monotonic() + UNBIND_TIMEOUT_S
     while True:
         try:
             socket.bind(address)
         except zmq.ZMQError as error:
-            if error.errno != errno.EADDRINUSE or time.monotonic() > until:
+            if error.errno != errno.EADDRINUSE or time.monotonic() > deadline:
                 raise PortInUse(f"cannot listen on {address} again: {error.strerror}; free the port") from None
             time.sleep(0.001)
         else:
@@ -135,8 +135,8 @@ def listen_again(socket: zmq.Socket[bytes]) -> None:
 class ClientPort:
     """The ROUTER socket for clients. It starts to listen on `OpenPort`, when the node can serve requests.
 
-    `for_etcd` is an additional address for the etcd process. Connections to it survive a pause, because etcd clients do
-    not retry a lost write.
+    `etcd_ipc_address` is an additional address for the etcd process. Connections to it survive a pause, because etcd
+    clients do not retry a lost write.
     """
 
     def __init__(
@@ -145,11 +145,11 @@ class ClientPort:
         config: Config,
         counters: Counter[str],
         keys: NodeKeys | None = None,
-        for_etcd: str = "",
+        etcd_ipc_address: str = "",
     ) -> None:
         self.socket = context.socket(zmq.ROUTER)
-        guard(self.socket, keys, CLIENT_PORT_LABEL)
-        self.socket.affinity = FIRST_THREAD
+        require_authentication(self.socket, keys, CLIENT_PORT_LABEL)
+        self.socket.affinity = DEFAULT_IO_THREAD
         self.socket.linger = LINGER_MS
         self.socket.setsockopt(zmq.MAXMSGSIZE, config.client_frame_max_bytes)
         self.socket.setsockopt(zmq.ROUTER_MANDATORY, 1)
@@ -157,71 +157,71 @@ class ClientPort:
         # key, because it would let any user hijack another user's responses.
         self.socket.setsockopt(zmq.ROUTER_HANDOVER, int(keys is None))
         self.socket.setsockopt(zmq.BACKLOG, 1024)
-        keep_alive(self.socket, VANISHED_MS)
-        self.socket.rcvhwm = RECEIVED_MAX
+        enable_keepalive(self.socket, KEEPALIVE_TIMEOUT_MS)
+        self.socket.rcvhwm = RECEIVE_QUEUE_MAX
         self.socket.sndhwm = config.client_queue_max_messages
         self._address = config.client_listen
-        self._for_etcd = for_etcd
+        self._etcd_ipc_address = etcd_ipc_address
         self._counters = counters
         self._has_keys = keys is not None
-        self._emptied_at = 0
+        self._drained_at = 0
 
     def receive(self) -> Sequence[FromClient] | None:
         """Receive one body of requests with its envelope. A REQ client sends an empty frame between the two."""
         received = read_frames(self.socket, CLIENT_FRAMES_MAX, has_keys=self._has_keys)
         if received is None:
-            self._emptied_at = monotonic_ms()
+            self._drained_at = monotonic_ms()
             return None
-        frames, key, last = received
+        frames, public_key, last_frame = received
         if len(frames) < 2 or (len(frames) > 2 and frames[-2]):
             self._counters["client_frames_refused"] += 1
             return ()
         body = frames.pop()
-        return (FromClient(tuple(frames), body, key, last.get(_SOURCE)),)
+        return (FromClient(tuple(frames), body, public_key, last_frame.get(_SOURCE_FD)),)
 
-    def send(self, messages: list[tuple[Envelope, bytes] | OpenPort]) -> list[ClientGone | ClientSlow]:
+    def send(self, messages: list[tuple[Envelope, bytes] | OpenPort]) -> list[ClientDisconnected | ClientQueueFull]:
         """Send replies. If a client's queue is full, drop that reply and its later ones in this iteration.
 
         Otherwise a later frame of a watch could arrive without an earlier one.
         """
-        troubled: dict[bytes, ClientGone | ClientSlow] = {}
+        send_failures: dict[bytes, ClientDisconnected | ClientQueueFull] = {}
         for message in messages:
             if isinstance(message, OpenPort):
                 self._open()
                 continue
             envelope, body = message
             identity = envelope[0]
-            if identity not in troubled:
+            if identity not in send_failures:
                 try:
                     for frame in envelope:
                         self.socket.send(frame, _MORE_FOLLOWS)
                     self.socket.send(body, zmq.NOBLOCK)
                     continue
                 except zmq.Again:
-                    troubled[identity] = ClientSlow(identity)
+                    send_failures[identity] = ClientQueueFull(identity)
                 except zmq.ZMQError as error:
                     if error.errno != errno.EHOSTUNREACH:
                         raise
-                    troubled[identity] = ClientGone(identity)
+                    send_failures[identity] = ClientDisconnected(identity)
             self._counters["client_replies_dropped"] += 1
-        return list(troubled.values())
+        return list(send_failures.values())
 
     def _open(self) -> None:
-        if self._for_etcd:
-            attach(self.socket, self._for_etcd, bind=True)
-        # Bind this address last, because `listen_again` rebinds the last endpoint.
+        if self._etcd_ipc_address:
+            attach(self.socket, self._etcd_ipc_address, bind=True)
+        # Bind this address last, because `rebind` rebinds the last endpoint.
         listen(self.socket, self._address)
 
     def resume(self, pause_ms: int) -> None:
         """After a long pause, drop all TCP connections, unless the handler drained the port during a long operation."""
-        if min(pause_ms, monotonic_ms() - self._emptied_at) > HUNG_UP_MS:
-            listen_again(self.socket)
+        if min(pause_ms, monotonic_ms() - self._drained_at) > REBIND_AFTER_PAUSE_MS:
+            rebind(self.socket)
 
     def close(self) -> None:
         self.socket.close()
 
 
-class Connections:
+class ConnectionCounter:
     """Tracks the number of connections to a port in `counters`. As a loop endpoint, it yields no handler messages."""
 
     NAME = CLIENT_CONNECTIONS
@@ -234,7 +234,7 @@ class Connections:
         self.socket.rcvhwm = 0
         port.monitor("inproc://connections", zmq.EVENT_ACCEPTED | zmq.EVENT_DISCONNECTED | zmq.EVENT_CLOSED)
         self.socket.connect("inproc://connections")
-        self._open: set[int] = set()
+        self._open_descriptors: set[int] = set()
         self._counters = counters
         counters[self.NAME] = 0
 
@@ -244,13 +244,13 @@ class Connections:
         except zmq.Again:
             return None
         if event == zmq.EVENT_ACCEPTED:
-            self._open.add(descriptor)
+            self._open_descriptors.add(descriptor)
         elif event == zmq.EVENT_CLOSED:
             # The port has closed, and with it all its connections.
-            self._open.clear()
+            self._open_descriptors.clear()
         else:
-            self._open.discard(descriptor)
-        self._counters[self.NAME] = len(self._open)
+            self._open_descriptors.discard(descriptor)
+        self._counters[self.NAME] = len(self._open_descriptors)
         return ()
 
     def send(self, messages: list[Any]) -> list[Any]:
@@ -261,36 +261,36 @@ class Connections:
         self.socket.close()
 
 
-class OwnPort:
+class LoopbackClient:
     """The supervisor's connection to the client port of its own node. It sends requests as a client does.
 
-    Any thread may call `ask`: each request has a socket of its own. All share one context, which starts its threads
+    Any thread may call `request`: each request has a socket of its own. All share one context, which starts its threads
     when the first socket is created. If the process has no file descriptors left at that moment, libzmq aborts it. So
-    `__init__` creates a socket, and `ask` never starts threads.
+    `__init__` creates a socket, and `request` never starts threads.
     """
 
     def __init__(self, client_listen: str) -> None:
         self._address = local_address(client_listen)
-        self._literal = ""
+        self._ip_address = ""
         """The resolved address at which the port last responded. Caching it keeps the node ready while DNS is down."""
         self._context = open_context(io_threads=1)
         self._context.socket(zmq.REQ).close()
 
-    def ask(self, body: bytes, timeout_ms: int, keys: NodeKeys | None = None, *, as_admin: bool = False) -> bytes:
+    def request(self, body: bytes, timeout_ms: int, keys: NodeKeys | None = None, *, as_admin: bool = False) -> bytes:
         """Send one body of requests and return the first reply. Raises Timeout or NoConnection."""
-        literal = self._literal or find(self._address) or self._address
+        ip_address = self._ip_address or resolve(self._address) or self._address
         try:
             with self._context.socket(zmq.DEALER) as socket:
                 socket.linger = 0
-                connect(socket, literal, keys, CLIENT_PORT_LABEL, keys and keys.node_secret)
-                socket.send_multipart([on_behalf(EVERYBODY), b"", body] if as_admin else [body])
+                connect(socket, ip_address, keys, CLIENT_PORT_LABEL, keys and keys.node_secret)
+                socket.send_multipart([pack_caller(SUPERUSER), b"", body] if as_admin else [body])
                 if socket.poll(timeout_ms):
-                    answer: bytes = socket.recv_multipart()[-1]
-                    self._literal = literal
-                    return answer
+                    response: bytes = socket.recv_multipart()[-1]
+                    self._ip_address = ip_address
+                    return response
         except zmq.ZMQError as error:
             raise NoConnection(f"cannot send a request to the client port {self._address}: {error.strerror}") from None
-        self._literal = ""
+        self._ip_address = ""
         raise Timeout(f"the client port {self._address} did not respond within {timeout_ms} ms")
 
     def close(self) -> None:

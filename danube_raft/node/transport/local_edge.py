@@ -21,14 +21,14 @@ from danube_raft.wire import local
 
 LINK_THREADS = 6
 """I/O threads for the links to other nodes. A cluster has at most seven nodes."""
-FIRST_THREAD = 1
+DEFAULT_IO_THREAD = 1
 """Bit mask of the I/O thread for all other sockets."""
 LOCAL_LINGER_MS = 500
 """How long a process waits to send its last message to the supervisor, which may be an error report."""
-END_S = 1.0
+CLOSE_TIMEOUT_S = 1.0
 LOCAL_RECONNECT_MS = 5
 """A process may connect before the other end is bound. ZeroMQ's default of 100 ms would dominate the startup time."""
-_DISK_TROUBLE = (errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.EIO)
+_DISK_ERRNOS = (errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.EIO)
 """Errors in creating an ipc socket file that indicate a disk problem, not a bad address."""
 
 
@@ -42,11 +42,14 @@ def open_context(io_threads: int = 1 + LINK_THREADS) -> zmq.Context[Any]:
     return zmq.Context(io_threads=io_threads)
 
 
-def end_context(context: zmq.Context[Any]) -> None:
-    """Close the remaining sockets and flush their messages. Waits at most `END_S`, in case a thread is hung."""
-    ending = threading.Thread(target=context.destroy, daemon=True)
-    ending.start()
-    ending.join(END_S)
+def close_context(context: zmq.Context[Any]) -> None:
+    """Close the remaining sockets and flush their messages.
+
+    Waits at most `CLOSE_TIMEOUT_S`, in case a thread is hung.
+    """
+    closer = threading.Thread(target=context.destroy, daemon=True)
+    closer.start()
+    closer.join(CLOSE_TIMEOUT_S)
 
 
 def attach(socket: zmq.Socket[bytes], address: str, bind: bool) -> None:
@@ -58,11 +61,11 @@ def attach(socket: zmq.Socket[bytes], address: str, bind: bool) -> None:
             socket.connect(address)
     except zmq.ZMQError as error:
         socket.close()
-        trouble = f"cannot connect the node's processes over {address}: {zmq.strerror(error.errno or 0)}"
-        if error.errno in _DISK_TROUBLE:
-            way_out = "check the disk of the data directory, free space and inodes"
-            raise disk_failed(OSError(error.errno, trouble), f"{trouble}; {way_out}") from None
-        raise Fatal(trouble) from None
+        reason = f"cannot connect the node's processes over {address}: {zmq.strerror(error.errno or 0)}"
+        if error.errno in _DISK_ERRNOS:
+            remedy = "check the disk of the data directory, free space and inodes"
+            raise disk_failed(OSError(error.errno, reason), f"{reason}; {remedy}") from None
+        raise Fatal(reason) from None
 
 
 class LocalEdge:
@@ -80,7 +83,7 @@ class LocalEdge:
         linger_ms: int = LOCAL_LINGER_MS,
     ) -> None:
         self.socket = context.socket(zmq.PAIR)
-        self.socket.affinity = FIRST_THREAD
+        self.socket.affinity = DEFAULT_IO_THREAD
         self.socket.set_hwm(0)
         self.socket.linger = linger_ms
         self.socket.reconnect_ivl = LOCAL_RECONNECT_MS
@@ -115,11 +118,11 @@ class LocalEdge:
 RUN_DIR = "run"
 """Subdirectory of the data directory for the socket files of a running node."""
 
-Address = Callable[[str, str], str]
+EdgeAddress = Callable[[str, str], str]
 """Returns the address of the edge between two processes, given their names."""
 
 
-def ipc_address(directory: str, boot_epoch: int) -> Address:
+def ipc_address(directory: str, boot_epoch: int) -> EdgeAddress:
     """Addresses of socket files in this directory (`socket_dir.py`)."""
     return lambda one, other: f"ipc://{directory}/{one}-{other}.{boot_epoch}"
 
@@ -129,6 +132,6 @@ def etcd_address(directory: str) -> str:
     return f"ipc://{directory}/etcd-clients"
 
 
-def inproc_address(name: str) -> Address:
+def inproc_address(name: str) -> EdgeAddress:
     """Addresses within one context; `name` distinguishes the nodes in it."""
     return lambda one, other: f"inproc://{name}/{one}-{other}"

@@ -1,7 +1,7 @@
 """The event loop that drives a handler: poll, receive, call the handler, send.
 
 In each iteration (a *turn*) the loop receives all pending messages, up to `drain_max_messages` per socket, calls the
-handler's `turn` once, and sends once per edge. The overhead is thus per iteration, not per message, and batches grow
+handler's `tick` once, and sends once per edge. The overhead is thus per iteration, not per message, and batches grow
 with the load. Receiving from a socket stops after `drain_max_ms`, so that progress reports and credits are sent on time
 under load.
 
@@ -11,7 +11,7 @@ waiting in the queue.
 
 The loop also sends Ready, ProgressReport and StatusReport to the supervisor, if there is one. It returns or raises
 
-- when the node is stopping and the handler's `leave` returns true. A stop is signalled by a `Stop` message, or by a
+- when the node is stopping and the handler's `can_exit` returns true. A stop is signalled by a `Stop` message, or by a
   stop descriptor that becomes readable or is closed (a signal, or the supervisor's end of a pipe);
 - when the handler is `done`;
 - when the handler raises an error.
@@ -32,11 +32,11 @@ from danube_raft.node.handler import SUPERVISOR, Handler
 from danube_raft.wire.local import ProgressReport, Ready, StatusReport, Stop
 
 POLL_MAX_MS = 60_000
-PAUSE_MS = 1_000
+PAUSE_THRESHOLD_MS = 1_000
 """If an iteration starts more than this late, the process is considered to have been paused."""
-SETTLE_MS = 10
+BACKLOG_WAIT_MS = 10
 """After a pause, ZeroMQ's threads deliver what has queued up within this time."""
-SETTLE_MAX_MS = 50
+BACKLOG_MAX_MS = 50
 """Maximum time to receive after a pause. A leader's timers must not wait longer: it has heartbeats to send."""
 # CLOCK_BOOTTIME counts the time while the machine is suspended. Not every system has it.
 _CLOCK = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
@@ -73,7 +73,7 @@ class Port(Protocol):
         """This process was paused for `pause_ms`, and the loop has read nothing since."""
 
 
-def drained(endpoint: Endpoint, limit: int = 1_000) -> Iterator[Any]:
+def drain(endpoint: Endpoint, limit: int = 1_000) -> Iterator[Any]:
     """Yield the pending messages from at most `limit` frames."""
     for _ in range(limit):
         messages = endpoint.receive()
@@ -101,8 +101,8 @@ class Loop:
         stop_fds: Iterable[int] = (),
         clock: Callable[[], int] = monotonic_ms,
     ) -> None:
-        supervised = SUPERVISOR in endpoints
-        self._ready: Ready | None = Ready(handler.name, os.getpid()) if supervised else None
+        is_supervised = SUPERVISOR in endpoints
+        self._ready_message: Ready | None = Ready(handler.name, os.getpid()) if is_supervised else None
         self._handler = handler
         self._endpoints = endpoints
         self._stop_fds = tuple(stop_fds)
@@ -110,19 +110,19 @@ class Loop:
         self._drain_limit = config.drain_max_messages
         self._drain_ms = config.drain_max_ms
         self._progress_ms = config.progress_ms
-        self._progress_at = 0 if supervised else NEVER
+        self._progress_at = 0 if is_supervised else NEVER
         self._stopping = False
-        self._left = False
-        self._troubled = False
-        self._edge_of: dict[int, str] = {}
+        self._can_exit = False
+        self._has_send_failures = False
+        self._edge_by_descriptor: dict[int, str] = {}
         self._sockets = {edge: [(endpoint.socket, zmq.POLLIN)] for edge, endpoint in endpoints.items()}
         """The `zmq_poll` argument for each edge."""
         self._descriptors: dict[str, int] = {}
-        self._patient = ""
+        self._muted_edge = ""
         """The edge that does not wake this process now."""
-        self._used = set(self._sockets)
+        self._dirty_edges = set(self._sockets)
         """Edges whose sockets may have been used since they were last seen empty."""
-        self.turns = 0
+        self.iterations = 0
 
     def run(self) -> None:
         """Run until stopped. Errors of the handler and of `OpenPort` propagate. The caller closes the endpoints."""
@@ -130,7 +130,7 @@ class Loop:
             for edge, ((socket, _),) in self._sockets.items():
                 descriptor = int(socket.getsockopt(zmq.FD))
                 poller.register(descriptor, select.EPOLLIN)
-                self._edge_of[descriptor] = edge
+                self._edge_by_descriptor[descriptor] = edge
                 self._descriptors[edge] = descriptor
             for descriptor in self._stop_fds:
                 poller.register(descriptor, select.EPOLLIN)
@@ -139,75 +139,75 @@ class Loop:
     def _run(self, poller: select.epoll) -> None:
         now = self._clock()
         self._handler.start(now)
-        self._finish_turn(now)
-        while not self._left and not self._handler.done:
-            wake_at, began = min(self._handler.next_timer(), self._progress_at), self._clock()
-            if began - now > PAUSE_MS:
+        self._finish_iteration(now)
+        while not self._can_exit and not self._handler.done:
+            wake_at, poll_started_at = min(self._handler.next_timer(), self._progress_at), self._clock()
+            if poll_started_at - now > PAUSE_THRESHOLD_MS:
                 # The handler ran a long operation, during which it may have used sockets.
-                self._used.update(self._sockets)
-                self._resume(began - now)
-            timeout = 0 if self._troubled else min(max(wake_at - began, 0), POLL_MAX_MS)
-            ready = self._wait(poller, timeout)
-            last, now = now, self._clock()
-            paused = now - last > timeout + PAUSE_MS
-            self._resume(now - began - timeout)
-            if self._drain(ready, now) or paused:
+                self._dirty_edges.update(self._sockets)
+                self._resume(poll_started_at - now)
+            timeout_ms = 0 if self._has_send_failures else min(max(wake_at - poll_started_at, 0), POLL_MAX_MS)
+            ready_edges = self._wait(poller, timeout_ms)
+            previous, now = now, self._clock()
+            was_paused = now - previous > timeout_ms + PAUSE_THRESHOLD_MS
+            self._resume(now - poll_started_at - timeout_ms)
+            if self._drain(ready_edges, now) or was_paused:
                 # Some messages may have been sent after `now`. A timestamp older than the message itself would make a
                 # TTL expire too early.
-                last, now = now, self._clock()
-                if paused or now - last > PAUSE_MS:
-                    self._settle(poller)
+                previous, now = now, self._clock()
+                if was_paused or now - previous > PAUSE_THRESHOLD_MS:
+                    self._drain_backlog(poller)
                     now = self._clock()
-            self._finish_turn(now)
+            self._finish_iteration(now)
 
     def _resume(self, pause_ms: int) -> None:
-        if pause_ms > PAUSE_MS:
+        if pause_ms > PAUSE_THRESHOLD_MS:
             self._handler.resume(pause_ms, self._clock())
             for endpoint in self._endpoints.values():
                 if isinstance(endpoint, Port):
                     endpoint.resume(pause_ms)
 
-    def _wait(self, poller: select.epoll, timeout: int) -> list[str]:
+    def _wait(self, poller: select.epoll, timeout_ms: int) -> list[str]:
         """Wait until messages arrive, and return the edges that have some.
 
         A ZeroMQ descriptor is edge-triggered, and any use of the socket may consume the notification. This therefore
         first checks the sockets used since the last call. Waiting with `zmq_poll` instead would cost two system calls
         per socket.
         """
-        patient = self._handler.patient
-        if patient != self._patient:
-            self._listen(poller, patient)
-        self._used.discard(patient)
-        ready = [edge for edge in self._used if zmq.zmq_poll(self._sockets[edge], 0)]
-        self._used.clear()
-        for descriptor, _ in poller.poll(0 if ready else timeout / 1000):
-            edge = self._edge_of.get(descriptor)
+        muted_edge = self._handler.muted_edge
+        if muted_edge != self._muted_edge:
+            self._mute(poller, muted_edge)
+        self._dirty_edges.discard(muted_edge)
+        ready_edges = [edge for edge in self._dirty_edges if zmq.zmq_poll(self._sockets[edge], 0)]
+        self._dirty_edges.clear()
+        for descriptor, _ in poller.poll(0 if ready_edges else timeout_ms / 1000):
+            edge = self._edge_by_descriptor.get(descriptor)
             if edge is None:
                 self._stopping = True
                 # It stays readable.
                 poller.unregister(descriptor)
-            elif edge not in ready:
-                ready.append(edge)
-        if patient and zmq.zmq_poll(self._sockets[patient], 0):
-            ready.append(patient)
-        return [edge for edge in self._sockets if edge in ready] if len(ready) > 1 else ready
+            elif edge not in ready_edges:
+                ready_edges.append(edge)
+        if muted_edge and zmq.zmq_poll(self._sockets[muted_edge], 0):
+            ready_edges.append(muted_edge)
+        return [edge for edge in self._sockets if edge in ready_edges] if len(ready_edges) > 1 else ready_edges
 
-    def _listen(self, poller: select.epoll, patient: str) -> None:
+    def _mute(self, poller: select.epoll, muted_edge: str) -> None:
         """Let all edges but this one wake the process."""
-        if self._patient:
-            poller.modify(self._descriptors[self._patient], select.EPOLLIN)
-            self._used.add(self._patient)
-        if patient:
-            poller.modify(self._descriptors[patient], 0)
-        self._patient = patient
+        if self._muted_edge:
+            poller.modify(self._descriptors[self._muted_edge], select.EPOLLIN)
+            self._dirty_edges.add(self._muted_edge)
+        if muted_edge:
+            poller.modify(self._descriptors[muted_edge], 0)
+        self._muted_edge = muted_edge
 
-    def _settle(self, poller: select.epoll) -> None:
-        """After a pause, receive until no more messages arrive or `SETTLE_MAX_MS` has elapsed."""
-        until = self._clock() + SETTLE_MAX_MS
-        while not self._stopping and (ready := self._wait(poller, SETTLE_MS)):
+    def _drain_backlog(self, poller: select.epoll) -> None:
+        """After a pause, receive until no more messages arrive or `BACKLOG_MAX_MS` has elapsed."""
+        deadline = self._clock() + BACKLOG_MAX_MS
+        while not self._stopping and (ready_edges := self._wait(poller, BACKLOG_WAIT_MS)):
             now = self._clock()
-            self._drain(ready, now)
-            if now >= until:
+            self._drain(ready_edges, now)
+            if now >= deadline:
                 return
 
     def _drain(self, edges: list[str], now: int) -> bool:
@@ -215,49 +215,49 @@ class Loop:
 
         Each edge has one frame that had arrived by `now`. Returns whether any further frames were received.
         """
-        more = False
+        received_more = False
         for edge in edges:
             endpoint = self._endpoints[edge]
-            receive = self._from_supervisor if edge == SUPERVISOR else self._handler.receive
-            for taken in range(self._drain_limit):
+            receive = self._receive_from_supervisor if edge == SUPERVISOR else self._handler.receive
+            for frame_count in range(self._drain_limit):
                 # Receiving from an empty socket raises an exception, which costs three times as much as this check. So
                 # check after the first frame, in case it was the only one. Under load many frames are pending, and
                 # further checks would be wasted.
-                if taken == 1 and not zmq.zmq_poll(self._sockets[edge], 0):
+                if frame_count == 1 and not zmq.zmq_poll(self._sockets[edge], 0):
                     break
-                if taken and self._clock() - now > self._drain_ms:
-                    self._used.add(edge)
+                if frame_count and self._clock() - now > self._drain_ms:
+                    self._dirty_edges.add(edge)
                     break
                 messages = endpoint.receive()
                 if messages is None:
                     break
-                more = more or taken > 0
+                received_more = received_more or frame_count > 0
                 for message in messages:
                     receive(edge, message, now)
             else:
-                self._used.add(edge)
-        return more
+                self._dirty_edges.add(edge)
+        return received_more
 
-    def _from_supervisor(self, edge: str, message: Any, now: int) -> None:
+    def _receive_from_supervisor(self, edge: str, message: Any, now: int) -> None:
         if isinstance(message, Stop):
             self._stopping = True
         else:
             self._handler.receive(edge, message, now)
 
-    def _finish_turn(self, now: int) -> None:
-        self._handler.turn(now)
-        self._left = self._stopping and self._handler.leave(now)
-        self.turns += 1
-        if self._ready is not None and self._handler.ready:
-            self._handler.outbox.append((SUPERVISOR, self._ready))
-            self._ready = None
+    def _finish_iteration(self, now: int) -> None:
+        self._handler.tick(now)
+        self._can_exit = self._stopping and self._handler.can_exit(now)
+        self.iterations += 1
+        if self._ready_message is not None and self._handler.ready:
+            self._handler.outbox.append((SUPERVISOR, self._ready_message))
+            self._ready_message = None
             # The supervisor needs the current feature level to decide whether the etcd port must listen too.
             self._progress_at = now
         if now >= self._progress_at:
             self._progress_at = now + self._progress_ms
-            self._handler.outbox.append((SUPERVISOR, ProgressReport(self.turns)))
+            self._handler.outbox.append((SUPERVISOR, ProgressReport(self.iterations)))
             self._handler.outbox.append((SUPERVISOR, StatusReport(self._handler.report(now))))
-        self._troubled = False
+        self._has_send_failures = False
         if self._handler.outbox:
             self._flush(now)
 
@@ -268,8 +268,8 @@ class Loop:
             by_edge.setdefault(edge, []).append(message)
         handler.outbox.clear()
         for edge, messages in by_edge.items():
-            self._used.add(edge)
-            for trouble in self._endpoints[edge].send(messages):
-                handler.receive(edge, trouble, now)
+            self._dirty_edges.add(edge)
+            for send_failure in self._endpoints[edge].send(messages):
+                handler.receive(edge, send_failure, now)
                 # The handler reacts to the failure in the next iteration, which starts immediately.
-                self._troubled = True
+                self._has_send_failures = True

@@ -3,12 +3,12 @@
 It sends requests like any client, but only to this node, and never retries, because etcd clients have their own retry
 logic. The requests of one event-loop iteration are sent in one frame, which on an overloaded host may wait for more
 (`batch_window.py`). Each request gets exactly one response: the node's, or Uncertain if the connection is lost or the
-node does not respond. A watch gets all of its frames, and `LOST` after a lost connection so that it can restart.
+node does not respond. A watch gets all of its frames, and `LOST_REPLY` after a lost connection so that it can restart.
 
 While the node is down or not reading, requests are queued here and not in ZeroMQ. This gives the queue a limit, beyond
 which requests fail with Overloaded, and ensures that a request that timed out in the queue is never sent.
 
-`user` is a frame that names the user on whose behalf a request is sent (`on_behalf` in `node/handler.py`). With a
+`user` is a frame that names the user on whose behalf a request is sent (`pack_caller` in `node/handler.py`). With a
 cluster key, the kv-server trusts that frame because the connection is authenticated with the node's own key.
 """
 
@@ -28,8 +28,8 @@ from zmq.utils.monitor import recv_monitor_message
 
 from danube_raft.config import Config
 from danube_raft.errors import Overloaded, Uncertain
-from danube_raft.node.system.host import processor_times
-from danube_raft.node.transport.authenticator import prove
+from danube_raft.node.system.host import cpu_times
+from danube_raft.node.transport.authenticator import set_credentials
 from danube_raft.node.transport.batch_window import BatchWindow
 from danube_raft.node.transport.local_edge import open_context
 from danube_raft.wire import codec
@@ -40,45 +40,45 @@ from danube_raft.wire.operations import POLLS
 
 Reply = tuple[Any, ...]
 """A response in the node's wire format; see `wire/client.py`."""
-Done = Callable[[Reply], None]
+ReplyCallback = Callable[[Reply], None]
 
 _MORE, _NOBLOCK = int(zmq.SNDMORE), int(zmq.NOBLOCK)
 _HEAD_BYTES: Final = 2
 """A watch's reply has fewer than 16 fields and a version below 128, so each takes one byte."""
 _ID_BYTES: Final = {**dict.fromkeys(range(0x80), 1), 0xCC: 2, 0xCD: 3, 0xCE: 5, 0xCF: 9}
 """The size of an unsigned integer in MessagePack, by its first byte."""
-WAITING_MAX = 100_000
+PENDING_MAX = 100_000
 """Requests without a response, whether they were sent or not."""
-QUEUE_BYTES = 128 << 20
+QUEUE_MAX_BYTES = 128 << 20
 """Requests that were not sent yet."""
-REQUEST_COST = 200
-"""The overhead that each request counts against `QUEUE_BYTES` in addition to its packed size."""
-SOCKET_FRAMES = 32
+REQUEST_OVERHEAD_BYTES = 200
+"""The overhead that each request counts against `QUEUE_MAX_BYTES` in addition to its packed size."""
+SOCKET_QUEUE_FRAMES = 32
 """Frames that ZeroMQ holds for a node that is connected but does not read."""
-SWEEP_S = 1.0
+SWEEP_INTERVAL_S = 1.0
 """How often to check for requests whose response is overdue."""
 KEEP_ALIVE_S = WATCH_SILENCE_MS / 3_000
 """How often keep-alives for the watches are sent to the node."""
-LATE_MS = 1_000
+REPLY_GRACE_MS = 1_000
 """The node responds by the deadline. A response that is this much later is considered lost."""
 RECONNECT_MS = 20
-LOST: Final = (VERSION, 0, Uncertain.code, 0, 0, 0, 0, "the connection to this node was lost", None)
+LOST_REPLY: Final = (VERSION, 0, Uncertain.code, 0, 0, 0, 0, "the connection to this node was lost", None)
 """The response to every request that was in flight when the connection was lost."""
-FULL: Final = (VERSION, 0, Overloaded.code, 0, 0, 0, 0, "too many requests are waiting for this node", None)
+OVERLOADED_REPLY: Final = (VERSION, 0, Overloaded.code, 0, 0, 0, 0, "too many requests are waiting for this node", None)
 
 
 log = logging.getLogger("danube_raft.etcd")
 
 
-def _pass_on(done: Done, reply: Reply) -> None:
+def _deliver(callback: ReplyCallback, reply: Reply) -> None:
     """Invoke a response callback. A failure for one client must not prevent the responses to others."""
     try:
-        done(reply)
+        callback(reply)
     except Exception:
         log.exception("failed to deliver a response to an etcd client")
 
 
-def _frames(requests: list[bytes]) -> Iterator[list[bytes]]:
+def _split_into_frames(requests: list[bytes]) -> Iterator[list[bytes]]:
     """Split packed requests into frames that every node accepts."""
     frame: list[bytes] = []
     size = 0
@@ -92,7 +92,7 @@ def _frames(requests: list[bytes]) -> Iterator[list[bytes]]:
         yield frame
 
 
-def _replies(body: bytes, watches: Container[int]) -> Iterator[Reply]:
+def _decode_replies(body: bytes, watches: Container[int]) -> Iterator[Reply]:
     """Yield the replies in a message of the node, and decode a frame only once for all `watches` that get it.
 
     Those replies are adjacent and differ only in the request ID:
@@ -112,231 +112,233 @@ def _replies(body: bytes, watches: Container[int]) -> Iterator[Reply]:
         yield reply
         if end == total or reply[R_REQUEST_ID] not in watches:
             continue
-        id_at = start + _HEAD_BYTES
-        head, tail = body[start:id_at], body[id_at + _ID_BYTES[body[id_at]] : end]
-        before, after = reply[:R_REQUEST_ID], reply[R_STATUS:]
+        id_offset = start + _HEAD_BYTES
+        head, tail = body[start:id_offset], body[id_offset + _ID_BYTES[body[id_offset]] : end]
+        head_fields, tail_fields = reply[:R_REQUEST_ID], reply[R_STATUS:]
         while body.startswith(head, end):
-            id_at = end + _HEAD_BYTES
-            tail_at = id_at + _ID_BYTES[body[id_at]]
-            if not body.startswith(tail, tail_at):
+            id_offset = end + _HEAD_BYTES
+            tail_offset = id_offset + _ID_BYTES[body[id_offset]]
+            if not body.startswith(tail, tail_offset):
                 break
-            end = tail_at + len(tail)
-            number = body[id_at] if tail_at == id_at + 1 else int.from_bytes(body[id_at + 1 : tail_at])
-            yield (*before, number, *after)
+            end = tail_offset + len(tail)
+            request_id = (
+                body[id_offset] if tail_offset == id_offset + 1 else int.from_bytes(body[id_offset + 1 : tail_offset])
+            )
+            yield (*head_fields, request_id, *tail_fields)
         unpacker.read_bytes(end - unpacker.tell())
 
 
 class NodeLink:
     """Sends requests and delivers the responses to callbacks."""
 
-    def __init__(self, config: Config, address: str, keys: NodeKeys | None, first: NodeLink | None = None) -> None:
+    def __init__(self, config: Config, address: str, keys: NodeKeys | None, primary: NodeLink | None = None) -> None:
         self.cluster_id = self.node_id = self.term = self.revision = 0
         """Taken from the newest response. Only the first connection keeps these values, on behalf of all."""
         self.config, self._address, self._keys = config, address, keys
-        self._first = first or self
-        self._next: NodeLink | None = None
+        self._primary = primary or self
+        self._overflow: NodeLink | None = None
         """An overflow connection for the watches that exceed this connection's limit."""
         self._loop = asyncio.get_running_loop()
         self._context = open_context(io_threads=1)
         self._socket = self._context.socket(zmq.DEALER)
         self._socket.linger = 0
-        self._socket.rcvhwm, self._socket.sndhwm = 0, SOCKET_FRAMES
+        self._socket.rcvhwm, self._socket.sndhwm = 0, SOCKET_QUEUE_FRAMES
         # Without a connection, a send fails. What ZeroMQ holds is dropped with the connection.
         self._socket.immediate = True
         self._socket.reconnect_ivl = RECONNECT_MS
         self._monitor = self._socket.get_monitor_socket(zmq.EVENT_DISCONNECTED)
         if keys is not None:
-            prove(self._socket, keys.cluster[0], CLIENT_PORT_LABEL, keys.node_secret)
+            set_credentials(self._socket, keys.cluster[0], CLIENT_PORT_LABEL, keys.node_secret)
         self._socket.connect(address)
-        self._numbers = itertools.count(1)
-        self._waiting: dict[int, tuple[Done, float, bytes]] = {}
+        self._request_ids = itertools.count(1)
+        self._pending: dict[int, tuple[ReplyCallback, float, bytes]] = {}
         """By id: the callback for the response, when the response counts as lost, and the user."""
-        self._watches: dict[int, tuple[Done, bytes]] = {}
+        self._watches: dict[int, tuple[ReplyCallback, bytes]] = {}
         """By ID: the callback for the watch's frames, and the user."""
         self._keep_alive_at = 0.0
-        self._requests: defaultdict[bytes, dict[int, bytes]] = defaultdict(dict)
+        self._queues: defaultdict[bytes, dict[int, bytes]] = defaultdict(dict)
         """By user and id: the packed requests of the next batch."""
         self._queued_bytes = 0
         self._is_blocked = False
         """Whether the socket has not taken all of the last batch."""
-        self._held = 0
+        self._batch_size = 0
         """The number of requests in the next batch that expect a response."""
-        self._polls = 0
+        self._poll_count = 0
         """The number of pending polls. Batches do not wait for their clients."""
-        self._window = BatchWindow(config.etcd_batch_max_ms / 1_000, processor_times)
-        self._sending: asyncio.Handle | None = None
+        self._window = BatchWindow(config.etcd_batch_max_ms / 1_000, cpu_times)
+        self._send_handle: asyncio.Handle | None = None
         """Sends the next batch."""
-        self._is_due = False
+        self._is_send_scheduled = False
         """Whether the next batch is sent in this event-loop iteration."""
-        self._readable = [(self._socket, zmq.POLLIN)]
+        self._poll_items = [(self._socket, zmq.POLLIN)]
         self._pack = codec.packer()
         self._loop.add_reader(int(self._socket.getsockopt(zmq.FD)), self._receive)
-        self._loop.add_reader(int(self._monitor.getsockopt(zmq.FD)), self._look_at_connection)
-        self._sweeping = self._loop.call_later(SWEEP_S, self._sweep)
+        self._loop.add_reader(int(self._monitor.getsockopt(zmq.FD)), self._handle_disconnects)
+        self._sweep_handle = self._loop.call_later(SWEEP_INTERVAL_S, self._sweep)
         # A ZeroMQ descriptor signals nothing until its socket has been found empty.
-        self._look_at_connection()
+        self._handle_disconnects()
 
     # ---------------------------------------------------------------- requests
 
-    def ask(
+    def request(
         self,
         user: bytes,
         op: str,
         arguments: tuple[Any, ...],
-        done: Done,
+        callback: ReplyCallback,
         consistency: str | None = None,
         timeout_ms: int = 5_000,
     ) -> int:
-        """Send a request on behalf of `user` and return its ID. `done` is called with the response."""
-        number = next(self._numbers)
+        """Send a request on behalf of `user` and return its ID. `callback` is called with the response."""
+        request_id = next(self._request_ids)
         # The process's own few requests have no user. They bypass the limit, or overload would look like leader loss.
-        if user and (len(self._waiting) >= WAITING_MAX or self._queued_bytes >= QUEUE_BYTES):
-            self._loop.call_soon(_pass_on, done, FULL)
-            return number
+        if user and (len(self._pending) >= PENDING_MAX or self._queued_bytes >= QUEUE_MAX_BYTES):
+            self._loop.call_soon(_deliver, callback, OVERLOADED_REPLY)
+            return request_id
         if op in POLLS:
-            done = self._counted_as_poll(done)
-        packed = self._pack((VERSION, op, number, timeout_ms, consistency, None, None, None, None, *arguments))
-        self._waiting[number] = done, monotonic() + (min(timeout_ms, REQUEST_MS) + LATE_MS) / 1_000, user
-        self._requests[user][number] = packed
-        self._queued_bytes += len(packed) + REQUEST_COST
-        self._held += 1
-        if not self._is_due:
-            if self._held >= self._window.enough:
+            callback = self._count_as_poll(callback)
+        packed = self._pack((VERSION, op, request_id, timeout_ms, consistency, None, None, None, None, *arguments))
+        self._pending[request_id] = callback, monotonic() + (min(timeout_ms, REQUEST_MS) + REPLY_GRACE_MS) / 1_000, user
+        self._queues[user][request_id] = packed
+        self._queued_bytes += len(packed) + REQUEST_OVERHEAD_BYTES
+        self._batch_size += 1
+        if not self._is_send_scheduled:
+            if self._batch_size >= self._window.target_size:
                 self._send_soon()
-            elif self._sending is None:
-                self._sending = self._loop.call_later(self._window.closes_at - monotonic(), self._send_batch)
-        return number
+            elif self._send_handle is None:
+                self._send_handle = self._loop.call_later(self._window.closes_at - monotonic(), self._send_batch)
+        return request_id
 
-    def _counted_as_poll(self, done: Done) -> Done:
-        def answered(reply: Reply) -> None:
-            self._polls -= 1
-            done(reply)
+    def _count_as_poll(self, callback: ReplyCallback) -> ReplyCallback:
+        def on_reply(reply: Reply) -> None:
+            self._poll_count -= 1
+            callback(reply)
 
-        self._polls += 1
-        return answered
+        self._poll_count += 1
+        return on_reply
 
-    def abandon(self, number: int) -> None:
-        """Stop waiting for the response to a request. Its callback receives `LOST`."""
-        waiting = self._waiting.pop(number, None)
-        if waiting is not None:
-            done, _, user = waiting
-            self._dequeue(user, number)
-            _pass_on(done, LOST)
+    def abandon(self, request_id: int) -> None:
+        """Stop waiting for the response to a request. Its callback receives `LOST_REPLY`."""
+        pending = self._pending.pop(request_id, None)
+        if pending is not None:
+            callback, _, user = pending
+            self._dequeue(user, request_id)
+            _deliver(callback, LOST_REPLY)
 
-    def _dequeue(self, user: bytes, number: int) -> None:
+    def _dequeue(self, user: bytes, request_id: int) -> None:
         """Remove a request from the queue, if it is still there."""
-        queue = self._requests.get(user)
-        if queue is not None and number in queue:
-            self._queued_bytes -= len(queue.pop(number)) + REQUEST_COST
+        queue = self._queues.get(user)
+        if queue is not None and request_id in queue:
+            self._queued_bytes -= len(queue.pop(request_id)) + REQUEST_OVERHEAD_BYTES
             if not queue:
-                del self._requests[user]
+                del self._queues[user]
 
     @property
     def watches(self) -> int:
         """The number of watches, including those on overflow connections."""
-        return len(self._watches) + (0 if self._next is None else self._next.watches)
+        return len(self._watches) + (0 if self._overflow is None else self._overflow.watches)
 
-    def with_room(self) -> NodeLink:
+    def link_for_watch(self) -> NodeLink:
         """Return a connection with capacity for another watch. The node limits the watches per connection."""
         link = self
         while len(link._watches) >= self.config.watches_per_connection_max:
-            if link._next is None:
-                link._next = NodeLink(self.config, self._address, self._keys, self)
-            link = link._next
+            if link._overflow is None:
+                link._overflow = NodeLink(self.config, self._address, self._keys, self)
+            link = link._overflow
         return link
 
-    def watch(self, user: bytes, op: str, arguments: tuple[Any, ...], frame: Done) -> int:
-        """Start a watch and return its ID. `frame` is called with each of its responses until `forget` is called."""
-        number = next(self._numbers)
-        self._watches[number] = frame, user
-        if self._queued_bytes >= QUEUE_BYTES:
-            self._loop.call_later(SWEEP_S, self._lose_watch, number)
+    def watch(self, user: bytes, op: str, arguments: tuple[Any, ...], callback: ReplyCallback) -> int:
+        """Start a watch and return its ID. `callback` is called with each of its responses until `remove_watch` is called."""
+        request_id = next(self._request_ids)
+        self._watches[request_id] = callback, user
+        if self._queued_bytes >= QUEUE_MAX_BYTES:
+            self._loop.call_later(SWEEP_INTERVAL_S, self._fail_watch, request_id)
         else:
-            self._post(user, op, number, arguments)
-        return number
+            self._enqueue_urgent(user, op, request_id, arguments)
+        return request_id
 
-    def _lose_watch(self, number: int) -> None:
-        if number in self._watches:
-            _pass_on(self._watches.pop(number)[0], LOST)
+    def _fail_watch(self, request_id: int) -> None:
+        if request_id in self._watches:
+            _deliver(self._watches.pop(request_id)[0], LOST_REPLY)
 
-    def tell(self, user: bytes, op: str, *arguments: Any) -> None:
+    def send_one_way(self, user: bytes, op: str, *arguments: Any) -> None:
         """Send a request and ignore its response."""
-        self._post(user, op, next(self._numbers), arguments)
+        self._enqueue_urgent(user, op, next(self._request_ids), arguments)
 
-    def forget(self, number: int) -> None:
+    def remove_watch(self, request_id: int) -> None:
         """Ignore all further frames of a watch."""
-        self._watches.pop(number, None)
+        self._watches.pop(request_id, None)
 
-    def _post(self, user: bytes, op: str, number: int, arguments: tuple[Any, ...]) -> None:
+    def _enqueue_urgent(self, user: bytes, op: str, request_id: int, arguments: tuple[Any, ...]) -> None:
         """Send a watch request without waiting for the batch window, because the watch may need its credit."""
-        packed = self._pack((VERSION, op, number, None, None, None, None, None, None, *arguments))
-        self._requests[user][number] = packed
-        self._queued_bytes += len(packed) + REQUEST_COST
-        if not self._is_due:
+        packed = self._pack((VERSION, op, request_id, None, None, None, None, None, None, *arguments))
+        self._queues[user][request_id] = packed
+        self._queued_bytes += len(packed) + REQUEST_OVERHEAD_BYTES
+        if not self._is_send_scheduled:
             self._send_soon()
 
     def _send_soon(self) -> None:
-        if self._sending is not None:
-            self._sending.cancel()
-        self._sending, self._is_due = self._loop.call_soon(self._send_batch), True
+        if self._send_handle is not None:
+            self._send_handle.cancel()
+        self._send_handle, self._is_send_scheduled = self._loop.call_soon(self._send_batch), True
 
     # ---------------------------------------------------------------- the socket
 
     def _send_batch(self) -> None:
         if self._socket.closed:
             return
-        self._window.count(len(self._waiting) - self._polls)
-        if self._held or not self._is_blocked:
+        self._window.record_in_flight(len(self._pending) - self._poll_count)
+        if self._batch_size or not self._is_blocked:
             # The rest of a blocked batch is not a new batch.
-            self._window.sent(self._held, monotonic())
-        self._held, self._sending, self._is_due = 0, None, False
-        if not self._is_blocked or self._events() & zmq.POLLOUT:
-            self._is_blocked = not all(map(self._send, list(self._requests)))
+            self._window.record_batch(self._batch_size, monotonic())
+        self._batch_size, self._send_handle, self._is_send_scheduled = 0, None, False
+        if not self._is_blocked or self._socket_events() & zmq.POLLOUT:
+            self._is_blocked = not all(map(self._send, list(self._queues)))
         # The descriptor is edge-triggered, and sending may have consumed the notification.
         self._receive()
 
     def _receive(self) -> None:
-        self._window.count(len(self._waiting) - self._polls)
-        while zmq.zmq_poll(self._readable, 0):
+        self._window.record_in_flight(len(self._pending) - self._poll_count)
+        while zmq.zmq_poll(self._poll_items, 0):
             frame = self._socket.recv(zmq.NOBLOCK, copy=False)
             # The parts of a message arrive together, and each poll costs three system calls.
             while frame.more:
                 frame = self._socket.recv(zmq.NOBLOCK, copy=False)
-            self._take(frame.bytes)
-        if self._is_blocked and not self._is_due and self._events():
+            self._dispatch_replies(frame.bytes)
+        if self._is_blocked and not self._is_send_scheduled and self._socket_events():
             # The socket is writable again, or this query consumed a message notification. The next batch handles both.
             self._send_soon()
 
-    def _events(self) -> int:
+    def _socket_events(self) -> int:
         return int(self._socket.getsockopt(zmq.EVENTS))
 
     def _send(self, user: bytes) -> bool:
         """Send the requests of a user. Returns whether the socket took all of them; the rest stays in the queue."""
         if self._is_blocked:
             self._shorten_timeouts(user)
-        queue = self._requests.pop(user, {})
-        requests, sent = list(queue.values()), 0
-        for frame in _frames(requests):
+        queue = self._queues.pop(user, {})
+        requests, sent_count = list(queue.values()), 0
+        for frame in _split_into_frames(requests):
             body = b"".join(frame)
             if not self._send_frame(user, body):
-                self._requests[user] = dict(itertools.islice(queue.items(), sent, None))
+                self._queues[user] = dict(itertools.islice(queue.items(), sent_count, None))
                 return False
-            sent += len(frame)
-            self._queued_bytes -= len(body) + len(frame) * REQUEST_COST
+            sent_count += len(frame)
+            self._queued_bytes -= len(body) + len(frame) * REQUEST_OVERHEAD_BYTES
         return True
 
     def _shorten_timeouts(self, user: bytes) -> None:
         """Deduct queueing time from each timeout, because the node counts from arrival. Drop expired requests."""
-        queue, now = self._requests[user], monotonic()
-        for number in queue.keys() & self._waiting.keys():
-            left_ms = int((self._waiting[number][1] - now) * 1_000) - LATE_MS
-            if left_ms <= 0:
-                self._dequeue(user, number)
+        queue, now = self._queues[user], monotonic()
+        for request_id in queue.keys() & self._pending.keys():
+            remaining_ms = int((self._pending[request_id][1] - now) * 1_000) - REPLY_GRACE_MS
+            if remaining_ms <= 0:
+                self._dequeue(user, request_id)
                 continue
-            (request,) = codec.unpack_stream(queue[number])
-            packed = self._pack((*request[:TIMEOUT_MS], left_ms, *request[TIMEOUT_MS + 1 :]))
-            self._queued_bytes += len(packed) - len(queue[number])
-            queue[number] = packed
+            (request,) = codec.unpack_stream(queue[request_id])
+            packed = self._pack((*request[:TIMEOUT_MS], remaining_ms, *request[TIMEOUT_MS + 1 :]))
+            self._queued_bytes += len(packed) - len(queue[request_id])
+            queue[request_id] = packed
 
     def _send_frame(self, user: bytes, body: bytes) -> bool:
         """Return whether the socket accepted the frame. Only the first part of a message can block."""
@@ -351,45 +353,45 @@ class NodeLink:
             return False
         return True
 
-    def _take(self, body: bytes) -> None:
-        first = self._first
-        for reply in _replies(body, self._watches):
-            _, number, _, first.cluster_id, first.node_id, first.term, revision = reply[:R_RESULT]
-            if revision > first.revision:  # noqa: PLR1730 -- without a call
-                first.revision = revision
-            waiting = self._waiting.pop(number, None) or self._watches.get(number)
-            if waiting is not None:
-                _pass_on(waiting[0], reply)
+    def _dispatch_replies(self, body: bytes) -> None:
+        primary = self._primary
+        for reply in _decode_replies(body, self._watches):
+            _, request_id, _, primary.cluster_id, primary.node_id, primary.term, revision = reply[:R_RESULT]
+            if revision > primary.revision:  # noqa: PLR1730 -- without a call
+                primary.revision = revision
+            pending = self._pending.pop(request_id, None) or self._watches.get(request_id)
+            if pending is not None:
+                _deliver(pending[0], reply)
 
     # ---------------------------------------------------------------- an unresponsive node
 
-    def _look_at_connection(self) -> None:
+    def _handle_disconnects(self) -> None:
         while self._monitor.poll(0):
             recv_monitor_message(self._monitor, zmq.NOBLOCK)
-            waiting, self._waiting = self._waiting, {}
+            pending, self._pending = self._pending, {}
             watches, self._watches = self._watches, {}
-            self._requests.clear()
+            self._queues.clear()
             self._queued_bytes = 0
-            for done, _, _ in waiting.values():
-                _pass_on(done, LOST)
-            for frame, _ in watches.values():
-                _pass_on(frame, LOST)
+            for callback, _, _ in pending.values():
+                _deliver(callback, LOST_REPLY)
+            for on_frame, _ in watches.values():
+                _deliver(on_frame, LOST_REPLY)
 
     def _sweep(self) -> None:
         now = monotonic()
-        for number in [number for number, (_, until, _) in self._waiting.items() if until < now]:
-            self.abandon(number)
-        if now >= self._keep_alive_at and self._queued_bytes < QUEUE_BYTES:
+        for request_id in [request_id for request_id, (_, deadline, _) in self._pending.items() if deadline < now]:
+            self.abandon(request_id)
+        if now >= self._keep_alive_at and self._queued_bytes < QUEUE_MAX_BYTES:
             self._keep_alive_at = now + KEEP_ALIVE_S
-            for number, (_, user) in self._watches.items():
-                self.tell(user, "watch_credit", number, 0)
-        self._sweeping = self._loop.call_later(SWEEP_S, self._sweep)
+            for request_id, (_, user) in self._watches.items():
+                self.send_one_way(user, "watch_credit", request_id, 0)
+        self._sweep_handle = self._loop.call_later(SWEEP_INTERVAL_S, self._sweep)
 
     def close(self) -> None:
         """Close the connection, and those that were opened for more watches."""
-        if self._next is not None:
-            self._next.close()
-        self._sweeping.cancel()
+        if self._overflow is not None:
+            self._overflow.close()
+        self._sweep_handle.cancel()
         self._loop.remove_reader(int(self._socket.getsockopt(zmq.FD)))
         self._loop.remove_reader(int(self._monitor.getsockopt(zmq.FD)))
         self._socket.disable_monitor()

@@ -14,25 +14,25 @@ from typing import Any
 import zmq
 
 from danube_raft.config import Config
-from danube_raft.net import is_literal, search
-from danube_raft.node.handler import FromPeer, NoNode, Question
-from danube_raft.node.transport.authenticator import prove
+from danube_raft.net import is_ip_address, resolve_in_background
+from danube_raft.node.handler import FromPeer, NotRaftPort, PeerProbe
+from danube_raft.node.transport.authenticator import set_credentials
 from danube_raft.node.transport.client_port import read_frames
-from danube_raft.node.transport.local_edge import FIRST_THREAD, end_context, open_context
-from danube_raft.node.transport.peers import PEER_FRAMES_MAX, reconnect, unpacked
+from danube_raft.node.transport.local_edge import DEFAULT_IO_THREAD, close_context, open_context
+from danube_raft.node.transport.peers import PEER_FRAMES_MAX, configure_reconnect, unpack_peer_message
 from danube_raft.wire import peer
 from danube_raft.wire.credentials import PEER_PORT_LABEL, ClusterKey
 from danube_raft.wire.status import PEER_MESSAGES_UNSENT
 
-QUESTIONS_MAX = 2
+QUEUED_PROBES_MAX = 2
 """The number of probes per address that may wait for a connection. More would only arrive late."""
 ADDRESSES_MAX = 32
 _SEPARATOR = b"+"
 
-_numbers = itertools.count()
+_connection_ids = itertools.count()
 
 
-class Questions:
+class ProbeSocket:
     """A ROUTER that connects on demand to each probed address and receives the replies.
 
     It keeps connections to the last `ADDRESSES_MAX` addresses. Each connection has a unique number, because an address
@@ -44,106 +44,108 @@ class Questions:
         context: zmq.Context[Any],
         config: Config,
         counters: Counter[str],
-        cluster: tuple[ClusterKey, ...] = (),
+        cluster_keys: tuple[ClusterKey, ...] = (),
     ) -> None:
         self.socket = context.socket(zmq.ROUTER)
         self._context = context
-        self._cluster = cluster
-        self.socket.affinity = FIRST_THREAD
+        self._cluster_keys = cluster_keys
+        self.socket.affinity = DEFAULT_IO_THREAD
         self.socket.linger = 0
-        self.socket.sndhwm = QUESTIONS_MAX
+        self.socket.sndhwm = QUEUED_PROBES_MAX
         self.socket.setsockopt(zmq.ROUTER_MANDATORY, 1)
         self.socket.setsockopt(zmq.MAXMSGSIZE, config.peer_frame_max_bytes)
-        reconnect(self.socket)
+        configure_reconnect(self.socket)
         self._counters = counters
-        self._connected: dict[str, tuple[str, list[bytes]]] = {}
+        self._connections: dict[str, tuple[str, list[bytes]]] = {}
         """By address: the literal address that it last resolved to, and the routing IDs of the connections."""
-        self._waiting: dict[str, list[bytes]] = {}
+        self._unresolved_probes: dict[str, list[bytes]] = {}
         """Probes for addresses that are still being resolved."""
 
-    def receive(self) -> Sequence[FromPeer | NoNode] | None:
+    def receive(self) -> Sequence[FromPeer | NotRaftPort] | None:
         """Receive one reply or name resolution result."""
         received = read_frames(self.socket, PEER_FRAMES_MAX)
         if received is None or not received[0]:
             return None if received is None else ()
-        frames, key, last = received
+        frames, public_key, last_frame = received
         if frames[0].startswith(b"\0"):
             # All connections to nodes have explicit routing IDs, so this message comes from the resolver.
-            address, literal = frames[1].decode(), frames[2].decode()
-            for frame in self._waiting.pop(address, ()):
-                self._ask(address, literal, frame)
+            address, ip_address = frames[1].decode(), frames[2].decode()
+            for frame in self._unresolved_probes.pop(address, ()):
+                self._send_probe(address, ip_address, frame)
             return ()
         frames[0] = frames[0].partition(_SEPARATOR)[0]
-        return unpacked((frames, key, last), 1, self._counters) or (NoNode(frames[0].decode(errors="replace")),)
+        return unpack_peer_message((frames, public_key, last_frame), 1, self._counters) or (
+            NotRaftPort(frames[0].decode(errors="replace")),
+        )
 
-    def send(self, messages: list[Question]) -> list[Any]:
+    def send(self, messages: list[PeerProbe]) -> list[Any]:
         """Send probes. Those that cannot be sent are dropped, since callers must tolerate lost replies anyway."""
         for address, header, message in messages:
             frame = peer.pack(header, message)
-            if is_literal(address):
-                self._ask(address, address, frame)
-            elif address in self._waiting:
-                self._waiting[address] = [*self._waiting[address], frame][-QUESTIONS_MAX:]
+            if is_ip_address(address):
+                self._send_probe(address, address, frame)
+            elif address in self._unresolved_probes:
+                self._unresolved_probes[address] = [*self._unresolved_probes[address], frame][-QUEUED_PROBES_MAX:]
             else:
                 try:
-                    search(self._context, address, self.socket)
+                    resolve_in_background(self._context, address, self.socket)
                 except (ValueError, RuntimeError):
                     self._counters[PEER_MESSAGES_UNSENT] += 1
                 else:
-                    self._waiting[address] = [frame]
+                    self._unresolved_probes[address] = [frame]
         return []
 
     def close(self) -> None:
         self.socket.close()
 
-    def _ask(self, address: str, literal: str, frame: bytes) -> None:
+    def _send_probe(self, address: str, ip_address: str, frame: bytes) -> None:
         try:
-            for name in self._names(address, literal):
-                self.socket.send_multipart([name, frame], zmq.NOBLOCK)
+            for routing_id in self._ensure_connected(address, ip_address):
+                self.socket.send_multipart([routing_id, frame], zmq.NOBLOCK)
         except zmq.ZMQError as error:
             self._counters[PEER_MESSAGES_UNSENT] += 1
             if not isinstance(error, zmq.Again):
-                self._connected.pop(address, None)
+                self._connections.pop(address, None)
 
-    def _names(self, address: str, literal: str) -> list[bytes]:
+    def _ensure_connected(self, address: str, ip_address: str) -> list[bytes]:
         """Return the routing IDs for an address. During a cluster key rotation there are two, and only one connects."""
-        before, names = self._connected.get(address, ("", []))
-        if not literal or before == literal:
-            return names
-        if before:
+        previous_ip_address, routing_ids = self._connections.get(address, ("", []))
+        if not ip_address or previous_ip_address == ip_address:
+            return routing_ids
+        if previous_ip_address:
             self._disconnect(address)
-        elif len(self._connected) >= ADDRESSES_MAX:
-            self._disconnect(next(iter(self._connected)))
-        self.socket.ipv6 = literal.startswith("[")
-        names = []
-        for cluster in self._cluster or (None,):
-            if cluster is not None:
-                prove(self.socket, cluster, PEER_PORT_LABEL, None)
-            names.append(address.encode() + _SEPARATOR + str(next(_numbers)).encode())
-            self.socket.setsockopt(zmq.CONNECT_ROUTING_ID, names[-1])
-            self.socket.connect(f"tcp://{literal}")
-        self._connected[address] = literal, names
-        return names
+        elif len(self._connections) >= ADDRESSES_MAX:
+            self._disconnect(next(iter(self._connections)))
+        self.socket.ipv6 = ip_address.startswith("[")
+        routing_ids = []
+        for cluster_key in self._cluster_keys or (None,):
+            if cluster_key is not None:
+                set_credentials(self.socket, cluster_key, PEER_PORT_LABEL, None)
+            routing_ids.append(address.encode() + _SEPARATOR + str(next(_connection_ids)).encode())
+            self.socket.setsockopt(zmq.CONNECT_ROUTING_ID, routing_ids[-1])
+            self.socket.connect(f"tcp://{ip_address}")
+        self._connections[address] = ip_address, routing_ids
+        return routing_ids
 
     def _disconnect(self, address: str) -> None:
-        self.socket.disconnect(f"tcp://{self._connected.pop(address)[0]}")
+        self.socket.disconnect(f"tcp://{self._connections.pop(address)[0]}")
 
 
-def ask_seeds(config: Config, cluster: tuple[ClusterKey, ...], wait_ms: int) -> dict[str, peer.NodeInfo]:
+def probe_seeds(config: Config, cluster_keys: tuple[ClusterKey, ...], wait_ms: int) -> dict[str, peer.NodeInfo]:
     """Probe all seeds concurrently, for a command-line tool. Returns the replies that arrive in time, by address."""
     context = open_context()
-    questions = Questions(context, config, Counter(), cluster)
-    found: dict[str, peer.NodeInfo] = {}
+    probes = ProbeSocket(context, config, Counter(), cluster_keys)
+    replies: dict[str, peer.NodeInfo] = {}
     try:
         header = peer.Header(0, 0, 0, 0, 0)
-        questions.send([Question(address, header, peer.GetNodeInfo(1)) for address in config.seed_nodes])
+        probes.send([PeerProbe(address, header, peer.GetNodeInfo(1)) for address in config.seed_nodes])
         deadline = time.monotonic() + wait_ms / 1000
-        while len(found) < len(config.seed_nodes) and (rest := deadline - time.monotonic()) > 0:
-            questions.socket.poll(int(rest * 1000) + 1)
-            for reply in questions.receive() or ():
+        while len(replies) < len(config.seed_nodes) and (remaining_s := deadline - time.monotonic()) > 0:
+            probes.socket.poll(int(remaining_s * 1000) + 1)
+            for reply in probes.receive() or ():
                 if isinstance(reply, FromPeer) and isinstance(reply.message, peer.NodeInfo):
-                    found[reply.envelope[0].decode()] = reply.message
+                    replies[reply.envelope[0].decode()] = reply.message
     finally:
-        questions.close()
-        end_context(context)
-    return found
+        probes.close()
+        close_context(context)
+    return replies

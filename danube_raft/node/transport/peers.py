@@ -18,7 +18,7 @@ import zmq
 
 from danube_raft.config import Config
 from danube_raft.errors import ConfigInvalid
-from danube_raft.net import is_literal, keep_alive, search, unresolved
+from danube_raft.net import describe_dns_failures, enable_keepalive, is_ip_address, resolve_in_background
 from danube_raft.node.handler import (
     AUTHENTICATOR,
     PEER_RECEIVED_BYTES,
@@ -28,14 +28,14 @@ from danube_raft.node.handler import (
     Envelope,
     FromPeer,
     LinkDown,
-    Peers,
+    SendFailed,
+    SetPeers,
     ToPeer,
-    Unsent,
 )  # fmt: skip
-from danube_raft.node.transport.authenticator import Authenticator, connect, guard
-from danube_raft.node.transport.client_port import listen, listen_again, read_frames
+from danube_raft.node.transport.authenticator import Authenticator, connect, require_authentication
+from danube_raft.node.transport.client_port import listen, read_frames, rebind
 from danube_raft.node.transport.local_edge import (
-    FIRST_THREAD,
+    DEFAULT_IO_THREAD,
     LINK_THREADS,
     open_context,
 )  # fmt: skip
@@ -45,56 +45,56 @@ from danube_raft.wire.codec import Malformed
 from danube_raft.wire.credentials import PEER_PORT_LABEL, NodeKeys
 from danube_raft.wire.status import PEER_MESSAGES_UNSENT
 
-QUEUE_MESSAGES = 96
+SEND_QUEUE_MAX = 96
 """Above the window of unacknowledged AppendEntries, so that the window fills first."""
-RECEIVED_MAX = 64
+RECEIVE_QUEUE_MAX = 64
 """The receive queue length per connection. Further messages wait at the sender."""
 RECONNECT_MS = 20
 RECONNECT_MAX_MS = 500
-CONNECT_MAX_MS = 2_000
+CONNECT_TIMEOUT_MS = 2_000
 """If a host does not react for this long, the connection counts as refused."""
-DEAD_MS = 5_000
+LINK_TIMEOUT_MS = 5_000
 """A link is lost when the peer's host has been unreachable for this long."""
-LOOK_S = 10.0
+RESOLVE_INTERVAL_S = 10.0
 """How often a node re-resolves the host names of all peers, including connected ones."""
 
-_BULK = frozenset((peer.AppendEntries, peer.SnapshotChunk, peer.ForwardBatch))
+_BULK_MESSAGES = frozenset((peer.AppendEntries, peer.SnapshotChunk, peer.ForwardBatch))
 
 
-_numbers = itertools.count()
+_link_ids = itertools.count()
 """Each link has an inproc address for its events."""
 
 log = logging.getLogger("danube_raft.links")
 
 
 class _Dealer:
-    """A DEALER socket to a node's port. It can send once `lead_to` has set the address."""
+    """A DEALER socket to a node's port. It can send once `connect_to` has set the address."""
 
     def __init__(
         self,
         context: zmq.Context[Any],
-        thread: int,
+        io_thread: int,
         keys: NodeKeys | None,
-        own: bytes | None,
+        secret_key: bytes | None,
         frame_max_bytes: int = -1,
     ) -> None:
         self.socket: zmq.Socket[bytes] = context.socket(zmq.DEALER)
-        self.socket.affinity = 1 << thread
+        self.socket.affinity = 1 << io_thread
         self.socket.linger = 0
-        self.socket.sndhwm = QUEUE_MESSAGES
+        self.socket.sndhwm = SEND_QUEUE_MAX
         self.socket.setsockopt(zmq.MAXMSGSIZE, frame_max_bytes)
         self.socket.setsockopt(zmq.IMMEDIATE, 1)
-        reconnect(self.socket)
-        self._proof = keys, PEER_PORT_LABEL, own
-        self._ends: list[str] = []
+        configure_reconnect(self.socket)
+        self._credentials = keys, PEER_PORT_LABEL, secret_key
+        self._endpoints: list[str] = []
 
-    def lead_to(self, literal: str) -> None:
+    def connect_to(self, ip_address: str) -> None:
         """Connect to this address, and disconnect from the previous one."""
-        for end in self._ends:
-            self.socket.disconnect(end)
-        self._ends = connect(self.socket, literal, *self._proof)
+        for endpoint in self._endpoints:
+            self.socket.disconnect(endpoint)
+        self._endpoints = connect(self.socket, ip_address, *self._credentials)
 
-    def sent(self, message: ToPeer) -> int:
+    def try_send(self, message: ToPeer) -> int:
         """Send a message. Returns its size; 0 if there is no connection, or if its queue is full."""
         packed = peer.pack(*message)
         try:
@@ -104,12 +104,12 @@ class _Dealer:
         return len(packed)
 
 
-def reconnect(socket: zmq.Socket[bytes]) -> None:
+def configure_reconnect(socket: zmq.Socket[bytes]) -> None:
     """Configure the socket to reconnect with exponential backoff and to detect a vanished host."""
     socket.setsockopt(zmq.RECONNECT_IVL, RECONNECT_MS)
     socket.setsockopt(zmq.RECONNECT_IVL_MAX, RECONNECT_MAX_MS)
-    socket.setsockopt(zmq.CONNECT_TIMEOUT, CONNECT_MAX_MS)
-    keep_alive(socket, DEAD_MS)
+    socket.setsockopt(zmq.CONNECT_TIMEOUT, CONNECT_TIMEOUT_MS)
+    enable_keepalive(socket, LINK_TIMEOUT_MS)
 
 
 class _Link:
@@ -119,22 +119,22 @@ class _Link:
         self,
         context: zmq.Context[Any],
         address: str,
-        thread: int,
+        io_thread: int,
         monitor: zmq.Socket[bytes],
         keys: NodeKeys | None,
     ) -> None:
         self.address = address
-        self.thread = thread
-        self.literal = ""
+        self.io_thread = io_thread
+        self.ip_address = ""
         """The resolved address; empty until there is one."""
-        own = keys and keys.node_secret
-        self.control = _Dealer(context, thread, keys, own)
-        self.bulk = _Dealer(context, thread, keys, own)
+        secret_key = keys and keys.node_secret
+        self.control = _Dealer(context, io_thread, keys, secret_key)
+        self.bulk = _Dealer(context, io_thread, keys, secret_key)
         # ZeroMQ reports a retry whenever a connection is lost or refused. It documents a PAIR socket for these
         # events, but a PAIR could monitor only one link.
-        events = f"inproc://link-{next(_numbers)}"
-        self.control.socket.monitor(events, zmq.EVENT_CONNECT_RETRIED)
-        monitor.connect(events)
+        monitor_address = f"inproc://link-{next(_link_ids)}"
+        self.control.socket.monitor(monitor_address, zmq.EVENT_CONNECT_RETRIED)
+        monitor.connect(monitor_address)
 
     @property
     def is_down(self) -> bool:
@@ -142,12 +142,12 @@ class _Link:
         events: Any = self.control.socket.get(zmq.EVENTS)
         return not events & zmq.POLLOUT
 
-    def lead_to(self, literal: str) -> None:
+    def connect_to(self, ip_address: str) -> None:
         """Connect to this address, unless it is already the link's target."""
-        if literal != self.literal:
-            self.literal = literal
-            self.control.lead_to(literal)
-            self.bulk.lead_to(literal)
+        if ip_address != self.ip_address:
+            self.ip_address = ip_address
+            self.control.connect_to(ip_address)
+            self.bulk.connect_to(ip_address)
 
     def close(self) -> None:
         self.control.socket.close()
@@ -160,17 +160,17 @@ class PeerLinks:
     - `control` carries small, urgent messages: votes, heartbeats, acks, read indexes, rejections. `bulk` carries
       entries, snapshot chunks and forwarded batches. Each keeps its order as long as its connection lives.
     - A link that is down or whose queue is full rejects the message (`IMMEDIATE`, `DONTWAIT`, a short queue). The
-      handler gets it back as `Unsent` in the same iteration, so no message arrives minutes late. When a connection
+      handler gets it back as `SendFailed` in the same iteration, so no message arrives minutes late. When a connection
       breaks, its queued messages are lost, and Raft resends them.
     - Each peer has its own I/O thread, so that encrypting a snapshot for one peer does not delay the others.
     - A peer may come back with a different IP address, so its host name is re-resolved whenever a connection is lost or
       refused. By then the link may have connected to another node that took over the old address, so every name is also
-      re-resolved every `LOOK_S`.
+      re-resolved every `RESOLVE_INTERVAL_S`.
     - The handler receives `LinkDown` when a connection is lost or refused, and again after every failed attempt. A
       message that the peer sent earlier may still arrive after the first `LinkDown`. One socket receives the events of
       all links, so the loop has only one to poll.
     - The delay between connection attempts grows up to `RECONNECT_MAX_MS`. TCP drops a connection whose peer has been
-      unreachable for `DEAD_MS`. It cannot detect a stalled peer process; only Raft's replies reveal that.
+      unreachable for `LINK_TIMEOUT_MS`. It cannot detect a stalled peer process; only Raft's replies reveal that.
     """
 
     def __init__(self, context: zmq.Context[Any], counters: Counter[str], keys: NodeKeys | None = None) -> None:
@@ -179,10 +179,10 @@ class PeerLinks:
         self._context = context
         self._counters = counters
         self._links: dict[int, _Link] = {}
-        self._searching: set[str] = set()
-        self._logged: set[str] = set()
+        self._resolving: set[str] = set()
+        self._logged_addresses: set[str] = set()
         """Addresses whose connection failure has already been logged."""
-        self._look_at = 0.0
+        self._resolve_at = 0.0
 
     def receive(self) -> Sequence[LinkDown] | None:
         """Receive one event. If a connection was lost or refused, return all peers without a connection.
@@ -194,108 +194,111 @@ class PeerLinks:
             return None
         first, second = received[0]
         address = first.decode(errors="replace")
-        if address in self._searching:
-            self._searching.remove(address)
-            return self._lead(address, second.decode())
-        down = {node_id: link for node_id, link in self._links.items() if link.is_down}
-        for link in down.values():
-            self._search(link.address)
-        return [LinkDown(node_id) for node_id in down]
+        if address in self._resolving:
+            self._resolving.remove(address)
+            return self._connect_links(address, second.decode())
+        down_links = {node_id: link for node_id, link in self._links.items() if link.is_down}
+        for link in down_links.values():
+            self._resolve(link.address)
+        return [LinkDown(node_id) for node_id in down_links]
 
-    def send(self, messages: list[Peers | ToPeer]) -> list[Unsent]:
+    def send(self, messages: list[SetPeers | ToPeer]) -> list[SendFailed]:
         """Send each message on its connection. Returns the messages that could not be sent."""
-        if (now := time.monotonic()) >= self._look_at:
-            self._look_at = now + LOOK_S
+        if (now := time.monotonic()) >= self._resolve_at:
+            self._resolve_at = now + RESOLVE_INTERVAL_S
             for link in self._links.values():
-                self._search(link.address)
-        unsent = []
+                self._resolve(link.address)
+        send_failures = []
         for message in messages:
-            if isinstance(message, Peers):
-                self._update(message)
-            elif size := self._sent(message):
+            if isinstance(message, SetPeers):
+                self._set_peers(message)
+            elif size := self._try_send(message):
                 self._counters[PEER_SENT_BYTES] += size
             else:
                 self._counters[PEER_MESSAGES_UNSENT] += 1
-                unsent.append(Unsent(*message))
-        return unsent
+                send_failures.append(SendFailed(*message))
+        return send_failures
 
     def close(self) -> None:
         """Close all connections and drop their queued messages."""
-        self._update(Peers(()))
+        self._set_peers(SetPeers(()))
         self.socket.close()
 
-    def _sent(self, message: ToPeer) -> int:
+    def _try_send(self, message: ToPeer) -> int:
         link = self._links.get(message.header.receiver)
         if link is None:
             return 0
-        return (link.bulk if type(message.message) in _BULK else link.control).sent(message)
+        return (link.bulk if type(message.message) in _BULK_MESSAGES else link.control).try_send(message)
 
-    def _update(self, peers: Peers) -> None:
+    def _set_peers(self, peers: SetPeers) -> None:
         """Connect to new peers, and disconnect from those that left or have a new address."""
-        wanted = dict(peers.addresses)
+        addresses = dict(peers.addresses)
         for node_id, link in list(self._links.items()):
-            if wanted.get(node_id) != link.address:
+            if addresses.get(node_id) != link.address:
                 self._links.pop(node_id).close()
-        for node_id, address in wanted.items():
+        for node_id, address in addresses.items():
             if node_id not in self._links:
-                self._links[node_id] = _Link(self._context, address, self._free_thread(), self.socket, self._keys)
-                if is_literal(address):
-                    self._lead(address, address)
+                self._links[node_id] = _Link(self._context, address, self._choose_io_thread(), self.socket, self._keys)
+                if is_ip_address(address):
+                    self._connect_links(address, address)
                 else:
-                    self._search(address)
+                    self._resolve(address)
 
-    def _search(self, address: str, pause_ms: int = 0) -> None:
-        if address in self._searching or is_literal(address):
+    def _resolve(self, address: str, delay_ms: int = 0) -> None:
+        if address in self._resolving or is_ip_address(address):
             return
         links = [link for link in self._links.values() if link.address == address and not link.is_down]
-        held = links[0].literal if links else ""
+        preferred = links[0].ip_address if links else ""
         try:
-            search(self._context, address, self.socket, pause_ms / 1000, held)
+            resolve_in_background(self._context, address, self.socket, delay_ms / 1000, preferred)
         except ValueError as error:
             self._log_once(address, f"{error}; check raft_advertise in the configuration of that node")
         except RuntimeError as error:
             self._log_once(address, f"{error} (see `ulimit -u`). Retrying.")
         else:
-            self._searching.add(address)
+            self._resolving.add(address)
 
-    def _lead(self, address: str, literal: str) -> Sequence[LinkDown]:
-        """Connect the links for `address` to `literal`. If it is empty, return those that are down and retry later."""
+    def _connect_links(self, address: str, ip_address: str) -> Sequence[LinkDown]:
+        """Connect the links for `address` to `ip_address`.
+
+        If it is empty, return those that are down and retry later.
+        """
         links = {node_id: link for node_id, link in self._links.items() if link.address == address}
-        if literal:
-            self._logged.discard(address)
+        if ip_address:
+            self._logged_addresses.discard(address)
             try:
                 for link in links.values():
-                    link.lead_to(literal)
+                    link.connect_to(ip_address)
             except zmq.ZMQError as error:
                 self._log_once(address, f"{error.strerror}; check raft_advertise in the configuration of that node")
             return ()
-        down = [LinkDown(node_id) for node_id, link in links.items() if link.is_down]
-        if down:
-            if trouble := unresolved([address]):
-                self._log_once(address, f"{trouble}. Retrying.")
-            self._search(address, RECONNECT_MAX_MS)
-        return down
+        notifications = [LinkDown(node_id) for node_id, link in links.items() if link.is_down]
+        if notifications:
+            if dns_failure := describe_dns_failures([address]):
+                self._log_once(address, f"{dns_failure}. Retrying.")
+            self._resolve(address, RECONNECT_MAX_MS)
+        return notifications
 
-    def _log_once(self, address: str, why: str) -> None:
+    def _log_once(self, address: str, reason: str) -> None:
         """Log a connection failure once. It is not fatal, because the address is another node's setting."""
-        if address not in self._logged:
-            self._logged.add(address)
+        if address not in self._logged_addresses:
+            self._logged_addresses.add(address)
             node_id = next((node_id for node_id, link in self._links.items() if link.address == address), 0)
-            log.warning("cannot connect to %s (node %d): %s", address, node_id, why)
+            log.warning("cannot connect to %s (node %d): %s", address, node_id, reason)
 
-    def _free_thread(self) -> int:
+    def _choose_io_thread(self) -> int:
         """Choose the I/O thread with the fewest links.
 
         Links share a thread only if there are more than `LINK_THREADS` peers.
         """
-        used = Counter(link.thread for link in self._links.values())
-        return min(range(1, 1 + LINK_THREADS), key=lambda thread: used[thread])
+        link_counts = Counter(link.io_thread for link in self._links.values())
+        return min(range(1, 1 + LINK_THREADS), key=lambda io_thread: link_counts[io_thread])
 
 
 PEER_FRAMES_MAX = 3
-PEERS_HUNG_UP_MS = 3_500
+REBIND_AFTER_PAUSE_MS = 3_500
 """After a longer pause, 0.1.0 nodes may have disconnected: they use ZeroMQ heartbeats with a 5 s timeout."""
-PEER_VANISHED_MS = 10_000
+KEEPALIVE_TIMEOUT_MS = 10_000
 """A port closes a connection when the peer's host has been unreachable for this long."""
 
 
@@ -314,19 +317,19 @@ class PeerPort:
     ) -> None:
         self.socket = context.socket(zmq.ROUTER)
         self._has_keys = keys is not None
-        guard(self.socket, keys, PEER_PORT_LABEL)
-        self.socket.affinity = FIRST_THREAD
+        require_authentication(self.socket, keys, PEER_PORT_LABEL)
+        self.socket.affinity = DEFAULT_IO_THREAD
         self.socket.linger = 0
-        self.socket.rcvhwm = RECEIVED_MAX
+        self.socket.rcvhwm = RECEIVE_QUEUE_MAX
         self.socket.setsockopt(zmq.MAXMSGSIZE, config.peer_frame_max_bytes)
-        keep_alive(self.socket, PEER_VANISHED_MS)
+        enable_keepalive(self.socket, KEEPALIVE_TIMEOUT_MS)
         self._counters = counters
         listen(self.socket, config.raft_listen)
 
     def receive(self) -> Sequence[FromPeer] | None:
         """Receive one well-formed message. The handler checks whether it is meant for this node."""
         received = read_frames(self.socket, PEER_FRAMES_MAX, has_keys=self._has_keys)
-        return unpacked(received, 1, self._counters)
+        return unpack_peer_message(received, 1, self._counters)
 
     def send(self, messages: list[tuple[Envelope, bytes]]) -> list[Any]:
         """Send replies. Drops those whose requester has disconnected, and counts them."""
@@ -339,24 +342,24 @@ class PeerPort:
 
     def resume(self, pause_ms: int) -> None:
         """After a long pause, drop all connections."""
-        if pause_ms > PEERS_HUNG_UP_MS:
-            listen_again(self.socket)
+        if pause_ms > REBIND_AFTER_PAUSE_MS:
+            rebind(self.socket)
 
     def close(self) -> None:
         self.socket.close()
 
 
-def unpacked(
+def unpack_peer_message(
     received: tuple[list[bytes], str, zmq.Frame] | None, envelope_min: int, counters: Counter[str]
 ) -> Sequence[FromPeer] | None:
     """Decode the last frame, which must follow at least `envelope_min` envelope frames. Counts malformed messages."""
     if received is None:
         return None
-    frames, key, last = received
-    counters[PEER_RECEIVED_BYTES] += len(last)
+    frames, public_key, last_frame = received
+    counters[PEER_RECEIVED_BYTES] += len(last_frame)
     try:
         if len(frames) > envelope_min:
-            return (FromPeer(tuple(frames[:-1]), *peer.unpack(frames[-1]), key),)
+            return (FromPeer(tuple(frames[:-1]), *peer.unpack(frames[-1]), public_key),)
     except Malformed:
         pass
     counters["peer_frames_refused"] += 1
@@ -380,52 +383,54 @@ class SeedLink:
         self._counters = counters
         self._context = context
         self._address = address
-        self._literal = ""
+        self._ip_address = ""
         self._dealer = _Dealer(context, 0, keys, None, config.peer_frame_max_bytes)
         self.socket = self._dealer.socket
-        self._found: zmq.Socket[bytes] = context.socket(zmq.PULL)
-        self._searching = not is_literal(address)
+        self._resolver_results: zmq.Socket[bytes] = context.socket(zmq.PULL)
+        self._is_resolving = not is_ip_address(address)
         try:
-            if self._searching:
-                search(context, address, self._found)
+            if self._is_resolving:
+                resolve_in_background(context, address, self._resolver_results)
             else:
-                self._dealer.lead_to(address)
+                self._dealer.connect_to(address)
         except (zmq.ZMQError, ValueError) as error:
             self.close()
             raise ConfigInvalid(f"seed_nodes = {address!r}: cannot connect: {error}; correct the address") from None
 
     def receive(self) -> Sequence[FromPeer] | None:
-        return unpacked(read_frames(self.socket, 1), 0, self._counters)
+        return unpack_peer_message(read_frames(self.socket, 1), 0, self._counters)
 
-    def send(self, messages: list[ToPeer]) -> list[Unsent]:
+    def send(self, messages: list[ToPeer]) -> list[SendFailed]:
         """Send requests and return those that could not be sent.
 
         This also keeps re-resolving the seed's name, because the seed may move and another node may take its address.
         """
-        found = read_frames(self._found, 2)
-        if found is not None:
-            self._searching = False
-            literal = found[0][1].decode()
-            if literal not in ("", self._literal):
-                self._literal = literal
-                self._dealer.lead_to(literal)
-        unsent = [Unsent(*message) for message in messages if not self._dealer.sent(message)]
-        if not self._searching and not is_literal(self._address):
-            held = "" if unsent else self._literal
+        resolution = read_frames(self._resolver_results, 2)
+        if resolution is not None:
+            self._is_resolving = False
+            ip_address = resolution[0][1].decode()
+            if ip_address not in ("", self._ip_address):
+                self._ip_address = ip_address
+                self._dealer.connect_to(ip_address)
+        send_failures = [SendFailed(*message) for message in messages if not self._dealer.try_send(message)]
+        if not self._is_resolving and not is_ip_address(self._address):
+            preferred = "" if send_failures else self._ip_address
             # If no resolver thread can be started, the next request retries.
             with suppress(RuntimeError):
-                search(self._context, self._address, self._found, RECONNECT_MAX_MS / 1000, held)
-                self._searching = True
-        return unsent
+                resolve_in_background(
+                    self._context, self._address, self._resolver_results, RECONNECT_MAX_MS / 1000, preferred
+                )
+                self._is_resolving = True
+        return send_failures
 
     def close(self) -> None:
         """Close the connection and drop its queued messages."""
         self.socket.close()
-        self._found.close()
+        self._resolver_results.close()
 
 
 @contextmanager
-def forming_endpoints(config: Config, keys: NodeKeys | None = None) -> Iterator[dict[str, Endpoint]]:
+def bootstrap_endpoints(config: Config, keys: NodeKeys | None = None) -> Iterator[dict[str, Endpoint]]:
     """Yield the endpoints of the bootstrap phase by edge: the Raft port, its authenticator, and one link per seed.
 
     They have their own ZeroMQ context. Leaving the `with` block closes every connection and the port, so that the

@@ -23,19 +23,19 @@ def clear_run_dir(run_dir: Path) -> None:
     """Delete the socket files of the last boot epoch, whose processes have all exited. Raises DiskFailed."""
     try:
         run_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
-        for left in run_dir.iterdir():
-            if left.is_socket():
-                left.unlink()
+        for path in run_dir.iterdir():
+            if path.is_socket():
+                path.unlink()
     except OSError as error:
         raise disk_failed(error, f"cannot clear {run_dir}: {error.strerror or error}; check the disk") from None
 
 
-def socket_dir(run_dir: Path) -> str:
+def choose_socket_dir(run_dir: Path) -> str:
     """Return the socket directory for the node with this `run/`. Raises ConfigInvalid if there is no usable location.
 
     `run_dir` is a relative path, which keeps it within the ipc length limit. Only the node's user can access the files.
     """
-    if _takes_sockets(run_dir):
+    if _supports_sockets(run_dir):
         return str(run_dir)
     try:
         return _temporary_dir()
@@ -46,7 +46,7 @@ def socket_dir(run_dir: Path) -> str:
         ) from None
 
 
-def _takes_sockets(directory: Path) -> bool:
+def _supports_sockets(directory: Path) -> bool:
     """Whether the directory supports Unix sockets. Also true if no file can be created, which is a disk fault."""
     probe = directory / f"probe.{os.getpid()}"
     try:

@@ -250,7 +250,7 @@ def test_a_directory_in_use_is_left_alone(run, tmp_path):
 def test_a_cluster_with_a_leader_is_joined_instead(run, tmp_path, monkeypatch, initialised, leader, code):
     info = NodeInfo(3, CLUSTER, "h:1", "h:2", (), initialised, leader, 1)
     monkeypatch.setattr(
-        "danube_raft.node.transport.peer_probe.ask_seeds",
+        "danube_raft.node.transport.peer_probe.probe_seeds",
         lambda config, _cluster, _wait_ms: dict.fromkeys(config.seed_nodes, info),
     )
     path = made(tmp_path / "data")

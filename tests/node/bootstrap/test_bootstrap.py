@@ -75,7 +75,7 @@ def test_with_keys_a_silent_seed_may_have_another_cluster_key():
 
 def test_a_seed_without_an_address_is_named_with_the_reason():
     seeds = Seeds(("h1:1", "no-such-host:1"), Member(1, VOTER, "h1:1", "h1:2"))
-    assert net.find("no-such-host:1") == ""
+    assert net.resolve("no-such-host:1") == ""
     (reason,) = seeds.obstacles(0)
     assert reason.startswith("waiting for no-such-host:1 to respond: cannot resolve 'no-such-host' (")
 
@@ -532,7 +532,7 @@ GOOD = pack_configuration(Configuration((ME, OTHER)))
 def forming(ledger):
     node = Forming(CONFIG, ledger, random.Random(1).randrange, lambda: 5)
     node.start(0)
-    node.turn(0)
+    node.tick(0)
     node.outbox.clear()
     return node
 
@@ -607,7 +607,7 @@ def test_a_promise_is_given_once_repeated_and_never_to_another():
 def test_an_answer_to_a_question_from_before_the_promise_does_not_release_it():
     """The initialiser may have been bound to another cluster at that time, and to this one since."""
     node = Forming(CONFIG, MemoryLedger(10), random.Random(1).randrange, lambda: 5)
-    node.turn(0)
+    node.tick(0)
     ((edge, asked),) = node.outbox
     node.outbox.clear()
     assert prepare(node, 20, peer.PrepareInit(77, GOOD, 1)).promised
@@ -618,7 +618,7 @@ def test_an_answer_to_a_question_from_before_the_promise_does_not_release_it():
 
     answered(asked.message.nonce, 66, 2)
     assert not prepare(node, 20, peer.PrepareInit(78, GOOD, 1)).promised
-    node.turn(300)
+    node.tick(300)
     ((_, later),) = node.outbox
     node.outbox.clear()
     answered(later.message.nonce + 1, 78, 301)
@@ -629,7 +629,7 @@ def test_an_answer_to_a_question_from_before_the_promise_does_not_release_it():
 
 def asks(node, now):
     """The nonce of the node's current request."""
-    node.turn(now)
+    node.tick(now)
     ((_, asked),) = node.outbox
     node.outbox.clear()
     return asked.message.nonce
@@ -653,7 +653,7 @@ SEED = "seed:h2:1"
 def hears(node, nonce, cluster_id, *, initialised=False, node_id=20):
     info = peer.NodeInfo(node_id, cluster_id, "h2:1", "h2:2", CONFIG.seed_nodes, initialised, 0, nonce)
     node.receive(SEED, FromPeer((), peer.Header(0, node_id, 10, 0, 0), info), node._now)
-    node.turn(node._now)
+    node.tick(node._now)
 
 
 @pytest.mark.parametrize("cluster_id", [0, 66])
@@ -699,7 +699,7 @@ def test_promises_count_for_one_plan_and_one_member():
     def replies(sender, promised, cluster_id):
         reply = peer.PrepareInitReply(promised, "" if promised else "not today", cluster_id)
         node.receive(SEED, FromPeer((), peer.Header(0, sender, 10, 0, 0), reply), node._now)
-        node.turn(node._now)
+        node.tick(node._now)
 
     replies(20, True, plan.cluster_id + 1)
     replies(30, True, plan.cluster_id)

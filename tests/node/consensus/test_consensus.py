@@ -11,7 +11,7 @@ from danube_raft.config import Config
 from danube_raft.node.boot import Boot, Identity
 from danube_raft.node.consensus.handler import APPLY_MS, Consensus
 from danube_raft.node.consensus.known_nodes import FIRST_LINE_MS
-from danube_raft.node.handler import KV, LINKS, LinkDown, Peers, Unsent
+from danube_raft.node.handler import KV, LINKS, LinkDown, SendFailed, SetPeers
 from danube_raft.wire import local, peer
 from danube_raft.wire.entry import KIND_BATCH, Entry
 
@@ -38,7 +38,7 @@ def test_a_batch_that_its_link_did_not_take_surely_did_not_leave():
     node.follow(1)
     node.receive(KV, local.Propose(3, b"batch"))
     (sent,) = [item for edge, item in node.sent if edge == LINKS]
-    node.receive(LINKS, Unsent(*sent))
+    node.receive(LINKS, SendFailed(*sent))
     assert node.take(local.ProposeRejected) == [local.ProposeRejected(3, "no-leader", 0, by_other_node=False)]
 
 
@@ -100,7 +100,7 @@ def test_a_read_index_is_refused_when_its_link_does_not_take_it_and_when_nobody_
     node.follow(1)
     node.receive(KV, local.ReadIndex(8))
     (sent,) = [item for edge, item in node.sent if edge == LINKS]
-    node.receive(LINKS, Unsent(*sent))
+    node.receive(LINKS, SendFailed(*sent))
     assert node.take(local.ReadReady) == [local.ReadReady(8, -1)]
 
 
@@ -151,7 +151,7 @@ def test_status_is_answered_while_the_log_is_recovered():
     boot = Boot(Config(), Identity(2, CLUSTER, 4), FOUNDING)
     handler = Consensus(boot, random.Random(1), lambda: 5, Counter())
     handler.receive(KV, local.StatusRequest(7), 1)
-    handler.turn(1)
+    handler.tick(1)
     ((edge, reply),) = handler.outbox
     assert (edge, reply.id, reply.status["role"]) == (KV, 7, "starting")
 
@@ -182,12 +182,12 @@ def test_only_the_initialiser_begins_the_log():
 
 def test_a_founding_member_with_an_empty_log_hears_and_answers_the_others():
     node = SteppedConsensus(2, recovered=EMPTY)
-    assert node.take(Peers) == [Peers(((1, "127.0.0.1:1"), (3, "127.0.0.1:3")))]
+    assert node.take(SetPeers) == [SetPeers(((1, "127.0.0.1:1"), (3, "127.0.0.1:3")))]
     node.term = 2
     entry = Entry(1, 1, 2, 0, 5, (0, 0, 0), FOUNDING.configuration)
     node.hear(1, peer.AppendEntries(0, 0, 0, 0, (entry,)))
     assert node.to_peers(peer.AppendReply) == [(1, peer.AppendReply(True, 1, 0, 0, True))]
-    assert node.take(Peers) == [], "nothing has changed"
+    assert node.take(SetPeers) == [], "nothing has changed"
 
 
 def test_an_unreachable_peer_is_probed_again():
@@ -196,7 +196,7 @@ def test_an_unreachable_peer_is_probed_again():
     node.hear(3, peer.AppendReply(True, 2, 0, 0, True))
     node.receive(KV, local.Propose(1, b"x"))
     lost = next(item for edge, item in node.sent if edge == LINKS and item.header.receiver == 3)
-    node.receive(LINKS, Unsent(*lost))
+    node.receive(LINKS, SendFailed(*lost))
     node.sent.clear()
     node.now += 100
     node.hear(3, peer.HeartbeatReply(0, 2, 2, True))
@@ -211,7 +211,7 @@ def test_a_follower_whose_connection_to_the_leader_closes_soon_campaigns():
     assert node.handler.next_timer() - node.now >= Config().election_min_ms
     node.receive(LINKS, LinkDown(1))
     node.now += Config().heartbeat_ms + Config().retry_max_ms
-    node.turn()
+    node.tick()
     assert [to for to, _ in node.to_peers(peer.RequestPreVote)] == [1, 3]
 
 

@@ -33,7 +33,7 @@ from danube_raft.config import NEVER
 from danube_raft.errors import DiskFailed, NewerFormat
 from danube_raft.node.boot import Boot, Identity
 from danube_raft.node.consensus.handler import APPLY_MS, Consensus
-from danube_raft.node.handler import KV, LINKS, LOG, ToPeer, Unsent
+from danube_raft.node.handler import KV, LINKS, LOG, SendFailed, ToPeer
 from danube_raft.wire import local, peer
 from danube_raft.wire.entry import NO_ORIGIN, Entry
 
@@ -61,10 +61,10 @@ def test_the_kv_server_that_is_first_waits_for_the_log():
     boot = Boot(TINY, Identity(2, CLUSTER, 4), FOUNDING)
     handler = Consensus(boot, random.Random(1), lambda: 5, Counter())
     handler.receive(KV, local.SnapshotsFound(((8, 1),)), 1)
-    handler.turn(1)
+    handler.tick(1)
     assert handler.outbox == []
     handler.receive(LOG, recovered(), 2)
-    handler.turn(2)
+    handler.tick(2)
     assert (KV, local.LoadSnapshot(8, 1)) in handler.outbox
 
 
@@ -236,7 +236,7 @@ def test_a_chunk_that_did_not_leave_is_not_repeated_before_the_silence_is_over()
     node = leading()
     (item,) = [ToPeer(peer.Header(7, 2, 3, 2, 4), message) for _, message in read(node, b"x" * 250)]
     node.sent.clear()
-    node.receive(LINKS, Unsent(*item))
+    node.receive(LINKS, SendFailed(*item))
     assert offsets(node) == []
     node.wait(SILENCE_MS + 1)
     assert offsets(node) == [0]
@@ -523,7 +523,7 @@ def test_a_candidate_installs_nothing_and_the_next_leader_goes_on():
     node = led()
     node.hear(1, chunk())
     node.now = node.handler.next_timer()
-    node.turn()
+    node.tick()
     assert node.handler.report(node.now)["role"] == "pre-candidate"
     node.sent.clear()
     stage(node, 100, complete=True)

@@ -4,7 +4,7 @@ import pytest
 from stepped_consensus import CLUSTER, FIRST, MEMBERS, SteppedConsensus, recovered
 
 from danube_raft.errors import RemovedFromCluster
-from danube_raft.node.handler import QUESTIONS, FromPeer
+from danube_raft.node.handler import PROBES, FromPeer
 from danube_raft.wire import peer
 from danube_raft.wire.entry import Configuration, MemberChangeRecord, pack_configuration
 
@@ -17,7 +17,7 @@ def test_a_removed_node_that_starts_again_ends_although_it_does_not_know_what_is
     members = pack_configuration(Configuration((one, three), (), (removed,)))
     info = peer.NodeInfo(1, CLUSTER, one.raft_addr, one.client_addr, (), True, 1, 1, members, 20)
     with pytest.raises(RemovedFromCluster, match=r"127\.0\.0\.1:2 \(node 2\) was removed"):
-        node.receive(QUESTIONS, FromPeer((one.raft_addr.encode(),), peer.Header(CLUSTER, 1, 2, 1, 1), info))
+        node.receive(PROBES, FromPeer((one.raft_addr.encode(),), peer.Header(CLUSTER, 1, 2, 1, 1), info))
 
 
 def test_a_removed_node_may_belong_to_another_cluster():
@@ -30,5 +30,5 @@ def test_a_removed_node_may_belong_to_another_cluster():
     node.wait(1_000, match=2)
     for address, is_rival in ((gone.raft_addr, False), ("127.0.0.1:99", True)):
         info = peer.NodeInfo(9, CLUSTER + 1, address, "127.0.0.1:98", (), True, 9, 1)
-        node.receive(QUESTIONS, FromPeer((address.encode(),), peer.Header(CLUSTER + 1, 9, 2, 1, 1), info))
+        node.receive(PROBES, FromPeer((address.encode(),), peer.Header(CLUSTER + 1, 9, 2, 1, 1), info))
         assert (address in node.handler.report(node.now)["other_cluster"]) == is_rival

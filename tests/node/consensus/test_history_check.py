@@ -199,9 +199,9 @@ def test_leader_wakes_for_the_outline_while_its_write_is_pending():
     leader.lead()
     leader.hangs = True
     leader.receive(KV, local.Propose(1, b"batch"))
-    assert leader.handler.patient == LOG
+    assert leader.handler.muted_edge == LOG
     leader.hear(3, peer.CompareLog(7, 1, TERM_STARTS, 1, 1, CHAIN))
-    assert leader.handler.patient == ""
+    assert leader.handler.muted_edge == ""
 
 
 def test_leader_steps_down_for_a_second_leader_of_its_term(caplog):

@@ -6,7 +6,7 @@ from stepped_consensus import CLUSTER, FIRST, MEMBERS, SteppedConsensus
 from danube_raft.config import Config
 from danube_raft.errors import RemovedFromCluster
 from danube_raft.node.consensus.discovery import ASK_MS, JOIN_MS
-from danube_raft.node.handler import QUESTIONS, FromPeer, Peers, Question
+from danube_raft.node.handler import PROBES, FromPeer, PeerProbe, SetPeers
 from danube_raft.wire import local, peer
 from danube_raft.wire.entry import (
     KIND_CONFIGURATION,
@@ -38,13 +38,13 @@ def test_a_node_that_joins_finds_a_leader_that_has_moved_meanwhile():
         (ELSEWHERE, 3, three._replace(raft_addr=ELSEWHERE)),
     ):
         node.advance(ASK_MS)
-        assert asked in {question.address for question in node.take(Question)}
+        assert asked in {question.address for question in node.take(PeerProbe)}
         info = peer.NodeInfo(sender, CLUSTER, member.raft_addr, member.client_addr, (), True, 3, 1, members, 20)
         header = peer.Header(CLUSTER, sender, 4, 1, 1)
-        node.receive(QUESTIONS, FromPeer((asked.encode(),), header, info))
-    node.take(Question)
+        node.receive(PROBES, FromPeer((asked.encode(),), header, info))
+    node.take(PeerProbe)
     node.advance(JOIN_MS)
-    joins = {each.address for each in node.take(Question) if isinstance(each.message, peer.Join)}
+    joins = {each.address for each in node.take(PeerProbe) if isinstance(each.message, peer.Join)}
     assert ELSEWHERE in joins
 
 
@@ -110,7 +110,7 @@ def test_a_removed_node_does_not_come_back_by_itself():
     node = SteppedConsensus(recovered=FIRST._replace(configurations=((1, without_node_4()),)))
     node.lead()
     node.hear(4, peer.Join(VOTER, *MEMBERS[3][2:4], ()))
-    assert all(4 not in dict(peers.addresses) for peers in node.take(Peers))
+    assert all(4 not in dict(peers.addresses) for peers in node.take(SetPeers))
     node.wait(1_000, match=2)
     assert written(node) == []
 
@@ -121,7 +121,7 @@ def test_nobody_joins_as_node_0():
     node.lead()
     node.hear(0, peer.Join(VOTER, *MEMBERS[3][2:4], ()))
     assert node.refused == 1
-    assert node.take(Peers) == []
+    assert node.take(SetPeers) == []
 
 
 def test_a_node_that_was_removed_while_it_was_down_learns_it_from_others():
@@ -132,7 +132,7 @@ def test_a_node_that_was_removed_while_it_was_down_learns_it_from_others():
     info = peer.NodeInfo(1, CLUSTER, *MEMBERS[0][2:4], (), True, 1, 1, without_node_4(), 9)
     header = peer.Header(CLUSTER, 1, 4, 1, 1)
     with pytest.raises(RemovedFromCluster, match=r"127\.0\.0\.1:4 \(node 4\) was removed"):
-        node.receive(QUESTIONS, FromPeer((address,), header, info))
+        node.receive(PROBES, FromPeer((address,), header, info))
 
 
 def test_a_node_joins_again_if_the_configuration_that_had_it_is_lost():
@@ -143,7 +143,7 @@ def test_a_node_joins_again_if_the_configuration_that_had_it_is_lost():
     entry = Entry(2, 2, KIND_CONFIGURATION, 0, 0, NO_ORIGIN, added)
     node.hear(1, peer.AppendEntries(1, 1, 1, 0, (entry,)))
     node.wait(2 * JOIN_MS)
-    joins = [question for question in node.take(Question) if isinstance(question.message, peer.Join)]
+    joins = [question for question in node.take(PeerProbe) if isinstance(question.message, peer.Join)]
     assert {join.header.receiver for join in joins} == {1, 2, 3}
     node.hear(1, peer.AppendEntries(2, 2, 2, 0, ()))
     node.sent.clear()

@@ -10,7 +10,7 @@ from danube_raft.errors import InvalidArgument, MemberNotFound, MembersChanging,
 from danube_raft.node.consensus.discovery import JOIN_MS
 from danube_raft.node.consensus.lookup import RECENT_MS
 from danube_raft.node.consensus.member_changes import CHECK_MS, JOINING_MAX
-from danube_raft.node.handler import KV, LINKS, QUESTIONS, FromPeer, LinkDown, Peers
+from danube_raft.node.handler import KV, LINKS, PROBES, FromPeer, LinkDown, SetPeers
 from danube_raft.wire import local, peer
 from danube_raft.wire.codec import pack, unpack
 from danube_raft.wire.entry import LEARNER, VOTER, Configuration, pack_configuration
@@ -56,13 +56,13 @@ def test_a_removed_node_that_still_sends_join_does_not_return():
     node.hear(1, peer.AppendReply(True, 3, 0, 0, True))
     node.hear(1, peer.AppendReply(True, 4, 0, 0, True))
     node.wait(6_000)
-    (*_, links) = node.take(Peers)
+    (*_, links) = node.take(SetPeers)
     assert dict(links.addresses).keys() == {1}
     for sender in (3, 4):
         member = MEMBERS[sender - 1]
         node.hear(sender, peer.Join(VOTER, member.raft_addr, member.client_addr, ()))
-    node.turn()
-    (links,) = node.take(Peers)
+    node.tick()
+    (links,) = node.take(SetPeers)
     assert dict(links.addresses).keys() == {1, 4}
 
 
@@ -79,7 +79,7 @@ def test_invited_node_that_falls_silent_is_still_reported():
 
     assert add() == 0
     info = peer.NodeInfo(4, 0, new.raft_addr, new.client_addr, ("a:1",), False, 0, 1)
-    node.receive(QUESTIONS, FromPeer((new.raft_addr.encode(),), peer.Header(0, 4, 2, 0, 0), info))
+    node.receive(PROBES, FromPeer((new.raft_addr.encode(),), peer.Header(0, 4, 2, 0, 0), info))
     assert add() == 4
     node.wait(RECENT_MS + 1, match=2)
     assert add() == 4
@@ -137,8 +137,8 @@ def test_the_leader_brings_a_few_nodes_up_to_date_at_a_time():
     node.lead()
     for sender in range(10, 10 + 2 * JOINING_MAX):
         node.hear(sender, peer.Join(VOTER, f"new:{sender}", f"new:{sender + 100}", ()))
-    node.turn()
-    *_, links = node.take(Peers)
+    node.tick()
+    *_, links = node.take(SetPeers)
     assert len(links.addresses) == 2 + JOINING_MAX
 
 
@@ -163,7 +163,7 @@ def test_a_node_that_finds_an_empty_one_in_a_members_place_names_the_way_out():
     node = SteppedConsensus()
     info = peer.NodeInfo(9, CLUSTER, MEMBERS[2].raft_addr, MEMBERS[2].client_addr, (), False, 0, 1)
     header = peer.Header(CLUSTER, 9, 2, 0, 1)
-    node.receive(QUESTIONS, FromPeer((MEMBERS[2].raft_addr.encode(),), header, info))
+    node.receive(PROBES, FromPeer((MEMBERS[2].raft_addr.encode(),), header, info))
     assert f"The data of {MEMBERS[2].raft_addr} is lost" in node.handler.report(node.now)["lost"]
 
 
@@ -322,7 +322,7 @@ def test_promotion_before_first_ack_of_learner_is_retryable():
     members = (MEMBERS[1], MEMBERS[2]._replace(kind=LEARNER))
     recovered = FIRST._replace(configurations=((1, pack_configuration(Configuration(members))),))
     node = SteppedConsensus(recovered=recovered, members=members)
-    node.turn()
+    node.tick()
     node.term += 1  # the only voter has elected itself
     assert request_change(node, "promote", "3") == NoLeader.code
     acknowledge_log(node, 3)

@@ -15,7 +15,7 @@ from wire_samples import PEER
 from danube_raft.config import Config
 from danube_raft.node.consensus.discovery import ASK_MS
 from danube_raft.node.consensus.known_nodes import TERM_STEP_MAX
-from danube_raft.node.handler import KV, LINKS, PEERS, QUESTIONS, FromPeer, Peers, Question, ToPeer
+from danube_raft.node.handler import KV, LINKS, PEERS, PROBES, FromPeer, PeerProbe, SetPeers, ToPeer
 from danube_raft.node.transport.authenticator import Authenticator
 from danube_raft.node.transport.peers import PeerPort
 from danube_raft.wire import local, peer
@@ -218,7 +218,7 @@ def answer(node, node_id, key, address):
     """Deliver the reply to the leader's probe of this address."""
     info = peer.NodeInfo(node_id, CLUSTER, address, "127.0.0.1:99", ("h:1",), False, 1, 1, key=key)
     header = peer.Header(CLUSTER, node_id, 2, 1, 1)
-    node.receive(QUESTIONS, FromPeer((address.encode(),), header, info))
+    node.receive(PROBES, FromPeer((address.encode(),), header, info))
 
 
 def joins(node, keys, address, replaces=(3,)):
@@ -242,7 +242,7 @@ def test_a_node_takes_the_place_at_its_own_address(node, keys):
     node.lead()
     address = KEYED[2].raft_addr
     assert not joins(node, keys, address)
-    assert address in [question.address for question in node.take(Question)]
+    assert address in [question.address for question in node.take(PeerProbe)]
     answer(node, 3, KEYED[2].key, address)
     assert not joins(node, keys, address), "another node answers there"
     answer(node, 4, KEYED[3].key, address)
@@ -287,12 +287,12 @@ def test_an_admin_adds_a_node(node, keys):
 def test_a_stranger_does_not_send_the_leader_to_other_addresses(node, keys):
     node.lead()
     assert not joins(node, keys, "127.0.0.1:98")
-    assert "127.0.0.1:98" not in [question.address for question in node.take(Question)]
+    assert "127.0.0.1:98" not in [question.address for question in node.take(PeerProbe)]
 
 
 def link(node, node_id):
     """The address for this member that the node last passed to its links."""
-    told = [message for _, message in node.sent if isinstance(message, Peers)]
+    told = [message for _, message in node.sent if isinstance(message, SetPeers)]
     return dict(told[-1].addresses)[node_id]
 
 
@@ -338,7 +338,7 @@ def test_a_leader_seems_to_have_moved_until_it_answers_at_home(node):
     answer(node, 3, KEYED[2].key, elsewhere)
     node.term = 2
     node.hear(3, BEAT)
-    node.take(Question)
+    node.take(PeerProbe)
     node.advance(200)
     assert link(node, 3) == elsewhere
     # The first reply is lost. In the meantime, client requests go to the wrong address.
@@ -346,7 +346,7 @@ def test_a_leader_seems_to_have_moved_until_it_answers_at_home(node):
         for _ in range(ASK_MS // 200):
             node.hear(3, BEAT)
             node.advance(200)
-        assert home in [question.address for question in node.take(Question)]
+        assert home in [question.address for question in node.take(PeerProbe)]
     answer(node, 3, KEYED[2].key, home)
     node.advance(200)
     assert link(node, 3) == home
@@ -357,5 +357,5 @@ def test_only_members_tell_who_the_members_are(node):
     for address in ("127.0.0.1:98", KEYED[0].raft_addr):
         info = peer.NodeInfo(1, CLUSTER, address, "127.0.0.1:99", (), True, 1, 1, everyone, 9, KEYED[0].key)
         header = peer.Header(CLUSTER, 1, 2, 1, 1)
-        node.receive(QUESTIONS, FromPeer((address.encode(),), header, info))
+        node.receive(PROBES, FromPeer((address.encode(),), header, info))
         assert node.handler.knows(KEYED[3].key) == (address == KEYED[0].raft_addr)

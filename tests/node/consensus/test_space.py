@@ -29,13 +29,13 @@ def test_the_log_writer_looks_now_and_then_and_sleeps_in_between():
     stage = SnapshotStage(MemorySnapshots(MemoryFolder(), 7), 7)
     writer = LogWriter(Boot(Config(), Identity(1, 7, 1)), MemoryLog(), MemoryMark(), stage, free_bytes=lambda: free[0])
     writer.start(1_000)
-    writer.turn(1_000)
+    writer.tick(1_000)
     assert writer.outbox[1:] == [(CONSENSUS, local.FreeSpace(3 * MIB))]
     assert writer.next_timer() == 6_000
     free.pop(0)
-    writer.turn(5_999)
+    writer.tick(5_999)
     assert len(writer.outbox) == 2
-    writer.turn(6_000)
+    writer.tick(6_000)
     assert writer.outbox[2:] == [(CONSENSUS, local.FreeSpace(2 * MIB))]
 
 
@@ -110,7 +110,7 @@ def beat(node, times):
     """Run `times` heartbeats, to which node 1 (with free space) and node 3 (without) reply."""
     for _ in range(times):
         node.now += 100
-        node.turn()
+        node.tick()
         node.hear(1, peer.HeartbeatReply(0, 2, 2, True))
         node.hear(3, peer.HeartbeatReply(0, 2, 2, True, low_space=True))
 
@@ -135,7 +135,7 @@ def test_a_fresh_leader_waits_for_what_the_others_say_of_their_disks():
     node.receive(LOG, LOW)
     assert handed_to(node) == []
     node.now += Config().heartbeat_ms
-    node.turn()
+    node.tick()
     assert [message.low_space for _, message in node.to_peers(peer.Heartbeat)] == [False, False]
     beat(node, TRY_AGAIN_MS // 100)
     assert set(handed_to(node)) == {1}
@@ -149,7 +149,7 @@ def test_a_leader_that_finds_nobody_keeps_leading_and_says_so_in_its_heartbeats(
     node.receive(LOG, LOW)
     assert handed_to(node) == []
     node.now += Config().heartbeat_ms
-    node.turn()
+    node.tick()
     assert [message.low_space for _, message in node.to_peers(peer.Heartbeat)] == [True, True]
     node.sent.clear()
     node.hear(1, peer.HeartbeatReply(0, 2, 2, True))

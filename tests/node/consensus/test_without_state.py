@@ -57,11 +57,11 @@ def test_it_requests_a_snapshot_again_and_again():
     """The snapshot must reach this log's purged index."""
     node = led_without_state()
     node.now += ASK_MS - 1
-    node.turn()
+    node.tick()
     assert asked(node) == []
     assert node.handler.next_timer() == node.now + 1
     node.now += 1
-    node.turn()
+    node.tick()
     assert asked(node) == [(1, 10)]
 
 
@@ -70,7 +70,7 @@ def test_without_a_leader_it_waits_for_one_and_does_not_campaign():
     for _ in range(20):
         assert node.handler.next_timer() > node.now, "it spins"
         node.now = min(node.now + 1_000, node.handler.next_timer())
-        node.turn()
+        node.tick()
     assert asked(node) == []
     assert node.to_peers(peer.RequestPreVote) == []
 
@@ -103,7 +103,7 @@ def test_a_snapshot_of_an_entry_that_it_has_is_loaded_and_the_log_goes_on_behind
     assert node.take(local.StageChunk) == []
     assert node.to_peers(peer.SnapshotChunkReply)[-1] == (1, peer.SnapshotChunkReply(15, 2, 100, True))
     node.now += ASK_MS
-    node.turn()
+    node.tick()
     assert asked(node) == []
 
 
@@ -133,7 +133,7 @@ def test_on_a_full_disk_it_requests_nothing():
     node = without_state(read_only=True)
     node.follow(1)
     node.now += ASK_MS
-    node.turn()
+    node.tick()
     assert asked(node) == []
     assert node.handler.next_timer() > node.now, "it spins"
 
@@ -190,7 +190,7 @@ def test_who_has_begun_with_it_gets_no_more():
     node = level()
     node.hear(1, peer.AskSnapshot(12))
     node.hear(1, peer.SnapshotChunkReply(15, 2, 250, True))
-    node.turn()
+    node.tick()
     assert 1 not in node.handler._snapshots._sender._transfers
 
 

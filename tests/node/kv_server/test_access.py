@@ -309,7 +309,7 @@ def test_refusals_are_counted_and_logged_but_not_without_end(node, caplog):
     with caplog.at_level(logging.WARNING):
         for number in range(100):
             node.send("put", number, "/a\nforged", b"canary", key=key)
-        node.turn()
+        node.tick()
         node.advance(WINDOW_MS)
         node.ask("put", 100, "/a", b"canary", key="s" * 40)
         node.advance(WINDOW_MS)

@@ -169,7 +169,7 @@ def test_a_node_that_stops_answers_those_that_wait(node):
     requests = [node.send("delete_prefix", "/many/"), node.send("delete_prefix", "/other/")]
     for name in node.handlers:
         node.step(name)
-    node.kv.leave(node.now)
+    node.kv.can_exit(node.now)
     node.settle()
     assert [node.take(request)[0][2] for request in requests] == [Uncertain.code, NoLeader.code]
 
@@ -263,7 +263,7 @@ def test_a_key_that_is_removed_meanwhile_ends_its_large_delete(tmp_path):
         node.write("put", f"/many/{number}", b"")
     for number, key in enumerate(keys, 1):
         node.send("delete_prefix", number, "/many/", key=key, client_id=number, serial=1)
-    node.turn()
+    node.tick()
     node.write("user_remove", "first")
     node.write("user_remove", "second")
     node.settle()
@@ -279,7 +279,7 @@ def test_no_refusal_is_told_once_keys_are_deleted(tmp_path):
     for number in range(MANY):
         node.write("put", f"/many/{number}", b"")
     node.send("delete_prefix", 1, "/many/", key=key, client_id=1, serial=1)
-    node.turn()
+    node.tick()
     (piece,) = node.take(local.Propose)
     node.commit(batch(node.machine.applied_index + 1, piece.payload, (1, 1, piece.seq)))
     node.write("user_remove", "first")

@@ -17,7 +17,7 @@ from danube_raft.kv.snapshot import FORMAT
 from danube_raft.node.kv_server.admission import FIRST_ROUND
 from danube_raft.node.kv_server.digests import DIGEST_CHILD, DigestService, hash_state
 from danube_raft.node.kv_server.level_raiser import NEW_MS
-from danube_raft.node.system.forked_job import Failed, Sliced
+from danube_raft.node.system.forked_job import JobFailure, SlicedJob
 from danube_raft.storage.snapshot_file import SnapshotMeta
 from danube_raft.wire import local
 from danube_raft.wire.client import STATUS_OK
@@ -117,12 +117,12 @@ def test_a_request_during_a_digest_joins_it(tmp_path):
 
 
 def test_a_request_does_not_join_the_digest_of_a_replaced_state(tmp_path):
-    class Unkillable(Sliced):
+    class Unkillable(SlicedJob):
         def poll(self):
             return None
 
     node = serving(tmp_path)
-    digests(node)._worker._begin = Unkillable
+    digests(node)._worker._start_job = Unkillable
     node.commit(digest(2))
     planted(tmp_path, state(members(1, 1, 2, 3), *puts(2, 9)))
     node.hear(local.SnapshotInstalled(9, 1))
@@ -135,7 +135,7 @@ def test_a_request_does_not_join_the_digest_of_a_replaced_state(tmp_path):
 def test_a_digest_runs_while_a_snapshot_is_written(tmp_path):
     node = serving(tmp_path)
     node.kv.snapshots.request(node.now)
-    node.turn()
+    node.tick()
     node.commit(digest(2))
     node.advance(20)
     assert node.kv.snapshots.busy
@@ -151,12 +151,12 @@ def test_a_hash_of_an_index_that_is_forgotten_is_told_to_people_alone(tmp_path, 
 
 
 def test_a_hash_that_fails_is_told_and_not_reported(tmp_path, caplog):
-    class Failing(Sliced):
+    class Failing(SlicedJob):
         def poll(self):
-            return Failed("no process can be started")
+            return JobFailure("no process can be started")
 
     node = serving(tmp_path)
-    digests(node)._worker._begin = Failing
+    digests(node)._worker._start_job = Failing
     node.commit(digest(2))
     node.advance(20)
     assert proposed(node) == []
@@ -165,12 +165,12 @@ def test_a_hash_that_fails_is_told_and_not_reported(tmp_path, caplog):
 
 
 def test_one_that_does_not_end_is_given_up(tmp_path):
-    class Endless(Sliced):
+    class Endless(SlicedJob):
         def poll(self):
             return self._outcome
 
     node = serving(tmp_path, replace(CONFIG, snapshot_max_ms=5_000))
-    digests(node)._worker._begin = Endless
+    digests(node)._worker._start_job = Endless
     node.commit(digest(2))
     node.advance(4_990)
     assert status(node)["digests_failed"] == 0
@@ -227,7 +227,9 @@ def test_a_new_cluster_does_not_wait_for_its_feature_level(tmp_path):
 def test_a_new_cluster_with_a_large_state_makes_one_digest_at_a_time(tmp_path):
     """Otherwise the level would not rise in the first minute, because only the most recent digests can be compared."""
     node = serving(tmp_path, replace(CONFIG, digest_ms=600_000))
-    digests(node)._worker._begin = partial(Sliced, encode=lambda _: iter(lambda: b"endless", b""), pause_ms=10)
+    digests(node)._worker._start_job = partial(
+        SlicedJob, encode=lambda _: iter(lambda: b"endless", b""), poll_interval_ms=10
+    )
     node.hear(LEADER)
     assert proposed(node) == [("digest",)]
     node.commit(batch(2, payload("digest"), (1, 1, 1)))
@@ -477,8 +479,8 @@ def test_what_an_earlier_start_of_this_node_has_reported_accuses_nobody(tmp_path
 
 def test_slices_hash_what_was_there_when_they_began():
     machine = state(*puts(1, 50))
-    job = Sliced(DIGEST_CHILD, partial(hash_state, machine))
-    job.give(b"go")
+    job = SlicedJob(DIGEST_CHILD, partial(hash_state, machine))
+    job.send_input(b"go")
     for entry in puts(51, 60):
         machine.apply(entry)
     while (found := job.poll()) is None:

@@ -12,13 +12,13 @@ from danube_raft import errors
 from danube_raft.config import Config
 from danube_raft.kv.limits import FEATURE_LEVEL
 from danube_raft.kv.snapshot import FORMAT
-from danube_raft.node.handler import Credentials, on_behalf
+from danube_raft.node.handler import Credentials, pack_caller
 from danube_raft.node.kv_server.level_raiser import FOLLOWER_RAISE_MS, NEW_MS, READY_WAIT_MS
 from danube_raft.wire import local
 from danube_raft.wire.arguments import HOLD_FEATURE_LEVEL_KEY
 from danube_raft.wire.commands import NAME, unpack_batch
 
-ANONYMOUS_CLIENT = (b"etcd", on_behalf(Credentials(True).pack()), b"")
+ANONYMOUS_CLIENT = (b"etcd", pack_caller(Credentials(True).pack()), b"")
 ADD_ROOT = ("user_create", "root", None, bytes(32)), ("user_grant_role", "root", "root")
 
 
@@ -90,7 +90,7 @@ def test_leader_repeats_first_digest_that_precedes_catch_up(tmp_path):
     node.commit(members(1, 1))
     (skipped,) = node.take(local.Propose)
     node.commit(batch(2, skipped.payload, (1, 1, skipped.seq)))
-    node.turn()
+    node.tick()
     (repeated,) = node.take(local.Propose)
     assert [command[NAME] for command in unpack_batch(repeated.payload)] == ["digest"]
 

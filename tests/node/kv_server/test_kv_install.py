@@ -226,7 +226,7 @@ def test_an_own_snapshot_that_is_being_made_is_given_up(tmp_path):
     """The log no longer reaches back to its state."""
     node = follower(tmp_path)
     node.kv.snapshots.request(node.now)
-    node.turn()
+    node.tick()
     (asked,) = node.take(local.GetChain)
     install(node, leader(tmp_path, *puts(1, 20)))
     node.take(local.SnapshotDone)
@@ -243,7 +243,7 @@ def test_a_given_up_snapshot_takes_nothing_of_the_leaders_with_it(tmp_path):
     """Both may be of the same entry, and have the same name."""
     node = follower(tmp_path)
     node.kv.snapshots.request(node.now)
-    node.turn()
+    node.tick()
     install(node, leader(tmp_path, *puts(1, 5)))
     node.advance(100)
     assert node.held() == [(5, 1)]

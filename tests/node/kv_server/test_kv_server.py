@@ -61,18 +61,18 @@ def test_a_stale_read_needs_no_leader_after_a_restart(node):
 
 def test_it_asks_again_until_a_leader_confirms_and_not_while_there_is_none(node):
     node.now += 500
-    node.turn()
+    node.tick()
     assert node.take(local.ReadIndex) == []
     node.hear(FOLLOWER)
     assert len(node.take(local.ReadIndex)) == 1
     node.hear(local.ReadReady(FIRST_ROUND, -1))
     for _ in ("no leader has confirmed it", "the reply was lost"):
         node.now = node.kv.next_timer()
-        node.turn()
+        node.tick()
         assert len(node.take(local.ReadIndex)) == 1
     node.hear(FOLLOWER._replace(leader_id=0), local.ReadReady(FIRST_ROUND, -1))
     node.now += 1_000
-    node.turn()
+    node.tick()
     assert node.take(local.ReadIndex) == []
     node.hear(FOLLOWER, local.ReadReady(FIRST_ROUND, 1))
     assert not node.kv.ready
@@ -83,7 +83,7 @@ def test_it_asks_again_until_a_leader_confirms_and_not_while_there_is_none(node)
 def test_without_a_leader_the_port_opens_and_says_so(node):
     assert node.peek(OpenPort) == []
     node.now += Config().election_max_ms
-    node.turn()
+    node.tick()
     assert node.peek(OpenPort)
     node.ask("get", 1, "/k")
     node.ask("watch_poll", 2, "/", 0, 0)
@@ -125,7 +125,7 @@ def test_clients_are_heard_while_a_long_entry_is_applied(node):
     assert not arrived
     assert node.kv.next_timer() <= node.now
     node.send("put", 3, "/k", b"v")
-    node.turn()
+    node.tick()
     assert node.take(local.Propose)
     assert [reply[0] for number in (1, 2) for reply in node.replies(number)] == [0, 0]
     large = FromClient(ENVELOPE, b"x" * (node.kv.replica.config.waiting_max_bytes // 2))
@@ -141,7 +141,7 @@ def test_few_writes_that_read_much_share_an_entry(node):
     for steps, fit in (((("get", "/a"),), True), ((("range", "/"),), False)):
         for number in range(2 * room // (RECORD_BYTES * RECORDS_MIN)):
             node.send("txn", number + 1, (), steps)
-        node.turn()
+        node.tick()
         assert (len(node.take(local.Propose)) == 1) is fit
 
 

@@ -23,7 +23,7 @@ from stepped_kv import (
 from danube_raft.errors import DiskFailed, NoLeader, StateLost
 from danube_raft.node.handler import CONSENSUS
 from danube_raft.node.kv_server.admission import FIRST_ROUND
-from danube_raft.node.system.forked_job import Failed
+from danube_raft.node.system.forked_job import JobFailure
 from danube_raft.storage.entry_format import ZERO_CHAIN
 from danube_raft.storage.snapshot_file import MAGIC
 from danube_raft.storage.snapshot_store import SnapshotDir
@@ -227,7 +227,7 @@ def test_the_nodes_take_turns(tmp_path, node_id, wait_ms):
 def test_nothing_is_made_of_a_state_that_is_in_a_snapshot(tmp_path):
     node = grown(tmp_path, 10)
     node.kv.snapshots.request(node.now)
-    node.turn()
+    node.tick()
     assert node.take(local.GetChain) == []
     assert node.kv.next_timer() > node.now
 
@@ -346,7 +346,7 @@ def test_closing_gives_up_what_is_being_made(tmp_path):
     node.hear(local.LoadSnapshot(0, 0))
     node.commit(*puts(1, 2))
     node.kv.snapshots.request(node.now)
-    node.turn()
+    node.tick()
     job = node.kv.snapshots._worker._job
     node.kv.close()
-    assert isinstance(job.poll(), Failed)
+    assert isinstance(job.poll(), JobFailure)

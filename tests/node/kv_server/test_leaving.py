@@ -21,9 +21,9 @@ def node(tmp_path):
 
 
 def leaves(node):
-    """Call `leave`, as the event loop does after each iteration."""
-    left = node.kv.leave(node.now)
-    node.turn()
+    """Call `can_exit`, as the event loop does after each iteration."""
+    left = node.kv.can_exit(node.now)
+    node.tick()
     return left
 
 

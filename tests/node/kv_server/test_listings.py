@@ -9,7 +9,7 @@ from stepped_kv import SteppedKv
 from danube_raft.config import Config
 from danube_raft.errors import NoLeader, PermissionDenied
 from danube_raft.kv import locks
-from danube_raft.node.handler import on_behalf
+from danube_raft.node.handler import pack_caller
 from danube_raft.node.kv_server import locks as service
 from danube_raft.wire.limits import MAX_INTEGER, MAX_LEASE
 
@@ -95,7 +95,7 @@ def test_a_list_of_leases_that_begins_below_2_to_the_53_ends_there():
         assert node.ask("lease_grant", 60_000, lease)[0] == 0
     pages = [[row[0] for row in node.ask("lease_list", first)[2]] for first in (0, 2, MAX_INTEGER, 2**63)]
     assert pages == [[1], [], [MAX_INTEGER, 2**63 - 1], [MAX_LEASE]]
-    etcd = b"etcd", on_behalf(b"", b"host"), b""
+    etcd = b"etcd", pack_caller(b"", b"host"), b""
     number = node.send("lease_list", envelope=etcd)
     node.settle()
     assert len(node.take(number, etcd)[0][7]) == 4

@@ -24,7 +24,7 @@ def test_change_rejected_as_overloaded_is_not_sent(tmp_path):
     node.serve()
     for number in range(1, 12):
         node.send("change_members", number, "remove", str(number))
-    node.turn()
+    node.tick()
     rejected = {number for number in range(1, 12) if node.replies(number)}
     assert {node.replies(number)[0][0] for number in rejected} == {Overloaded.code}
     assert {int(request.request[2]) for request in node.take(LeaderRequest)} == set(range(1, 12)) - rejected

@@ -8,7 +8,7 @@ from stepped_kv import SteppedKv
 
 from danube_raft.config import Config
 from danube_raft.errors import Overloaded, Timeout
-from danube_raft.node.handler import CLIENTS, KV, ClientGone, FromClient
+from danube_raft.node.handler import CLIENTS, KV, ClientDisconnected, FromClient
 from danube_raft.wire.client import pack_request
 
 OTHER = (b"other", b"")
@@ -103,7 +103,7 @@ def test_a_client_that_is_gone_costs_nothing_more():
     node = node_with(100, turn_work_max=500)
     requests = [pack_request("range", number, "/") for number in range(50)]
     body(node, ENVELOPE, *requests)
-    node.kv.receive(CLIENTS, ClientGone(ENVELOPE[0]), node.now)
+    node.kv.receive(CLIENTS, ClientDisconnected(ENVELOPE[0]), node.now)
     assert turns_until_quiet(node) < 5
     body(node, ENVELOPE, *requests)
     node.replies.clear()

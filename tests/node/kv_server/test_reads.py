@@ -72,7 +72,7 @@ def test_a_stale_read_is_answered_at_once(node):
 def test_linearizable_reads_of_a_turn_share_a_round_and_wait_for_its_index(node):
     node.send("get", 1, "/k1", consistency="linearizable")
     node.send("get", 2, "/k1", consistency="linearizable")
-    node.turn()
+    node.tick()
     (asked,) = node.take(local.ReadIndex)
     node.hear(local.ReadReady(asked.id, BEFORE + 1))
     assert answered(node, 1, 2) == []

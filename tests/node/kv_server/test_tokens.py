@@ -7,7 +7,7 @@ from stepped_kv import ENVELOPE
 from danube_raft.errors import PermissionDenied
 from danube_raft.kv.limits import FEATURE_LEVEL
 from danube_raft.kv.users import LOGIN, key_of_login, key_of_user
-from danube_raft.node.handler import EVERYBODY, Credentials, on_behalf
+from danube_raft.node.handler import SUPERUSER, Credentials, pack_caller
 from danube_raft.node.kv_server.access import NO_SENDER
 from danube_raft.node.kv_server.tokens import Tokens
 from danube_raft.wire.commands import ANONYMOUS
@@ -31,7 +31,7 @@ def account(node):
 
 
 def sender(node, credentials, key=None):
-    envelope = ENVELOPE[0], on_behalf(credentials.pack()), b""
+    envelope = ENVELOPE[0], pack_caller(credentials.pack()), b""
     return node.kv.access.sender(envelope, node.kv.replica.identity.key if key is None else key)
 
 
@@ -82,7 +82,7 @@ def test_no_response_to_a_client_contains_a_hash(node):
         6,
         "root",
         key=node.kv.replica.identity.key,
-        envelope=(ENVELOPE[0], on_behalf(EVERYBODY), b""),
+        envelope=(ENVELOPE[0], pack_caller(SUPERUSER), b""),
     )
     assert any(HASH in body for body in node.bodies())
 

@@ -9,7 +9,7 @@ from stepped import SteppedNode
 
 from danube_raft.errors import LeaseExists, PermissionDenied
 from danube_raft.kv import limits
-from danube_raft.node.handler import CLIENTS, EVERYBODY, Credentials, FromClient, on_behalf
+from danube_raft.node.handler import CLIENTS, SUPERUSER, Credentials, FromClient, pack_caller
 from danube_raft.node.kv_server import usage
 from danube_raft.node.kv_server.admin import LOOKING_MS
 from danube_raft.node.supervisor.backups import LEASE
@@ -18,7 +18,7 @@ from danube_raft.wire.client import pack_request
 
 def host(name):
     """The envelope of a client of the etcd port."""
-    return b"etcd", on_behalf(b"", name.encode()), b""
+    return b"etcd", pack_caller(b"", name.encode()), b""
 
 
 def look(node):
@@ -127,7 +127,7 @@ def test_only_admins_look_and_no_user_passes_for_another_host(tmp_path):
     node.ask("usage", 3, key=ADMIN)
     node.receive(CLIENTS, FromClient(host("innocent"), pack_request("get", 4, "/a"), key))
     own = node.kv.replica.identity.key
-    certified = b"etcd", on_behalf(Credentials(False, name=b"billing").pack(), b"host7"), b""
+    certified = b"etcd", pack_caller(Credentials(False, name=b"billing").pack(), b"host7"), b""
     node.receive(CLIENTS, FromClient(certified, pack_request("get", 5, "/a"), own))
     node.ask("usage", 6, key=ADMIN)
     found = node.replies(6)[0][2]
@@ -139,7 +139,7 @@ def test_only_admins_look_and_no_user_passes_for_another_host(tmp_path):
 
 def test_losing_the_race_for_the_backup_lease_is_not_an_error(node):
     node.machine.feature_level = limits.FEATURE_LEVEL
-    scheduler = b"backups", on_behalf(EVERYBODY), b""
+    scheduler = b"backups", pack_caller(SUPERUSER), b""
     for envelope in (scheduler, scheduler, host("client")):
         node.send("lease_grant", 60_000, LEASE, envelope=envelope)
     node.settle()

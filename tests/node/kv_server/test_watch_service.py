@@ -7,11 +7,11 @@ from danube_raft import errors
 from danube_raft.node.handler import (
     CLIENTS,
     CONSENSUS,
-    EVERYBODY,
-    ClientGone,
-    ClientSlow,
+    SUPERUSER,
+    ClientDisconnected,
+    ClientQueueFull,
     FromClient,
-    on_behalf,
+    pack_caller,
 )
 from danube_raft.node.kv_server.watches import REPORT_EVERY_MS
 from danube_raft.wire.client import pack_request
@@ -22,21 +22,21 @@ def node(tmp_path):
     node = SteppedKv(tmp_path)
     node.serve()
     node.ask("watch", 5, "/k", None, 100_000)
-    node.receive(CLIENTS, ClientSlow(ENVELOPE[0]))
+    node.receive(CLIENTS, ClientQueueFull(ENVELOPE[0]))
     return node
 
 
 def test_a_slow_connection_that_is_gone_leaves_nothing_to_do(node):
     """A timer that stayed in the past would keep the process busy permanently."""
     node.advance(REPORT_EVERY_MS // 2)
-    node.receive(CLIENTS, ClientGone(ENVELOPE[0]))
+    node.receive(CLIENTS, ClientDisconnected(ENVELOPE[0]))
     node.advance(10 * REPORT_EVERY_MS)
     assert [status for status, *_ in node.replies(5)] == [0]
 
 
 def test_a_slow_connection_is_told_once_that_its_watch_has_ended(node):
     node.advance(2 * REPORT_EVERY_MS)
-    node.kv.receive(CLIENTS, ClientSlow(ENVELOPE[0]), node.now)
+    node.kv.receive(CLIENTS, ClientQueueFull(ENVELOPE[0]), node.now)
     node.advance(10 * REPORT_EVERY_MS)
     assert [status for status, *_ in node.replies(5)] == [0, errors.Overloaded.code]
 
@@ -47,7 +47,7 @@ def test_requests_of_one_client_that_wait_are_bounded_in_bytes(tmp_path):
     key = "/" + "x" * 4_000
     for number in range(300):
         node.send("get", number, key, consistency="linearizable")
-    node.turn()
+    node.tick()
     answers = [node.replies(number) for number in range(300)]
     assert answers[:250] == [[]] * 250
     assert answers[-1][0][0] == errors.Overloaded.code
@@ -57,7 +57,7 @@ def test_the_watches_of_a_closed_connection_end_with_it(node):
     """No client would cancel these watches, so each disconnect would leak memory."""
     node.ask("watch", 1, "/")
     assert node.kv.watches.count == 1
-    node.receive(CLIENTS, ClientGone(ENVELOPE[0]))
+    node.receive(CLIENTS, ClientDisconnected(ENVELOPE[0]))
     assert node.kv.watches.count == 0
 
 
@@ -79,10 +79,10 @@ def test_the_etcd_port_gets_marks_and_positions_without_a_leader(tmp_path):
     node = SteppedKv(tmp_path)
     node.serve()
     node.receive(CONSENSUS, FOLLOWER._replace(leader_id=0))
-    envelope = (ENVELOPE[0], on_behalf(EVERYBODY), b"")
+    envelope = (ENVELOPE[0], pack_caller(SUPERUSER), b"")
     for request in (("watch", 1, "/"), ("watch", 2, "/", 1), ("watch_positions", 3, (1, 2, 9))):
         node.kv.receive(CLIENTS, FromClient(envelope, pack_request(*request)), node.now)
-    node.turn()
+    node.tick()
     assert node.replies(1) == [(0, 1, 1, 1, 0)]
     assert node.replies(2) == [(0, 1, 1, 0, 0), (0, 1, 1, 1, 0)]
     assert node.replies(3) == [(0, 1, (1, 1, None))]

@@ -90,7 +90,7 @@ def turn(writer, *messages, now=1_001):
     """Run one iteration and return the messages sent to consensus."""
     for message in messages:
         writer.receive(CONSENSUS, message, now)
-    writer.turn(now)
+    writer.tick(now)
     sent, writer.outbox = writer.outbox, []
     assert all(edge == CONSENSUS for edge, _ in sent)
     return [message for _, message in sent]
@@ -270,7 +270,7 @@ def test_a_failed_write_ends_the_turn_and_is_never_confirmed(log, when):
         turn(writer, write(2, entry(2)), ReadLog(1, 2, ALL), write(3, entry(3)))
     assert writer.outbox == []
     with pytest.raises(DiskFailed):
-        writer.turn(2_000)
+        writer.tick(2_000)
     assert writer.outbox == []
 
 
@@ -311,7 +311,7 @@ def test_no_answer_leaves_before_term_and_vote_are_in_the_mark(log):
     writer.receive(CONSENSUS, write(1, hard_state=HardState(3, 2)), 1_001)
     log.mark.fail_next_write()
     with pytest.raises(DiskFailed):
-        writer.turn(1_001)
+        writer.tick(1_001)
     assert writer.outbox == []
     assert log.database.unsynced == 0, "the log has it, and nobody was told"
 
@@ -371,7 +371,7 @@ def test_on_a_full_disk_the_mark_is_read_and_never_written(log):
     before = log.mark.read()
     writer = LogWriter(boot(read_only=True), log, log.mark, stage())
     writer.start(9_000)
-    writer.turn(60_000)
+    writer.tick(60_000)
     assert writer.next_timer() == NEVER
     assert log.mark.read() == before
     writer.close()

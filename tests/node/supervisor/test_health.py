@@ -19,7 +19,7 @@ from danube_raft.node.supervisor import http_port as port_module
 from danube_raft.node.supervisor.health import health, readiness
 from danube_raft.node.supervisor.http_port import CONNECTIONS_MAX, HealthPort
 from danube_raft.node.supervisor.view import LOADING_MS, NodeView, ProcessView
-from danube_raft.node.transport.client_port import OwnPort
+from danube_raft.node.transport.client_port import LoopbackClient
 from danube_raft.node.transport.loop import monotonic_ms
 from danube_raft.wire.client import CONSISTENCY, LINEARIZABLE
 
@@ -59,7 +59,7 @@ def node():
 
 @pytest.fixture
 def own_port(node):
-    with closing(OwnPort(node.endpoint)) as found:
+    with closing(LoopbackClient(node.endpoint)) as found:
         yield found
 
 

@@ -23,7 +23,7 @@ from danube_raft.node.kv_server.digests import DIGEST_CHILD, hash_state
 from danube_raft.node.kv_server.snapshot_files import SnapshotFiles
 from danube_raft.node.kv_server.snapshot_scheduler import SNAPSHOT_CHILD, made_of, write_snapshot
 from danube_raft.node.system import forked_job
-from danube_raft.node.system.forked_job import Failed, Forked
+from danube_raft.node.system.forked_job import ForkedJob, JobFailure
 from danube_raft.storage.snapshot_store import SnapshotDir
 from danube_raft.wire import local
 
@@ -39,13 +39,13 @@ def until(true):
 
 
 def forked(saved, machine):
-    return Forked(SNAPSHOT_CHILD, partial(write_snapshot, saved, machine))
+    return ForkedJob(SNAPSHOT_CHILD, partial(write_snapshot, saved, machine))
 
 
 def outcome(job):
     """Wait for the outcome of a snapshot job."""
     found = result(job)
-    return found if isinstance(found, Failed) else made_of(found)
+    return found if isinstance(found, JobFailure) else made_of(found)
 
 
 def result(job):
@@ -92,7 +92,9 @@ def waiting(saved):
 def settled(job):
     """The child, once it has finished its setup and is waiting."""
     child = psutil.Process(job.pid)
-    until(lambda: child.name() == "dr-snapshot" and child.nice() == min(psutil.Process().nice() + forked_job.NICE, 19))
+    until(
+        lambda: child.name() == "dr-snapshot" and child.nice() == min(psutil.Process().nice() + forked_job.NICENESS, 19)
+    )
     return child
 
 
@@ -101,7 +103,7 @@ def test_the_file_is_of_the_moment_of_the_fork(saved):
     job = forked(saved, machine)
     before = whole(machine)
     machine.history.records.clear()
-    job.give(chain(142))
+    job.send_input(chain(142))
     meta = outcome(job)
     assert (meta.index, meta.term, meta.chain) == (142, 1, chain(142))
     assert b"".join(saved.store.read(meta)) == before
@@ -114,7 +116,7 @@ def test_it_deletes_the_old_ones_itself(saved, tmp_path):
     for entry in puts(1, 4):
         machine.apply(entry)
         job = forked(saved, machine)
-        job.give(chain(machine.applied_index))
+        job.send_input(chain(machine.applied_index))
         meta = outcome(job)
         saved._kept = (meta, *saved._kept[:1])
     assert sorted(path.name[-6:] for path in tmp_path.iterdir()) == ["3.snap", "4.snap"]
@@ -123,7 +125,7 @@ def test_it_deletes_the_old_ones_itself(saved, tmp_path):
 def test_it_takes_the_place_of_a_damaged_one_of_the_same_entry(saved, tmp_path):
     def made():
         job = forked(saved, grown())
-        job.give(chain(142))
+        job.send_input(chain(142))
         return outcome(job)
 
     first = made()
@@ -155,7 +157,7 @@ def test_a_port_is_free_when_the_parent_lets_it_go(saved):
         again.listen()
         assert job.poll() is None
     job.kill()
-    assert isinstance(outcome(job), Failed)
+    assert isinstance(outcome(job), JobFailure)
 
 
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM])
@@ -184,7 +186,7 @@ def test_a_signal_for_the_node_ends_the_child_and_does_not_run_the_nodes_handler
         found = outcome(waiting)
     finally:
         signal.signal(signal.SIGTERM, before)
-    assert found == Failed("the child process exited with status -15")
+    assert found == JobFailure("the child process exited with status -15")
     assert heard == []
 
 
@@ -192,7 +194,7 @@ def test_a_parent_that_closes_its_pipe_ends_it(waiting):
     """This is the fallback: the kernel sends no signal if the parent died before the child requested one."""
     os.close(waiting._to_child)
     waiting._to_child = os.open(os.devnull, os.O_WRONLY)
-    assert outcome(waiting) == Failed("the child process exited with status 1")
+    assert outcome(waiting) == JobFailure("the child process exited with status 1")
 
 
 def test_what_the_disk_refuses_is_told(saved, monkeypatch):
@@ -201,8 +203,8 @@ def test_what_the_disk_refuses_is_told(saved, monkeypatch):
 
     monkeypatch.setattr(saved.store, "writer", refuse)
     job = forked(saved, Machine())
-    job.give(chain(0))
-    assert outcome(job) == Failed("no space left on device")
+    job.send_input(chain(0))
+    assert outcome(job) == JobFailure("no space left on device")
 
 
 def broken(_):
@@ -219,7 +221,7 @@ def test_a_fault_in_the_child_never_runs_the_parents_code(saved, monkeypatch):
     finally:
         if os.getpid() != parent:
             os.kill(parent, signal.SIGABRT)
-    assert outcome(job) == Failed("ZeroDivisionError('division by zero')")
+    assert outcome(job) == JobFailure("ZeroDivisionError('division by zero')")
 
 
 def test_a_system_without_room_for_a_process_costs_the_snapshot_only(saved, monkeypatch):
@@ -229,17 +231,17 @@ def test_a_system_without_room_for_a_process_costs_the_snapshot_only(saved, monk
     monkeypatch.setattr(os, "fork", refuse)
     before = descriptors()
     job = forked(saved, Machine())
-    assert job.poll() == Failed("cannot fork a child process: Resource temporarily unavailable")
+    assert job.poll() == JobFailure("cannot fork a child process: Resource temporarily unavailable")
     stranger, writable = os.pipe()
     try:
-        job.give(chain(142))
+        job.send_input(chain(142))
         os.set_blocking(stranger, False)
         with pytest.raises(BlockingIOError):
             os.read(stranger, 1)
     finally:
         os.close(stranger)
         os.close(writable)
-    job.give(chain(142))
+    job.send_input(chain(142))
     job.kill()
     assert descriptors() == before
 
@@ -258,8 +260,8 @@ def test_a_process_without_descriptors_left_makes_no_snapshot_and_goes_on(saved,
     monkeypatch.setattr(os, "pipe", refuse)
     before = descriptors()
     job = forked(saved, Machine())
-    job.give(chain(0))
-    assert job.poll() == Failed("cannot fork a child process: Too many open files")
+    job.send_input(chain(0))
+    assert job.poll() == JobFailure("cannot fork a child process: Too many open files")
     job.kill()
     assert descriptors() == before
 
@@ -269,7 +271,7 @@ def test_nothing_of_it_is_left_in_the_parent(saved):
     mask = signal.pthread_sigmask(signal.SIG_BLOCK, ())
     job = forked(saved, Machine())
     pid = job.pid
-    job.give(chain(0))
+    job.send_input(chain(0))
     outcome(job)
     assert descriptors() == before
     assert signal.pthread_sigmask(signal.SIG_BLOCK, ()) == mask
@@ -279,7 +281,7 @@ def test_nothing_of_it_is_left_in_the_parent(saved):
 
 def test_the_kv_server_hears_of_it_and_removes_what_a_killed_one_leaves(tmp_path):
     # Virtual time must not run out while a real process works.
-    node = SteppedKv(tmp_path, TINY, begin=Forked, snapshot_max_ms=10**9)
+    node = SteppedKv(tmp_path, TINY, begin=ForkedJob, snapshot_max_ms=10**9)
     node.hear(local.LoadSnapshot(0, 0))
     node.commit(*puts(1, 20))
     node.advance(TINY.snapshot_backoff_max_ms)
@@ -311,20 +313,20 @@ def test_the_kv_server_hears_of_it_and_removes_what_a_killed_one_leaves(tmp_path
 def test_the_hash_is_of_the_moment_of_the_fork():
     machine = grown()
     right = hashlib.sha256(whole(machine)).digest()
-    job = Forked(DIGEST_CHILD, partial(hash_state, machine))
+    job = ForkedJob(DIGEST_CHILD, partial(hash_state, machine))
     assert job.pid > 0
     machine.history.records.clear()
-    job.give(b"go")
+    job.send_input(b"go")
     assert result(job) == right
     assert job.pid == 0
 
 
 def test_it_has_a_name_of_its_own_and_can_be_given_up(monkeypatch):
     monkeypatch.setattr(forked_job, "encode", lambda _: iter(lambda: b"more", b""))
-    job = Forked(DIGEST_CHILD, partial(hash_state, grown()))
-    job.give(b"go")
+    job = ForkedJob(DIGEST_CHILD, partial(hash_state, grown()))
+    job.send_input(b"go")
     child = psutil.Process(job.pid)
     until(lambda: child.name() == "dr-digest")
     assert job.poll() is None
     job.kill()
-    assert result(job) == Failed(f"the child process exited with status {-signal.SIGKILL}")
+    assert result(job) == JobFailure(f"the child process exited with status {-signal.SIGKILL}")

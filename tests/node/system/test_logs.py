@@ -27,14 +27,14 @@ def restored(monkeypatch):
 
 
 def test_text_is_time_level_process_and_message(capsys):
-    logs.set_up(Config(), "kv-server", 7)
+    logs.configure(Config(), "kv-server", 7)
     log.info("role=%s", "leader", extra={"fields": {"role": "leader"}})
     line = capsys.readouterr().err
     assert re.fullmatch(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{3}Z INFO    kv-server role=leader\n", line)
 
 
 def test_json_is_one_object_per_line_with_the_same_message(capsys):
-    logs.set_up(Config(log_format="json"), "kv-server", 7)
+    logs.configure(Config(log_format="json"), "kv-server", 7)
     fields = {"role": "leader", "level": "never over the line's own", "pids": {"a": 1}, "odd": b"x"}
     log.warning("role=%s\nsecond \u00fc line", "leader", extra={"fields": fields})
     line = capsys.readouterr().err
@@ -49,7 +49,7 @@ def test_json_is_one_object_per_line_with_the_same_message(capsys):
 
 def test_a_traceback_is_part_of_its_json_line(capsys):
     """A crash caused by a bug is reported in a form that log collectors can parse."""
-    logs.set_up(Config(log_format="json"), "consensus", 7)
+    logs.configure(Config(log_format="json"), "consensus", 7)
     with pytest.raises(AssertionError) as caught:
         _fail()
     sys.excepthook(caught.type, caught.value, caught.tb)
@@ -62,7 +62,7 @@ def test_a_traceback_is_part_of_its_json_line(capsys):
 
 def test_the_level_counts_in_both_formats(capsys):
     for log_format in ("text", "json"):
-        logs.set_up(Config(log_level="warning", log_format=log_format), "kv-server")
+        logs.configure(Config(log_level="warning", log_format=log_format), "kv-server")
         log.info("quiet")
         log.warning("loud")
         said = capsys.readouterr().err

@@ -11,10 +11,10 @@ import pytest
 WAIT_S = 20
 PROGRAM = """
 import logging, os, select, sys
-from danube_raft.node.system.inherited import forget_inherited
+from danube_raft.node.system.inherited import reset_inherited_state
 from danube_raft.node.system.signals import StopRequest
 
-forget_inherited()
+reset_inherited_state()
 logging.basicConfig(level="INFO", format="%(message)s", stream=sys.stdout)
 if sys.argv[1] == "terminal":
     os.open(sys.argv[2], os.O_RDWR)  # the first one that the leader of a session opens is its own
@@ -139,7 +139,7 @@ def test_an_embedded_node_ends_with_its_program_even_if_a_fork_of_that_holds_the
 
 def test_no_file_takes_the_place_of_a_standard_stream_that_is_closed():
     """The processes of a node could not start without standard error."""
-    program = "import os; from danube_raft.node.system.inherited import forget_inherited as forget; forget(); os.execvp('test', ['test', '-c', '/dev/fd/2'])"
+    program = "import os; from danube_raft.node.system.inherited import reset_inherited_state as forget; forget(); os.execvp('test', ['test', '-c', '/dev/fd/2'])"
     done = subprocess.run(
         ["sh", "-c", 'exec "$@" <&- 2>&-', "sh", sys.executable, "-c", program], timeout=WAIT_S, check=False
     )

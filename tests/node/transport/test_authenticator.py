@@ -20,7 +20,7 @@ from danube_raft.node.transport.authenticator import (
     TEMPORARY_ERROR,
     Authenticator,
     ConnectionLimit,
-    check_library,
+    check_libzmq,
 )
 from danube_raft.node.transport.client_port import ClientPort
 from danube_raft.wire.credentials import NodeKeys, public_key
@@ -174,16 +174,16 @@ def test_without_keys_the_port_is_open_until_it_is_full():
 
 def test_places_are_counted_again_when_they_are_used_up():
     few = ConnectionLimit(1)
-    assert not few.take(1)
+    assert not few.try_reserve(1)
     many = ConnectionLimit(0)
-    assert all(many.take(1) for _ in range(10))
+    assert all(many.try_reserve(1) for _ in range(10))
 
 
 def test_a_library_that_cannot_keep_refusals_out_is_refused(monkeypatch):
-    check_library()
+    check_libzmq()
     monkeypatch.setattr(authenticator, "LIBZMQ_MIN", (99, 0, 0))
     with pytest.raises(Fatal, match="install pyzmq"):
-        check_library()
+        check_libzmq()
 
 
 def test_a_port_without_descriptors_is_full(monkeypatch):
@@ -194,6 +194,6 @@ def test_a_port_without_descriptors_is_full(monkeypatch):
         raise OSError(errno.EMFILE, "Too many open files")
 
     monkeypatch.setattr(os, "listdir", fail)
-    assert not places.take(0)
+    assert not places.try_reserve(0)
     monkeypatch.undo()
-    assert places.take(ConnectionLimit.COUNT_MS)
+    assert places.try_reserve(ConnectionLimit.RECOUNT_MS)

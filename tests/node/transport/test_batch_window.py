@@ -22,8 +22,8 @@ def waiting(percent):
 
 def after_batch(percent, clients, max_s=0.1):
     window = BatchWindow(max_s, waiting(percent))
-    window.count(clients)
-    window.sent(clients, 5.0)
+    window.record_in_flight(clients)
+    window.record_batch(clients, 5.0)
     return window
 
 
@@ -33,25 +33,25 @@ def after_batch(percent, clients, max_s=0.1):
     ids=["free processors", "little contention", "one client", "switched off"],
 )
 def test_nothing_waits(percent, clients, max_s):
-    assert after_batch(percent, clients, max_s).enough == 0
+    assert after_batch(percent, clients, max_s).target_size == 0
 
 
 def test_the_wait_grows_with_clients_and_contention_up_to_the_limit():
     windows = [after_batch(*each) for each in ((50, 3), (50, 30), (80, 30), (80, 3_000))]
     waits = [window.closes_at - 5.0 for window in windows]
     assert 0 < waits[0] < 0.002 < waits[1] < waits[2] < waits[3] == pytest.approx(0.1)
-    assert [window.enough for window in windows] == [2, 18, 18, 1_800]
+    assert [window.target_size for window in windows] == [2, 18, 18, 1_800]
 
 
 def test_a_kernel_that_counts_nothing_means_no_contention():
     window = BatchWindow(0.1, lambda: (0, 0))
-    window.count(30)
-    window.sent(30, 5.0)
-    assert window.enough == 0
+    window.record_in_flight(30)
+    window.record_batch(30, 5.0)
+    assert window.target_size == 0
 
 
 def test_the_times_of_this_thread_do_not_fall():
-    before, after = host.processor_times(), host.processor_times()
+    before, after = host.cpu_times(), host.cpu_times()
     assert 0 <= before[0] <= after[0]
     assert 0 <= before[1] <= after[1]
 
@@ -74,7 +74,7 @@ class Node:
     async def ask(self, *ops):
         """Send each request in its own event-loop iteration."""
         for op in ops:
-            self.link.ask(b"", op, (), self._answers.put_nowait)
+            self.link.request(b"", op, (), self._answers.put_nowait)
             turned = asyncio.Event()
             asyncio.get_running_loop().call_soon(turned.set)
             await turned.wait()
@@ -93,14 +93,14 @@ class Node:
     async def crowd(self, *ops):
         """Send these requests together, so that the link counts that many clients."""
         for op in ops:
-            self.link.ask(b"", op, (), self._answers.put_nowait)
+            self.link.request(b"", op, (), self._answers.put_nowait)
         assert await self.batch() == list(ops)
 
 
 @pytest.fixture
 def node(monkeypatch):
     """Its window never closes, unless a test changes that."""
-    monkeypatch.setattr(batch_window, "CLIENT_S", 1_000)
+    monkeypatch.setattr(batch_window, "WAIT_PER_CLIENT_S", 1_000)
     monkeypatch.setattr(node_link, "BatchWindow", lambda *_: BatchWindow(1_000, waiting(80)))
     return Node()
 
@@ -108,22 +108,22 @@ def node(monkeypatch):
 async def test_a_batch_leaves_when_most_clients_have_sent_again(node):
     with node:
         await node.crowd(*["get"] * 10)
-        await node.ask(*["get"] * 6)
+        await node.request(*["get"] * 6)
         assert await node.batch() == ["get"] * 6
 
 
 async def test_nobody_waits_for_those_that_wait_for_a_lock(node):
     with node:
         await node.crowd("leadership_poll", *["watch_poll"] * 10)
-        await node.ask("get")
+        await node.request("get")
         assert await node.batch() == ["get"]
 
 
 async def test_the_credit_of_a_watch_leaves_at_once_and_overtakes_nothing(node):
     with node:
         await node.crowd(*["get"] * 10)
-        await node.ask("get")
-        node.link.tell(b"", "watch_credit", 1, 0)
+        await node.request("get")
+        node.link.send_one_way(b"", "watch_credit", 1, 0)
         assert await node.batch() == ["get", "watch_credit"]
 
 
@@ -131,8 +131,8 @@ async def test_the_credit_of_a_watch_leaves_at_once_and_overtakes_nothing(node):
 async def test_clients_that_do_not_send_again_are_waited_for_once(node, monkeypatch, op):
     with node:
         with monkeypatch.context() as short:
-            short.setattr(batch_window, "CLIENT_S", 0.001)
+            short.setattr(batch_window, "WAIT_PER_CLIENT_S", 0.001)
             await node.crowd(*[op] * 10)
         for _ in range(3):
-            await node.ask("get")
+            await node.request("get")
             assert await node.batch() == ["get"]

@@ -17,7 +17,7 @@ from skip_policy import NO_IPV6
 from danube_raft.config import Config
 from danube_raft.errors import NoConnection, PortInUse, Timeout
 from danube_raft.node.handler import OpenPort
-from danube_raft.node.transport.client_port import ClientPort, Connections, OwnPort, listen
+from danube_raft.node.transport.client_port import ClientPort, ConnectionCounter, LoopbackClient, listen
 
 WAIT_MS = round(WAIT_S * 1_000)
 
@@ -38,13 +38,13 @@ def test_a_node_reaches_its_own_port_wherever_it_listens(host):
     if host.startswith("[") and not has_ipv6():
         pytest.skip(NO_IPV6)
     listen = f"{host}:{free_ports(1)[0]}"
-    with client_port(listen) as port, closing(OwnPort(listen)) as own:
+    with client_port(listen) as port, closing(LoopbackClient(listen)) as own:
         assert_answered(port, own)
 
 
 def assert_answered(port, own):
     with ThreadPoolExecutor(1) as thread:
-        answer = thread.submit(own.ask, b"question", WAIT_MS)
+        answer = thread.submit(own.request, b"question", WAIT_MS)
         assert port.socket.poll(WAIT_MS)
         (asked,) = port.receive() or ()
         assert asked.body == b"question"
@@ -57,7 +57,7 @@ def test_a_node_reaches_its_own_port_while_the_name_server_is_down(monkeypatch):
     names = FakeNames(monkeypatch)
     names.addresses["host1"] = ["127.0.0.1"]
     listen = f"host1:{free_ports(1)[0]}"
-    with client_port(listen) as port, closing(OwnPort(listen)) as own:
+    with client_port(listen) as port, closing(LoopbackClient(listen)) as own:
         assert_answered(port, own)
         del names.addresses["host1"]
         assert_answered(port, own)
@@ -82,7 +82,7 @@ def test_open_connections_are_counted():
     with (
         zmq.Context() as context,
         closing(ClientPort(context, Config(client_listen=listen), counters)) as port,
-        closing(Connections(context, port.socket, counters)) as connections,
+        closing(ConnectionCounter(context, port.socket, counters)) as connections,
     ):
         port.send([OpenPort()])
         host, _, number = listen.partition(":")
@@ -103,8 +103,8 @@ def test_open_connections_are_counted():
 
 def test_a_pause_that_is_short_or_was_used_to_read_costs_no_connection():
     listen = f"127.0.0.1:{free_ports(1)[0]}"
-    with client_port(listen) as port, closing(OwnPort(listen)) as own, ThreadPoolExecutor(1) as thread:
-        answer = thread.submit(own.ask, b"question", WAIT_MS)
+    with client_port(listen) as port, closing(LoopbackClient(listen)) as own, ThreadPoolExecutor(1) as thread:
+        answer = thread.submit(own.request, b"question", WAIT_MS)
         assert port.socket.poll(WAIT_MS)
         port.resume(2_000)
         (asked,) = port.receive() or ()
@@ -155,17 +155,17 @@ def test_clients_with_heartbeats_that_hung_up_do_not_end_the_node():
 
 def test_a_port_that_nobody_listens_on_does_not_answer():
     with (
-        closing(OwnPort(f"127.0.0.1:{free_ports(1)[0]}")) as own,
+        closing(LoopbackClient(f"127.0.0.1:{free_ports(1)[0]}")) as own,
         pytest.raises(Timeout, match="did not respond within 50 ms"),
     ):
-        own.ask(b"question", 50)
+        own.request(b"question", 50)
 
 
 def test_a_node_that_stops_does_not_wait_for_its_questions():
     listen = f"127.0.0.1:{free_ports(1)[0]}"
     with client_port(listen) as port, ThreadPoolExecutor(1) as thread:
-        own = OwnPort(listen)
-        answer = thread.submit(own.ask, b"question", 10 * WAIT_MS)
+        own = LoopbackClient(listen)
+        answer = thread.submit(own.request, b"question", 10 * WAIT_MS)
         assert port.socket.poll(WAIT_MS)
         own.close()
         assert isinstance(answer.exception(WAIT_S), NoConnection)
@@ -174,8 +174,8 @@ def test_a_node_that_stops_does_not_wait_for_its_questions():
 WITHOUT_DESCRIPTORS = """
 import os, resource
 from danube_raft.errors import DanubeRaftError
-from danube_raft.node.transport.client_port import OwnPort
-own = OwnPort("127.0.0.1:1")
+from danube_raft.node.transport.client_port import LoopbackClient
+own = LoopbackClient("127.0.0.1:1")
 resource.setrlimit(resource.RLIMIT_NOFILE, (64, 64))
 taken = []
 try:

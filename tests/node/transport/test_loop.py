@@ -20,17 +20,17 @@ from danube_raft.errors import DiskFailed, DiskFull, Fatal, PortInUse
 from danube_raft.node.handler import (
     KV,
     SUPERVISOR,
-    ClientGone,
-    ClientSlow,
+    ClientDisconnected,
+    ClientQueueFull,
     Handler,
     LinkDown,
     OpenPort,
-    Peers,
+    SetPeers,
     ToPeer,
 )
 from danube_raft.node.transport.client_port import ClientPort
-from danube_raft.node.transport.local_edge import LocalEdge, end_context, open_context
-from danube_raft.node.transport.loop import Loop, drained
+from danube_raft.node.transport.local_edge import LocalEdge, close_context, open_context
+from danube_raft.node.transport.loop import Loop, drain
 from danube_raft.node.transport.peers import PeerLinks, PeerPort
 from danube_raft.wire import local, peer
 
@@ -68,7 +68,7 @@ class Recorder(Handler):
         self.calls.append(f"receive {message.id}")
         self.outbox.append((edge, local.ReadReady(message.id, 0)))
 
-    def turn(self, now):
+    def tick(self, now):
         self.calls.append("turn")
         self.clock.append(now)
         if now >= self.timer:
@@ -127,7 +127,7 @@ def test_a_turn_drains_everything_works_once_and_answers_in_one_frame(context):
 def test_ready_comes_first_and_progress_follows(context):
     running = Running(context, Recorder())
     assert running.supervisor.socket.poll(WAIT_MS)
-    heard = [*drained(running.supervisor)]
+    heard = [*drain(running.supervisor)]
     running.stop()
     assert heard[:2] == [local.Ready("consensus", os.getpid()), local.ProgressReport(1)]
 
@@ -135,7 +135,7 @@ def test_ready_comes_first_and_progress_follows(context):
 def test_the_report_goes_along_with_progress(context):
     running = Running(context, Recorder())
     assert running.supervisor.socket.poll(WAIT_MS)
-    heard = [*drained(running.supervisor)]
+    heard = [*drain(running.supervisor)]
     running.stop()
     assert heard[2:3] == [local.StatusReport({"turns": 2})]
 
@@ -144,10 +144,10 @@ def test_what_the_supervisor_asks_is_for_the_handler_and_only_stop_for_the_loop(
     handler = Recorder()
     running = Running(context, handler)
     assert running.supervisor.socket.poll(WAIT_MS)
-    list(drained(running.supervisor))
+    list(drain(running.supervisor))
     running.supervisor.send([local.ReadIndex(7)])
     assert running.supervisor.socket.poll(WAIT_MS)
-    heard = [*drained(running.supervisor)]
+    heard = [*drain(running.supervisor)]
     running.stop()
     assert local.ReadReady(7, 0) in heard
     assert "receive 7" in handler.calls
@@ -155,16 +155,16 @@ def test_what_the_supervisor_asks_is_for_the_handler_and_only_stop_for_the_loop(
 
 def test_the_messages_of_a_patient_edge_wait_for_other_ones(context):
     handler = Recorder()
-    handler.patient = KV
+    handler.muted_edge = KV
     running = Running(context, handler)
     assert running.supervisor.socket.poll(WAIT_MS)
     running.kv.send([local.ReadIndex(1)])
     assert not running.kv.socket.poll(50)
     running.supervisor.send([local.ReadIndex(2)])
     assert running.kv.socket.poll(WAIT_MS)
-    handler.patient = ""
+    handler.muted_edge = ""
     running.supervisor.send([local.ReadIndex(3)])
-    list(drained(running.kv))
+    list(drain(running.kv))
     running.kv.send([local.ReadIndex(4)])
     assert running.kv.socket.poll(WAIT_MS)
     running.stop()
@@ -194,8 +194,8 @@ def test_no_message_was_sent_after_the_time_of_its_turn(context):
                 sent_at.append(next(ticks))
                 far[KV].send([local.ReadIndex(1)])
 
-        def turn(self, now):
-            super().turn(now)
+        def tick(self, now):
+            super().tick(now)
             if len(sent_at) == 3:
                 far[SUPERVISOR].send([local.Stop()])
 
@@ -227,9 +227,9 @@ def test_after_a_pause_all_that_waits_comes_before_the_timers(context, paused_ms
             if message.id == at_message > 0:
                 now += paused_ms
 
-        def turn(self, now_ms):
+        def tick(self, now_ms):
             nonlocal now
-            super().turn(now_ms)
+            super().tick(now_ms)
             if len(self.clock) == 1:
                 far[KV].send([local.ReadIndex(0)])
                 for number in range(1, waiting):
@@ -260,8 +260,8 @@ def test_a_port_learns_of_a_pause_before_it_is_read(context):
             return super().receive()
 
     class Reader(Recorder):
-        def turn(self, now):
-            super().turn(now)
+        def tick(self, now):
+            super().tick(now)
             self.done = "receive" in calls
 
     near, far = (Port(context, f"inproc://{KV}", bind, 3) for bind in (True, False))
@@ -285,7 +285,7 @@ def test_a_socket_that_was_used_during_a_long_turn_is_looked_at_again(context):
             self.calls.append(f"receive {message.id}")
             self.done = message.id == 3
 
-        def turn(self, at):
+        def tick(self, at):
             nonlocal now
             if "receive 1" in self.calls and now == 0:
                 far.send([local.ReadIndex(2)])
@@ -389,7 +389,7 @@ def test_messages_of_another_boot_epoch_are_dropped(context):
     old, new = LocalEdge(context, "inproc://edge", True, 3), LocalEdge(context, "inproc://edge", False, 4)
     new.send([local.Durable(1)])
     assert old.socket.poll(WAIT_MS)
-    assert list(drained(old)) == []
+    assert list(drain(old)) == []
     new.close()
     old.close()
 
@@ -410,7 +410,7 @@ def test_the_loop_ends_when_its_stop_descriptor_closes(context):
 
 def test_a_handler_that_does_not_leave_at_once_is_served_until_it_does(context):
     class Lingering(Recorder):
-        def leave(self, now):
+        def can_exit(self, now):
             self.calls.append("leave")
             return "receive 7" in self.calls
 
@@ -446,7 +446,7 @@ def dealer(context, address):
 def received(port, count):
     found = []
     while len(found) < count and port.socket.poll(WAIT_MS):
-        found += drained(port)
+        found += drain(port)
     return found
 
 
@@ -460,7 +460,7 @@ def test_the_last_answers_leave_before_the_client_port_closes():
     (question,) = received(port, 1)
     port.send([(question.envelope, answer)])
     port.close()
-    end_context(context)
+    close_context(context)
     assert client.poll(WAIT_MS)
     assert client.recv_multipart() == [b"", answer]
     clients.destroy(linger=0)
@@ -490,7 +490,7 @@ def test_the_client_port_takes_bodies_and_drops_and_counts_the_rest(context):
 
 def test_an_answer_to_a_connection_that_is_gone_is_reported(context):
     port = ClientPort(context, Config(client_listen=free_address()), Counter())
-    assert port.send([((b"nobody", b""), b"answer")] * 2) == [ClientGone(b"nobody")]
+    assert port.send([((b"nobody", b""), b"answer")] * 2) == [ClientDisconnected(b"nobody")]
     port.close()
 
 
@@ -511,7 +511,7 @@ def test_a_full_connection_loses_everything_from_the_first_frame_on_and_is_repor
         else:
             other = item.envelope
     messages = [(envelope, b"%d" % n + b"x" * 1_000_000) for n in range(200)]
-    assert port.send([*messages, (other, b"fine")]) == [ClientSlow(envelope[0])]
+    assert port.send([*messages, (other, b"fine")]) == [ClientQueueFull(envelope[0])]
     taken = 200 - counters["client_replies_dropped"]
     assert 0 < taken < 200
     assert quick.poll(WAIT_MS)
@@ -589,7 +589,7 @@ def test_the_peer_port_takes_peer_messages_and_drops_and_counts_the_rest(context
 
 def connect(links, *peers):
     """Create links to these nodes, and wait until each link accepts a message."""
-    links.send([Peers(peers)])
+    links.send([SetPeers(peers)])
     deadline = time.monotonic() + WAIT_MS / 1_000
     for node_id, _ in peers:
         message = ToPeer(peer.Header(1, 2, node_id, 4, 5), peer.TimeoutNow())

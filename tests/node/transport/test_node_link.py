@@ -32,7 +32,7 @@ class AbsentNode:
         self.context.destroy(linger=0)
 
     def ask(self, key, value=b"", timeout_ms=30_000, user=b"user"):
-        self.link.ask(user, "put", (key, value), self.replies.put_nowait, timeout_ms=timeout_ms)
+        self.link.request(user, "put", (key, value), self.replies.put_nowait, timeout_ms=timeout_ms)
 
     async def reply(self):
         return await asyncio.wait_for(self.replies.get(), 20)
@@ -48,8 +48,8 @@ class AbsentNode:
 
 @pytest.fixture
 def address(tmp_path_factory, monkeypatch):
-    monkeypatch.setattr(node_link, "SWEEP_S", 0.01)
-    monkeypatch.setattr(node_link, "LATE_MS", 0)
+    monkeypatch.setattr(node_link, "SWEEP_INTERVAL_S", 0.01)
+    monkeypatch.setattr(node_link, "REPLY_GRACE_MS", 0)
     return f"ipc://{tmp_path_factory.mktemp('link')}/s"
 
 
@@ -57,14 +57,14 @@ async def test_a_request_that_timed_out_in_the_queue_is_never_sent(address):
     with AbsentNode(address) as node:
         node.ask("late", timeout_ms=20)
         node.ask("wanted")
-        assert await node.reply() == node_link.LOST
+        assert await node.reply() == node_link.LOST_REPLY
         (request,) = await node.start(1)
         assert request[ARGS] == "wanted"
         assert request[TIMEOUT_MS] <= 30_000 - 19
 
 
 async def test_a_request_is_not_sent_between_its_deadline_and_its_reply(address, monkeypatch):
-    monkeypatch.setattr(node_link, "LATE_MS", 60_000)
+    monkeypatch.setattr(node_link, "REPLY_GRACE_MS", 60_000)
     with AbsentNode(address) as node:
         node.ask("late", timeout_ms=1_000)
         node.ask("wanted")
@@ -73,14 +73,14 @@ async def test_a_request_is_not_sent_between_its_deadline_and_its_reply(address,
         assert [request[ARGS] for request in await node.start(1)] == ["wanted"]
 
 
-@pytest.mark.parametrize(("limit", "value"), [("WAITING_MAX", 2), ("QUEUE_BYTES", 2_000)])
+@pytest.mark.parametrize(("limit", "value"), [("WAITING_MAX", 2), ("QUEUE_MAX_BYTES", 2_000)])
 async def test_a_full_queue_rejects_clients_but_not_the_process(address, monkeypatch, limit, value):
     monkeypatch.setattr(node_link, limit, value)
     with AbsentNode(address) as node:
         for key in "abc":
             node.ask(key, bytes(1_000))
         node.ask("own", user=b"")
-        assert await node.reply() == node_link.FULL
+        assert await node.reply() == node_link.OVERLOADED_REPLY
         assert sorted(request[ARGS] for request in await node.start(3)) == ["a", "b", "own"]
         assert node.link._queued_bytes == 0
 
@@ -88,7 +88,7 @@ async def test_a_full_queue_rejects_clients_but_not_the_process(address, monkeyp
 async def test_more_frames_than_the_socket_holds_all_arrive_in_order(address, monkeypatch):
     monkeypatch.setattr(node_link, "FRAME_REQUESTS", 1)
     with AbsentNode(address) as node:
-        keys = list(range(20 * node_link.SOCKET_FRAMES))
+        keys = list(range(20 * node_link.SOCKET_QUEUE_FRAMES))
         for key in keys:
             node.ask(key, bytes(10_000))
         assert [request[ARGS] for request in await node.start(len(keys))] == keys
@@ -116,12 +116,12 @@ def test_the_replies_equal_those_of_the_plain_decoder(seed):
             revision, result = rng.choice((5, 300)), rng.choice(results)
             parts += [packed(rng.choice(IDS), revision, *result) for _ in range(rng.randint(1, 4))]
         body = b"".join(parts)
-        assert list(node_link._replies(body, rng.sample(IDS, 8))) == list(codec.unpack_stream(body))
+        assert list(node_link._decode_replies(body, rng.sample(IDS, 8))) == list(codec.unpack_stream(body))
 
 
 @pytest.mark.parametrize("count", [30, 300])
 def test_a_frame_is_decoded_once_for_any_number_of_watches(count):
     body = b"".join(packed(number, 5, *frame(value)) for value in (b"a", b"b") for number in range(count))
-    found = list(node_link._replies(body, range(count)))
+    found = list(node_link._decode_replies(body, range(count)))
     assert len(found) == 2 * count
     assert len({id(reply[R_RESULT + 1]) for reply in found}) == 2

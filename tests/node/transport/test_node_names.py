@@ -13,9 +13,9 @@ from skip_policy import NO_IPV6
 
 from danube_raft.config import Config
 from danube_raft.errors import PortInUse
-from danube_raft.node.handler import FromPeer, LinkDown, Peers, Question, ToPeer
-from danube_raft.node.transport.local_edge import end_context, open_context
-from danube_raft.node.transport.peer_probe import Questions
+from danube_raft.node.handler import FromPeer, LinkDown, PeerProbe, SetPeers, ToPeer
+from danube_raft.node.transport.local_edge import close_context, open_context
+from danube_raft.node.transport.peer_probe import ProbeSocket
 from danube_raft.node.transport.peers import PeerLinks, PeerPort, SeedLink
 from danube_raft.wire import peer
 
@@ -34,7 +34,7 @@ def names(monkeypatch):
 def context():
     context = open_context()
     yield context
-    end_context(context)
+    close_context(context)
 
 
 @pytest.fixture
@@ -65,13 +65,13 @@ def test_a_node_is_reached_at_the_address_that_answers(context, names, listen, k
     port = listen(f"[::1]:{number}" if addresses == ["::1"] else f"127.0.0.1:{number}")
     message = ToPeer(HEADER, ASKED)
     if kind == "question":
-        sender = Questions(context, Config(), Counter())
-        message = Question(address, HEADER, ASKED)
+        sender = ProbeSocket(context, Config(), Counter())
+        message = PeerProbe(address, HEADER, ASKED)
     elif kind == "seed":
         sender = SeedLink(context, address, Config(), Counter(), None)
     else:
         sender = PeerLinks(context, Counter())
-        sender.send([Peers(((7, address),))])
+        sender.send([SetPeers(((7, address),))])
     with closing(sender):
         asked = arrives(sender, [message], port)
         assert asked[1:3] == (HEADER, ASKED)
@@ -80,17 +80,17 @@ def test_a_node_is_reached_at_the_address_that_answers(context, names, listen, k
             assert until(sender.receive, "the answer") == (FromPeer((address.encode(),), HEADER, ASKED),)
 
 
-@pytest.mark.parametrize("kind", [PeerLinks, Questions, SeedLink])
+@pytest.mark.parametrize("kind", [PeerLinks, ProbeSocket, SeedLink])
 def test_a_node_that_returns_with_another_address_is_found(context, names, listen, kind):
     """Kubernetes pods behave this way."""
     (number,) = free_ports(1)
     address, names.addresses["host1"] = f"host1:{number}", [DEAD]
-    message = Question(address, HEADER, ASKED) if kind is Questions else ToPeer(HEADER, ASKED)
+    message = PeerProbe(address, HEADER, ASKED) if kind is ProbeSocket else ToPeer(HEADER, ASKED)
     if kind is PeerLinks:
         sender = PeerLinks(context, Counter())
-        sender.send([Peers(((7, address),))])
-    elif kind is Questions:
-        sender = Questions(context, Config(), Counter())
+        sender.send([SetPeers(((7, address),))])
+    elif kind is ProbeSocket:
+        sender = ProbeSocket(context, Config(), Counter())
     else:
         sender = SeedLink(context, address, Config(), Counter(), None)
     with closing(sender):
@@ -104,7 +104,7 @@ def test_a_node_that_returns_with_another_address_is_found(context, names, liste
 def test_the_log_names_a_host_that_cannot_be_resolved_once(context, names, caplog, monkeypatch):
     monkeypatch.setattr("danube_raft.node.transport.peers.RECONNECT_MAX_MS", 1)
     with caplog.at_level(logging.WARNING), closing(PeerLinks(context, Counter())) as links:
-        links.send([Peers(((7, "no-such-host:1"),))])
+        links.send([SetPeers(((7, "no-such-host:1"),))])
         for _ in range(3):
             assert until(links.receive, "the end of a search") == [LinkDown(7)]
     (text,) = caplog.messages
@@ -115,7 +115,7 @@ def test_an_address_that_is_none_is_one_line_in_the_log(context, caplog):
     """The address is another node's setting, so it must not stop this node."""
     dead = f"127.0.0.1:{free_ports(1)[0]}"
     with caplog.at_level(logging.WARNING), closing(PeerLinks(context, Counter())) as links:
-        links.send([Peers(((6, "no host:1"), (7, dead)))])
+        links.send([SetPeers(((6, "no host:1"), (7, dead)))])
         for _ in range(2):
             assert LinkDown(6) in until(links.receive, "a refused attempt")
     (text,) = caplog.messages
@@ -127,7 +127,7 @@ def test_a_name_server_that_does_not_answer_cuts_off_nobody_else(context, names,
     address = f"127.0.0.1:{free_ports(1)[0]}"
     port = listen(address)
     with closing(PeerLinks(context, Counter())) as links:
-        links.send([Peers(((6, "lost:1"), (7, address)))])
+        links.send([SetPeers(((6, "lost:1"), (7, address)))])
         assert arrives(links, [ToPeer(HEADER, ASKED)], port)[1:3] == (HEADER, ASKED)
     answers.set()
 
@@ -149,7 +149,7 @@ def test_a_node_is_found_although_another_one_got_its_old_address(context, names
     address, message = f"host1:{number}", ToPeer(HEADER, ASKED)
     if kind is PeerLinks:
         sender = PeerLinks(context, Counter())
-        sender.send([Peers(((7, address),))])
+        sender.send([SetPeers(((7, address),))])
     else:
         sender = SeedLink(context, address, Config(), Counter(), None)
     with closing(sender):

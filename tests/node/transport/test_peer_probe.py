@@ -11,10 +11,10 @@ from ports import free_ports
 
 from danube_raft.config import Config
 from danube_raft.errors import ConfigInvalid, PortInUse
-from danube_raft.node.handler import AUTHENTICATOR, PEERS, FromPeer, ToPeer, Unsent
+from danube_raft.node.handler import AUTHENTICATOR, PEERS, FromPeer, SendFailed, ToPeer
 from danube_raft.node.start import belongs, held_data_dir
-from danube_raft.node.transport.peer_probe import ask_seeds
-from danube_raft.node.transport.peers import forming_endpoints
+from danube_raft.node.transport.peer_probe import probe_seeds
+from danube_raft.node.transport.peers import bootstrap_endpoints
 from danube_raft.wire import peer
 from danube_raft.wire.credentials import ClusterKey, NodeKeys
 from danube_raft.wire.entry import FoundingRecord
@@ -35,12 +35,12 @@ def configs(directory, count):
 def test_a_question_is_answered_on_the_link_that_asked_and_the_rest_is_refused(tmp_path):
     one, two = configs(tmp_path, 2)
     edge = f"seed:{two.raft_listen}"
-    with forming_endpoints(one) as mine:
+    with bootstrap_endpoints(one) as mine:
         assert set(mine) == {PEERS, edge}
         link = mine[edge]
         question = ToPeer(HEADER, peer.GetNodeInfo(7))
-        assert link.send([question]) == [Unsent(*question)]
-        with forming_endpoints(two) as theirs:
+        assert link.send([question]) == [SendFailed(*question)]
+        with bootstrap_endpoints(two) as theirs:
             port = theirs[PEERS]
             assert link.socket.poll(WAIT_S * 1000, zmq.POLLOUT)
             assert link.send([question]) == []
@@ -60,10 +60,10 @@ def test_the_port_is_free_as_soon_as_the_phase_is_over(tmp_path):
     one, two = configs(tmp_path, 2)
     host, port = one.raft_listen.split(":")
     for _ in range(20):
-        with forming_endpoints(one), forming_endpoints(two) as theirs:
+        with bootstrap_endpoints(one), bootstrap_endpoints(two) as theirs:
             link = theirs[f"seed:{one.raft_listen}"]
             assert link.socket.poll(WAIT_S * 1000, zmq.POLLOUT)
-            with pytest.raises(PortInUse), forming_endpoints(one):
+            with pytest.raises(PortInUse), bootstrap_endpoints(one):
                 pass
         with socket.socket() as probe:
             # Like any server. A socket that is still listening blocks the bind regardless.
@@ -78,7 +78,7 @@ def test_a_seed_that_is_no_address_is_one_error_and_leaves_nothing_open(tmp_path
     for _ in range(2):
         with (
             pytest.raises(ConfigInvalid, match="seed_nodes = 'no host:1': cannot connect"),
-            forming_endpoints(bad),
+            bootstrap_endpoints(bad),
         ):
             pass
 
@@ -154,11 +154,11 @@ def test_with_keys_a_seed_answers_whoever_knows_one_of_them(tmp_path, held):
     (one,) = configs(tmp_path, 1)
     info = peer.NodeInfo(1, 7, one.raft_listen, "h:1", (), True, 1, 1)
     enough = threading.Event()
-    with forming_endpoints(one, NodeKeys((after, keys.cluster), bytes(32))) as endpoints:
+    with bootstrap_endpoints(one, NodeKeys((after, keys.cluster), bytes(32))) as endpoints:
         seed = threading.Thread(target=answer_all, args=(endpoints, info, enough))
         seed.start()
         try:
-            found = ask_seeds(one, ours, 1_000 if held == 1 else round(WAIT_S * 1000))
+            found = probe_seeds(one, ours, 1_000 if held == 1 else round(WAIT_S * 1000))
         finally:
             enough.set()
             seed.join()

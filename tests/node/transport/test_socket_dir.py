@@ -35,12 +35,12 @@ def run_dir(tmp_path, monkeypatch):
 
 
 def test_sockets_are_in_the_data_directory(tmp_path):
-    assert socket_dir.socket_dir(tmp_path) == str(tmp_path)
+    assert socket_dir.choose_socket_dir(tmp_path) == str(tmp_path)
     assert list(tmp_path.iterdir()) == []
 
 
 def test_without_unix_sockets_all_processes_meet_in_a_private_directory_elsewhere(run_dir):
-    found = Path(socket_dir.socket_dir(run_dir))
+    found = Path(socket_dir.choose_socket_dir(run_dir))
     assert found.parent == run_dir.parent / "tmp"
     assert found.stat().st_mode & 0o777 == 0o700
     context = open_context()
@@ -54,10 +54,10 @@ def test_without_unix_sockets_all_processes_meet_in_a_private_directory_elsewher
 def test_a_disk_that_takes_no_files_either_is_not_blamed_for_its_kind(run_dir, monkeypatch):
     monkeypatch.setattr(NoSockets, "bind", lambda *_: (_ for _ in ()).throw(OSError(errno.ENOSPC, "")))
     run_dir.rmdir()
-    assert socket_dir.socket_dir(run_dir) == str(run_dir)
+    assert socket_dir.choose_socket_dir(run_dir) == str(run_dir)
 
 
 def test_the_file_system_is_named_if_there_is_no_other_place_for_sockets(run_dir, monkeypatch):
     (run_dir.parent / "tmp").rmdir()
     with pytest.raises(ConfigInvalid, match=r"does not support Unix sockets.* Set TMPDIR"):
-        socket_dir.socket_dir(run_dir)
+        socket_dir.choose_socket_dir(run_dir)

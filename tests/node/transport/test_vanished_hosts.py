@@ -14,10 +14,10 @@ from real_node import until
 from danube_raft.client.core.keyring import Keyring
 from danube_raft.client.core.link import Link
 from danube_raft.config import Config
-from danube_raft.node.handler import OpenPort, Peers, Question
+from danube_raft.node.handler import OpenPort, PeerProbe, SetPeers
 from danube_raft.node.transport.client_port import ClientPort
 from danube_raft.node.transport.local_edge import open_context
-from danube_raft.node.transport.peer_probe import Questions
+from danube_raft.node.transport.peer_probe import ProbeSocket
 from danube_raft.node.transport.peers import PeerLinks, PeerPort, SeedLink
 from danube_raft.wire import peer
 
@@ -41,13 +41,13 @@ def by_client(context, address):
 
 def by_peer(context, address):
     links = PeerLinks(context, Counter())
-    links.send([Peers(((7, address),))])
+    links.send([SetPeers(((7, address),))])
     return links
 
 
 def by_question(context, address):
-    questions = Questions(context, Config(), Counter())
-    questions.send([Question(address, peer.Header(0, 1, 0, 0, 0), peer.GetNodeInfo(1))])
+    questions = ProbeSocket(context, Config(), Counter())
+    questions.send([PeerProbe(address, peer.Header(0, 1, 0, 0, 0), peer.GetNodeInfo(1))])
     return questions
 
 

@@ -17,7 +17,7 @@ from danube_raft.config import split_address
 from danube_raft.config.addresses import is_loopback
 from danube_raft.grpc.exchange import Caller, Exchange
 from danube_raft.node.etcd.service import Client
-from danube_raft.node.handler import Credentials, on_behalf
+from danube_raft.node.handler import Credentials, pack_caller
 from danube_raft.node.transport.node_link import NodeLink
 
 CLIENTS_KEPT: Final = 1_000
@@ -63,5 +63,5 @@ class Callers:
         is_open = self._are_anonymous_open if caller.user is None else self._are_certified_open
         is_ignored = bool(token) and not self.accepts_passwords
         credentials = Credentials(is_open, b"" if is_ignored else token, (caller.user or "").encode())
-        user = on_behalf(credentials.pack(), caller.host.encode())
+        user = pack_caller(credentials.pack(), caller.host.encode())
         return Client(self._link, user, credentials, caller.host, is_ignored)

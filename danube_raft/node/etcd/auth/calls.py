@@ -232,7 +232,7 @@ class AuthService:
         reply = await _ask(client, Ask("user_login", (name,), LINEARIZABLE, user=NODE))
         is_enabled, password_hash, token = reply[R_RESULT:]
         credentials = client.credentials
-        if not is_enabled and (credentials.is_open or credentials.name):
+        if not is_enabled and (credentials.has_open_access or credentials.name):
             raise refused(Status.FAILED_PRECONDITION, "authentication is not enabled")
         self._check_transport()
         has_token = token is not None and hmac.compare_digest(token, credentials.token)

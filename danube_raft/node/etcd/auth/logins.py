@@ -28,7 +28,7 @@ from typing import Final, TypeVar
 
 from danube_raft.grpc.call import Status
 from danube_raft.node.etcd.records import refused
-from danube_raft.node.system.logs import LineLimit
+from danube_raft.node.system.logs import LogRateLimiter
 from danube_raft.wire.passwords import hash_password, verify_password
 
 T = TypeVar("T")
@@ -93,7 +93,7 @@ class Logins:
         self._results: OrderedDict[bytes, bool] = OrderedDict()
         """By keyed digest of user, hash and password; the least recently used first. A new password has a new hash."""
         self._digest_key = secrets.token_bytes(32)
-        self._lines = LineLimit(log, "%d more logins failed")
+        self._lines = LogRateLimiter(log, "%d more logins failed")
 
     async def hash(self, host: str, password: bytes) -> bytes:
         """A new hash of a password. Raises EtcdError if too many hashes wait."""
@@ -116,7 +116,7 @@ class Logins:
             self._results[digest] = matches
             if len(self._results) > RESULTS_MAX:
                 self._results.popitem(last=False)
-        if not matches and self._lines.allows(int(monotonic() * 1_000)):
+        if not matches and self._lines.should_log(int(monotonic() * 1_000)):
             # An unknown name may be a password that was typed into the wrong field.
             who = f"user {user!a}" if password_hash else "a user that is unknown or has no password"
             log.warning("login from %s failed for %s", host, who)

@@ -57,7 +57,7 @@ class _Query:
                 batch = linked[start : start + MAX_WATCH_POSITIONS]
                 numbers = [watch.number for watch in batch]
                 self._in_flight += 1
-                link.ask(user, "watch_positions", (numbers,), partial(self._receive, batch, numbers))
+                link.request(user, "watch_positions", (numbers,), partial(self._receive, batch, numbers))
 
     def _receive(self, batch: list[RangeWatch], numbers: list[int], reply: Reply) -> None:
         self._in_flight -= 1

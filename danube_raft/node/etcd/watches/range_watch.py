@@ -125,7 +125,7 @@ class RangeWatch:
         options = self._with_previous, False, *self._kinds
         arguments = *self._keys, self._next or None, WATCH_CREDIT_BYTES, *options
         self._owed = self._opened_at = 0
-        self.link = client.link.with_room()
+        self.link = client.link.link_for_watch()
         op = "watch_key" if len(self._keys) == 1 else "watch_range"
         self.number = self.link.watch(client.user, op, arguments, self._receive)
 
@@ -139,7 +139,7 @@ class RangeWatch:
                 self._has_caught_up = True
                 self.start()
 
-        self._stream.client.link.ask(NODE, BARRIER.op, BARRIER.arguments, passed, BARRIER.consistency, TIMEOUT_MS)
+        self._stream.client.link.request(NODE, BARRIER.op, BARRIER.arguments, passed, BARRIER.consistency, TIMEOUT_MS)
 
     def close(self) -> None:
         """Close the watch at the node."""
@@ -151,7 +151,7 @@ class RangeWatch:
         self._finish_start()
 
     def _forget(self) -> None:
-        self.link.forget(self.number)
+        self.link.remove_watch(self.number)
         self.number = 0
 
     def return_credit(self) -> None:
@@ -163,7 +163,7 @@ class RangeWatch:
 
     def _tell(self, op: str, *arguments: int) -> None:
         if self.number:
-            self.link.tell(self._stream.client.user, op, self.number, *arguments)
+            self.link.send_one_way(self._stream.client.user, op, self.number, *arguments)
 
     # ---------------------------------------------------------------- the response to the create request
 
