@@ -67,7 +67,7 @@ def test_a_node_that_was_killed_is_started_again_and_one_that_was_stopped_is_not
 def test_a_node_stays_down_if_a_start_cannot_help():
     """systemd must not restart a node after an error that the supervisor treats as final, or a second disk failure."""
     codes = {kind.exit_code for kind in errors.BY_CODE.values() if issubclass(kind, errors.Fatal)}
-    final = {kind.exit_code for kind in (*restarts._NO_RESTART, errors.DiskFailed)}
+    final = {kind.exit_code for kind in (*restarts._PERMANENT_ERRORS, errors.DiskFailed)}
     assert {code for code in codes if not starts_again(code)} == final
 
 

@@ -59,14 +59,14 @@ def start(
     """
     from danube_raft.config import named_path
     from danube_raft.errors import PortInUse
-    from danube_raft.node.embed.local_cluster import ClusterPlan, has_data, running, settle_plan
+    from danube_raft.node.embed.local_cluster import ClusterPlan, has_data, load_or_create_plan, running
     from danube_raft.node.system.signals import StopRequest
 
     settings = _shared_settings(assignments, cluster_key_file)
     cluster_key_file = settings.pop("cluster_key_file", cluster_key_file)
     stop = StopRequest()
     directory = named_path("--data-dir", data_dir)
-    plan = settle_plan(directory, nodes, base_port, ClusterPlan(NODES, CLIENT_PORT))
+    plan = load_or_create_plan(directory, nodes, base_port, ClusterPlan(NODES, CLIENT_PORT))
     keeps_ports = has_data(directory)
     try:
         with (

@@ -221,10 +221,10 @@ def _recover(node: Config, left: Left | None, yes: str | None) -> None:
 def _refuse_beside_a_leader(node: Config) -> None:
     """Raise ConfigInvalid if a seed node belongs to a cluster that has a leader, which needs no recovery."""
     from danube_raft.errors import ConfigInvalid
-    from danube_raft.node.boot import cluster_keys
+    from danube_raft.node.boot import read_cluster_keys
     from danube_raft.node.transport.peer_probe import probe_seeds
 
-    for address, info in probe_seeds(node, cluster_keys(node), SEEDS_WAIT_MS).items():
+    for address, info in probe_seeds(node, read_cluster_keys(node), SEEDS_WAIT_MS).items():
         if info.initialised and info.leader_id:
             raise ConfigInvalid(
                 f"{address} belongs to cluster {info.cluster_id}, which has a leader. To add this node to that cluster, move its "

@@ -58,18 +58,18 @@ class Boot(NamedTuple):
             bytes.fromhex(line.decode())
         )
         if keys is not None:
-            cluster, own = keys
-            keys = NodeKeys(tuple(ClusterKey(*key) for key in cluster), own)
+            cluster_keys, secret_key = keys
+            keys = NodeKeys(tuple(ClusterKey(*key) for key in cluster_keys), secret_key)
         founding = founding and FoundingRecord(*founding)
         return cls(Config(**config), Identity(*identity), founding, pid, read_only, replaces, keys, sockets)
 
 
-def asked_for(header: peer.Header, message: peer.PrepareInit) -> FoundingRecord:
+def requested_founding(header: peer.Header, message: peer.PrepareInit) -> FoundingRecord:
     """The promise that a PrepareInit requests."""
     return FoundingRecord(message.cluster_id, header.sender, message.configuration, message.wall_ms)
 
 
-def answer_prepare_init(
+def reply_to_prepare_init(
     identity: Identity,
     founding: FoundingRecord | None,
     header: peer.Header,
@@ -79,38 +79,43 @@ def answer_prepare_init(
 
     The node repeats its earlier promise and rejects any other. An invitation to its own cluster changes nothing.
     """
-    known = isinstance(message, peer.Invite) or founding == asked_for(header, message)
-    if known and identity.cluster_id == message.cluster_id:
+    is_same_agreement = isinstance(message, peer.Invite) or founding == requested_founding(header, message)
+    if is_same_agreement and identity.cluster_id == message.cluster_id:
         return peer.PrepareInitReply(True, "", message.cluster_id)
     reason = f"node {identity.node_id} already belongs to cluster {identity.cluster_id}"
     return peer.PrepareInitReply(False, reason, message.cluster_id)
 
 
-def cluster_keys(config: Config) -> tuple[ClusterKey, ...]:
+def read_cluster_keys(config: Config) -> tuple[ClusterKey, ...]:
     """Read the cluster keys; empty if `cluster_key_file` is not set. Raises ConfigInvalid."""
     return read_file(config.cluster_key_file, ClusterKey) if config.cluster_key_file else ()
 
 
-def node_keys(cluster: tuple[ClusterKey, ...], data_dir: DataDir) -> NodeKeys | None:
+def read_node_keys(cluster_keys: tuple[ClusterKey, ...], data_dir: DataDir) -> NodeKeys | None:
     """Return the credentials of the node in `data_dir`; None if there is no cluster key."""
-    return NodeKeys(cluster, data_dir.secret_key()) if cluster else None
+    return NodeKeys(cluster_keys, data_dir.secret_key()) if cluster_keys else None
 
 
 def next_boot(
-    config: Config, data_dir: DataDir, cluster: tuple[ClusterKey, ...] = (), *, read_only: bool = False
+    config: Config, data_dir: DataDir, cluster_keys: tuple[ClusterKey, ...] = (), *, read_only: bool = False
 ) -> Boot:
-    """Advance the boot epoch in `data_dir` durably and return the new Boot. `cluster` comes from `cluster_keys`."""
-    found = data_dir.identity()
-    if found is None:
+    """Advance the boot epoch in `data_dir` durably and return the new Boot.
+
+    `cluster_keys` comes from `read_cluster_keys`.
+    """
+    stored_identity = data_dir.identity()
+    if stored_identity is None:
         raise DiskFailed(f"the data directory {data_dir.path} was emptied while the node was running; restart the node")
-    assert found.cluster_id, "the processes start once the node belongs to a cluster"
-    identity = Identity(found.node_id, found.cluster_id, data_dir.next_boot_epoch(), found.key)
+    assert stored_identity.cluster_id, "the processes start once the node belongs to a cluster"
+    identity = Identity(
+        stored_identity.node_id, stored_identity.cluster_id, data_dir.next_boot_epoch(), stored_identity.key
+    )
     return Boot(
         config,
         identity,
         data_dir.founding(),
         os.getpid(),
         read_only,
-        found.replaces,
-        node_keys(cluster, data_dir),
+        stored_identity.replaces,
+        read_node_keys(cluster_keys, data_dir),
     )

@@ -1,4 +1,4 @@
-"""Entry point of the child processes: `python -m danube_raft.node.process NAME DATA-DIR`.
+"""Entry point of the child processes: `python -m danube_raft.node.process_name NAME DATA-DIR`.
 
 The command line identifies the process in `ps`; the directory is there for no other purpose. The child reads its
 `Boot` as one line from standard input. The supervisor keeps that pipe open, and the child shuts down gracefully when
@@ -27,16 +27,16 @@ from danube_raft.node.system import logs
 from danube_raft.node.system.prctl import die_with_parent, set_process_name
 from danube_raft.node.transport.local_edge import close_context, ipc_address, open_context
 from danube_raft.node.transport.loop import Endpoint, Loop
-from danube_raft.node.wiring import build
+from danube_raft.node.wiring import build_handler
 from danube_raft.wire.local import FailureReport
 
 log = logging.getLogger("danube_raft.process")
 
-LARGE_CHANGE = 2
+LARGE_CHANGE_FACTOR = 2
 """A change is large if it leaves more new objects than this multiple of the garbage collection threshold."""
 
 
-def _settled() -> None:
+def _freeze_heap() -> None:
     """Exclude all currently loaded objects from garbage collection.
 
     They live until the process exits or a snapshot replaces them, and scanning them takes half a second per million
@@ -50,7 +50,7 @@ def _settled() -> None:
     gc.collect()
 
 
-def _exclude_survivors(phase: str, info: dict[str, int]) -> None:
+def _freeze_survivors(phase: str, info: dict[str, int]) -> None:
     """Garbage collector callback that excludes objects from further collections once they have survived two.
 
     Otherwise every full collection would scan the whole state, which with three million keys pauses the process for
@@ -60,8 +60,8 @@ def _exclude_survivors(phase: str, info: dict[str, int]) -> None:
     For the same reason, the objects created by one large change, such as a transaction that deletes 2,000 keys, are
     frozen before a collection can scan them.
     """
-    survived = phase == "stop" and info["generation"] > 0
-    if survived or (phase == "start" and gc.get_count()[0] > LARGE_CHANGE * gc.get_threshold()[0]):
+    has_survivors = phase == "stop" and info["generation"] > 0
+    if has_survivors or (phase == "start" and gc.get_count()[0] > LARGE_CHANGE_FACTOR * gc.get_threshold()[0]):
         gc.freeze()
 
 
@@ -70,19 +70,19 @@ def raise_descriptor_limit() -> None:
 
     A ROUTER socket that runs out of descriptors spins or aborts the process.
     """
-    _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
+    _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
 
 
-def run(process: str, boot: Boot) -> int:
+def run(process_name: str, boot: Boot) -> int:
     """Run one process until it is stopped, and return its exit code."""
     context = open_context()
     endpoints: dict[str, Endpoint] = {}
     try:
         address = ipc_address(boot.sockets, boot.identity.boot_epoch)
-        handler = build(process, boot, context, context, address, endpoints, True, _settled)
+        handler = build_handler(process_name, boot, context, context, address, endpoints, True, _freeze_heap)
         gc.collect()
-        _settled()
+        _freeze_heap()
         try:
             Loop(handler, endpoints, boot.config, (sys.stdin.fileno(),)).run()
         except Exception:
@@ -105,23 +105,23 @@ def run(process: str, boot: Boot) -> int:
 def main() -> int:
     """Read the setup from standard input, prepare the process and run it."""
     os.umask(0o077)
-    process = sys.argv[1]
-    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
-        signal.signal(number, signal.SIG_IGN)
+    process_name = sys.argv[1]
+    for signum in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+        signal.signal(signum, signal.SIG_IGN)
     boot = Boot.from_line(sys.stdin.buffer.readline())
     die_with_parent(boot.pid)
-    set_process_name(f"dr-{process}".encode())
+    set_process_name(f"dr-{process_name}".encode())
     faulthandler.enable()
     faulthandler.register(signal.SIGUSR1, all_threads=True)
-    logs.configure(boot.config, process, boot.identity.node_id)
+    logs.configure(boot.config, process_name, boot.identity.node_id)
     raise_descriptor_limit()
     boot = boot._replace(pid=os.getpid())
-    if process == ETCD:
+    if process_name == ETCD:
         from danube_raft.node.etcd.process import serve  # noqa: PLC0415 -- the others do not need its libraries
 
         return serve(boot)
-    gc.callbacks.append(_exclude_survivors)
-    return run(process, boot)
+    gc.callbacks.append(_freeze_survivors)
+    return run(process_name, boot)
 
 
 if __name__ == "__main__":

@@ -4,8 +4,8 @@ Raft is safe only if a node never forgets a vote or an entry that it has acknowl
 those of the old ID, as if that node had crashed permanently. The new ID has not voted or acknowledged anything, so it
 cannot contradict itself. The leader adds it as a member in place of the old ID.
 
-- The identity and the boot epoch are checked at every start (`identify`). The log is checked when the log-writer opens
-  it (PromisesLost).
+- The identity and the boot epoch are checked at every start (`ensure_identity`). The log is checked when the log-writer
+  opens it (PromisesLost).
 - The intact part of the log is kept if the identity or the durable mark establishes which node and cluster it belongs
   to. Otherwise all files are set aside and the node starts empty.
 - A node that has neither other members nor other seed nodes cannot rejoin. It changes nothing and exits.
@@ -27,7 +27,7 @@ from danube_raft.wire.entry import Configuration, unpack_configuration
 log = logging.getLogger("danube_raft.bootstrap")
 
 
-def identify(config: Config, data_dir: DataDir) -> None:
+def ensure_identity(config: Config, data_dir: DataDir) -> None:
     """Ensure that the node has a usable identity. Raises Corrupt, NewerFormat or DiskFailed."""
     try:
         data_dir.load_or_create_identity(secrets.randbelow)
@@ -35,41 +35,43 @@ def identify(config: Config, data_dir: DataDir) -> None:
         data_dir.founding()
         data_dir.secret_key()
     except Corrupt as error:
-        renew(config, data_dir, error.message)
+        assign_new_id(config, data_dir, error.message)
 
 
-def renew(config: Config, data_dir: DataDir, lost: str) -> None:
-    """Durably assign the node a new ID. `lost` describes the data loss.
+def assign_new_id(config: Config, data_dir: DataDir, loss_reason: str) -> None:
+    """Durably assign the node a new ID. `loss_reason` describes the data loss.
 
     Raises Corrupt if there is no other node to rejoin, DiskFailed if the disk loses data repeatedly, or NewerFormat.
     """
-    old = data_dir.last_identity()
+    old_identity = data_dir.last_identity()
     configuration = _newest_configuration(data_dir)
-    own = () if old is None else (old.node_id, *old.replaces)
-    has_members = bool(own) and any(member.node_id not in own for member in configuration.members)
+    own_ids = () if old_identity is None else (old_identity.node_id, *old_identity.replaces)
+    has_members = bool(own_ids) and any(member.node_id not in own_ids for member in configuration.members)
     if not has_members and not set(config.seed_nodes) - {config.raft_address}:
         raise Corrupt(
-            f"{lost}. No other node is known from which to catch up, so nothing was changed. If the cluster "
+            f"{loss_reason}. No other node is known from which to catch up, so nothing was changed. If the cluster "
             "has other members, start this node with their addresses as seed_nodes. Otherwise, `danube-raft node recover --data-dir "
             f"{data_dir.path}` creates a new cluster from the remaining data"
         )
-    if old is None:
+    if old_identity is None:
         data_dir.set_aside()
-        new = data_dir.load_or_create_identity(secrets.randbelow)
+        new_identity = data_dir.load_or_create_identity(secrets.randbelow)
         log.warning(
             "%s. The node's identity cannot be determined, so its files were moved to %s and it starts empty as new node %d",
-            lost,
+            loss_reason,
             data_dir.path / "set-aside",
-            new.node_id,
+            new_identity.node_id,
         )
         return
-    new = data_dir.renew(old, configuration, secrets.randbelow, time.time_ns() // 1_000_000)
+    new_identity = data_dir.renew(old_identity, configuration, secrets.randbelow, time.time_ns() // 1_000_000)
     log.warning(
         "%s. Because node %d may have lost votes or acknowledged entries, it rejoins its cluster as node %d",
-        lost,
-        old.node_id,
-        new.node_id,
-        extra={"fields": {"lost": lost, "old_node_id": old.node_id, "new_node_id": new.node_id}},
+        loss_reason,
+        old_identity.node_id,
+        new_identity.node_id,
+        extra={
+            "fields": {"lost": loss_reason, "old_node_id": old_identity.node_id, "new_node_id": new_identity.node_id}
+        },
     )
 
 
@@ -79,10 +81,10 @@ def _newest_configuration(data_dir: DataDir) -> Configuration:
         # Imported lazily because RocksDB takes 20 MiB of memory and the supervisor rarely needs it.
         from danube_raft.storage.inspection import InspectedLog  # noqa: PLC0415
 
-        with closing(InspectedLog(data_dir.log_path)) as inspected, suppress(Corrupt):
-            found, _ = inspected.examine()
-            if found.configurations:
-                return unpack_configuration(found.configurations[-1][1])
+        with closing(InspectedLog(data_dir.log_path)) as inspected_log, suppress(Corrupt):
+            log_state, _ = inspected_log.examine()
+            if log_state.configurations:
+                return unpack_configuration(log_state.configurations[-1][1])
     with suppress(Corrupt):
         founding = data_dir.founding()
         if founding is not None:

@@ -1,8 +1,8 @@
 """Node startup: from a data directory to running processes.
 
-1. `held_data_dir` locks the data directory and assigns a new node its ID. It rejects an exposed node if authentication
+1. `locked_data_dir` locks the data directory and assigns a new node its ID. It rejects an exposed node if authentication
    is enabled, and a new store in a data directory of etcd.
-2. `belongs` determines the node's cluster. Once the node belongs to a cluster, the identity on disk is authoritative
+2. `ensure_cluster` determines the node's cluster. Once the node belongs to a cluster, the identity on disk is authoritative
    and the seeds are merely addresses to probe. A new node without seeds becomes a single-node cluster: it picks a
    random cluster ID, and consensus writes the first configuration to the empty log. A new node with seeds goes through
    the bootstrap phase (`bootstrap/handler.py`).
@@ -31,10 +31,10 @@ from danube_raft.config import Config, split_address, unread_variables
 from danube_raft.config.values import PATHS
 from danube_raft.errors import ConfigInvalid
 from danube_raft.net import resolve_for_bind
-from danube_raft.node.boot import cluster_keys, node_keys
-from danube_raft.node.bootstrap.handler import Forming
-from danube_raft.node.rejoin import identify
-from danube_raft.node.supervisor.backups import Backups
+from danube_raft.node.boot import read_cluster_keys, read_node_keys
+from danube_raft.node.bootstrap.handler import Bootstrap
+from danube_raft.node.rejoin import ensure_identity
+from danube_raft.node.supervisor.backups import BackupScheduler
 from danube_raft.node.supervisor.http_port import HealthPort
 from danube_raft.node.supervisor.supervisor import Supervisor
 from danube_raft.node.supervisor.systemd import Systemd
@@ -60,7 +60,7 @@ log = logging.getLogger("danube_raft.bootstrap")
 
 
 @contextmanager
-def held_data_dir(config: Config, inheritable: bool) -> Iterator[DataDir]:
+def locked_data_dir(config: Config, inheritable: bool) -> Iterator[DataDir]:
     """Lock the data directory, ensure that it has an identity, and yield it. Raises Fatal if it is unusable.
 
     If `inheritable` is true, child processes inherit the lock.
@@ -79,7 +79,7 @@ def held_data_dir(config: Config, inheritable: bool) -> Iterator[DataDir]:
         marker = AuthMarker(data_dir.path)
         if config.is_exposed and marker.read():
             raise marker.exposure_error()
-        identify(config, data_dir)
+        ensure_identity(config, data_dir)
         yield data_dir
     finally:
         data_dir.release()
@@ -96,12 +96,12 @@ def _check_store_beside_etcd(data_dir: DataDir, etcd_member: Path) -> None:
     )
 
 
-def belongs(
+def ensure_cluster(
     config: Config,
     data_dir: DataDir,
     stop_descriptors: tuple[int, ...],
     view: NodeView | None = None,
-    cluster: tuple[ClusterKey, ...] = (),
+    cluster_keys: tuple[ClusterKey, ...] = (),
 ) -> bool:
     """Wait until the node belongs to a cluster. False if one of `stop_descriptors` became readable or closed first.
 
@@ -109,23 +109,23 @@ def belongs(
 
     Raises PortInUse, ConfigInvalid, and the errors of the data directory.
     """
-    found = data_dir.identity()
-    assert found is not None, "the directory has an identity as long as it is held"
-    for said in unread_variables(os.environ):
-        log.warning("%s", said)
-    if found.cluster_id:
+    identity = data_dir.identity()
+    assert identity is not None, "the directory has an identity as long as it is held"
+    for warning in unread_variables(os.environ):
+        log.warning("%s", warning)
+    if identity.cluster_id:
         return True
     if config.seed_nodes:
-        handler = Forming(config, data_dir, secrets.randbelow, lambda: time.time_ns() // 1_000_000)
+        handler = Bootstrap(config, data_dir, secrets.randbelow, lambda: time.time_ns() // 1_000_000)
         if view is not None:
-            view.waits_for = lambda: handler.waiting
-        with bootstrap_endpoints(config, node_keys(cluster, data_dir)) as endpoints:
+            view.wait_reason = lambda: handler.wait_reason
+        with bootstrap_endpoints(config, read_node_keys(cluster_keys, data_dir)) as endpoints:
             Loop(handler, endpoints, config, stop_descriptors).run()
         return handler.done
-    promise = data_dir.founding()
-    if promise is not None:
+    founding = data_dir.founding()
+    if founding is not None:
         raise ConfigInvalid(
-            f"seed_nodes is not set, but node {found.node_id} has already agreed to join cluster {promise.cluster_id}: start "
+            f"seed_nodes is not set, but node {identity.node_id} has already agreed to join cluster {founding.cluster_id}: start "
             f"it with its seed_nodes, or empty data_dir = {str(data_dir.path)!r}"
         )
     data_dir.join_cluster(1 + secrets.randbelow(NODE_ID_LIMIT - 1))
@@ -136,32 +136,32 @@ def _check_port(name: str, address: str) -> None:
     """Raise PortInUse before any process starts. This is an early check: the listener's own bind can still fail."""
     host, port = split_address(name, resolve_listen_address(address))
     try:
-        family, end = resolve_for_bind(host, port)
+        family, sockaddr = resolve_for_bind(host, port)
         with socket.socket(family, socket.SOCK_STREAM) as probe:
             probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            probe.bind(end)
+            probe.bind(sockaddr)
     except OSError as error:
         raise errors.PortInUse(f"cannot listen on {address} ({name}): {error.strerror or error}") from None
 
 
-def serve(config: Config, program_pipe: int | None = None) -> int:
+def serve(config: Config, application_pipe: int | None = None) -> int:
     """Run a node until it is stopped, with this process as its supervisor. Raises Fatal when the node cannot run.
 
-    `program_pipe` closes when the embedding application stops the node or exits.
+    `application_pipe` closes when the embedding application stops the node or exits.
     """
     os.umask(0o077)
     logs.configure(config, "supervisor")
-    stop = StopRequest(program_pipe)
-    descriptors = (stop.descriptor,)
-    systemd = Systemd(embedded=program_pipe is not None)
+    stop_request = StopRequest(application_pipe)
+    descriptors = (stop_request.descriptor,)
+    systemd = Systemd(embedded=application_pipe is not None)
     # The node changes into its data directory, so paths must be absolute.
     paths: dict[str, Any] = {name: str(Path(path).absolute()) for name in PATHS if (path := getattr(config, name))}
     config = replace(config, **paths)
     check_libzmq()
-    cluster = cluster_keys(config)
-    with held_data_dir(config, inheritable=True) as data_dir:
-        found = data_dir.identity()
-        logs.configure(config, "supervisor", 0 if found is None else found.node_id)
+    cluster_keys = read_cluster_keys(config)
+    with locked_data_dir(config, inheritable=True) as data_dir:
+        identity = data_dir.identity()
+        logs.configure(config, "supervisor", 0 if identity is None else identity.node_id)
         log.info("danube-raft %s, Python %s", __version__, interpreter())
         if not config.cluster_key_file:
             log.info(
@@ -173,11 +173,13 @@ def serve(config: Config, program_pipe: int | None = None) -> int:
         os.chdir(config.data_dir)
         view = NodeView()
         with closing(HealthPort(config, view)) if config.health_listen else nullcontext():
-            systemd.status("waiting for its seed nodes")
-            if belongs(config, data_dir, descriptors, view, cluster):
-                with closing(Backups(config, view)) if config.backup_dir else nullcontext():
-                    Supervisor(config, data_dir, descriptors, view, cluster, program_pipe is not None, systemd).run()
-            return stop.exit_code
+            systemd.notify_status("waiting for its seed nodes")
+            if ensure_cluster(config, data_dir, descriptors, view, cluster_keys):
+                with closing(BackupScheduler(config, view)) if config.backup_dir else nullcontext():
+                    Supervisor(
+                        config, data_dir, descriptors, view, cluster_keys, application_pipe is not None, systemd
+                    ).run()
+            return stop_request.exit_code
 
 
 def run(config: Config) -> int:

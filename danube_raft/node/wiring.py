@@ -52,92 +52,94 @@ def wall_clock_ms() -> int:
     return time.time_ns() // 1_000_000
 
 
-def build(
-    process: str,
+def build_handler(
+    process_name: str,
     boot: Boot,
     context: zmq.Context[Any],
-    ports: zmq.Context[Any],
+    port_context: zmq.Context[Any],
     address: EdgeAddress,
     endpoints: dict[str, Endpoint],
-    own_process: bool,
-    settled: Callable[[], None] = lambda: None,
-    busy: Callable[[], None] = lambda: None,
+    is_own_process: bool,
+    on_state_loaded: Callable[[], None] = lambda: None,
+    on_progress: Callable[[], None] = lambda: None,
 ) -> Handler:
     """Create the handler and the endpoints of one process.
 
     Each endpoint is added to `endpoints` as it is created, the supervisor's first, so that the caller can close them
-    after an error. `ports` is the context for the listening port, which must be the only port in that context
-    (`transport/authenticator.py`). `own_process` allows the handler to fork, which it must not do in a thread.
-    `settled` is called after a complete state has been loaded. `busy` is called repeatedly while a thread runs a long
-    operation. Raises PortInUse.
+    after an error. `port_context` is the context for the listening port, which must be the only port in that context
+    (`transport/authenticator.py`). `is_own_process` allows the handler to fork, which it must not do in a thread.
+    `on_state_loaded` is called after a complete state has been loaded. `on_progress` is called repeatedly while a
+    thread runs a long operation. Raises PortInUse.
     """
     epoch = boot.identity.boot_epoch
     counters: Counter[str] = Counter()
-    supervisor = endpoints[SUPERVISOR] = LocalEdge(context, address(SUPERVISOR, process), False, epoch)
+    supervisor = endpoints[SUPERVISOR] = LocalEdge(context, address(SUPERVISOR, process_name), False, epoch)
     for binder, connector in _EDGES:
-        if process in (binder, connector):
-            other = connector if process == binder else binder
+        if process_name in (binder, connector):
+            peer_process = connector if process_name == binder else binder
             # No linger: the other process may already have exited, and needs no messages from one that is exiting.
-            endpoints[other] = LocalEdge(context, address(binder, connector), process == binder, epoch, linger_ms=0)
+            endpoints[peer_process] = LocalEdge(
+                context, address(binder, connector), process_name == binder, epoch, linger_ms=0
+            )
 
-    def progress(doing: str = "") -> None:
-        if own_process:
-            supervisor.send([ProgressReport(0, doing)])
+    def report_progress(activity: str = "") -> None:
+        if is_own_process:
+            supervisor.send([ProgressReport(0, activity)])
         else:
             # Threads also receive on the supervisor socket, so only the loop may use it: it must track every use.
-            busy()
+            on_progress()
         if CLIENTS in endpoints:
             handler.postpone(endpoints[CLIENTS].receive)
 
     # Each process imports only what it needs, because imports dominate the startup time.
-    if process == LOG:
-        return _log_writer(boot, progress)
-    if process == CONSENSUS:
+    if process_name == LOG:
+        return _build_log_writer(boot, report_progress)
+    if process_name == CONSENSUS:
         from danube_raft.node.consensus.handler import Consensus  # noqa: PLC0415
         from danube_raft.node.transport.peer_probe import ProbeSocket  # noqa: PLC0415
         from danube_raft.node.transport.peers import PeerLinks, PeerPort  # noqa: PLC0415
 
         consensus, keys = Consensus(boot, random.SystemRandom(), wall_clock_ms, counters), boot.keys
         if keys is not None:
-            endpoints[AUTHENTICATOR] = Authenticator(ports, counters, consensus.knows)
-        endpoints[PEERS] = PeerPort(ports, boot.config, counters, keys)
+            endpoints[AUTHENTICATOR] = Authenticator(port_context, counters, consensus.is_known_key)
+        endpoints[PEERS] = PeerPort(port_context, boot.config, counters, keys)
         endpoints[LINKS] = PeerLinks(context, counters, keys)
         endpoints[PROBES] = ProbeSocket(context, boot.config, counters, keys.cluster if keys else ())
         return consensus
-    handler = _kv_server(boot, counters, progress, own_process, settled)
+    handler = _build_kv_server(boot, counters, report_progress, is_own_process, on_state_loaded)
     limit = ConnectionLimit(boot.config.connections_max)
     endpoints[AUTHENTICATOR] = Authenticator(
-        ports, counters, handler.knows, AUTHENTICATION_FAILURE, limit, handler.trusts
+        port_context, counters, handler.knows, AUTHENTICATION_FAILURE, limit, handler.trusts
     )
-    for_etcd = etcd_address(boot.sockets) if own_process and boot.config.etcd_listen else ""
-    port = endpoints[CLIENTS] = ClientPort(ports, boot.config, counters, boot.keys, for_etcd)
-    endpoints[ConnectionCounter.NAME] = ConnectionCounter(ports, port.socket, counters)
+    etcd_ipc_address = etcd_address(boot.sockets) if is_own_process and boot.config.etcd_listen else ""
+    port = endpoints[CLIENTS] = ClientPort(port_context, boot.config, counters, boot.keys, etcd_ipc_address)
+    endpoints[ConnectionCounter.NAME] = ConnectionCounter(port_context, port.socket, counters)
     return handler
 
 
-def _log_writer(boot: Boot, progress: Callable[[str], None]) -> Handler:
+def _build_log_writer(boot: Boot, report_progress: Callable[[str], None]) -> Handler:
     from danube_raft.node.log_writer.handler import LogWriter  # noqa: PLC0415
-    from danube_raft.node.log_writer.snapshot_io import SnapshotStage  # noqa: PLC0415
+    from danube_raft.node.log_writer.snapshot_io import SnapshotIo  # noqa: PLC0415
     from danube_raft.storage import durable_mark  # noqa: PLC0415
     from danube_raft.storage.disk_space import room  # noqa: PLC0415
     from danube_raft.storage.log_store import RocksLogStore  # noqa: PLC0415
     from danube_raft.storage.snapshot_store import SnapshotDir  # noqa: PLC0415
 
     data_dir, cluster_id = Path(boot.config.data_dir), boot.identity.cluster_id
-    store = RocksLogStore(data_dir / "log", progress)
-    slots = durable_mark.MarkFile(data_dir / durable_mark.NAME)
+    store = RocksLogStore(data_dir / "log", report_progress)
+    mark_file = durable_mark.MarkFile(data_dir / durable_mark.NAME)
     snapshots = SnapshotDir(data_dir / SNAPSHOTS_DIR, cluster_id)
-    stage = SnapshotStage(snapshots, cluster_id, partial(progress, ""))
-    enough_bytes = SET_ASIDE_FACTOR * boot.config.low_space_bytes
-    return LogWriter(boot, store, slots, stage, time.perf_counter_ns, lambda: room(data_dir, enough_bytes))
+    snapshot_io = SnapshotIo(snapshots, cluster_id, partial(report_progress, ""))
+    min_free_bytes = SET_ASIDE_FACTOR * boot.config.low_space_bytes
+    return LogWriter(boot, store, mark_file, snapshot_io, time.perf_counter_ns, lambda: room(data_dir, min_free_bytes))
 
 
-def _kv_server(
+def _build_kv_server(
     boot: Boot,
     counters: Counter[str],
-    progress: Callable[[str], None],
-    own_process: bool,
-    settled: Callable[[], None],
+    report_progress: Callable[[str], None],
+    is_own_process: bool,
+    on_state_loaded: Callable[[], None],
 ) -> KvServer:
     from danube_raft.node.kv_server.handler import KvServer  # noqa: PLC0415
     from danube_raft.node.kv_server.snapshot_files import SnapshotFiles  # noqa: PLC0415
@@ -147,7 +149,7 @@ def _kv_server(
     from danube_raft.storage.snapshot_store import SnapshotDir  # noqa: PLC0415
 
     snapshots = SnapshotDir(Path(boot.config.data_dir) / SNAPSHOTS_DIR, boot.identity.cluster_id)
-    files = SnapshotFiles(snapshots, counters, progress, settled, boot.read_only)
-    begin: forked_job.StartJob = forked_job.ForkedJob if own_process else forked_job.SlicedJob
+    files = SnapshotFiles(snapshots, counters, report_progress, on_state_loaded, boot.read_only)
+    start_job: forked_job.StartJob = forked_job.ForkedJob if is_own_process else forked_job.SlicedJob
     marker = AuthMarker(Path(boot.config.data_dir))
-    return KvServer(boot, counters, files, begin, time.perf_counter_ns, THIS_HOST, marker)
+    return KvServer(boot, counters, files, start_job, time.perf_counter_ns, THIS_HOST, marker)

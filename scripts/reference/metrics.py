@@ -58,10 +58,10 @@ def declared() -> list[Exported]:
             report |= {"request_errors": {"Timeout": 1}, "counters": {CLIENT_CONNECTIONS: 1}}
         process.report = cast("ProcessStatus", report)
     view = NodeView()
-    view.started(Identity(1, 1, 1), tuple(processes[name] for name in PROCESSES))
+    view.record_start(Identity(1, 1, 1), tuple(processes[name] for name in PROCESSES))
     view.etcd, view.has_etcd_port = (processes[ETCD],), True
     view.backup = {"backup_ms": 1, "backup_at_ms": 1, "backup_bytes": 1, "backups_failed": 0}
-    return exported(metrics.text(view, os.getpid()).decode())
+    return exported(metrics.render(view, os.getpid()).decode())
 
 
 def blocks() -> Iterator[str]:

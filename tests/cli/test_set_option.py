@@ -21,7 +21,7 @@ def local_nodes(monkeypatch):
         if len(found) == 3:
             raise typer.Exit(7)
 
-    monkeypatch.setattr(local_cluster, "Launched", launch)
+    monkeypatch.setattr(local_cluster, "SupervisorProcess", launch)
     monkeypatch.setattr("danube_raft.node.system.signals.StopRequest", contextlib.nullcontext)
     return found
 

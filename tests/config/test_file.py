@@ -11,7 +11,7 @@ from cluster_keys import ClusterKeys
 
 from danube_raft.config import Config, load
 from danube_raft.errors import ConfigInvalid
-from danube_raft.node.boot import cluster_keys
+from danube_raft.node.boot import read_cluster_keys
 
 SETTINGS = "seed_nodes: [a:1, b:1]\nlog_level: debug\n"
 
@@ -89,7 +89,7 @@ def test_the_key_may_come_through_a_pipe_because_only_the_start_reads_it(tmp_pat
     keys = ClusterKeys(tmp_path / "cluster.key")
     with piped(keys.path.read_bytes()) as path:
         config = load(flags={"cluster_key_file": path})
-        assert len(cluster_keys(config)) == 1
+        assert len(read_cluster_keys(config)) == 1
 
 
 def test_the_example_of_the_manual_is_a_configuration():

@@ -13,7 +13,7 @@ from real_node import RealNode, until
 from danube_raft.errors import NoLeader
 from danube_raft.node.etcd import cluster
 from danube_raft.node.etcd.front import LeaderPoll
-from danube_raft.node.supervisor.etcd_process import STUCK_MS
+from danube_raft.node.supervisor.etcd_process import WATCHDOG_TIMEOUT_MS
 from danube_raft.node.transport.client_port import REBIND_AFTER_PAUSE_MS
 from danube_raft.node.transport.node_link import LOST_REPLY
 from tests.etcd.gateway import ask, leader_of
@@ -130,7 +130,7 @@ def test_a_pause_of_the_whole_node_does_not_count_against_the_etcd_process(tmp_p
                 with sent(address, "kv/put", key=KEY) as put:
                     assert is_silent(put, 1_500)
                     supervisor.suspend()
-                    assert is_silent(put, STUCK_MS)
+                    assert is_silent(put, WATCHDOG_TIMEOUT_MS)
                     supervisor.resume()
                     assert is_silent(put, 1_500)
                     port.resume()

@@ -18,7 +18,7 @@ def test_a_loaded_state_is_excluded_before_a_garbage_collection_looks_at_it():
 
     gc.callbacks.append(note)
     try:
-        process._settled()
+        process._freeze_heap()
         assert looked_at == [False]
     finally:
         gc.callbacks.remove(note)
@@ -28,7 +28,7 @@ def test_a_loaded_state_is_excluded_before_a_garbage_collection_looks_at_it():
 @pytest.mark.parametrize("generation", [1, 2])
 def test_a_garbage_collection_looks_only_at_what_is_new(generation):
     """With three million keys, each full collection would pause the process for 0.6 s."""
-    gc.callbacks.append(process._exclude_survivors)
+    gc.callbacks.append(process._freeze_survivors)
     try:
         gc.collect()
         before = gc.get_freeze_count()
@@ -37,7 +37,7 @@ def test_a_garbage_collection_looks_only_at_what_is_new(generation):
         assert gc.get_freeze_count() > before
         assert not [each for each in gc.get_objects() if each is kept]
     finally:
-        gc.callbacks.remove(process._exclude_survivors)
+        gc.callbacks.remove(process._freeze_survivors)
         gc.unfreeze()
 
 
@@ -46,13 +46,13 @@ def test_no_garbage_collection_looks_at_what_a_large_change_has_made():
     begins = gc.get_threshold()[0]
     gc.collect()
     gc.disable()
-    gc.callbacks.append(process._exclude_survivors)
+    gc.callbacks.append(process._freeze_survivors)
     try:
         for size, is_excluded in ((begins, False), (3 * begins, True)):
             made = [[number] for number in range(size)]
             gc.collect(0)
             assert all(each is not made for each in gc.get_objects()) == is_excluded
     finally:
-        gc.callbacks.remove(process._exclude_survivors)
+        gc.callbacks.remove(process._freeze_survivors)
         gc.enable()
         gc.unfreeze()

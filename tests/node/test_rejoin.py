@@ -9,7 +9,7 @@ from data_dirs import CLUSTER, MEMBER, NODE, made
 from danube_raft.config import Config
 from danube_raft.errors import Corrupt, DiskFailed
 from danube_raft.node.boot import Boot, next_boot
-from danube_raft.node.rejoin import identify, renew
+from danube_raft.node.rejoin import assign_new_id, ensure_identity
 from danube_raft.storage.data_dir import DataDir, SavedIdentity
 from danube_raft.storage.set_aside import NAME
 from danube_raft.wire.credentials import ClusterKey, NodeKeys
@@ -38,14 +38,14 @@ def files(held):
 
 def test_a_sound_node_keeps_its_id(held):
     before, identity = files(held), held.identity()
-    identify(settings(held, SEED), held)
+    ensure_identity(settings(held, SEED), held)
     assert held.identity() == identity
     assert files(held).keys() == before.keys()
 
 
 def test_a_node_with_a_seed_gets_a_new_id_and_one_line_names_the_reason(held, caplog):
     with caplog.at_level(logging.INFO):
-        renew(settings(held, MEMBER.raft_addr, SEED), held, LOST)
+        assign_new_id(settings(held, MEMBER.raft_addr, SEED), held, LOST)
     found = held.identity()
     assert found.replaces == (NODE,)
     (line,) = caplog.messages
@@ -55,7 +55,7 @@ def test_a_node_with_a_seed_gets_a_new_id_and_one_line_names_the_reason(held, ca
 
 
 def test_the_processes_learn_of_the_earlier_ids(held):
-    renew(settings(held, SEED), held, LOST)
+    assign_new_id(settings(held, SEED), held, LOST)
     boot = next_boot(settings(held, SEED), held)
     assert boot.replaces == (NODE,)
     assert Boot.from_line(boot.to_line()) == boot
@@ -69,7 +69,7 @@ def test_members_that_the_node_knows_are_as_good_as_seeds(held):
     founding = FoundingRecord(CLUSTER, NODE, pack_configuration(members), 1)
     held._write_founding(founding)
     (held.path / "log" / "CURRENT").write_text("damaged")
-    renew(settings(held), held, LOST)
+    assign_new_id(settings(held), held, LOST)
     kept = held.founding()
     assert unpack_configuration(kept.configuration) == members
 
@@ -78,14 +78,14 @@ def test_members_that_the_node_knows_are_as_good_as_seeds(held):
 def test_a_node_without_others_changes_nothing(held, seeds):
     before = files(held)
     with pytest.raises(Corrupt, match=f"^{LOST}.*danube-raft node recover --data-dir {held.path}"):
-        renew(settings(held, *seeds), held, LOST)
+        assign_new_id(settings(held, *seeds), held, LOST)
     assert {name: files(held)[name] for name in before} == before
 
 
 @pytest.mark.parametrize("name", ["identity.json", "boot_epoch.json", "node.key"])
 def test_a_damaged_file_costs_the_id_and_not_the_log(held, name):
     (held.path / name).write_text("damaged")
-    identify(settings(held, SEED), held)
+    ensure_identity(settings(held, SEED), held)
     found = held.identity()
     assert (found.cluster_id, found.replaces) == (CLUSTER, (NODE,))
     assert (held.path / "log" / "CURRENT").exists()
@@ -96,8 +96,8 @@ def test_what_nothing_proves_is_set_aside(held, caplog):
     for name in ("identity.json", "mark"):
         (held.path / name).write_text("damaged")
     with pytest.raises(Corrupt, match="node recover"):
-        identify(settings(held), held)
-    identify(settings(held, SEED), held)
+        ensure_identity(settings(held), held)
+    ensure_identity(settings(held, SEED), held)
     found = held.identity()
     assert found == SavedIdentity(found.node_id, key=found.key)
     assert not (held.path / "log").exists()
@@ -113,5 +113,5 @@ def test_a_disk_that_cannot_be_read_changes_nothing(held, monkeypatch):
     with monkeypatch.context() as patch:
         patch.setattr(Path, "open", refuse)
         with pytest.raises(DiskFailed):
-            identify(settings(held, SEED), held)
+            ensure_identity(settings(held, SEED), held)
     assert files(held) == before

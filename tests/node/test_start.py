@@ -15,7 +15,7 @@ from skip_policy import NO_IPV6
 
 from danube_raft.config import load
 from danube_raft.errors import ConfigInvalid, PortInUse
-from danube_raft.node.start import _check_port, belongs, held_data_dir
+from danube_raft.node.start import _check_port, ensure_cluster, locked_data_dir
 from danube_raft.storage import data_dir as data_dir_module
 
 
@@ -25,8 +25,8 @@ def test_a_node_reports_a_misspelt_variable_before_it_begins_a_cluster_of_its_ow
     monkeypatch.setattr(log, "handlers", [caplog.handler])
     monkeypatch.setattr(log, "propagate", False)
     config = load(flags={"data_dir": tmp_path / "data"})
-    with held_data_dir(config, inheritable=False) as data_dir:
-        assert belongs(config, data_dir, ())
+    with locked_data_dir(config, inheritable=False) as data_dir:
+        assert ensure_cluster(config, data_dir, ())
     (record,) = [record for record in caplog.records if "SEED_NODE" in record.message]
     assert record.levelname == "WARNING"
     assert "DANUBE_RAFT_SEED_NODE has no effect" in record.message
@@ -90,7 +90,7 @@ def test_new_store_in_etcd_directory_is_rejected(tmp_path, file, data_dir, flags
     create(tmp_path, file)
     before = sorted(tmp_path.rglob("*"))
     config = load(flags={"data_dir": tmp_path / data_dir, **flags})
-    with pytest.raises(ConfigInvalid) as raised, held_data_dir(config, inheritable=False):
+    with pytest.raises(ConfigInvalid) as raised, locked_data_dir(config, inheritable=False):
         pass
     assert f"`danube-raft node recover --from {tmp_path}/member/snap/db --data-dir " in raised.value.message
     assert sorted(tmp_path.rglob("*")) == before
@@ -102,7 +102,7 @@ def test_new_store_above_etcd_directory_is_rejected(tmp_path, name):
     before = sorted(tmp_path.rglob("*"))
     with (
         pytest.raises(ConfigInvalid, match=f"--from {tmp_path}/{name}/member/snap/db "),
-        held_data_dir(load(flags={"data_dir": tmp_path}), inheritable=False),
+        locked_data_dir(load(flags={"data_dir": tmp_path}), inheritable=False),
     ):
         pass
     assert sorted(tmp_path.rglob("*")) == before
@@ -141,11 +141,11 @@ def test_unreadable_member_directory_counts_as_etcd_data(tmp_path, monkeypatch):
 
 def test_node_without_cluster_creates_no_store_beside_etcd(tmp_path):
     config = load(flags={"data_dir": tmp_path})
-    with held_data_dir(config, inheritable=False):
+    with locked_data_dir(config, inheritable=False):
         create(tmp_path, "member/snap/db")
     with (
         pytest.raises(ConfigInvalid, match="holds the data of etcd"),
-        held_data_dir(config, inheritable=False),
+        locked_data_dir(config, inheritable=False),
     ):
         pass
 
@@ -165,10 +165,10 @@ def test_existing_store_beside_etcd_opens_with_warning(tmp_path, monkeypatch, ca
     monkeypatch.setattr(log, "handlers", [caplog.handler])
     monkeypatch.setattr(log, "propagate", False)
     config = load(flags={"data_dir": tmp_path})
-    with held_data_dir(config, inheritable=False) as data_dir:
-        assert belongs(config, data_dir, ())
+    with locked_data_dir(config, inheritable=False) as data_dir:
+        assert ensure_cluster(config, data_dir, ())
         identity = data_dir.identity()
     create(tmp_path, file)
-    with held_data_dir(config, inheritable=False) as data_dir:
+    with locked_data_dir(config, inheritable=False) as data_dir:
         assert data_dir.identity() == identity
     assert caplog.text.count("holds the data of etcd") == warnings

@@ -13,7 +13,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from real_cluster import RealCluster
 from real_node import WAIT_S, RealNode, until
 
-from danube_raft.node.supervisor.backups import backups_in, name_of
+from danube_raft.node.supervisor.backups import backup_name, list_backups
 
 pytestmark = pytest.mark.process
 
@@ -32,16 +32,16 @@ def test_nodes_share_a_directory_and_a_backup_begins_a_new_cluster(tmp_path):
         with cluster.store() as store:
             cluster_id = store.status()["cluster_id"]
             shared.mkdir(exist_ok=True)
-            foreign = {"notes.txt", name_of(cluster_id + 1, 0), name_of(cluster_id, 0) + ".kept", "other.tmp"}
+            foreign = {"notes.txt", backup_name(cluster_id + 1, 0), backup_name(cluster_id, 0) + ".kept", "other.tmp"}
             abandoned = f"danube-raft-{cluster_id}-node-1.tmp"
-            for name in (*foreign, abandoned, name_of(cluster_id, 0)):
+            for name in (*foreign, abandoned, backup_name(cluster_id, 0)):
                 (shared / name).touch()
                 os.utime(shared / name, (0, 0))
             store.put("/acknowledged", 1)
         written_at = time.time()
 
         def only_later_ones():
-            found = backups_in(shared, cluster_id)
+            found = list_backups(shared, cluster_id)
             return len(found) == 2 and found[0][0] > written_at and not (shared / abandoned).exists() and found
 
         for _, path in cluster.until(only_later_ones, "two more backups to replace the earlier ones"):
@@ -50,7 +50,7 @@ def test_nodes_share_a_directory_and_a_backup_begins_a_new_cluster(tmp_path):
             assert not cluster.status(node)["request_errors"].keys() & {"LeaseExists", "ProtocolVersion"}
         cluster.kill_everything()
     assert foreign <= {path.name for path in shared.iterdir()}
-    newest = backups_in(shared, cluster_id)[-1][1]
+    newest = list_backups(shared, cluster_id)[-1][1]
     assert stat.S_IMODE(newest.stat().st_mode) == 0o600
 
     new = RealNode(tmp_path / "new")

@@ -13,7 +13,7 @@ from real_node import WAIT_S, RealNode, until
 from skip_policy import NO_MOUNT
 
 from danube_raft.errors import DanubeRaftError, NoSpace
-from danube_raft.node.supervisor.restarts import NO_ROOM_MS
+from danube_raft.node.supervisor.restarts import NO_SPACE_RETRY_MS
 
 pytestmark = pytest.mark.process
 
@@ -155,7 +155,7 @@ def test_a_node_survives_a_program_that_takes_all_space_again_and_again(small, t
         with filling(small):
             put_until_refused(store)
             until(
-                lambda: node.logged(f"restarting the core processes in {NO_ROOM_MS} ms"),
+                lambda: node.logged(f"restarting the core processes in {NO_SPACE_RETRY_MS} ms"),
                 "a node without any room",
             )
         assert node.process.poll() is None

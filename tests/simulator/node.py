@@ -33,7 +33,7 @@ from danube_raft.node.handler import (
 from danube_raft.node.histogram import null_stopwatch
 from danube_raft.node.kv_server.snapshot_files import SnapshotFiles
 from danube_raft.node.log_writer.handler import LogWriter
-from danube_raft.node.log_writer.snapshot_io import SnapshotStage
+from danube_raft.node.log_writer.snapshot_io import SnapshotIo
 from danube_raft.wire import local, peer
 from tests.simulator.checks.facts import (
     Applied,
@@ -167,7 +167,7 @@ class Node:
         if self.old_level:
             self._kv.level = self.old_level
         self._kv.loaded = self._loaded
-        stage = SnapshotStage(self._snapshots(), identity.cluster_id)
+        stage = SnapshotIo(self._snapshots(), identity.cluster_id)
         self._consensus = SeenConsensus(start, self._random, self.wall_clock.read, Counter())
         if self.old_level:
             # Like releases up to 0.3.0, so that its followers use the history check for an old leader.

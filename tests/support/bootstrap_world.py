@@ -10,8 +10,8 @@ import random
 from dataclasses import replace
 
 from danube_raft.config import Config
-from danube_raft.node.boot import Identity, answer_prepare_init
-from danube_raft.node.bootstrap.handler import Forming
+from danube_raft.node.boot import Identity, reply_to_prepare_init
+from danube_raft.node.bootstrap.handler import Bootstrap
 from danube_raft.node.handler import PEERS, FromPeer, SendFailed
 from danube_raft.wire import peer
 from danube_raft.wire.entry import unpack_configuration
@@ -57,7 +57,7 @@ class Host:
     @property
     def waiting(self):
         """What the node reports that it is waiting for. Empty if it is down or has joined."""
-        return self.node.waiting if self.node is not None else ""
+        return self.node.wait_reason if self.node is not None else ""
 
     def start(self, seeds=None):
         assert not self.up
@@ -69,7 +69,7 @@ class Host:
             self._serve()
             return
         world = self.world
-        self.node = Forming(self.config, self.ledger, world.random.randrange, lambda: 1_700_000_000_000 + world.now)
+        self.node = Bootstrap(self.config, self.ledger, world.random.randrange, lambda: 1_700_000_000_000 + world.now)
         self.act(lambda node: node.start(world.now))
 
     def crash(self):
@@ -160,7 +160,7 @@ class Host:
                 self.initialised, 0, item.message.nonce, *known,
             )  # fmt: skip
         elif isinstance(item.message, peer.PrepareInit):
-            reply = answer_prepare_init(me, self.ledger.founding(), item.header, item.message)
+            reply = reply_to_prepare_init(me, self.ledger.founding(), item.header, item.message)
         else:
             return
         to, at = item.envelope

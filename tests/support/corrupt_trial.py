@@ -34,7 +34,7 @@ from stepped_cluster import SEEDED, DiskNode, SteppedCluster
 
 from danube_raft.errors import DiskFailed, Fatal, PromisesLost
 from danube_raft.node.handler import CONSENSUS, LOG
-from danube_raft.node.rejoin import renew
+from danube_raft.node.rejoin import assign_new_id
 from danube_raft.offline import verify
 from danube_raft.storage.data_dir import DataDir
 from danube_raft.wire import local
@@ -112,7 +112,7 @@ def _healed(path, truth, others):
         except PromisesLost as error:
             data_dir = DataDir(path)
             data_dir.acquire()
-            renew(SEEDED, data_dir, error.message)
+            assign_new_id(SEEDED, data_dir, error.message)
             data_dir.release()
 
 

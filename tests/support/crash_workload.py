@@ -25,7 +25,7 @@ from danube_raft.node.handler import CONSENSUS
 from danube_raft.node.kv_server.snapshot_files import SnapshotFiles
 from danube_raft.node.kv_server.snapshot_scheduler import SNAPSHOT_CHILD, made_of, write_snapshot
 from danube_raft.node.log_writer.handler import LogWriter
-from danube_raft.node.log_writer.snapshot_io import SnapshotStage
+from danube_raft.node.log_writer.snapshot_io import SnapshotIo
 from danube_raft.node.system.forked_job import ForkedJob, JobFailure
 from danube_raft.storage.data_dir import DataDir
 from danube_raft.storage.durable_mark import NAME, MarkFile
@@ -275,7 +275,7 @@ def begin(data_dir, node_id):
 def log_writer(root):
     """A log-writer handler for the files under `root`."""
     snapshots = SnapshotDir(root / "snapshots", CLUSTER_ID)
-    stage = SnapshotStage(snapshots, CLUSTER_ID)
+    stage = SnapshotIo(snapshots, CLUSTER_ID)
     return LogWriter(
         boot.Boot(Config(), boot.Identity(1, CLUSTER_ID, 1)),
         RocksLogStore(root / "log"),

@@ -30,7 +30,7 @@ from danube_raft.node.handler import (
 from danube_raft.node.kv_server.handler import KvServer
 from danube_raft.node.kv_server.snapshot_files import SnapshotFiles
 from danube_raft.node.log_writer.handler import LogWriter
-from danube_raft.node.log_writer.snapshot_io import SnapshotStage
+from danube_raft.node.log_writer.snapshot_io import SnapshotIo
 from danube_raft.wire import local
 from danube_raft.wire.client import pack_request, unpack_replies
 from tests.simulator.memory_files import MemoryFolder, MemoryMark, MemorySnapshots
@@ -88,7 +88,7 @@ class SteppedNode:
         boot = Boot(self.config, identity, self.founding, 1, self.read_only, self.replaces)
         self.kv = KvServer(boot, Counter(), SnapshotFiles(self.snapshots, Counter(), read_only=self.read_only))
         self.consensus = Consensus(boot, self._random, lambda: self.wall_ms, Counter())
-        self.log = LogWriter(boot, self.disk, self.mark, SnapshotStage(self.snapshots, CLUSTER_ID))
+        self.log = LogWriter(boot, self.disk, self.mark, SnapshotIo(self.snapshots, CLUSTER_ID))
         self.handlers = {LOG: self.log, CONSENSUS: self.consensus, KV: self.kv}
         self._queues = {name: [] for name in self.handlers}
         for handler in self.handlers.values():

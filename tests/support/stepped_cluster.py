@@ -13,7 +13,7 @@ from stepped import CLUSTER_ID, QUIET_LIMIT, SteppedNode
 from danube_raft.config import Config
 from danube_raft.errors import Corrupt, Fatal
 from danube_raft.node.handler import LOG, FromPeer, SendFailed
-from danube_raft.node.rejoin import identify
+from danube_raft.node.rejoin import ensure_identity
 from danube_raft.storage.data_dir import DataDir
 from danube_raft.storage.durable_mark import NAME, MarkFile
 from danube_raft.storage.log_store import RocksLogStore
@@ -71,7 +71,7 @@ class DiskNode(ClusterNode):
         self._data_dir.acquire()
         with suppress(Corrupt):
             self._data_dir.load_or_create_identity(lambda _: self.node_id - 1)
-        identify(SEEDED, self._data_dir)
+        ensure_identity(SEEDED, self._data_dir)
         found = self._data_dir.identity()
         self.node_id, self.replaces = found.node_id, found.replaces
         if not found.cluster_id:

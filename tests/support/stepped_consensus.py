@@ -8,7 +8,7 @@ from stepped_handler import SteppedHandler
 
 from danube_raft.config import Config
 from danube_raft.node.boot import Boot, Identity
-from danube_raft.node.consensus.handler import APPLY_MS, Consensus
+from danube_raft.node.consensus.handler import APPLY_DELAY_MS, Consensus
 from danube_raft.node.consensus.snapshot_sender import RESEND_HEARTBEATS
 from danube_raft.node.handler import KV, LINKS, LOG, PEERS, FromPeer, ToPeer
 from danube_raft.wire import local, peer
@@ -179,7 +179,7 @@ def led(config=TINY, upto=20, size=10):
     node.follow(1)
     node.hear(1, peer.AppendEntries(1, 1, upto, 0, entries(2, upto, size=size)))
     node.receive(LOG, local.LogChunk(1, entries(1, 1, 1)))
-    node.advance(APPLY_MS)
+    node.advance(APPLY_DELAY_MS)
     node.receive(KV, local.Applied(upto))
     node.sent.clear()
     return node

@@ -31,7 +31,7 @@ from collections.abc import Callable
 from typing import Any
 
 from danube_raft.config import SEEDS_MAX, Config, is_address
-from danube_raft.node.boot import asked_for
+from danube_raft.node.boot import requested_founding
 from danube_raft.node.bootstrap.seeds import Seeds
 from danube_raft.node.handler import PEERS, FromPeer, Handler, SendFailed, ToPeer
 from danube_raft.storage.data_dir import FOUNDING_MAX_BYTES, NODE_ID_LIMIT, DataDir
@@ -47,47 +47,47 @@ from danube_raft.wire.entry import (
     unpack_configuration,
 )
 
-PREPARE_MS = 200
-LOG_MS = 5_000
-LOG_LATER_MS = 10_000
-LOG_OFTEN = 12
-"""How many times a reason is logged every `LOG_MS`; from then on, every `LOG_LATER_MS`."""
+PREPARE_INTERVAL_MS = 200
+LOG_INTERVAL_MS = 5_000
+SLOW_LOG_INTERVAL_MS = 10_000
+FREQUENT_LOG_LINES = 12
+"""How many times a reason is logged every `LOG_INTERVAL_MS`; from then on, every `SLOW_LOG_INTERVAL_MS`."""
 
 log = logging.getLogger("danube_raft.forming")
 
 
-class Forming(Handler):
-    """Handler of the bootstrap phase. It replies on PEERS, has one edge per seed, and keeps its state in `ledger`."""
+class Bootstrap(Handler):
+    """Handler of the bootstrap phase. It replies on PEERS, has one edge per seed, and keeps its state in `data_dir`."""
 
     def __init__(
         self,
         config: Config,
-        ledger: DataDir,
+        data_dir: DataDir,
         random_below: Callable[[int], int],
         wall_clock_ms: Callable[[], int],
     ) -> None:
-        identity = ledger.identity()
+        identity = data_dir.identity()
         assert identity is not None, "a node has an identity before it looks for a cluster"
         assert identity.cluster_id == 0, "a node that belongs to a cluster asks no seeds"
         super().__init__()
-        self.waiting = ""
+        self.wait_reason = ""
         """A human-readable description of what this node is waiting for."""
-        self._ledger = ledger
+        self._data_dir = data_dir
         self._random_below = random_below
         self._wall_clock_ms = wall_clock_ms
         self._me = Member(identity.node_id, VOTER, config.raft_address, config.client_address, identity.key)
         self._seeds = Seeds(config.seed_nodes, self._me, has_keys=bool(config.cluster_key_file))
-        self._joins = config.join and not config.cluster_key_file
-        self._bound: FoundingRecord | None = None
+        self._should_join = config.join and not config.cluster_key_file
+        self._founding: FoundingRecord | None = None
         self._members: tuple[Member, ...] = ()
-        self._promised: set[int] = set()
-        self._refusals: dict[int, str] = {}
+        self._agreed_ids: set[int] = set()
+        self._rejections: dict[int, str] = {}
         # Random, so that a reply to a request of an earlier start is detected as stale.
         self._nonce = 1 + random_below(1 << 61)
-        self._prepare_at = self._log_at = self._logged = self._now = 0
-        promise = ledger.founding()
-        if promise is not None:
-            self._take_on(promise)
+        self._prepare_at = self._log_at = self._logged_count = self._now = 0
+        founding = data_dir.founding()
+        if founding is not None:
+            self._adopt_founding(founding)
 
     def receive(self, edge: str, message: Any, now: int) -> None:
         """Process a request of another node, a reply of a seed, or a request that a link could not send."""
@@ -95,15 +95,15 @@ class Forming(Handler):
         if self.done:
             return
         if edge == PEERS:
-            self._question(message)
+            self._handle_request(message)
         elif isinstance(message, SendFailed):
             if isinstance(message.message, peer.GetNodeInfo):
-                self._seeds.unsent(edge, now)
+                self._seeds.on_send_failed(edge, now)
         elif isinstance(message.message, peer.NodeInfo):
             if self._seeds.receive(edge, message.message, now):
-                self._node_info_received(message.message)
+                self._handle_node_info(message.message)
         elif isinstance(message.message, peer.PrepareInitReply):
-            self._promise_of(message.header.sender, message.message)
+            self._handle_prepare_reply(message.header.sender, message.message)
 
     def tick(self, now: int) -> None:
         """Send the requests that are due, take the next possible step, and log what is missing."""
@@ -111,9 +111,9 @@ class Forming(Handler):
         if self.done:
             return
         for seed in self._seeds.others:
-            if now >= seed.ask_at:
+            if now >= seed.probe_at:
                 self._nonce += 1
-                seed.ask(self._nonce, now)
+                seed.record_request(self._nonce, now)
                 self._send(seed.edge, 0, peer.GetNodeInfo(self._nonce))
         reasons = self._advance(now)
         if not self.done:
@@ -121,29 +121,29 @@ class Forming(Handler):
 
     def next_timer(self) -> int:
         """When the next request, retry or log line is due. The last turn has done what was due before."""
-        wakes = [self._prepare_at, self._log_at, *[seed.ask_at for seed in self._seeds.others]]
-        return min(wake for wake in wakes if wake > self._now)
+        deadlines = [self._prepare_at, self._log_at, *[seed.probe_at for seed in self._seeds.others]]
+        return min(deadline for deadline in deadlines if deadline > self._now)
 
     # ---------------------------------------------------------------- requests of other nodes
 
-    def _question(self, item: FromPeer) -> None:
-        header, message = item.header, item.message
+    def _handle_request(self, incoming: FromPeer) -> None:
+        header, message = incoming.header, incoming.message
         reply: peer.Message
         if isinstance(message, peer.GetNodeInfo):
             reply = self._node_info(message.nonce)
         elif isinstance(message, peer.PrepareInit):
-            reply = self._prepare(header, message)
+            reply = self._handle_prepare_init(header, message)
         elif isinstance(message, peer.Invite):
-            reply = self._invited(header, message)
+            reply = self._handle_invite(header, message)
         else:
             return
         # Any promise is already on disk, so the reply reports nothing that a crash could undo.
-        answer = peer.pack(peer.Header(0, self._me.node_id, header.sender, 0, 0), reply)
-        self.outbox.append((PEERS, (item.envelope, answer)))
+        packed_reply = peer.pack(peer.Header(0, self._me.node_id, header.sender, 0, 0), reply)
+        self.outbox.append((PEERS, (incoming.envelope, packed_reply)))
 
     def _node_info(self, nonce: int) -> peer.NodeInfo:
-        bound, me = self._bound, self._me
-        cluster_id, initialiser = (bound.cluster_id, bound.initialiser) if bound else (0, 0)
+        founding, me = self._founding, self._me
+        cluster_id, initialiser = (founding.cluster_id, founding.initialiser) if founding else (0, 0)
         return peer.NodeInfo(
             me.node_id,
             cluster_id,
@@ -156,48 +156,48 @@ class Forming(Handler):
             key=me.key,
         )
 
-    def _prepare(self, header: peer.Header, message: peer.PrepareInit) -> peer.PrepareInitReply:
-        asked = asked_for(header, message)
-        refusal = self._unfit(asked) or self._bound_otherwise(asked)
-        if refusal is None and asked != self._bound:
-            self._bind(asked)
+    def _handle_prepare_init(self, header: peer.Header, message: peer.PrepareInit) -> peer.PrepareInitReply:
+        requested = requested_founding(header, message)
+        rejection = self._validate_founding(requested) or self._describe_conflict(requested)
+        if rejection is None and requested != self._founding:
+            self._persist_founding(requested)
             log.info(
                 "agreed to join cluster %d, which node %d is bootstrapping",
-                asked.cluster_id,
-                asked.initialiser,
+                requested.cluster_id,
+                requested.initialiser,
             )
-        return peer.PrepareInitReply(refusal is None, refusal or "", asked.cluster_id)
+        return peer.PrepareInitReply(rejection is None, rejection or "", requested.cluster_id)
 
-    def _invited(self, header: peer.Header, message: peer.Invite) -> peer.PrepareInitReply:
+    def _handle_invite(self, header: peer.Header, message: peer.Invite) -> peer.PrepareInitReply:
         """Process an invitation from the leader of a running cluster. The node joins after a seed's next reply."""
-        promise = FoundingRecord(
+        founding = FoundingRecord(
             message.cluster_id,
             header.sender,
             message.configuration,
             self._wall_clock_ms(),
             message.kind == LEARNER,
         )
-        reason = self._unfit_to_join(promise) or ""
-        if not reason and self._bound is None:
-            self._bind(promise)
+        reason = self._validate_invitation(founding) or ""
+        if not reason and self._founding is None:
+            self._persist_founding(founding)
             log.info("invited to cluster %d by node %d", message.cluster_id, header.sender)
         return peer.PrepareInitReply(not reason, reason, message.cluster_id)
 
-    def _unfit_to_join(self, promise: FoundingRecord) -> str | None:
+    def _validate_invitation(self, founding: FoundingRecord) -> str | None:
         """Why this node cannot join a running cluster on invitation; None: it can."""
-        if self._bound is not None and self._bound.cluster_id != promise.cluster_id:
-            return f"node {self._me.node_id} has already agreed to join cluster {self._bound.cluster_id}"
-        members = unpack_configuration(promise.configuration).members
-        if len(promise.configuration) > FOUNDING_MAX_BYTES or promise.initialiser not in {m.node_id for m in members}:
+        if self._founding is not None and self._founding.cluster_id != founding.cluster_id:
+            return f"node {self._me.node_id} has already agreed to join cluster {self._founding.cluster_id}"
+        members = unpack_configuration(founding.configuration).members
+        if len(founding.configuration) > FOUNDING_MAX_BYTES or founding.initialiser not in {m.node_id for m in members}:
             return "the configuration is too large or does not include the leader"
         return None
 
-    def _unfit(self, asked: FoundingRecord) -> str | None:
+    def _validate_founding(self, requested: FoundingRecord) -> str | None:
         """Why this node cannot promise to join such a cluster; None: it can."""
-        if len(asked.configuration) > FOUNDING_MAX_BYTES or asked.cluster_id == 0 or asked.initialiser == 0:
+        if len(requested.configuration) > FOUNDING_MAX_BYTES or requested.cluster_id == 0 or requested.initialiser == 0:
             return "the bootstrap request is invalid"
         try:
-            configuration = unpack_configuration(asked.configuration)
+            configuration = unpack_configuration(requested.configuration)
         except Malformed as error:
             return f"the configuration cannot be read: {error}"
         members = configuration.members
@@ -211,95 +211,95 @@ class Forming(Handler):
             return f"the initial configuration must contain only voters, and at most {SEEDS_MAX}"
         for member in members:
             if not (is_address(member.raft_addr) and is_address(member.client_addr)):
-                return f"{_name(member)} has an address that other nodes cannot connect to"
+                return f"{_describe_member(member)} has an address that other nodes cannot connect to"
         if self._me not in members:
-            return f"the configuration does not include {_name(self._me)}, or has different addresses for it"
-        if asked.initialiser not in ids or asked.initialiser == self._me.node_id:
-            return f"the initialiser, node {asked.initialiser}, is not another member of the configuration"
+            return f"the configuration does not include {_describe_member(self._me)}, or has different addresses for it"
+        if requested.initialiser not in ids or requested.initialiser == self._me.node_id:
+            return f"the initialiser, node {requested.initialiser}, is not another member of the configuration"
         return None
 
-    def _bound_otherwise(self, asked: FoundingRecord) -> str | None:
-        bound = self._bound
-        if bound is None or bound == asked:
+    def _describe_conflict(self, requested: FoundingRecord) -> str | None:
+        founding = self._founding
+        if founding is None or founding == requested:
             return None
-        if bound.initialiser == self._me.node_id > asked.initialiser:
+        if founding.initialiser == self._me.node_id > requested.initialiser:
             # Of two competing plans, the lower node ID's wins. This node has not completed its own, and never will.
             return None
-        return f"node {self._me.node_id} has already agreed to join cluster {bound.cluster_id}, which node {bound.initialiser} is bootstrapping"
+        return f"node {self._me.node_id} has already agreed to join cluster {founding.cluster_id}, which node {founding.initialiser} is bootstrapping"
 
     # ---------------------------------------------------------------- replies of seeds
 
-    def _node_info_received(self, info: peer.NodeInfo) -> None:
-        bound = self._bound
-        if bound is None or bound.initialiser == self._me.node_id:
+    def _handle_node_info(self, info: peer.NodeInfo) -> None:
+        founding = self._founding
+        if founding is None or founding.initialiser == self._me.node_id:
             return
-        if info.initialised and info.cluster_id == bound.cluster_id:
-            self._join(bound)
-        elif info.node_id == bound.initialiser and info.cluster_id != bound.cluster_id:
+        if info.initialised and info.cluster_id == founding.cluster_id:
+            self._join(founding)
+        elif info.node_id == founding.initialiser and info.cluster_id != founding.cluster_id:
             # This reply postdates the promise, because a promise makes the replies to all earlier requests stale.
             log.info(
                 "node %d abandoned bootstrapping cluster %d: this node is free to join another cluster",
                 info.node_id,
-                bound.cluster_id,
+                founding.cluster_id,
             )
-            self._bound, self._members = None, ()
+            self._founding, self._members = None, ()
 
-    def _promise_of(self, node_id: int, reply: peer.PrepareInitReply) -> None:
-        bound = self._bound
-        if bound is None or bound.initialiser != self._me.node_id or reply.cluster_id != bound.cluster_id:
+    def _handle_prepare_reply(self, node_id: int, reply: peer.PrepareInitReply) -> None:
+        founding = self._founding
+        if founding is None or founding.initialiser != self._me.node_id or reply.cluster_id != founding.cluster_id:
             return
         if reply.promised:
-            self._promised.add(node_id)
+            self._agreed_ids.add(node_id)
         else:
-            self._refusals[node_id] = reply.reason
+            self._rejections[node_id] = reply.reason
 
     # ---------------------------------------------------------------- steps
 
     def _advance(self, now: int) -> list[str]:
         """Take the next possible step. Returns what the node waits for."""
-        bound = self._bound
-        running = self._seeds.running(now)
-        if running and (bound is None or bound.initialiser == self._me.node_id):
-            return self._find_place(running)
-        if bound is None:
-            return self._gather(now)
-        if bound.initialiser != self._me.node_id:
-            return [self._initialiser_of(bound, now)]
-        if self._seeds.disagree(self._members):
+        founding = self._founding
+        running_nodes = self._seeds.running_nodes(now)
+        if running_nodes and (founding is None or founding.initialiser == self._me.node_id):
+            return self._join_running_cluster(running_nodes)
+        if founding is None:
+            return self._await_seeds(now)
+        if founding.initialiser != self._me.node_id:
+            return [self._describe_initialiser_wait(founding, now)]
+        if self._seeds.contradicts(self._members):
             # A member was replaced or has a new address, so this plan cannot be completed.
             obstacles = self._seeds.obstacles(now)
             if obstacles:
                 return obstacles
-            self._plan(now)
-        return self._collect(now)
+            self._create_founding(now)
+        return self._collect_agreements(now)
 
-    def _find_place(self, running: list[peer.NodeInfo]) -> list[str]:
+    def _join_running_cluster(self, running_nodes: list[peer.NodeInfo]) -> list[str]:
         """Join the cluster of the seeds, if this node may. Returns what it waits for."""
-        newest = max(running, key=lambda info: info.configuration_index)
-        other = next((info for info in running if info.cluster_id != newest.cluster_id), None)
-        if other is not None:
+        newest = max(running_nodes, key=lambda info: info.configuration_index)
+        rival = next((info for info in running_nodes if info.cluster_id != newest.cluster_id), None)
+        if rival is not None:
             reason = (
-                f"{newest.raft_addr} belongs to cluster {newest.cluster_id} and {other.raft_addr} to cluster {other.cluster_id}: "
+                f"{newest.raft_addr} belongs to cluster {newest.cluster_id} and {rival.raft_addr} to cluster {rival.cluster_id}: "
                 "waiting for all seed nodes to belong to one cluster"
             )
             return [reason]
         if not newest.configuration_index:
             return [f"waiting for {newest.raft_addr} (node {newest.node_id}) to elect a leader"]
         configuration = unpack_configuration(newest.configuration)
-        had_place = any(member.raft_addr == self._me.raft_addr for member in configuration.members)
-        if not (self._joins or had_place):
+        has_member_address = any(member.raft_addr == self._me.raft_addr for member in configuration.members)
+        if not (self._should_join or has_member_address):
             reason = (
                 f"cluster {newest.cluster_id} is already running at {newest.raft_addr}, and this node is not a member. To add it: "
                 f"danube-raft members add {self._me.raft_addr} --endpoints {newest.client_addr}"
             )
             return [reason]
         packed = pack_configuration(Configuration(configuration.members))
-        promise = FoundingRecord(newest.cluster_id, newest.node_id, packed, self._wall_clock_ms())
-        self._bind(promise)
-        self._join(promise)
+        founding = FoundingRecord(newest.cluster_id, newest.node_id, packed, self._wall_clock_ms())
+        self._persist_founding(founding)
+        self._join(founding)
         return []
 
-    def _gather(self, now: int) -> list[str]:
+    def _await_seeds(self, now: int) -> list[str]:
         """Wait for all seeds while this node is unbound. The node with the lowest ID then creates a plan.
 
         If another node has already created a plan, wait for its initialiser.
@@ -307,91 +307,98 @@ class Forming(Handler):
         obstacles = self._seeds.obstacles(now)
         if obstacles:
             return obstacles
-        bound = next((info for info in self._seeds.answers() if info.cluster_id), None)
+        bound_node = next((info for info in self._seeds.last_replies() if info.cluster_id), None)
         members = self._seeds.members()
-        first = members[0].node_id if bound is None else bound.leader_id or bound.node_id
-        if first != self._me.node_id:
-            known = next((_name(member) for member in members if member.node_id == first), f"node {first}")
-            return [f"waiting for {known} to bootstrap the cluster"]
-        self._plan(now)
-        return self._collect(now)
+        initialiser_id = members[0].node_id if bound_node is None else bound_node.leader_id or bound_node.node_id
+        if initialiser_id != self._me.node_id:
+            initialiser_name = next(
+                (_describe_member(member) for member in members if member.node_id == initialiser_id),
+                f"node {initialiser_id}",
+            )
+            return [f"waiting for {initialiser_name} to bootstrap the cluster"]
+        self._create_founding(now)
+        return self._collect_agreements(now)
 
-    def _plan(self, now: int) -> None:
+    def _create_founding(self, now: int) -> None:
         cluster_id = 1 + self._random_below(NODE_ID_LIMIT - 1)
         packed = pack_configuration(Configuration(self._seeds.members()))
-        self._bind(FoundingRecord(cluster_id, self._me.node_id, packed, self._wall_clock_ms()))
+        self._persist_founding(FoundingRecord(cluster_id, self._me.node_id, packed, self._wall_clock_ms()))
         self._prepare_at = now
-        log.info("bootstrapping cluster %d with %s", cluster_id, ", ".join(map(_name, self._members)))
+        log.info("bootstrapping cluster %d with %s", cluster_id, ", ".join(map(_describe_member, self._members)))
 
-    def _collect(self, now: int) -> list[str]:
+    def _collect_agreements(self, now: int) -> list[str]:
         """Request the missing promises. If all members have promised, join the cluster."""
-        bound = self._bound
-        assert bound is not None
-        missing = [member for member in self._members if member != self._me and member.node_id not in self._promised]
-        if not missing:
-            self._join(bound)
+        founding = self._founding
+        assert founding is not None
+        pending_members = [
+            member for member in self._members if member != self._me and member.node_id not in self._agreed_ids
+        ]
+        if not pending_members:
+            self._join(founding)
             return []
         if now >= self._prepare_at:
-            self._prepare_at = now + PREPARE_MS
-            for member in missing:
-                seed = self._seeds.of_node(member.node_id)
+            self._prepare_at = now + PREPARE_INTERVAL_MS
+            for member in pending_members:
+                seed = self._seeds.find_by_node_id(member.node_id)
                 if seed is not None:
-                    prepare = peer.PrepareInit(bound.cluster_id, bound.configuration, bound.wall_ms)
+                    prepare = peer.PrepareInit(founding.cluster_id, founding.configuration, founding.wall_ms)
                     self._send(seed.edge, member.node_id, prepare)
-        return [self._unpromised(member, now) for member in missing]
+        return [self._describe_pending_member(member, now) for member in pending_members]
 
-    def _bind(self, founding: FoundingRecord) -> None:
-        self._ledger.promise(founding)
-        self._take_on(founding)
-        self._seeds.forget_questions(self._now)
+    def _persist_founding(self, founding: FoundingRecord) -> None:
+        self._data_dir.promise(founding)
+        self._adopt_founding(founding)
+        self._seeds.cancel_requests(self._now)
 
-    def _take_on(self, founding: FoundingRecord) -> None:
-        self._bound = founding
+    def _adopt_founding(self, founding: FoundingRecord) -> None:
+        self._founding = founding
         self._members = unpack_configuration(founding.configuration).members
-        self._promised.clear()
-        self._refusals.clear()
+        self._agreed_ids.clear()
+        self._rejections.clear()
 
     def _join(self, founding: FoundingRecord) -> None:
-        self._ledger.join_cluster(founding.cluster_id)
+        self._data_dir.join_cluster(founding.cluster_id)
         self.done = True
-        self.waiting = ""
-        log.info("joined cluster %d with members %s", founding.cluster_id, ", ".join(map(_name, self._members)))
+        self.wait_reason = ""
+        log.info(
+            "joined cluster %d with members %s", founding.cluster_id, ", ".join(map(_describe_member, self._members))
+        )
 
     def _send(self, edge: str, receiver: int, message: peer.Message) -> None:
         self.outbox.append((edge, ToPeer(peer.Header(0, self._me.node_id, receiver, 0, 0), message)))
 
     # ---------------------------------------------------------------- reasons for waiting
 
-    def _unpromised(self, member: Member, now: int) -> str:
-        seed = self._seeds.of_node(member.node_id)
+    def _describe_pending_member(self, member: Member, now: int) -> str:
+        seed = self._seeds.find_by_node_id(member.node_id)
         if seed is None or not seed.is_recent(now):
-            return f"waiting for {_name(member)} to respond"
-        refusal = self._refusals.get(member.node_id)
-        return f"waiting for {_name(member)} to agree to join" + (f" ({refusal})" if refusal else "")
+            return f"waiting for {_describe_member(member)} to respond"
+        rejection = self._rejections.get(member.node_id)
+        return f"waiting for {_describe_member(member)} to agree to join" + (f" ({rejection})" if rejection else "")
 
-    def _initialiser_of(self, bound: FoundingRecord, now: int) -> str:
-        member = next(member for member in self._members if member.node_id == bound.initialiser)
-        seed = self._seeds.of_node(member.node_id)
-        waiting = f"waiting for {_name(member)} to bootstrap the cluster"
+    def _describe_initialiser_wait(self, founding: FoundingRecord, now: int) -> str:
+        member = next(member for member in self._members if member.node_id == founding.initialiser)
+        seed = self._seeds.find_by_node_id(member.node_id)
+        reason = f"waiting for {_describe_member(member)} to bootstrap the cluster"
         if seed is not None and seed.is_recent(now):
-            return waiting
-        there = self._seeds.at(member.raft_addr)
-        if there is not None and there.node_id != member.node_id:
+            return reason
+        responder = self._seeds.find_reply_from(member.raft_addr)
+        if responder is not None and responder.node_id != member.node_id:
             return (
-                f"{waiting}; node {there.node_id} now responds at that address. If the data of node {member.node_id} is lost, "
+                f"{reason}; node {responder.node_id} now responds at that address. If the data of node {member.node_id} is lost, "
                 "empty this node's data directory, which is bound to that cluster, and restart this node"
             )
-        return f"{waiting}; it is not responding"
+        return f"{reason}; it is not responding"
 
     def _log_reason(self, reason: str, now: int) -> None:
-        if reason != self.waiting:
-            self.waiting, self._logged = reason, 0
+        if reason != self.wait_reason:
+            self.wait_reason, self._logged_count = reason, 0
         elif now < self._log_at:
             return
-        self._logged += 1
-        self._log_at = now + (LOG_MS if self._logged <= LOG_OFTEN else LOG_LATER_MS)
+        self._logged_count += 1
+        self._log_at = now + (LOG_INTERVAL_MS if self._logged_count <= FREQUENT_LOG_LINES else SLOW_LOG_INTERVAL_MS)
         log.info("%s", reason)
 
 
-def _name(member: Member) -> str:
+def _describe_member(member: Member) -> str:
     return f"{member.raft_addr} (node {member.node_id})"

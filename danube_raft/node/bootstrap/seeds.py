@@ -1,8 +1,8 @@
 """The seeds of a node that has no cluster yet: their latest replies, and what still prevents bootstrapping.
 
 - Each request queries a seed's identity (GetNodeInfo). One request per seed is in flight, and it times out after
-  `ANSWER_MS`. The next request follows `ASK_MS` after a reply.
-- Only the reply to the request in flight is accepted. Every reply accepted after `forget_questions` was therefore sent
+  `REPLY_TIMEOUT_MS`. The next request follows `PROBE_INTERVAL_MS` after a reply.
+- Only the reply to the request in flight is accepted. Every reply accepted after `cancel_requests` was therefore sent
   after that call.
 - A seed is this node itself if it has this node's advertised address, or replies with this node's ID.
 - Seed lists are compared as sets of strings, so every node must have the same list, spelled the same way.
@@ -20,9 +20,9 @@ from danube_raft.node.handler import SEED
 from danube_raft.wire.entry import VOTER, Member
 from danube_raft.wire.peer import NodeInfo
 
-ASK_MS = 100
-ANSWER_MS = 1_000
-RECENT_MS = 2_000
+PROBE_INTERVAL_MS = 100
+REPLY_TIMEOUT_MS = 1_000
+REPLY_MAX_AGE_MS = 2_000
 """The maximum age of a reply on which a decision may be based."""
 
 
@@ -34,31 +34,31 @@ class Seed:
         self.edge = SEED + address
         self.is_me = is_me
         self.info: NodeInfo | None = None
-        self.ask_at = 0
+        self.probe_at = 0
         self._received_at = 0
         self._nonce = 0
 
-    def ask(self, nonce: int, now: int) -> None:
+    def record_request(self, nonce: int, now: int) -> None:
         """Record that a request with this nonce is being sent."""
         self._nonce = nonce
-        self.ask_at = now + ANSWER_MS
+        self.probe_at = now + REPLY_TIMEOUT_MS
 
-    def forget(self, now: int) -> None:
+    def cancel_request(self, now: int) -> None:
         """Ignore replies to the request in flight, and send another one soon."""
         self._nonce = 0
-        self.ask_at = now + ASK_MS
+        self.probe_at = now + PROBE_INTERVAL_MS
 
     def receive(self, info: NodeInfo, now: int) -> bool:
         """Record a reply. Returns False if it is stale, meaning that it does not match the request in flight."""
         if not self._nonce or info.nonce != self._nonce:
             return False
-        self.forget(now)
+        self.cancel_request(now)
         self.info, self._received_at = info, now
         return True
 
     def is_recent(self, now: int) -> bool:
         """Whether the last reply is recent enough for a decision."""
-        return self.info is not None and now - self._received_at <= RECENT_MS
+        return self.info is not None and now - self._received_at <= REPLY_MAX_AGE_MS
 
 
 class Seeds:
@@ -68,13 +68,13 @@ class Seeds:
         self.addresses = addresses
         self._hint = ", with the same cluster key as this node" if has_keys else ""
         self._me = me
-        self._all = [Seed(address, address == me.raft_addr) for address in addresses]
-        self._by_edge = {seed.edge: seed for seed in self._all}
+        self._seeds = [Seed(address, address == me.raft_addr) for address in addresses]
+        self._by_edge = {seed.edge: seed for seed in self._seeds}
 
     @property
     def others(self) -> list[Seed]:
         """The seeds that are not known to be this node."""
-        return [seed for seed in self._all if not seed.is_me]
+        return [seed for seed in self._seeds if not seed.is_me]
 
     def receive(self, edge: str, info: NodeInfo, now: int) -> bool:
         """Record a reply. Returns False if it is stale."""
@@ -84,29 +84,29 @@ class Seeds:
         seed.is_me = info.node_id == self._me.node_id
         return True
 
-    def unsent(self, edge: str, now: int) -> None:
+    def on_send_failed(self, edge: str, now: int) -> None:
         """The link could not send a request."""
-        self._by_edge[edge].forget(now)
+        self._by_edge[edge].cancel_request(now)
 
-    def forget_questions(self, now: int) -> None:
+    def cancel_requests(self, now: int) -> None:
         """Accept only replies to requests sent after this call."""
         for seed in self.others:
-            seed.forget(now)
+            seed.cancel_request(now)
 
-    def answers(self) -> list[NodeInfo]:
+    def last_replies(self) -> list[NodeInfo]:
         """The last reply of every other seed, however old."""
         return [seed.info for seed in self.others if seed.info is not None]
 
-    def running(self, now: int) -> list[NodeInfo]:
+    def running_nodes(self, now: int) -> list[NodeInfo]:
         """Return the recent replies from seeds that belong to a running cluster."""
         return [seed.info for seed in self.others if seed.info and seed.info.initialised and seed.is_recent(now)]
 
-    def of_node(self, node_id: int) -> Seed | None:
+    def find_by_node_id(self, node_id: int) -> Seed | None:
         """The seed whose last reply came from this node id."""
-        found = [seed for seed in self.others if seed.info is not None and seed.info.node_id == node_id]
-        return found[0] if found else None
+        matches = [seed for seed in self.others if seed.info is not None and seed.info.node_id == node_id]
+        return matches[0] if matches else None
 
-    def at(self, address: str) -> NodeInfo | None:
+    def find_reply_from(self, address: str) -> NodeInfo | None:
         """The last reply of the seed that has, or advertises, this address."""
         for seed in self.others:
             if seed.info is not None and address in (seed.address, seed.info.raft_addr):
@@ -115,53 +115,57 @@ class Seeds:
 
     def members(self) -> tuple[Member, ...]:
         """This node and all seeds that have replied, as voters in the order of their ids."""
-        known = {
+        members_by_id = {
             info.node_id: Member(info.node_id, VOTER, info.raft_addr, info.client_addr, info.key)
-            for info in self.answers()
+            for info in self.last_replies()
         }
-        known[self._me.node_id] = self._me
-        return tuple([known[node_id] for node_id in sorted(known)])
+        members_by_id[self._me.node_id] = self._me
+        return tuple([members_by_id[node_id] for node_id in sorted(members_by_id)])
 
-    def disagree(self, members: tuple[Member, ...]) -> bool:
+    def contradicts(self, members: tuple[Member, ...]) -> bool:
         """Whether the replies received so far show that `members` differ from the nodes at the seed addresses."""
-        known = self.members()
-        complete = all(seed.info is not None for seed in self.others)
-        return not set(known) <= set(members) or (complete and known != members)
+        current_members = self.members()
+        have_all_replied = all(seed.info is not None for seed in self.others)
+        return not set(current_members) <= set(members) or (have_all_replied and current_members != members)
 
     def obstacles(self, now: int) -> list[str]:
         """Return the human-readable reasons why these nodes cannot bootstrap a cluster now; empty if they can."""
-        fresh = [(seed, seed.info) for seed in self.others if seed.info is not None and seed.is_recent(now)]
-        found = []
-        silent = [seed.address for seed in self.others if not seed.is_recent(now)]
-        if silent:
-            trouble = describe_dns_failures(silent)
-            found.append(f"waiting for {_and(silent)} to respond{f': {trouble}' if trouble else self._hint}")
-        elif len(self.others) == len(self._all):
-            found.append(f"this node, {self._me.raft_addr}, is not among its own seed nodes {_listed(self.addresses)}")
-        found += [
-            f"{seed.address} (node {info.node_id}) has the seed nodes {_listed(info.seed_nodes)}, "
-            f"but this node has {_listed(self.addresses)}: waiting for all nodes to have the same list"
-            for seed, info in fresh
+        recent_replies = [(seed, seed.info) for seed in self.others if seed.info is not None and seed.is_recent(now)]
+        reasons = []
+        silent_addresses = [seed.address for seed in self.others if not seed.is_recent(now)]
+        if silent_addresses:
+            dns_failure = describe_dns_failures(silent_addresses)
+            reasons.append(
+                f"waiting for {_join_with_and(silent_addresses)} to respond{f': {dns_failure}' if dns_failure else self._hint}"
+            )
+        elif len(self.others) == len(self._seeds):
+            reasons.append(
+                f"this node, {self._me.raft_addr}, is not among its own seed nodes {_join_with_commas(self.addresses)}"
+            )
+        reasons += [
+            f"{seed.address} (node {info.node_id}) has the seed nodes {_join_with_commas(info.seed_nodes)}, "
+            f"but this node has {_join_with_commas(self.addresses)}: waiting for all nodes to have the same list"
+            for seed, info in recent_replies
             if set(info.seed_nodes) != set(self.addresses)
         ]
-        found += [
+        reasons += [
             f"{seed.address} (node {info.node_id}) advertises {info.raft_addr!r} and {info.client_addr!r}: waiting for "
             "it to be started with addresses that others can connect to"
-            for seed, info in fresh
+            for seed, info in recent_replies
             if not (is_address(info.raft_addr) and is_address(info.client_addr))
         ]
-        return found + self._duplicates()
+        return reasons + self._describe_duplicates()
 
-    def _duplicates(self) -> list[str]:
+    def _describe_duplicates(self) -> list[str]:
         """Seeds that lead to the same node, and nodes that advertise the same address."""
         by_node: dict[int, list[str]] = {}
-        for seed in self._all:
+        for seed in self._seeds:
             if seed.is_me:
                 by_node.setdefault(self._me.node_id, []).append(seed.address)
             elif seed.info is not None:
                 by_node.setdefault(seed.info.node_id, []).append(seed.address)
-        found = [
-            f"the seed nodes {_and(addresses)} are the same node ({node_id}): waiting for a list that names each node once"
+        reasons = [
+            f"the seed nodes {_join_with_and(addresses)} are the same node ({node_id}): waiting for a list that names each node once"
             for node_id, addresses in by_node.items()
             if len(addresses) > 1
         ]
@@ -169,17 +173,17 @@ class Seeds:
         for member in self.members():
             by_address.setdefault(("raft_advertise", member.raft_addr), []).append(str(member.node_id))
             by_address.setdefault(("client_advertise", member.client_addr), []).append(str(member.node_id))
-        found += [
-            f"nodes {_and(nodes)} all advertise {address}: waiting for each to have its own {setting}"
+        reasons += [
+            f"nodes {_join_with_and(nodes)} all advertise {address}: waiting for each to have its own {setting}"
             for (setting, address), nodes in by_address.items()
             if len(nodes) > 1
         ]
-        return found
+        return reasons
 
 
-def _and(names: list[str]) -> str:
+def _join_with_and(names: list[str]) -> str:
     return " and ".join(filter(None, (", ".join(names[:-1]), names[-1])))
 
 
-def _listed(addresses: Iterable[str]) -> str:
+def _join_with_commas(addresses: Iterable[str]) -> str:
     return ",".join(addresses) or "(none)"

@@ -35,24 +35,25 @@ class DataLosses:
         self._lost_acks.append((now, node_id, index))
         log.error(
             "%s lost log entries that it had acknowledged (up to index %d). Resending them. %s.",
-            self._nodes.name(node_id),
+            self._nodes.describe_node(node_id),
             index,
-            self._nodes.copies(node_id) or "Check its disk, and that no other node runs on a copy of its data",
+            self._nodes.describe_duplicates(node_id)
+            or "Check its disk, and that no other node runs on a copy of its data",
             extra={"fields": {"peer": node_id, "match_index": index}},
         )
 
     def record_check_result(self, node_id: int, conflict_index: int, now: int) -> None:
         """Record the result of a member's history check. `conflict_index` is 0 if there is no conflict."""
-        known = self._conflicts.pop(node_id, None)
+        previous_conflict = self._conflicts.pop(node_id, None)
         if not conflict_index:
             return
         self._conflicts[node_id] = (now, conflict_index)
-        if known is None:
+        if previous_conflict is None:
             log.error(
                 "log conflict: entry %d of %s belongs to another history, so acknowledged writes may be missing "
                 "here. Keep that node's data directory, and run `danube-raft doctor`",
                 conflict_index,
-                self._nodes.name(node_id),
+                self._nodes.describe_node(node_id),
                 extra={"fields": {"peer": node_id, "conflict_index": conflict_index}},
             )
 
@@ -60,8 +61,10 @@ class DataLosses:
         """Return the evidence for `diagnostics`."""
         is_member = self._nodes.configuration.member
         return {
-            "lost_acks": [(now - at, node_id, index) for at, node_id, index in self._lost_acks],
+            "lost_acks": [(now - recorded_at, node_id, index) for recorded_at, node_id, index in self._lost_acks],
             "history_conflicts": [
-                (now - at, node_id, index) for node_id, (at, index) in self._conflicts.items() if is_member(node_id)
+                (now - recorded_at, node_id, index)
+                for node_id, (recorded_at, index) in self._conflicts.items()
+                if is_member(node_id)
             ],
         }

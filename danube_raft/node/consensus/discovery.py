@@ -21,18 +21,20 @@ from typing import Any
 from danube_raft.config import NEVER, Config
 from danube_raft.errors import PromisesLost, RemovedFromCluster
 from danube_raft.kv.limits import FEATURE_LEVEL
-from danube_raft.node.boot import Boot, answer_prepare_init
+from danube_raft.node.boot import Boot, reply_to_prepare_init
 from danube_raft.node.consensus.known_nodes import KnownNodes, was_removed
-from danube_raft.node.consensus.lookup import Lookup
+from danube_raft.node.consensus.prober import NodeProber
 from danube_raft.node.handler import PEERS, Envelope
 from danube_raft.raft.core import Core
 from danube_raft.wire import peer
 from danube_raft.wire.entry import LEARNER, VOTER, Configuration, pack_configuration, unpack_configuration
 
-ASK_MS = 1_000
-ASK_SEEDS_MS = 5_000
-JOIN_MS = 100
-REJOIN = "To add this host again, move its data directory away and restart the node; it logs the command that adds it"
+PROBE_INTERVAL_MS = 1_000
+SEED_PROBE_INTERVAL_MS = 5_000
+JOIN_INTERVAL_MS = 100
+REJOIN_HINT = (
+    "To add this host again, move its data directory away and restart the node; it logs the command that adds it"
+)
 
 log = logging.getLogger("danube_raft.members")
 
@@ -40,12 +42,12 @@ log = logging.getLogger("danube_raft.members")
 class Discovery:
     """Discovers the cluster's members and requests membership for this node."""
 
-    def __init__(self, boot: Boot, nodes: KnownNodes, lookup: Lookup, outbox: list[tuple[str, Any]]) -> None:
+    def __init__(self, boot: Boot, nodes: KnownNodes, prober: NodeProber, outbox: list[tuple[str, Any]]) -> None:
         self._boot = boot
         self._config: Config = boot.config
         self._me = boot.identity
         self._nodes = nodes
-        self._lookup = lookup
+        self._prober = prober
         self._outbox = outbox
         kind = LEARNER if boot.founding is not None and boot.founding.learner else VOTER
         self._join = peer.Join(
@@ -56,24 +58,24 @@ class Discovery:
             self._me.key,
             FEATURE_LEVEL,
         )
-        self._ask_at = self._join_at = 0
-        self._others: dict[str, tuple[int, bool]] = {}
+        self._probe_at = self._join_at = 0
+        self._foreign_seeds: dict[str, tuple[int, bool]] = {}
         """By address, for seeds of another cluster: its ID, and whether it is a rival. It is a rival if it has a leader
         and this cluster has not removed the seed."""
 
     @property
     def other_cluster(self) -> str:
         """Describe a seed that belongs to a rival cluster; empty if there is none."""
-        for address, (cluster, is_rival) in self._others.items():
+        for address, (cluster_id, is_rival) in self._foreign_seeds.items():
             if is_rival:
                 return (
-                    f"the seed node {address} belongs to another cluster ({cluster}), which has a leader; this node belongs to "
+                    f"the seed node {address} belongs to another cluster ({cluster_id}), which has a leader; this node belongs to "
                     f"cluster {self._me.cluster_id}"
                 )
         return ""
 
     def next_timer(self) -> int:
-        return min(self._ask_at, self._join_at)
+        return min(self._probe_at, self._join_at)
 
     def tick(self, core: Core, now: int) -> list[tuple[int, peer.Join]]:
         """Send the probes that are due, and return Join messages for the members (including this node if it leads).
@@ -81,71 +83,75 @@ class Discovery:
         Raises RemovedFromCluster or PromisesLost.
         """
         if core.role != "leader":
-            self._check_place(core)
-        self._ask(core, now)
+            self._check_membership(core)
+        self._send_probes(core, now)
         # An uncommitted configuration may be lost, and this node's membership with it.
-        newest = self._newest(core)
-        place = (newest if newest.members else self._nodes.configuration).member(self._me.node_id)
-        if place is not None and (place.raft_addr, place.client_addr) == self._join[1:3]:
+        newest = self._newest_configuration(core)
+        own_member = (newest if newest.members else self._nodes.configuration).member(self._me.node_id)
+        if own_member is not None and (own_member.raft_addr, own_member.client_addr) == self._join[1:3]:
             self._join_at = NEVER
             return []
         if now < self._join_at < NEVER:
             return []
-        self._join_at = now + JOIN_MS
-        to_members = [(node_id, self._join) for node_id in self._nodes.addresses]
+        self._join_at = now + JOIN_INTERVAL_MS
+        joins = [(node_id, self._join) for node_id in self._nodes.addresses]
         if core.role == "leader":
             # The others must know its address to confirm the entry that changes it.
-            return [(self._me.node_id, self._join), *to_members]
-        if place is not None:
-            return to_members
+            return [(self._me.node_id, self._join), *joins]
+        if own_member is not None:
+            return joins
         for node_id, address in self._nodes.addresses.items():
-            self._lookup.send(address, node_id, self._join)
+            self._prober.send(address, node_id, self._join)
         return []
 
-    def _ask(self, core: Core, now: int) -> None:
-        known = set(self._nodes.addresses.values())
-        asked = set(self._config.seed_nodes) - known | self._nodes.doubted
+    def _send_probes(self, core: Core, now: int) -> None:
+        known_addresses = set(self._nodes.addresses.values())
+        targets = set(self._config.seed_nodes) - known_addresses | self._nodes.addresses_to_recheck
         if not core.leader_id:
             # Include a leader that moved while this node was offline: a non-member cannot join without its address.
-            members = (*self._nodes.configuration.members, *self._nodes.elsewhere[1].members)
-            asked |= known | {member.raft_addr for member in members}
-        asked.discard(self._config.raft_address)
+            members = (*self._nodes.configuration.members, *self._nodes.remote_configuration[1].members)
+            targets |= known_addresses | {member.raft_addr for member in members}
+        targets.discard(self._config.raft_address)
         # Probe faster while a move is unconfirmed, because requests to a moved leader go to the unconfirmed address.
-        pause = ASK_SEEDS_MS if core.leader_id and not self._nodes.doubted else ASK_MS
-        if not asked:
-            self._ask_at = NEVER
-        elif now >= self._ask_at or self._ask_at > now + pause:
-            self._ask_at = now + pause
-            for address in sorted(asked):
-                self._lookup.ask(address)
+        interval_ms = (
+            SEED_PROBE_INTERVAL_MS if core.leader_id and not self._nodes.addresses_to_recheck else PROBE_INTERVAL_MS
+        )
+        if not targets:
+            self._probe_at = NEVER
+        elif now >= self._probe_at or self._probe_at > now + interval_ms:
+            self._probe_at = now + interval_ms
+            for address in sorted(targets):
+                self._prober.probe(address)
 
     def receive(self, core: Core, address: str, info: peer.NodeInfo, now: int) -> None:
         if info.node_id == self._me.node_id or not info.cluster_id:
             return
         if info.cluster_id == self._me.cluster_id:
-            self._others.pop(address, None)
+            self._foreign_seeds.pop(address, None)
             if info.configuration_index:
-                self._nodes.learn(info.configuration_index, unpack_configuration(info.configuration), address)
-            self._nodes.found(info.node_id, address)
-            self._nodes.guess_address(core, info.node_id, info.raft_addr, now)
+                self._nodes.record_remote_configuration(
+                    info.configuration_index, unpack_configuration(info.configuration), address
+                )
+            self._nodes.record_responder(info.node_id, address)
+            self._nodes.record_unconfirmed_address(core, info.node_id, info.raft_addr, now)
         elif info.initialised:
-            other = (info.cluster_id, info.leader_id != 0 and not self._has_left(core, address))
-            if self._others.get(address) != other:
-                self._others[address] = other
+            foreign_seed = (info.cluster_id, info.leader_id != 0 and not self._was_removed_at(core, address))
+            if self._foreign_seeds.get(address) != foreign_seed:
+                self._foreign_seeds[address] = foreign_seed
                 log.warning("the seed node %s belongs to another cluster (%d)", address, info.cluster_id)
 
-    def _has_left(self, core: Core, address: str) -> bool:
+    def _was_removed_at(self, core: Core, address: str) -> bool:
         """Whether the node at `address` was removed from this cluster, in which case its new cluster is not a rival."""
-        changes = [each.action for each in self._newest(core).history if each.raft_addr == address]
-        return changes[-1:] == ["removed"]
+        actions = [change.action for change in self._newest_configuration(core).history if change.raft_addr == address]
+        return actions[-1:] == ["removed"]
 
     # ---------------------------------------------------------------- probes from other nodes
 
-    def answer(
+    def reply_to_request(
         self,
         core: Core | None,
         envelope: Envelope,
-        question: peer.Header,
+        request_header: peer.Header,
         message: peer.GetNodeInfo | peer.PrepareInit | peer.Invite,
     ) -> None:
         """Reply to a request for this node's identity, or to a request to join a cluster."""
@@ -153,9 +159,9 @@ class Discovery:
         if isinstance(message, peer.GetNodeInfo):
             reply: peer.Message = self._node_info(core, message.nonce)
         else:
-            reply = answer_prepare_init(me, self._boot.founding, question, message)
+            reply = reply_to_prepare_init(me, self._boot.founding, request_header, message)
         term = 0 if core is None else core.term
-        header = peer.Header(me.cluster_id, me.node_id, question.sender, term, me.boot_epoch)
+        header = peer.Header(me.cluster_id, me.node_id, request_header.sender, term, me.boot_epoch)
         self._outbox.append((PEERS, (envelope, peer.pack(header, reply))))
 
     def _node_info(self, core: Core | None, nonce: int) -> peer.NodeInfo:
@@ -176,23 +182,23 @@ class Discovery:
 
     # ---------------------------------------------------------------- removed
 
-    def _newest(self, core: Core) -> Configuration:
+    def _newest_configuration(self, core: Core) -> Configuration:
         """Return the newest configuration known to be committed, locally or on another node; empty if there is none."""
-        return max(core.committed_configuration, self._nodes.elsewhere)[1]
+        return max(core.committed_configuration, self._nodes.remote_configuration)[1]
 
-    def _check_place(self, core: Core) -> None:
+    def _check_membership(self, core: Core) -> None:
         me = self._me.node_id
-        newest = self._newest(core)
+        newest = self._newest_configuration(core)
         if newest.member(me) is not None:
             return
         # Just after a start, the node may not yet have learned that any of its log is committed.
         if core.committed_configuration[1].member(me) is None and not was_removed(me, newest):
             return  # it is not a member yet
-        successor = next((each for each in newest.members if each.raft_addr == self._config.raft_address), None)
+        successor = next((member for member in newest.members if member.raft_addr == self._config.raft_address), None)
         if successor is not None:
             raise PromisesLost(
                 f"node {me} was replaced by node {successor.node_id}, which started at the same address while this data directory was missing"
             )
         raise RemovedFromCluster(
-            f"{self._config.raft_address} (node {me}) was removed from cluster {self._me.cluster_id}. {REJOIN}"
+            f"{self._config.raft_address} (node {me}) was removed from cluster {self._me.cluster_id}. {REJOIN_HINT}"
         )

@@ -21,17 +21,17 @@ from danube_raft.node.histogram import Histogram
 from danube_raft.raft.core import Core
 from danube_raft.wire import local, peer
 
-KEPT = 20
+HISTORY_LINES_MAX = 20
 """The number of lines that `diagnostics` returns."""
-RECENT_MS = 3_000
+CAUSE_WINDOW_MS = 3_000
 """A pause or a transfer may explain a change that follows within this time."""
-TRIPS_KEPT = 20
+ROUND_TRIPS_MAX = 20
 """The number of round-trip times kept per peer, which covers the last three seconds."""
 
 log = logging.getLogger("danube_raft.consensus")
 
 
-def _seconds(ms: int) -> str:
+def _format_seconds(ms: int) -> str:
     return f"{ms / 1_000:.1f} s"
 
 
@@ -44,158 +44,160 @@ class Elections:
         self._config = config
         self._me = node_id
         self._nodes = nodes
-        self._leader = self._term = 0
+        self._leader_id = self._term = 0
         """The last known leader, and its term."""
-        self._lost: tuple[int, str] | None = None
+        self._leader_loss: tuple[int, str] | None = None
         """When and why the leader was lost; None while there is a leader."""
-        self._pause = self._transfer = (-RECENT_MS, "")
+        self._last_pause = self._last_transfer = (-CAUSE_WINDOW_MS, "")
         """The time and description of the last pause and of the last transfer."""
-        self._closed_at = -1
+        self._disconnected_at = -1
         """When the connection to the leader was last closed."""
-        self._lines: deque[tuple[int, int, str, str]] = deque(maxlen=KEPT)
+        self._lines: deque[tuple[int, int, str, str]] = deque(maxlen=HISTORY_LINES_MAX)
 
     # ---------------------------------------------------------------- possible causes
 
-    def paused(self, pause_ms: int, now: int) -> None:
+    def record_pause(self, pause_ms: int, now: int) -> None:
         """Record that this process did not run for `pause_ms`."""
-        self._pause = now, f"its process was paused or starved of CPU for {_seconds(pause_ms)} or more"
+        self._last_pause = now, f"its process was paused or starved of CPU for {_format_seconds(pause_ms)} or more"
 
-    def disconnected(self, node_id: int, now: int) -> None:
+    def record_disconnect(self, node_id: int, now: int) -> None:
         """Record that the connection to `node_id` was closed or refused."""
-        if node_id == self._leader:
-            self._closed_at = now
+        if node_id == self._leader_id:
+            self._disconnected_at = now
 
-    def handing_over(self, why: str, now: int) -> None:
+    def record_transfer(self, reason: str, now: int) -> None:
         """Record that this leader has started a leadership transfer."""
-        self._transfer = now, f"it handed over leadership {why}"
+        self._last_transfer = now, f"it handed over leadership {reason}"
 
-    def heard(self, term: int, message: peer.Message, now: int) -> None:
+    def record_election_message(self, term: int, message: peer.Message, now: int) -> None:
         """Record an election message. Messages of an election that is already decided are ignored."""
         is_transfer = (isinstance(message, peer.TimeoutNow) and term == self._term) or (
             isinstance(message, peer.RequestVote) and message.transfer and term > self._term
         )
-        if is_transfer and self._leader != self._me:
-            self._transfer = now, f"{self._nodes.name(self._leader)} handed over leadership"
+        if is_transfer and self._leader_id != self._me:
+            self._last_transfer = now, f"{self._nodes.describe_node(self._leader_id)} handed over leadership"
         elif is_transfer:
-            self._transfer = now, self._transfer[1] or "it handed over leadership"
+            self._last_transfer = now, self._last_transfer[1] or "it handed over leadership"
 
-    def followed(self, now: int) -> None:
+    def record_heartbeat_reply(self, now: int) -> None:
         """Record a heartbeat reply. Unless it was queued during the last pause, that pause was harmless."""
         if self._is_after_pause(now):
-            self._pause = (-RECENT_MS, "")
+            self._last_pause = (-CAUSE_WINDOW_MS, "")
 
-    def _is_after_pause(self, at: int) -> bool:
-        return at > self._pause[0] + 2 * self._config.heartbeat_ms
+    def _is_after_pause(self, time_ms: int) -> bool:
+        return time_ms > self._last_pause[0] + 2 * self._config.heartbeat_ms
 
     # ---------------------------------------------------------------- changes
 
-    def role_changed(self, core: Core, role: local.Role, now: int) -> None:
+    def on_role_change(self, core: Core, role: local.Role, now: int) -> None:
         """Process a change of this node's role, term or leader."""
-        if self._lost is None and (role.leader_id, role.term) != (self._leader, self._term):
-            self._lost = now, self._cause(core, now)
-            if self._leader == self._me:
-                self._tell(
+        if self._leader_loss is None and (role.leader_id, role.term) != (self._leader_id, self._term):
+            self._leader_loss = now, self._explain_change(core, now)
+            if self._leader_id == self._me:
+                self._log_event(
                     "lost",
                     self._term,
-                    f"this node lost leadership in term {self._term}: {self._lost[1]}",
+                    f"this node lost leadership in term {self._term}: {self._leader_loss[1]}",
                     now,
                 )
-        if not role.leader_id or self._lost is None:
+        if not role.leader_id or self._leader_loss is None:
             return
-        (since, cause), self._lost = self._lost, None
-        name = "this node" if role.leader_id == self._me else self._nodes.name(role.leader_id)
-        if not self._leader:
-            self._tell("found", role.term, f"{name} is the leader in term {role.term}: {cause}", now)
+        (lost_at, cause), self._leader_loss = self._leader_loss, None
+        name = "this node" if role.leader_id == self._me else self._nodes.describe_node(role.leader_id)
+        if not self._leader_id:
+            self._log_event("found", role.term, f"{name} is the leader in term {role.term}: {cause}", now)
         elif role.term == self._term:
-            self._tell(
+            self._log_event(
                 "kept",
                 role.term,
-                f"{name} is still the leader, after {_seconds(now - since)} in doubt: {cause}",
+                f"{name} is still the leader, after {_format_seconds(now - lost_at)} in doubt: {cause}",
                 now,
             )
         else:
-            whose = "this node lost leadership: " if self._leader == self._me else ""
-            text = f"{name} was elected for term {role.term} within {_seconds(now - since)}: {whose}{cause}"
-            self._tell("elected", role.term, text, now)
-        self.changes += role.leader_id != self._leader
-        self._leader, self._term = role.leader_id, role.term
-        self._transfer = self._pause = (-RECENT_MS, "")
+            prefix = "this node lost leadership: " if self._leader_id == self._me else ""
+            text = f"{name} was elected for term {role.term} within {_format_seconds(now - lost_at)}: {prefix}{cause}"
+            self._log_event("elected", role.term, text, now)
+        self.changes += role.leader_id != self._leader_id
+        self._leader_id, self._term = role.leader_id, role.term
+        self._last_transfer = self._last_pause = (-CAUSE_WINDOW_MS, "")
 
-    def _cause(self, core: Core, now: int) -> str:
-        if not self._leader:
+    def _explain_change(self, core: Core, now: int) -> str:
+        if not self._leader_id:
             return "it is the first leader that this node has seen since it started"
-        is_own = self._leader == self._me
+        was_leader = self._leader_id == self._me
         # A transfer ends with a newer term. A voter that steps down within its term has another reason.
-        has_failed = is_own and core.term == self._term and self._me in core.configuration.voters
-        if now - self._transfer[0] < RECENT_MS and not has_failed:
-            return self._transfer[1]
-        was_paused = now - self._pause[0] < RECENT_MS
-        if is_own:
-            return self._pause[1] if was_paused else self._own_cause(core, now)
-        if was_paused and not self._is_after_pause(now - (self._nodes.silent_ms(self._leader, now) or 0)):
-            return f"this node missed the leader's heartbeats because {self._pause[1]}"
-        return self._leaders_cause(now)
+        has_transfer_failed = was_leader and core.term == self._term and self._me in core.configuration.voters
+        if now - self._last_transfer[0] < CAUSE_WINDOW_MS and not has_transfer_failed:
+            return self._last_transfer[1]
+        was_paused = now - self._last_pause[0] < CAUSE_WINDOW_MS
+        if was_leader:
+            return self._last_pause[1] if was_paused else self._explain_step_down(core, now)
+        if was_paused and not self._is_after_pause(now - (self._nodes.silent_ms(self._leader_id, now) or 0)):
+            return f"this node missed the leader's heartbeats because {self._last_pause[1]}"
+        return self._explain_leader_loss(now)
 
-    def _own_cause(self, core: Core, now: int) -> str:
+    def _explain_step_down(self, core: Core, now: int) -> str:
         """Explain why this node is no longer the leader."""
-        waits_ms = core.sync_waits_ms(now)
-        if waits_ms > self._config.election_min_ms:
-            return f"an fsync on its disk has been pending for {_seconds(waits_ms)}"
+        fsync_wait_ms = core.sync_waits_ms(now)
+        if fsync_wait_ms > self._config.election_min_ms:
+            return f"an fsync on its disk has been pending for {_format_seconds(fsync_wait_ms)}"
         voters = core.configuration.voters
         if self._me not in voters:
             return "it is no longer a voter"
-        lost = [each for each in voters if not self._nodes.is_reachable(each, now)]
+        unreachable_ids = [voter_id for voter_id in voters if not self._nodes.is_reachable(voter_id, now)]
         # An unreachable minority is not the cause: it may have been down for days.
-        if 2 * len(lost) >= len(voters):
+        if 2 * len(unreachable_ids) >= len(voters):
             return " and ".join(
-                self._silence(each, now)
-                if self._nodes.is_silent(each, now)
-                else f"{self._nodes.name(each)} is not receiving its messages"
-                for each in lost
+                self._describe_silence(voter_id, now)
+                if self._nodes.is_silent(voter_id, now)
+                else f"{self._nodes.describe_node(voter_id)} is not receiving its messages"
+                for voter_id in unreachable_ids
             )
         if core.term == self._term:
             return "a quorum did not respond to its heartbeats in time"
         return "other nodes started a newer term"
 
-    def _leaders_cause(self, now: int) -> str:
+    def _explain_leader_loss(self, now: int) -> str:
         """Explain why this node stopped following its leader."""
-        silent_ms, name = self._nodes.silent_ms(self._leader, now) or 0, self._nodes.name(self._leader)
-        if self._closed_at >= now - silent_ms:
+        silent_ms, name = self._nodes.silent_ms(self._leader_id, now) or 0, self._nodes.describe_node(self._leader_id)
+        if self._disconnected_at >= now - silent_ms:
             return f"the connection to {name} was closed (its process may have exited)"
         if silent_ms > 2 * self._config.heartbeat_ms:
-            return self._silence(self._leader, now)
+            return self._describe_silence(self._leader_id, now)
         return f"{name} stepped down, or other nodes have lost contact with it"
 
-    def _silence(self, node_id: int, now: int) -> str:
+    def _describe_silence(self, node_id: int, now: int) -> str:
         silent_ms = self._nodes.silent_ms(node_id, now)
-        return f"{self._nodes.name(node_id)} was silent" + ("" if silent_ms is None else f" for {_seconds(silent_ms)}")
+        return f"{self._nodes.describe_node(node_id)} was silent" + (
+            "" if silent_ms is None else f" for {_format_seconds(silent_ms)}"
+        )
 
-    def _tell(self, event: str, term: int, text: str, now: int) -> None:
+    def _log_event(self, event: str, term: int, text: str, now: int) -> None:
         self._lines.append((now, term, event, text))
         log.info("%s", text, extra={"fields": {"election": event, "term": term}})
 
     def report(self, now: int) -> list[tuple[int, int, str, str]]:
         """Return the recent lines, oldest first: age in ms, term, event (found, lost, elected or kept), text."""
-        return [(now - at, *rest) for at, *rest in self._lines]  # type: ignore[misc]
+        return [(now - logged_at, *fields) for logged_at, *fields in self._lines]  # type: ignore[misc]
 
 
 class RoundTrips:
     """The round-trip times of this leader's heartbeats to each peer, including the peer's processing time."""
 
     def __init__(self) -> None:
-        self.all = Histogram()
-        self._last: dict[int, deque[int]] = {}
+        self.histogram = Histogram()
+        self._recent: dict[int, deque[int]] = {}
 
-    def observe(self, node_id: int, trip_ms: int) -> None:
-        self.all.observe(trip_ms * 1_000_000)
-        if node_id not in self._last:
-            self._last[node_id] = deque(maxlen=TRIPS_KEPT)
-        self._last[node_id].append(trip_ms)
+    def observe(self, node_id: int, round_trip_ms: int) -> None:
+        self.histogram.observe(round_trip_ms * 1_000_000)
+        if node_id not in self._recent:
+            self._recent[node_id] = deque(maxlen=ROUND_TRIPS_MAX)
+        self._recent[node_id].append(round_trip_ms)
 
-    def forget(self) -> None:
+    def clear_recent(self) -> None:
         """Discard the recent samples after a change of leader or membership."""
-        self._last.clear()
+        self._recent.clear()
 
     def report(self) -> list[tuple[int, int]]:
         """Node id and median in ms of each peer."""
-        return [(node_id, sorted(trips)[len(trips) // 2]) for node_id, trips in self._last.items()]
+        return [(node_id, sorted(samples)[len(samples) // 2]) for node_id, samples in self._recent.items()]

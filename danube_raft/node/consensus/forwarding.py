@@ -31,96 +31,96 @@ Origin = tuple[int, int, int]
 class Forwarding:
     """Carries the kv-servers' requests to the leader, and its replies back.
 
-    Messages for the local kv-server are appended to `for_kv`. `send` sends a message to a peer. `answer` serves a
+    Messages for the local kv-server are appended to `kv_outbox`. `send` sends a message to a peer. `answer` serves a
     membership request and returns a code and a result.
     """
 
     def __init__(
         self,
         identity: Identity,
-        for_kv: list[local.Message],
+        kv_outbox: list[local.Message],
         send: Callable[[int, peer.Message], None],
         wall_clock_ms: Callable[[], int],
-        answer: Callable[[Core, tuple[Any, ...], int], tuple[int, Any]],
+        serve_request: Callable[[Core, tuple[Any, ...], int], tuple[int, Any]],
     ) -> None:
         self._me = (identity.node_id, identity.boot_epoch)
-        self._for_kv = for_kv
+        self._kv_outbox = kv_outbox
         self._send = send
         self._wall_clock_ms = wall_clock_ms
-        self._answer = answer
+        self._serve_request = serve_request
         self.batches: list[tuple[Origin, bytes]] = []
         """The batches held until the end of the event-loop iteration."""
         self.awaited_index = 0
         """The last index that a read of this node waits for."""
         self._appended_term = 0
-        self._appended: dict[int, tuple[int, int]] = {}
+        self._last_appended: dict[int, tuple[int, int]] = {}
         """By node: the last (boot epoch, seq) that this leadership has appended."""
 
-    def from_kv(self, core: Core | None, message: local.Message, now: int) -> None:
+    def on_kv_message(self, core: Core | None, message: local.Message, now: int) -> None:
         """Process a batch, a read or a membership request from the local kv-server."""
         leader_id = 0 if core is None or core.role == "leader" else core.leader_id
         if isinstance(message, local.Propose):
             self.batches.append(((*self._me, message.seq), message.payload))
         elif isinstance(message, local.ReadIndex):
-            read = (*self._me, message.id)
+            read_id = (*self._me, message.id)
             if core is None:
-                self.read_confirmed(read, NOT_LEADER)
+                self.deliver_read_index(read_id, NOT_LEADER)
             elif leader_id:
-                self._send(leader_id, peer.ForwardReadIndex(read, not core.passive))
+                self._send(leader_id, peer.ForwardReadIndex(read_id, not core.passive))
             else:
-                core.read_index(read, now)
+                core.read_index(read_id, now)
         elif isinstance(message, local.LeaderRequest):
             if leader_id:
                 self._send(leader_id, peer.AskLeader((*self._me, message.id), codec.pack(message.request)))
                 return
-            answer: tuple[int, Any] = (NoLeader.code, "no leader is known; try again shortly")
+            response: tuple[int, Any] = (NoLeader.code, "no leader is known; try again shortly")
             if core is not None:
-                answer = self._answer(core, message.request, now)
-            self._for_kv.append(local.LeaderResult(message.id, answer))
+                response = self._serve_request(core, message.request, now)
+            self._kv_outbox.append(local.LeaderResult(message.id, response))
 
     # ---------------------------------------------------------------- peers
 
-    def from_peer(self, core: Core, header: peer.Header, message: peer.Message, now: int) -> bool:
+    def on_peer_message(self, core: Core, header: peer.Header, message: peer.Message, now: int) -> bool:
         """Process a request from a remote kv-server, or a reply for the local one. Returns False if it was rejected."""
-        theirs = (header.sender, header.boot_epoch)
-        if isinstance(message, peer.ForwardBatch) and message.origin[:2] == theirs:
+        sender_boot = (header.sender, header.boot_epoch)
+        if isinstance(message, peer.ForwardBatch) and message.origin[:2] == sender_boot:
             self.batches.append((message.origin, message.payload))
-        elif isinstance(message, peer.ForwardReadIndex) and message.id[:2] == theirs:
+        elif isinstance(message, peer.ForwardReadIndex) and message.id[:2] == sender_boot:
             core.read_index(message.id, now, header.term if message.counted else 0)
-        elif isinstance(message, peer.AskLeader) and message.id[:2] == theirs:
-            answer = self._answer(core, codec.unpack(message.question), now)
-            self._send(header.sender, peer.LeaderReply(message.id, codec.pack(answer)))
+        elif isinstance(message, peer.AskLeader) and message.id[:2] == sender_boot:
+            response = self._serve_request(core, codec.unpack(message.question), now)
+            self._send(header.sender, peer.LeaderReply(message.id, codec.pack(response)))
         elif isinstance(message, peer.ForwardRejected) and message.origin[:2] == self._me:
-            self._for_kv.append(
+            self._kv_outbox.append(
                 local.ProposeRejected(message.origin[2], message.reason, message.hint, by_other_node=True)
             )
         elif isinstance(message, peer.ForwardReadReply) and message.id[:2] == self._me:
-            self.read_confirmed(message.id, message.index)
+            self.deliver_read_index(message.id, message.index)
         elif isinstance(message, peer.LeaderReply) and message.id[:2] == self._me:
-            self._for_kv.append(local.LeaderResult(message.id[2], codec.unpack_with_maps(message.answer)))
+            self._kv_outbox.append(local.LeaderResult(message.id[2], codec.unpack_with_maps(message.answer)))
         else:
             return False
         return True
 
-    def unsent(self, message: peer.Message) -> bool:
+    def on_send_failed(self, message: peer.Message) -> bool:
         """Fail a batch or read that the link could not forward. Returns False for any other message."""
         if isinstance(message, peer.ForwardBatch):
-            self._for_kv.append(local.ProposeRejected(message.origin[2], "no-leader", 0))
+            self._kv_outbox.append(local.ProposeRejected(message.origin[2], "no-leader", 0))
         elif isinstance(message, peer.ForwardReadIndex):
-            self._for_kv.append(local.ReadReady(message.id[2], NOT_LEADER))
+            self._kv_outbox.append(local.ReadReady(message.id[2], NOT_LEADER))
         else:
             return False
         return True
 
     # ---------------------------------------------------------------- core
 
-    def read_confirmed(self, read: ReadId, index: int) -> None:
-        """Send the index that `read` must wait for to the kv-server that requested it."""
-        if read[0] == self._me[0]:
+    def deliver_read_index(self, read_id: ReadId, index: int) -> None:
+        """Send the index that `read_id` must wait for to the kv-server that requested it."""
+        if read_id[0] == self._me[0]:
             self.awaited_index = max(self.awaited_index, index)
-            self._for_kv.append(local.ReadReady(read[2], index))
+            self._kv_outbox.append(local.ReadReady(read_id[2], index))
         else:
-            self._send(read[0], peer.ForwardReadReply(read, index))
+            self._send(read_id[0], peer.ForwardReadReply(read_id, index))
 
     def flush(self, core: Core, now: int) -> None:
         """Append, forward or reject each pending batch."""
@@ -129,30 +129,30 @@ class Forwarding:
         self.batches.clear()
 
     def _propose(self, core: Core, origin: Origin, payload: bytes, now: int) -> None:
-        node_id, *place = origin
+        node_id, *boot_and_seq = origin
         if core.role != "leader":
             if node_id == self._me[0] and core.leader_id:
                 self._send(core.leader_id, peer.ForwardBatch(origin, payload))
             else:
-                self._refuse(origin, "not-leader" if core.leader_id else "no-leader", core.leader_id)
+                self._reject(origin, "not-leader" if core.leader_id else "no-leader", core.leader_id)
             return
         if not core.has_member(node_id):
-            self._refuse(origin, "not-leader", 0)
+            self._reject(origin, "not-leader", 0)
             return
         if self._appended_term != core.term:
             self._appended_term = core.term
-            self._appended.clear()
-        if tuple(place) <= self._appended.get(node_id, (0, 0)):
+            self._last_appended.clear()
+        if tuple(boot_and_seq) <= self._last_appended.get(node_id, (0, 0)):
             return
-        refusal = core.propose(origin, payload, self._wall_clock_ms(), now)
-        if refusal is None:
-            self._appended[node_id] = (place[0], place[1])
+        rejection = core.propose(origin, payload, self._wall_clock_ms(), now)
+        if rejection is None:
+            self._last_appended[node_id] = (boot_and_seq[0], boot_and_seq[1])
         else:
-            self._refuse(origin, *refusal)
+            self._reject(origin, *rejection)
 
-    def _refuse(self, origin: Origin, reason: str, hint: int) -> None:
+    def _reject(self, origin: Origin, reason: str, leader_hint: int) -> None:
         node_id, _, seq = origin
         if node_id == self._me[0]:
-            self._for_kv.append(local.ProposeRejected(seq, reason, hint))
+            self._kv_outbox.append(local.ProposeRejected(seq, reason, leader_hint))
         else:
-            self._send(node_id, peer.ForwardRejected(origin, reason, hint))
+            self._send(node_id, peer.ForwardRejected(origin, reason, leader_hint))

@@ -31,10 +31,10 @@ from danube_raft.node.consensus.disk_space import DiskSpace
 from danube_raft.node.consensus.elections import Elections, RoundTrips
 from danube_raft.node.consensus.forwarding import Forwarding
 from danube_raft.node.consensus.history_check import HistoryCheck, HistoryResponder
-from danube_raft.node.consensus.known_nodes import KnownNodes, Leaderless
-from danube_raft.node.consensus.lookup import Lookup
+from danube_raft.node.consensus.known_nodes import KnownNodes, LeaderlessLogger
 from danube_raft.node.consensus.member_changes import MemberChanges
 from danube_raft.node.consensus.member_requests import MemberRequests
+from danube_raft.node.consensus.prober import NodeProber
 from danube_raft.node.consensus.snapshot_coordinator import SnapshotCoordinator
 from danube_raft.node.handler import (
     CONSENSUS,
@@ -61,13 +61,13 @@ from danube_raft.wire import local, peer
 from danube_raft.wire.entry import VOTER, Configuration, Entry, Member, unpack_configuration
 from danube_raft.wire.status import ConsensusDiagnostics, ConsensusStatus
 
-APPLY_MS = 5
+APPLY_DELAY_MS = 5
 """The maximum delay of committed entries to the kv-server, if no client or read on this node is waiting for them.
 
 Each message wakes the kv-server, which costs several times as much as applying one more write."""
-_ORDINARY = frozenset((local.Durable, local.Propose, local.ReadIndex, local.Applied, local.LogChunk))
+_DATA_PATH_MESSAGES = frozenset((local.Durable, local.Propose, local.ReadIndex, local.Applied, local.LogChunk))
 """Local messages that concern only ordinary writes and reads."""
-_TELLING = frozenset((peer.HeartbeatReply, peer.RequestVote, peer.TimeoutNow))
+_OBSERVED_MESSAGES = frozenset((peer.HeartbeatReply, peer.RequestVote, peer.TimeoutNow))
 """Messages that reveal a round-trip time or the cause of an election."""
 _FROM_NON_MEMBERS = frozenset((peer.GetNodeInfo, peer.PrepareInit, peer.Invite, peer.Join))
 """Messages accepted from a node that has authenticated with only the cluster key."""
@@ -94,23 +94,23 @@ class Consensus(Handler):
         self._core: Core | None = None
         self._pids = {CONSENSUS: boot.pid}
         self._kv_loaded = False
-        self._kv_index = 0
+        self._kv_loaded_index = 0
         """The index of the state that the state machine loaded at startup."""
-        self._for_kv: list[local.Message] = []
-        self._forwarding = Forwarding(identity, self._for_kv, self._send, wall_clock_ms, self._answer_question)
+        self._kv_outbox: list[local.Message] = []
+        self._forwarding = Forwarding(identity, self._kv_outbox, self._send, wall_clock_ms, self._serve_member_request)
         nodes = self._nodes = KnownNodes(config, identity, boot.founding, boot.keys)
-        self.knows = nodes.knows
+        self.is_known_key = nodes.is_known_key
         """Whether a public key may connect to the Raft port."""
-        self._snapshots = SnapshotCoordinator(config, self.outbox, self._send, nodes.name)
-        self._lookup = Lookup(identity, self.outbox)
-        self._discovery = Discovery(boot, nodes, self._lookup, self.outbox)
-        self._changes = MemberChanges(config, boot.keys is not None, nodes, self._lookup, self._send, wall_clock_ms)
-        self._requests = MemberRequests(config, identity, nodes, self._lookup, self._changes, self._snapshots)
-        self._leaderless = Leaderless(nodes)
+        self._snapshots = SnapshotCoordinator(config, self.outbox, self._send, nodes.describe_node)
+        self._prober = NodeProber(identity, self.outbox)
+        self._discovery = Discovery(boot, nodes, self._prober, self.outbox)
+        self._changes = MemberChanges(config, boot.keys is not None, nodes, self._prober, self._send, wall_clock_ms)
+        self._requests = MemberRequests(config, identity, nodes, self._prober, self._changes, self._snapshots)
+        self._leaderless = LeaderlessLogger(nodes)
         self._elections = Elections(config, identity.node_id, nodes)
-        self._space = DiskSpace(config, self._elections.handing_over)
+        self._space = DiskSpace(config, self._elections.record_transfer)
         self._round_trips = RoundTrips()
-        self._syncs = Samples()
+        self._fsync_samples = Samples()
         self._boot_nonce = random.randrange(1, 1 << 63)
         self._losses = DataLosses(nodes)
         self._history = HistoryCheck(
@@ -118,13 +118,13 @@ class Consensus(Handler):
             self._boot_nonce,
             self.outbox,
             self._send,
-            self._from_member,
-            self._snapshots.leader_changed,
+            self._on_member_message,
+            self._snapshots.on_leader_change,
         )
         self._history_responder = HistoryResponder(self.outbox, self._send, self._losses)
-        self._actions = self._local_actions()
-        self._may_wait = 0
-        """Number of messages in `_for_kv` that may wait until `_apply_at`."""
+        self._local_handlers = self._build_local_handlers()
+        self._deferrable_count = 0
+        """Number of messages in `_kv_outbox` that may wait until `_apply_at`."""
         self._apply_at = NEVER
         self._marked_index = 0
         """The last commit index that the log-writer has received."""
@@ -134,23 +134,25 @@ class Consensus(Handler):
         """When housekeeping must run even if no message arrives."""
         self._committed_entries = 0
 
-    def _local_actions(self) -> dict[type, Callable[[Any, int], None]]:
+    def _build_local_handlers(self) -> dict[type, Callable[[Any, int], None]]:
         return {
             # From the log-writer.
-            local.Recovered: self._recover,
-            local.Durable: self._durable,
-            local.LogChunk: self._log_read,
-            local.FreeSpace: self._measured,
+            local.Recovered: self._on_recovered,
+            local.Durable: self._on_durable,
+            local.LogChunk: self._on_log_chunk,
+            local.FreeSpace: self._on_free_space,
             local.Outline: self._on_outline,
             local.EntryCompared: self._on_entry_compared,
-            **dict.fromkeys((local.Chain, local.Chunk, local.Staged), self._of_a_snapshot),
+            **dict.fromkeys((local.Chain, local.Chunk, local.Staged), self._on_log_snapshot_message),
             # From the kv-server.
-            local.Applied: self._applied,
-            local.StatusRequest: self._status_requested,
-            local.TransferLeadership: self._hand_over,
-            **dict.fromkeys((local.Propose, local.ReadIndex, local.LeaderRequest), self._for_leader),
-            local.SnapshotDone: self._snapshot_done,
-            **dict.fromkeys((local.SnapshotsFound, local.SnapshotUnusable, local.GetChain), self._about_snapshots),
+            local.Applied: self._on_applied,
+            local.StatusRequest: self._on_status_request,
+            local.TransferLeadership: self._on_transfer_request,
+            **dict.fromkeys((local.Propose, local.ReadIndex, local.LeaderRequest), self._route_to_leader),
+            local.SnapshotDone: self._on_snapshot_done,
+            **dict.fromkeys(
+                (local.SnapshotsFound, local.SnapshotUnusable, local.GetChain), self._on_kv_snapshot_message
+            ),
         }
 
     @property
@@ -161,23 +163,23 @@ class Consensus(Handler):
     def receive(self, edge: str, message: Any, now: int) -> None:
         """Dispatch a message. Batches are held until the end of the event-loop iteration."""
         if edge == PEERS:
-            self._from_peer(message, now)
+            self._on_peer_message(message, now)
         elif edge in (LOG, KV):
             kind = type(message)
-            if kind not in _ORDINARY:
+            if kind not in _DATA_PATH_MESSAGES:
                 self._housekeeping_at = now
-            self._actions[kind](message, now)
+            self._local_handlers[kind](message, now)
         elif type(message) is LinkDown:
-            self._elections.disconnected(message.node_id, now)
-            self._known_core().disconnected(message.node_id, now)
+            self._elections.record_disconnect(message.node_id, now)
+            self._require_core().disconnected(message.node_id, now)
         elif edge == LINKS:
-            self._unsent(message, now)
+            self._on_send_failed(message, now)
         elif edge == PROBES:
             self._housekeeping_at = now
-            self._replied(message, now)
+            self._on_probe_reply(message, now)
 
     def resume(self, pause_ms: int, now: int) -> None:
-        self._elections.paused(pause_ms, now)
+        self._elections.record_pause(pause_ms, now)
 
     def tick(self, now: int) -> None:
         """Append the pending batches, run due timers, and send the core's output."""
@@ -188,26 +190,30 @@ class Consensus(Handler):
             self._forwarding.flush(core, now)
         if now >= core.next_timer():
             core.timer(now)
-        if due := now >= self._housekeeping_at:
+        if is_housekeeping_due := now >= self._housekeeping_at:
             self._changes.tick(core, now)
-            self._for_kv += self._space.tick(core, now)
+            self._kv_outbox += self._space.tick(core, now)
         output = core.take_output()
-        self._pass_on(output, now)
+        self._dispatch_output(output, now)
         if self._history.is_due:
             self._history.tick(core, now)
-        if due or output.role is not None or core.needs_snapshot:
-            self._housekeeping(core, now)
+        if is_housekeeping_due or output.role is not None or core.needs_snapshot:
+            self._run_housekeeping(core, now)
         # Send to the kv-server before the peers, because clients are waiting for its responses.
-        if self._kv_loaded and self._for_kv and (len(self._for_kv) > self._may_wait or now >= self._apply_at):
-            self.outbox.extend([(KV, message) for message in self._for_kv])
-            self._for_kv.clear()
-            self._may_wait, self._apply_at = 0, NEVER
+        if (
+            self._kv_loaded
+            and self._kv_outbox
+            and (len(self._kv_outbox) > self._deferrable_count or now >= self._apply_at)
+        ):
+            self.outbox.extend([(KV, message) for message in self._kv_outbox])
+            self._kv_outbox.clear()
+            self._deferrable_count, self._apply_at = 0, NEVER
         for to, term, message in output.messages:
             self._send_in_term(to, term, message)
         # The leader's disk usually beats the followers' acks. Not waking for it saves one iteration per write.
         self.muted_edge = LOG if core.waits_for_peers and not self._history_responder.is_waiting else ""
 
-    def _housekeeping(self, core: Core, now: int) -> None:
+    def _run_housekeeping(self, core: Core, now: int) -> None:
         """Do the work that ordinary writes and reads do not trigger: snapshots, membership and logging.
 
         This runs when a timer is due, after any message that does not concern writes or reads, and with the first
@@ -220,10 +226,10 @@ class Consensus(Handler):
             self.outbox.append((LOG, local.CommitIndex(core.commit_index)))
         for to, join in self._discovery.tick(core, now):
             if to == self._identity.node_id:
-                self._changes.join(core, to, self._identity.boot_epoch, join, now)
+                self._changes.on_join(core, to, self._identity.boot_epoch, join, now)
             else:
                 self._send(to, join)
-        peers = self._nodes.new_peers(core, now)
+        peers = self._nodes.take_peer_update(core, now)
         if peers is not None:
             self.outbox.append((LINKS, peers))
         self._timer_at = min(
@@ -233,8 +239,8 @@ class Consensus(Handler):
             self._changes.next_timer(),
             self._nodes.next_timer(),
         )
-        busy = self._boot.read_only or not self._snapshots.is_idle(core)
-        self._housekeeping_at = now if busy else min(now + self._config.heartbeat_ms, self._timer_at)
+        is_busy = self._boot.read_only or not self._snapshots.is_idle(core)
+        self._housekeeping_at = now if is_busy else min(now + self._config.heartbeat_ms, self._timer_at)
 
     def next_timer(self) -> int:
         core_timer = NEVER if self._core is None else self._core.next_timer()
@@ -242,35 +248,35 @@ class Consensus(Handler):
 
     # ---------------------------------------------------------------- log-writer
 
-    def _durable(self, message: local.Durable, now: int) -> None:
-        core = self._known_core()
+    def _on_durable(self, message: local.Durable, now: int) -> None:
+        core = self._require_core()
         core.durable(message.seq, now)
-        installed = self._snapshots.durable(core)
+        installed = self._snapshots.on_durable(core)
         if installed is not None:
-            self._for_kv.append(installed)
+            self._kv_outbox.append(installed)
 
-    def _log_read(self, message: local.LogChunk, now: int) -> None:
-        self._known_core().log_chunk(message.first, message.entries, now)
+    def _on_log_chunk(self, message: local.LogChunk, now: int) -> None:
+        self._require_core().log_chunk(message.first, message.entries, now)
 
-    def _measured(self, message: local.FreeSpace, now: int) -> None:
-        self._space.measured(message.free_bytes)
-        self._syncs.add(now, *message.syncs)
+    def _on_free_space(self, message: local.FreeSpace, now: int) -> None:
+        self._space.record_free_space(message.free_bytes)
+        self._fsync_samples.add(now, *message.syncs)
 
     def _on_outline(self, message: local.Outline, now: int) -> None:
-        side = self._history_responder if message.follower_id else self._history
-        side.on_outline(self._known_core(), message, now)
+        recipient = self._history_responder if message.follower_id else self._history
+        recipient.on_outline(self._require_core(), message, now)
 
     def _on_entry_compared(self, message: local.EntryCompared, now: int) -> None:
-        self._history.on_entry_compared(self._known_core(), message, now)
+        self._history.on_entry_compared(self._require_core(), message, now)
 
-    def _of_a_snapshot(self, message: local.Message, now: int) -> None:
-        self._snapshots.from_log(self._known_core(), message, now)
+    def _on_log_snapshot_message(self, message: local.Message, now: int) -> None:
+        self._snapshots.on_log_message(self._require_core(), message, now)
 
-    def _known_core(self) -> Core:
+    def _require_core(self) -> Core:
         assert self._core is not None, "the log-writer reports first what it has recovered"
         return self._core
 
-    def _recover(self, recovered: local.Recovered, now: int) -> None:
+    def _on_recovered(self, recovered: local.Recovered, now: int) -> None:
         assert self._core is None, "a log is recovered once per boot"
         self._pids[LOG] = recovered.pid
         self._core = Core(
@@ -285,7 +291,7 @@ class Consensus(Handler):
         if recovered.last_index == 0 and not self._boot.read_only:
             self._bootstrap(self._core, now)
         if self._kv_loaded:
-            self._core.loaded(self._kv_index, now)
+            self._core.loaded(self._kv_loaded_index, now)
 
     def _bootstrap(self, core: Core, now: int) -> None:
         """Write the first entry to an empty log, if this node is responsible for that.
@@ -301,101 +307,101 @@ class Consensus(Handler):
 
     # ---------------------------------------------------------------- kv-server
 
-    def _for_leader(self, message: local.Message, now: int) -> None:
-        self._forwarding.from_kv(self._core, message, now)
+    def _route_to_leader(self, message: local.Message, now: int) -> None:
+        self._forwarding.on_kv_message(self._core, message, now)
 
-    def _applied(self, message: local.Applied, now: int) -> None:
+    def _on_applied(self, message: local.Applied, now: int) -> None:
         self._changes.feature_level = message.feature_level
         if self._kv_loaded:
-            self._known_core().applied(message.index)
+            self._require_core().applied(message.index)
             return
         # The first report means that the state machine is loaded, up to that index.
         self._kv_loaded = True
-        self._kv_index = message.index
+        self._kv_loaded_index = message.index
         if self._core is not None:
             self._core.loaded(message.index, now)
 
-    def _status_requested(self, message: local.StatusRequest, now: int) -> None:
+    def _on_status_request(self, message: local.StatusRequest, now: int) -> None:
         # Respond immediately: a status report needs neither the log nor the state.
-        found = self._diagnostics(now) if message.diagnostics else self.report(now)
-        self.outbox.append((KV, local.StatusReply(message.id, found)))
+        status = self._diagnostics(now) if message.diagnostics else self.report(now)
+        self.outbox.append((KV, local.StatusReply(message.id, status)))
 
-    def _hand_over(self, message: local.TransferLeadership, now: int) -> None:  # noqa: ARG002
-        begun = self._core is not None and self._core.transfer(0, now) is None
-        if begun:
-            self._elections.handing_over("because it is shutting down", now)
-        self._for_kv.append(local.TransferLeadershipReply(begun))
+    def _on_transfer_request(self, message: local.TransferLeadership, now: int) -> None:  # noqa: ARG002
+        has_started = self._core is not None and self._core.transfer(0, now) is None
+        if has_started:
+            self._elections.record_transfer("because it is shutting down", now)
+        self._kv_outbox.append(local.TransferLeadershipReply(has_started))
 
-    def _snapshot_done(self, message: local.SnapshotDone, now: int) -> None:
+    def _on_snapshot_done(self, message: local.SnapshotDone, now: int) -> None:
         self._space.snapshot_bytes = message.size_bytes
-        self._about_snapshots(message, now)
+        self._on_kv_snapshot_message(message, now)
 
-    def _about_snapshots(self, message: local.Message, now: int) -> None:  # noqa: ARG002
-        self._snapshots.from_kv(self._core, message)
+    def _on_kv_snapshot_message(self, message: local.Message, now: int) -> None:  # noqa: ARG002
+        self._snapshots.on_kv_message(self._core, message)
 
-    def _answer_question(self, core: Core, question: tuple[Any, ...], now: int) -> tuple[int, Any]:
+    def _serve_member_request(self, core: Core, request: tuple[Any, ...], now: int) -> tuple[int, Any]:
         self._housekeeping_at = now
-        before = core.successor
-        answer = self._requests.answer(core, question, now)
-        if core.successor != before:
-            self._elections.handing_over("at an operator's request", now)
-        return answer
+        previous_successor = core.successor
+        response = self._requests.serve(core, request, now)
+        if core.successor != previous_successor:
+            self._elections.record_transfer("at an operator's request", now)
+        return response
 
     # ---------------------------------------------------------------- core
 
-    def _pass_on(self, output: Output, now: int) -> None:
+    def _dispatch_output(self, output: Output, now: int) -> None:
         if output.configuration is not None:
             self._nodes.update(output.configuration)
-            self._round_trips.forget()
-            peers = self._nodes.new_peers(self._known_core(), now)
+            self._round_trips.clear_recent()
+            peers = self._nodes.take_peer_update(self._require_core(), now)
             if peers is not None:
                 self.outbox.append((LINKS, peers))
         if output.write is not None:
             self.outbox.append((LOG, output.write))
         self.outbox.extend([(LOG, read) for read in output.read_log])
         if output.role is not None:
-            self._role_changed(output.role, now)
-            self._for_kv.append(output.role)
+            self._on_role_change(output.role, now)
+            self._kv_outbox.append(output.role)
         if output.committed:
             self._committed_entries += len(output.committed)
-            self._snapshots.committed(output.committed)
+            self._snapshots.record_committed(output.committed)
             self._deliver(output.committed, now)
         for read, index in output.read_answers:
-            self._forwarding.read_confirmed(read, index)
+            self._forwarding.deliver_read_index(read, index)
         for node_id, index in output.lost_acks:
             self._losses.record_lost_ack(node_id, index, now)
 
     def _deliver(self, entries: tuple[Entry, ...], now: int) -> None:
         """Queue committed entries for the kv-server, without delay if a client or read on this node awaits one."""
-        self._for_kv.append(local.Committed(entries, now))
+        self._kv_outbox.append(local.Committed(entries, now))
         me = self._identity.node_id
         if (
             self._kv_loaded
             and entries[0].index > self._forwarding.awaited_index
             and me not in [entry.origin[0] for entry in entries]
         ):
-            self._may_wait += 1
-            self._apply_at = min(self._apply_at, now + APPLY_MS)
+            self._deferrable_count += 1
+            self._apply_at = min(self._apply_at, now + APPLY_DELAY_MS)
 
     def _send(self, to: int, message: peer.Message) -> None:
-        self._send_in_term(to, self._known_core().term, message)
+        self._send_in_term(to, self._require_core().term, message)
 
     def _send_in_term(self, to: int, term: int, message: peer.Message) -> None:
         me = self._identity
         header = peer.Header(me.cluster_id, me.node_id, to, term, me.boot_epoch)
         self.outbox.append((LINKS, ToPeer(header, message)))
 
-    def _role_changed(self, role: local.Role, now: int) -> None:
+    def _on_role_change(self, role: local.Role, now: int) -> None:
         fields = {"role": role.role, "term": role.term, "leader": role.leader_id}
         log.info("role=%s term=%d leader=%d", *fields.values(), extra={"fields": fields})
-        self._elections.role_changed(self._known_core(), role, now)
-        self._round_trips.forget()
+        self._elections.on_role_change(self._require_core(), role, now)
+        self._round_trips.clear_recent()
 
     def _diagnostics(self, now: int) -> ConsensusDiagnostics:
         return {
             "elections": self._elections.report(now),
             "round_trips": self._round_trips.report(),
-            "syncs": self._syncs.report(now),
+            "syncs": self._fsync_samples.report(now),
             "sync_waits_ms": 0 if self._core is None else self._core.sync_waits_ms(now),
             **self._losses.report(now),
         }
@@ -405,14 +411,14 @@ class Consensus(Handler):
         if core is None:
             return {"role": "starting", "pids": dict(self._pids)}
         counters = dict(self._counters)
-        sent, received = counters.pop(PEER_SENT_BYTES, 0), counters.pop(PEER_RECEIVED_BYTES, 0)
+        sent_bytes, received_bytes = counters.pop(PEER_SENT_BYTES, 0), counters.pop(PEER_RECEIVED_BYTES, 0)
         # Followers exchange no messages, so only a leader or a leaderless node can detect unresponsive members.
-        follows = core.leader_id not in (0, self._identity.node_id)
+        has_other_leader = core.leader_id not in (0, self._identity.node_id)
         return {
             "role": core.role,
             "leader_id": core.leader_id,
             "leader_changes": self._elections.changes,
-            "peer_round_trip_seconds": self._round_trips.all.report(),
+            "peer_round_trip_seconds": self._round_trips.histogram.report(),
             "term": core.term,
             "last_index": core.last_index,
             "durable_index": core.durable_index,
@@ -421,30 +427,30 @@ class Consensus(Handler):
             "arriving_snapshot_index": self._snapshots.arriving_index,
             "purged_index": core.purged_index,
             "proposals_committed": self._committed_entries,
-            "low_space": self._space.low,
+            "low_space": self._space.is_low,
             "read_only": self._boot.read_only,
             "disk_free_bytes": self._space.free_bytes,
             "cluster_time_ms": core.cluster_time(now),
-            "missing": "" if follows else self._nodes.missing(now),
-            "lost": "" if follows else self._nodes.lost(),
-            "members": self._nodes.rows(core, now),
+            "missing": "" if has_other_leader else self._nodes.describe_silent_members(now),
+            "lost": "" if has_other_leader else self._nodes.describe_data_loss(),
+            "members": self._nodes.member_statuses(core, now),
             "other_cluster": self._discovery.other_cluster,
             "pids": dict(self._pids),
             "counters": counters,
-            "peer_sent_bytes": sent,
-            "peer_received_bytes": received,
+            "peer_sent_bytes": sent_bytes,
+            "peer_received_bytes": received_bytes,
         }
 
     # ---------------------------------------------------------------- peers
 
-    def _from_peer(self, item: FromPeer, now: int) -> None:
-        header, message = item.header, item.message
+    def _on_peer_message(self, incoming: FromPeer, now: int) -> None:
+        header, message = incoming.header, incoming.message
         if type(message) in _FROM_NON_MEMBERS:
-            self._from_non_member(item, now)
-        elif self._core is None or not self._nodes.accepts(self._core, item, now):
-            self._refused(header)
+            self._on_non_member_message(incoming, now)
+        elif self._core is None or not self._nodes.admit_message(self._core, incoming, now):
+            self._reject_message(header)
         elif self._admit_by_history(self._core, header, message, now):
-            self._from_member(self._core, header, message, now)
+            self._on_member_message(self._core, header, message, now)
 
     def _admit_by_history(self, core: Core, header: peer.Header, message: peer.Message, now: int) -> bool:
         """Return True if the history check allows this message to be processed now."""
@@ -457,14 +463,14 @@ class Consensus(Handler):
             return False
         return True
 
-    def _from_member(self, core: Core, header: peer.Header, message: peer.Message, now: int) -> None:
+    def _on_member_message(self, core: Core, header: peer.Header, message: peer.Message, now: int) -> None:
         if type(message) in RAFT_MESSAGES:
-            if type(message) in _TELLING:
-                self._look_on(core, header, message, now)
+            if type(message) in _OBSERVED_MESSAGES:
+                self._observe(core, header, message, now)
             core.step(header, message, now)
         elif isinstance(message, peer.SnapshotChunk | peer.SnapshotChunkReply | peer.AskSnapshot):
             self._housekeeping_at = now
-            if not self._snapshots.from_peer(core, header, message, now):
+            if not self._snapshots.on_peer_message(core, header, message, now):
                 self._counters["peer_messages_refused"] += 1
         elif isinstance(message, peer.CompareLog):
             self._history_responder.on_request(core, header, message)
@@ -472,69 +478,69 @@ class Consensus(Handler):
             self._history.on_reply(core, header, message, now)
         elif isinstance(message, peer.LaterBoot) and message.boot_epoch > self._identity.boot_epoch:
             raise PromisesLost(
-                f"this data directory is an old copy, or another node runs on a copy of it: {self._nodes.name(header.sender)} "
+                f"this data directory is an old copy, or another node runs on a copy of it: {self._nodes.describe_node(header.sender)} "
                 f"rejected its boot epoch {self._identity.boot_epoch}"
             )
-        elif not self._forwarding.from_peer(core, header, message, now):
+        elif not self._forwarding.on_peer_message(core, header, message, now):
             self._counters["peer_messages_refused"] += 1
 
-    def _look_on(self, core: Core, header: peer.Header, message: peer.Message, now: int) -> None:
+    def _observe(self, core: Core, header: peer.Header, message: peer.Message, now: int) -> None:
         if not isinstance(message, peer.HeartbeatReply):
-            self._elections.heard(header.term, message, now)
+            self._elections.record_election_message(header.term, message, now)
         elif header.term == core.term and core.role == "leader":
-            self._elections.followed(now)
+            self._elections.record_heartbeat_reply(now)
             if message.time_ms:
                 self._round_trips.observe(header.sender, max(0, core.cluster_time(now) - message.time_ms))
 
-    def _from_non_member(self, item: FromPeer, now: int) -> None:
+    def _on_non_member_message(self, incoming: FromPeer, now: int) -> None:
         """Process a message that a node may send before it is a member."""
-        header, message = item.header, item.message
-        if not self._nodes.knows(item.key):
+        header, message = incoming.header, incoming.message
+        if not self._nodes.is_known_key(incoming.key):
             self._counters["peer_messages_refused"] += 1
         elif isinstance(message, peer.Join):
-            self._joining(item, message, now)
+            self._on_join(incoming, message, now)
         elif isinstance(message, peer.GetNodeInfo | peer.PrepareInit | peer.Invite):
-            self._discovery.answer(self._core, item.envelope, header, message)
+            self._discovery.reply_to_request(self._core, incoming.envelope, header, message)
 
-    def _refused(self, header: peer.Header) -> None:
+    def _reject_message(self, header: peer.Header) -> None:
         """Count a rejected message. If its boot epoch is outdated, notify the sender that it runs on a copy."""
         self._counters["peer_messages_refused"] += 1
-        later = self._nodes.later_boot(header)
-        if later and self._core is not None:
-            self._send(header.sender, peer.LaterBoot(later))
+        later_epoch = self._nodes.newer_boot_epoch(header)
+        if later_epoch and self._core is not None:
+            self._send(header.sender, peer.LaterBoot(later_epoch))
 
-    def _joining(self, item: FromPeer, message: peer.Join, now: int) -> None:
-        me, header, core = self._identity, item.header, self._core
-        meant = (header.cluster_id, header.receiver) == (me.cluster_id, me.node_id)
+    def _on_join(self, incoming: FromPeer, message: peer.Join, now: int) -> None:
+        me, header, core = self._identity, incoming.header, self._core
+        is_for_this_node = (header.cluster_id, header.receiver) == (me.cluster_id, me.node_id)
         # Node ID 0 means "no node", so a vote for it would be indistinguishable from not having voted.
         if (
             core is None
-            or not (meant and header.sender)
-            or not (core.configuration.member(header.sender) is None or self._nodes.proves(item))
+            or not (is_for_this_node and header.sender)
+            or not (core.configuration.member(header.sender) is None or self._nodes.is_authenticated(incoming))
         ):
             self._counters["peer_messages_refused"] += 1
             return
         self._housekeeping_at = now
-        self._changes.join(core, header.sender, header.boot_epoch, message, now)
+        self._changes.on_join(core, header.sender, header.boot_epoch, message, now)
 
-    def _replied(self, answer: FromPeer | NotRaftPort, now: int) -> None:
+    def _on_probe_reply(self, reply: FromPeer | NotRaftPort, now: int) -> None:
         """Process the reply to a probe."""
         core = self._core
         if core is None:
             return  # the probe predates the last start
-        if isinstance(answer, NotRaftPort):
-            self._lookup.replied(answer.address, answer, now)
-        elif isinstance(answer.message, peer.NodeInfo):
-            address = answer.envelope[0].decode()
-            self._lookup.replied(address, answer.message, now)
-            self._discovery.receive(core, address, answer.message, now)
+        if isinstance(reply, NotRaftPort):
+            self._prober.record_reply(reply.address, reply, now)
+        elif isinstance(reply.message, peer.NodeInfo):
+            address = reply.envelope[0].decode()
+            self._prober.record_reply(address, reply.message, now)
+            self._discovery.receive(core, address, reply.message, now)
 
-    def _unsent(self, unsent: SendFailed, now: int) -> None:
+    def _on_send_failed(self, failure: SendFailed, now: int) -> None:
         """Handle a message that the link could not send.
 
         If a message is lost later in transit, Raft or the kv-server retries after a timeout.
         """
-        if not self._forwarding.unsent(unsent.message):
-            if isinstance(unsent.message, peer.SnapshotChunk):
-                self._snapshots.unsent(unsent.header.receiver)
-            self._known_core().unreachable(unsent.header.receiver, now)
+        if not self._forwarding.on_send_failed(failure.message):
+            if isinstance(failure.message, peer.SnapshotChunk):
+                self._snapshots.on_send_failed(failure.header.receiver)
+            self._require_core().unreachable(failure.header.receiver, now)

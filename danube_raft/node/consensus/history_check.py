@@ -36,14 +36,14 @@ MAX_DEFERRED_MESSAGES = 64
 log = logging.getLogger("danube_raft.consensus")
 
 
-def _outline(message: local.Outline | peer.CompareLog | peer.CompareLogReply) -> LogOutline:
+def _unpack_outline(message: local.Outline | peer.CompareLog | peer.CompareLogReply) -> LogOutline:
     return LogOutline(unpack_term_starts(message.term_starts), message.last_index, message.chain)
 
 
 class HistoryCheck:
     """The follower's side. `outbox` is the consensus outbox, and `send` sends a message to a peer.
 
-    `resume` processes a deferred message. `on_restart` is called when the check starts over for a new leader.
+    `process_deferred` processes a deferred message. `on_restart` is called when the check starts over for a new leader.
     """
 
     def __init__(
@@ -52,13 +52,13 @@ class HistoryCheck:
         boot_nonce: int,
         outbox: list[tuple[str, Any]],
         send: Callable[[int, peer.Message], None],
-        resume: Callable[[Core, peer.Header, peer.Message, int], None],
+        process_deferred: Callable[[Core, peer.Header, peer.Message, int], None],
         on_restart: Callable[[], None],
     ) -> None:
         self._config = config
         self._outbox = outbox
         self._send = send
-        self._resume = resume
+        self._process_deferred = process_deferred
         self._on_restart = on_restart
         self._term = self._leader_id = self._leader_nonce = 0
         self._contact_at = 0
@@ -151,10 +151,10 @@ class HistoryCheck:
         elif now >= self._retry_at:
             self._send_request(self._request, now)
 
-    def _pass(self, core: Core, now: int) -> None:
+    def _mark_passed(self, core: Core, now: int) -> None:
         self._has_passed, self._last_append = True, None
         while self._deferred:
-            self._resume(core, *self._deferred.popleft(), now)
+            self._process_deferred(core, *self._deferred.popleft(), now)
 
     # ---------------------------------------------------------------- comparing outlines
 
@@ -187,15 +187,15 @@ class HistoryCheck:
         request = self._request
         if request is None or reply.id != request.id or not (self._is_current(header, now) and self._is_pending(core)):
             return
-        own, leader = _outline(request), _outline(reply)
-        if conflict_index := find_conflict(own, leader, core.commit_index, request.index):
+        own_outline, leader_outline = _unpack_outline(request), _unpack_outline(reply)
+        if conflict_index := find_conflict(own_outline, leader_outline, core.commit_index, request.index):
             raise HistoryConflict.at(conflict_index, self._leader_id)
-        shared_index = last_shared_index(own, leader)
+        shared_index = last_shared_index(own_outline, leader_outline)
         if 0 < shared_index < request.index:
             self._read_outline(shared_index)
         else:
             self.leader_term_starts = reply.term_starts
-            self._pass(core, now)
+            self._mark_passed(core, now)
 
     # ---------------------------------------------------------------- comparing an entry with an old leader
 
@@ -203,15 +203,15 @@ class HistoryCheck:
         append = self._last_append
         if append is None:
             return
-        shared = [
+        shared_entries = [
             entry
             for entry in append.entries
             if entry.index > core.purged_index and core.term_at(entry.index) == entry.term
         ]
         index = core.last_at_most(append.prev_index, append.prev_term)
-        if shared:
-            self._is_reading, self._compared_index = True, shared[-1].index
-            self._outbox.append((LOG, local.CompareEntry(self._request_id, shared[-1])))
+        if shared_entries:
+            self._is_reading, self._compared_index = True, shared_entries[-1].index
+            self._outbox.append((LOG, local.CompareEntry(self._request_id, shared_entries[-1])))
         elif index > core.purged_index:
             self._request_resend(core, index, now)
         else:
@@ -232,7 +232,7 @@ class HistoryCheck:
         if matching_index < core.last_index and core.term_at(core.last_index) == core.term:
             self._request_resend(core, core.last_index, now)
         else:
-            self._pass(core, now)
+            self._mark_passed(core, now)
 
     def _request_resend(self, core: Core, index: int, now: int) -> None:
         """Reject the last AppendEntries, so that the leader resends its entries from `index` on."""
@@ -275,7 +275,9 @@ class HistoryResponder:
         del self._requests[outline.follower_id]
         if core.role != "leader" or term != core.term:
             return
-        conflict_index = find_conflict(_outline(request), _outline(outline), request.commit_index, request.index)
+        conflict_index = find_conflict(
+            _unpack_outline(request), _unpack_outline(outline), request.commit_index, request.index
+        )
         self._losses.record_check_result(outline.follower_id, conflict_index, now)
         reply = peer.CompareLogReply(outline.id, outline.term_starts, outline.last_index, outline.chain)
         self._send(outline.follower_id, reply)

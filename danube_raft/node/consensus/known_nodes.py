@@ -48,41 +48,43 @@ class KnownNodes:
         """The public keys that show only possession of the cluster key; None if this node has no cluster key."""
         self._config = config
         self._me = identity
-        self._founders = Configuration() if founding is None else unpack_configuration(founding.configuration)
-        self.configuration = self._founders
+        self._founding_configuration = (
+            Configuration() if founding is None else unpack_configuration(founding.configuration)
+        )
+        self.configuration = self._founding_configuration
         """The newest configuration in the log or, until there is one, the configuration at the time of joining."""
-        self.elsewhere: tuple[int, Configuration] = (0, Configuration())
+        self.remote_configuration: tuple[int, Configuration] = (0, Configuration())
         """The newest committed configuration that another node has reported, with its index."""
-        self._moved: dict[int, str] = {}
+        self._moved_addresses: dict[int, str] = {}
         """The new addresses of members that respond from an address other than the one in the configuration."""
-        self._guessed: set[int] = set()
-        """The members in `_moved` that have not confirmed the new address themselves."""
-        self._found_at: dict[str, int] = {}
+        self._unconfirmed_moves: set[int] = set()
+        """The members in `_moved_addresses` that have not confirmed the new address themselves."""
+        self._responder_ids: dict[str, int] = {}
         """By address: the ID of the node that responded there."""
         self._joining: dict[int, Member] = {}
-        self._former: dict[int, tuple[str, int]] = {}
+        self._former_members: dict[int, tuple[str, int]] = {}
         """Address of each node that was known until recently, and when its link closes."""
         self.addresses: dict[int, str] = {}
         """The address of each node that this node is connected to, by id."""
-        self._keys = {member.node_id: member.key for member in self._founders.members}
+        self._public_keys = {member.node_id: member.key for member in self._founding_configuration.members}
         """By ID: the public key of each node whose messages are accepted."""
-        self._changed = True
+        self._has_changed = True
         self._contact_at: dict[int, int] = {}
         self._reached_at: dict[int, int] = {}
-        self._boots: dict[int, int] = {}
-        self._reported: dict[int, tuple[int, str]] = {}
+        self._boot_epochs: dict[int, int] = {}
+        self._reported_addresses: dict[int, tuple[int, str]] = {}
         """By member: the latest boot epoch in which it reported its address, and that address."""
-        self._copies: dict[int, frozenset[str]] = {}
+        self._duplicate_addresses: dict[int, frozenset[str]] = {}
         """By member: the addresses of the nodes that run on copies of its data directory."""
 
     # ---------------------------------------------------------------- identities and addresses
 
     def update(self, configuration: Configuration) -> None:
-        self.configuration = configuration if configuration.members else self._founders
-        self._found_at.clear()
-        self._changed = True
+        self.configuration = configuration if configuration.members else self._founding_configuration
+        self._responder_ids.clear()
+        self._has_changed = True
 
-    def learn(self, index: int, configuration: Configuration, address: str) -> None:
+    def record_remote_configuration(self, index: int, configuration: Configuration, address: str) -> None:
         """Record a committed configuration reported by the node at `address`.
 
         With a cluster key, the address must belong to a member. Otherwise a removed node that is still listed as a seed
@@ -92,11 +94,11 @@ class KnownNodes:
             member.raft_addr for member in self.configuration.members
         ]:
             return
-        if index > self.elsewhere[0]:
-            self.elsewhere = (index, configuration)
-            self._changed = True
+        if index > self.remote_configuration[0]:
+            self.remote_configuration = (index, configuration)
+            self._has_changed = True
 
-    def guess_address(self, core: Core, node_id: int, address: str, now: int) -> None:
+    def record_unconfirmed_address(self, core: Core, node_id: int, address: str, now: int) -> None:
         """Record a probe reply that claims that member `node_id` has this address.
 
         With a cluster key, the reply shows only possession of that key. It is therefore used only while there is no
@@ -104,87 +106,89 @@ class KnownNodes:
         confirms the address with Join.
         """
         if self._joining_keys is not None:
-            is_at_home = self._found_at.get(self._configured_address(node_id)) == node_id
-            if core.leader_id or is_at_home or not self.is_silent(node_id, now):
+            is_at_configured_address = self._responder_ids.get(self._configured_address(node_id)) == node_id
+            if core.leader_id or is_at_configured_address or not self.is_silent(node_id, now):
                 return
-            self._guessed.add(node_id)
-        self._move(node_id, address)
+            self._unconfirmed_moves.add(node_id)
+        self._record_move(node_id, address)
 
-    def reported_address(self, node_id: int, address: str, boot_epoch: int) -> bool:
+    def record_reported_address(self, node_id: int, address: str, boot_epoch: int) -> bool:
         """Record the address that a member reported itself. Returns True on first detecting two nodes with its ID.
 
         Each start of a data directory has its own boot epoch and one address, so a second address without a later epoch
         belongs to a copy. If both have the same epoch, this node stays connected to the first in order to reject it.
         """
-        self._guessed.discard(node_id)
-        latest, known = self._reported.get(node_id, (0, ""))
-        if boot_epoch > latest:
-            self._reported[node_id] = (boot_epoch, address)
-            self._copies.pop(node_id, None)
-        is_copy = boot_epoch <= latest and address != known and node_id not in self._copies
+        self._unconfirmed_moves.discard(node_id)
+        latest_epoch, known_address = self._reported_addresses.get(node_id, (0, ""))
+        if boot_epoch > latest_epoch:
+            self._reported_addresses[node_id] = (boot_epoch, address)
+            self._duplicate_addresses.pop(node_id, None)
+        is_copy = boot_epoch <= latest_epoch and address != known_address and node_id not in self._duplicate_addresses
         if is_copy:
-            self._copies[node_id] = frozenset((address, known))
-        if not is_copy or boot_epoch < latest:
-            self._move(node_id, address)
+            self._duplicate_addresses[node_id] = frozenset((address, known_address))
+        if not is_copy or boot_epoch < latest_epoch:
+            self._record_move(node_id, address)
         return is_copy
 
-    def _move(self, node_id: int, address: str) -> None:
+    def _record_move(self, node_id: int, address: str) -> None:
         if self.addresses.get(node_id, address) != address:
-            self._moved[node_id] = address
-            self._changed = True
+            self._moved_addresses[node_id] = address
+            self._has_changed = True
 
     def _configured_address(self, node_id: int) -> str:
         """Return a node's address in the configuration; empty if it is not a member."""
         member = self.configuration.member(node_id)
         return "" if member is None else member.raft_addr
 
-    def found(self, node_id: int, address: str) -> None:
+    def record_responder(self, node_id: int, address: str) -> None:
         """Record that a node of this cluster responded at `address`. An unknown ID means the member lost its data."""
-        self._found_at[address] = node_id
+        self._responder_ids[address] = node_id
         if address == self._configured_address(node_id):
-            self._forget_guesses({node_id})
+            self._revert_unconfirmed_moves({node_id})
 
-    def _forget_guesses(self, node_ids: set[int]) -> None:
-        for node_id in node_ids & self._guessed:
-            self._moved.pop(node_id, None)
-            self._changed = True
-        self._guessed -= node_ids
+    def _revert_unconfirmed_moves(self, node_ids: set[int]) -> None:
+        for node_id in node_ids & self._unconfirmed_moves:
+            self._moved_addresses.pop(node_id, None)
+            self._has_changed = True
+        self._unconfirmed_moves -= node_ids
 
     @property
-    def doubted(self) -> set[str]:
+    def addresses_to_recheck(self) -> set[str]:
         """The configured addresses of members that appear to have moved. A reply from there disproves the move."""
-        return {self._configured_address(node_id) for node_id in self._guessed} - {""}
+        return {self._configured_address(node_id) for node_id in self._unconfirmed_moves} - {""}
 
     def connect_joining(self, joining: dict[int, Member]) -> None:
         """Connect to the joining nodes that are catching up with this leader."""
         if joining != self._joining:
             self._joining = joining
-            self._changed = True
+            self._has_changed = True
 
-    def new_peers(self, core: Core, now: int) -> SetPeers | None:
+    def take_peer_update(self, core: Core, now: int) -> SetPeers | None:
         """The peers for the links, if any address has changed."""
-        if 0 < self.elsewhere[0] <= core.committed_configuration[0]:
-            self.elsewhere = (0, Configuration())
-            self._changed = True
+        if 0 < self.remote_configuration[0] <= core.committed_configuration[0]:
+            self.remote_configuration = (0, Configuration())
+            self._has_changed = True
         if core.leader_id:
             # Keep the leader's address: without it the node receives no entries, including the one with that address.
-            self._forget_guesses(self._guessed - {core.leader_id})
-        over = [node_id for node_id, (_, until) in self._former.items() if now >= until]
-        if not self._changed and not over:
+            self._revert_unconfirmed_moves(self._unconfirmed_moves - {core.leader_id})
+        expired_ids = [node_id for node_id, (_, expires_at) in self._former_members.items() if now >= expires_at]
+        if not self._has_changed and not expired_ids:
             return None
-        self._changed = False
-        members = (*self.elsewhere[1].members, *self.configuration.members)
-        known = {member.node_id: member.raft_addr for member in members}
-        known |= {node_id: address for node_id, address in self._moved.items() if node_id in known}
-        known = {**{node_id: node.raft_addr for node_id, node in self._joining.items()}, **known}
-        self._keys |= {member.node_id: member.key for member in (*self._joining.values(), *members)}
-        for node_id in self.addresses.keys() - known.keys() - self._former.keys():
-            self._former[node_id] = (self.addresses[node_id], now + FORMER_LINK_MS)
-        for node_id in (*over, *(self._former.keys() & known.keys())):
-            self._former.pop(node_id, None)
-        addresses = {node_id: address for node_id, (address, _) in self._former.items()} | known
+        self._has_changed = False
+        members = (*self.remote_configuration[1].members, *self.configuration.members)
+        known_addresses = {member.node_id: member.raft_addr for member in members}
+        known_addresses |= {
+            node_id: address for node_id, address in self._moved_addresses.items() if node_id in known_addresses
+        }
+        known_addresses = {**{node_id: node.raft_addr for node_id, node in self._joining.items()}, **known_addresses}
+        self._public_keys |= {member.node_id: member.key for member in (*self._joining.values(), *members)}
+        for node_id in self.addresses.keys() - known_addresses.keys() - self._former_members.keys():
+            self._former_members[node_id] = (self.addresses[node_id], now + FORMER_LINK_MS)
+        for node_id in (*expired_ids, *(self._former_members.keys() & known_addresses.keys())):
+            self._former_members.pop(node_id, None)
+        addresses = {node_id: address for node_id, (address, _) in self._former_members.items()} | known_addresses
         addresses.pop(self._me.node_id, None)
-        self._keys = {node_id: self._keys[node_id] for node_id in addresses}
+        self._public_keys = {node_id: self._public_keys[node_id] for node_id in addresses}
         if addresses == self.addresses:
             return None
         self.addresses = addresses
@@ -192,58 +196,58 @@ class KnownNodes:
 
     def next_timer(self) -> int:
         """When the link to a former member closes."""
-        return min([until for _, until in self._former.values()], default=NEVER)
+        return min([expires_at for _, expires_at in self._former_members.values()], default=NEVER)
 
     # ---------------------------------------------------------------- messages
 
-    def knows(self, key: str) -> bool:
+    def is_known_key(self, key: str) -> bool:
         """Whether this public key belongs to a member or a potential member. Always true without a cluster key."""
         return (
             self._joining_keys is None
             or key in self._joining_keys
-            or key in [known for node_id, known in self._keys.items() if node_id not in self._former]
+            or key in [known for node_id, known in self._public_keys.items() if node_id not in self._former_members]
         )
 
-    def proves(self, item: FromPeer) -> bool:
+    def is_authenticated(self, incoming: FromPeer) -> bool:
         """Whether a message arrived over a connection authenticated with its sender's node key."""
-        return self._joining_keys is None or self._keys.get(item.header.sender) == item.key
+        return self._joining_keys is None or self._public_keys.get(incoming.header.sender) == incoming.key
 
-    def accepts(self, core: Core, item: FromPeer, now: int) -> bool:
+    def admit_message(self, core: Core, incoming: FromPeer, now: int) -> bool:
         """Whether a message is addressed to this node and comes from a known node. If so, record the contact."""
-        me, header, message = self._me, item.header, item.message
+        me, header, message = self._me, incoming.header, incoming.message
         if (
             header.cluster_id != me.cluster_id
             or header.receiver != me.node_id
             or header.sender not in self.addresses
-            or header.boot_epoch < self._boots.get(header.sender, 0)
+            or header.boot_epoch < self._boot_epochs.get(header.sender, 0)
             or header.term > core.term + TERM_STEP_MAX
-            or (self._joining_keys is not None and not self.proves(item))
-            or (header.sender in self._former and not self._may_still_send(core, item))
+            or (self._joining_keys is not None and not self.is_authenticated(incoming))
+            or (header.sender in self._former_members and not self._can_former_member_send(core, incoming))
         ):
             return False
         self._contact_at[header.sender] = now
         if not isinstance(message, peer.RequestPreVote | peer.RequestVote):
             # Vote requests do not show two-way contact: a member that receives nothing sends them constantly.
             self._reached_at[header.sender] = now
-        self._boots[header.sender] = header.boot_epoch
+        self._boot_epochs[header.sender] = header.boot_epoch
         return True
 
-    def _may_still_send(self, core: Core, item: FromPeer) -> bool:
+    def _can_former_member_send(self, core: Core, incoming: FromPeer) -> bool:
         """Whether to accept a message from a former member.
 
         A removed leader keeps leading until its removal is committed. After that it may only transfer leadership.
         """
-        sender, (index, committed) = item.header.sender, core.committed_configuration
+        sender, (index, committed) = incoming.header.sender, core.committed_configuration
         return (
             not index
             or committed.member(sender) is not None
-            or (sender == core.leader_id and isinstance(item.message, peer.TimeoutNow))
+            or (sender == core.leader_id and isinstance(incoming.message, peer.TimeoutNow))
         )
 
-    def later_boot(self, header: peer.Header) -> int:
+    def newer_boot_epoch(self, header: peer.Header) -> int:
         """Return the sender's latest known boot epoch if it is later than the message's; otherwise 0."""
-        known = self._boots.get(header.sender, 0)
-        return known if known > header.boot_epoch else 0
+        known_epoch = self._boot_epochs.get(header.sender, 0)
+        return known_epoch if known_epoch > header.boot_epoch else 0
 
     def is_reachable(self, node_id: int, now: int) -> bool:
         """Whether messages have passed both ways within an election timeout. Only a leader hears from all members."""
@@ -255,22 +259,22 @@ class KnownNodes:
 
     def silent_ms(self, node_id: int, now: int) -> int | None:
         """Return the time since the node's last message; None if it has sent none since this process started."""
-        at = self._contact_at.get(node_id)
-        return None if at is None else now - at
+        contact_at = self._contact_at.get(node_id)
+        return None if contact_at is None else now - contact_at
 
-    def _is_recent(self, at: int | None, now: int) -> bool:
-        return at is not None and now - at <= self._config.election_min_ms
+    def _is_recent(self, contact_at: int | None, now: int) -> bool:
+        return contact_at is not None and now - contact_at <= self._config.election_min_ms
 
     # ---------------------------------------------------------------- human-readable reports
 
-    def name(self, node_id: int) -> str:
+    def describe_node(self, node_id: int) -> str:
         """Return a member's display name, with its address first."""
         address = self.addresses.get(node_id)
         return f"node {node_id}" if address is None else f"{address} (node {node_id})"
 
-    def copies(self, node_id: int) -> str:
+    def describe_duplicates(self, node_id: int) -> str:
         """Describe the nodes that run as this member on copies of one data directory, and the remedy; empty if none."""
-        addresses = sorted(self._copies.get(node_id, ()))
+        addresses = sorted(self._duplicate_addresses.get(node_id, ()))
         if not addresses:
             return ""
         return (
@@ -278,63 +282,63 @@ class KnownNodes:
             "directory away before restarting it"
         )
 
-    def missing(self, now: int) -> str:
+    def describe_silent_members(self, now: int) -> str:
         """Name the members that have been silent for an election timeout; empty if there are none."""
-        silent = [
-            self.name(member.node_id)
+        silent_names = [
+            self.describe_node(member.node_id)
             for member in self.configuration.members
             if member.node_id != self._me.node_id
             and now - self._contact_at.get(member.node_id, -self._config.election_max_ms)
             >= self._config.election_max_ms
         ]
-        return " and ".join(silent)
+        return " and ".join(silent_names)
 
-    def lost(self) -> str:
+    def describe_data_loss(self) -> str:
         """A sentence that names the members at whose address an empty node responds; empty if there is none."""
         addresses = [
             member.raft_addr
             for member in self.configuration.members
-            if self._found_at.get(member.raft_addr, member.node_id) != member.node_id
+            if self._responder_ids.get(member.raft_addr, member.node_id) != member.node_id
         ]
         if not addresses:
             return ""
         return f"The data of {' and '.join(addresses)} is lost: an empty node with another ID responds there"
 
-    def rows(self, core: Core, now: int) -> list[MemberStatus]:
+    def member_statuses(self, core: Core, now: int) -> list[MemberStatus]:
         """One row per member, for `status` and `members`."""
-        return [self._row(core, member, now) for member in core.configuration.members]
+        return [self._member_status(core, member, now) for member in core.configuration.members]
 
-    def _row(self, core: Core, member: Member, now: int) -> MemberStatus:
+    def _member_status(self, core: Core, member: Member, now: int) -> MemberStatus:
         node_id = member.node_id
-        mine = node_id == self._me.node_id
-        match_index = core.durable_index if mine else core.followers.get(node_id)
+        is_self = node_id == self._me.node_id
+        match_index = core.durable_index if is_self else core.followers.get(node_id)
         # Followers exchange no messages.
-        is_known = mine or core.role == "leader" or node_id == core.leader_id
+        is_reachability_known = is_self or core.role == "leader" or node_id == core.leader_id
         return {
             "node_id": node_id,
             "raft_addr": member.raft_addr,
             "client_addr": member.client_addr,
             "kind": member.kind,
             "is_leader": node_id == core.leader_id,
-            "reachable": self.is_reachable(node_id, now) if is_known else None,
+            "reachable": self.is_reachable(node_id, now) if is_reachability_known else None,
             "match_index": match_index,
             "progress": core.progress.get(node_id),
-            "low_space": core.low_space if mine else core.low_on_space.get(node_id),
+            "low_space": core.low_space if is_self else core.low_on_space.get(node_id),
             "lag_entries": None if match_index is None else max(core.last_index - match_index, 0),
         }
 
 
-FIRST_LINE_MS = 5_000
-NEXT_LINE_MS = 10_000
+FIRST_LOG_DELAY_MS = 5_000
+LOG_INTERVAL_MS = 10_000
 
 log = logging.getLogger("danube_raft.consensus")
 
 
-class Leaderless:
+class LeaderlessLogger:
     """Logs the members that a leaderless node is waiting for.
 
-    The first line follows after `FIRST_LINE_MS` without a leader, the next ones every `NEXT_LINE_MS`. `log_at` is
-    when the next one is due; NEVER while there is a leader.
+    The first line follows after `FIRST_LOG_DELAY_MS` without a leader, the next ones every `LOG_INTERVAL_MS`. `log_at`
+    is when the next one is due; NEVER while there is a leader.
     """
 
     def __init__(self, nodes: KnownNodes) -> None:
@@ -345,9 +349,9 @@ class Leaderless:
         if core.leader_id:
             self.log_at = NEVER
         elif self.log_at == NEVER:
-            self.log_at = now + FIRST_LINE_MS
+            self.log_at = now + FIRST_LOG_DELAY_MS
         elif now >= self.log_at:
-            self.log_at = now + NEXT_LINE_MS
-            missing, lost = self._nodes.missing(now), self._nodes.lost()
-            reason = f"waiting for {missing} to respond" if missing else "an election is in progress"
-            log.info("no leader: %s", f"{reason}. {lost}" if lost else reason)
+            self.log_at = now + LOG_INTERVAL_MS
+            silent_members, data_loss = self._nodes.describe_silent_members(now), self._nodes.describe_data_loss()
+            reason = f"waiting for {silent_members} to respond" if silent_members else "an election is in progress"
+            log.info("no leader: %s", f"{reason}. {data_loss}" if data_loss else reason)

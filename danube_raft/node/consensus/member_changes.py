@@ -23,7 +23,7 @@ from contextlib import suppress
 from danube_raft.config import NEVER, Config, is_address
 from danube_raft.errors import DanubeRaftError, MembersChanging, NoLeader, Rejected
 from danube_raft.node.consensus.known_nodes import KnownNodes, was_removed
-from danube_raft.node.consensus.lookup import Lookup
+from danube_raft.node.consensus.prober import NodeProber
 from danube_raft.raft.core import Core
 from danube_raft.raft.output import Refusal
 from danube_raft.raft.transfer import TRANSFERRING
@@ -32,15 +32,15 @@ from danube_raft.wire.entry import LEARNER, MAX_MEMBER_HISTORY, VOTER, Configura
 
 JOINING_MAX = 8
 """The maximum number of nodes that catch up concurrently. Each needs its own connections."""
-JOINING_MS = 3_000
+JOIN_TIMEOUT_MS = 3_000
 """The leader stops replicating to a joining node that has sent no Join for this long."""
-CHECK_MS = 50
+CHECK_INTERVAL_MS = 50
 """How often the leader checks whether a joining node has caught up."""
-OCCUPIED_MS = 4_000
+ADDRESS_CONFLICT_DELAY_MS = 4_000
 """The delay before reporting two nodes at one address, because a killed node seems alive for an election timeout."""
 
-NEW_LEADER = "the change was not started: the new leader is waiting for responses from members; retry shortly"
-LEADER_LEAVING = "the change was not started: the leader is transferring leadership; retry shortly"
+NEW_LEADER_MESSAGE = "the change was not started: the new leader is waiting for responses from members; retry shortly"
+LEADER_LEAVING_MESSAGE = "the change was not started: the leader is transferring leadership; retry shortly"
 
 log = logging.getLogger("danube_raft.members")
 
@@ -48,31 +48,31 @@ log = logging.getLogger("danube_raft.members")
 class JoiningNode:
     """A node that is catching up with the leader before it becomes a member."""
 
-    def __init__(self, member: Member, replaces: tuple[int, ...], goal: int, now: int) -> None:
+    def __init__(self, member: Member, replaces: tuple[int, ...], target_index: int, now: int) -> None:
         self.member = member
         self.replaces = replaces
-        self.seen_at = self._began_at = now
-        self._goal = goal
+        self.seen_at = self._round_started_at = now
+        self._target_index = target_index
         self.joined_at = now
         self.feature_level = 1
         """The highest feature level that the node's version supports."""
         self.obstacle = ""
 
-    def is_level(self, match_index: int, last_index: int, limit_ms: int, now: int) -> bool:
+    def is_caught_up(self, match_index: int, last_index: int, limit_ms: int, now: int) -> bool:
         """Whether the node keeps up, meaning that its last catch-up round took at most an election timeout."""
-        if match_index < self._goal:
+        if match_index < self._target_index:
             return False
-        soon = now - self._began_at <= limit_ms
-        self._goal, self._began_at = last_index, now
-        return soon
+        was_round_fast = now - self._round_started_at <= limit_ms
+        self._target_index, self._round_started_at = last_index, now
+        return was_round_fast
 
-    def replaced(self, core: Core) -> list[Member]:
+    def replaced_members(self, core: Core) -> list[Member]:
         """Return the members that it replaces: its own earlier IDs, and members with one of its addresses."""
-        own = {self.member.raft_addr, self.member.client_addr}
+        own_addresses = {self.member.raft_addr, self.member.client_addr}
         return [
             member
             for member in core.configuration.members
-            if member.node_id in self.replaces or own & {member.raft_addr, member.client_addr}
+            if member.node_id in self.replaces or own_addresses & {member.raft_addr, member.client_addr}
         ]
 
 
@@ -84,14 +84,14 @@ class MemberChanges:
         config: Config,
         has_keys: bool,
         nodes: KnownNodes,
-        lookup: Lookup,
+        prober: NodeProber,
         send: Callable[[int, peer.Message], None],
         wall_clock_ms: Callable[[], int],
     ) -> None:
         self._config = config
         self._has_keys = has_keys
         self._nodes = nodes
-        self._lookup = lookup
+        self._prober = prober
         self._send = send
         self._wall_clock_ms = wall_clock_ms
         self.invited: dict[int, str] = {}
@@ -103,13 +103,13 @@ class MemberChanges:
 
     # ---------------------------------------------------------------- joining nodes
 
-    def join(self, core: Core, sender: int, boot_epoch: int, join: peer.Join, now: int) -> None:
+    def on_join(self, core: Core, sender: int, boot_epoch: int, join: peer.Join, now: int) -> None:
         """Process a Join from a node that is not yet a member, or from a member whose address has changed."""
         if not (is_address(join.raft_addr) and is_address(join.client_addr)):
             return
-        present = core.configuration.member(sender)
-        if present is not None and self._nodes.reported_address(sender, join.raft_addr, boot_epoch):
-            log.error("%s", self._nodes.copies(sender), extra={"fields": {"peer": sender}})
+        existing_member = core.configuration.member(sender)
+        if existing_member is not None and self._nodes.record_reported_address(sender, join.raft_addr, boot_epoch):
+            log.error("%s", self._nodes.describe_duplicates(sender), extra={"fields": {"peer": sender}})
             if core.role == "leader":
                 # The acks and votes of both copies would count as one node's, so one copy must take a new ID.
                 self._send(sender, peer.LaterBoot(boot_epoch + 1))
@@ -117,14 +117,16 @@ class MemberChanges:
         if core.role != "leader" or join.kind not in (VOTER, LEARNER):
             return
         member = Member(sender, join.kind, join.raft_addr, join.client_addr, join.key)
-        if present is not None:
-            self._move(core, present, member._replace(kind=present.kind, key=present.key), now)
+        if existing_member is not None:
+            self._change_address(
+                core, existing_member, member._replace(kind=existing_member.kind, key=existing_member.key), now
+            )
             return
         if was_removed(sender, core.configuration):
             return  # a removed ID never rejoins; the node will learn of its removal
         replaces = join.replaces
         if self._has_keys:
-            if not self._may_join(core, member, now):
+            if not self._can_join(core, member, now):
                 return
             replaces = ()  # a claim to an earlier ID cannot be authenticated without that ID's key
         node = self.joining.get(sender)
@@ -133,106 +135,110 @@ class MemberChanges:
         if node is None or node.member != member:
             log.info("%s (node %d) is joining and catching up", join.raft_addr, sender)
             node = self.joining[sender] = JoiningNode(member, replaces, core.last_index, now)
-            self._connect()
+            self._connect_joining()
         # Repeat this on every Join, because the core forgets the node when its term ends, and may win the next term
         # before `tick` has seen the change.
         core.bring_up(sender, now)
         node.seen_at, node.feature_level = now, join.feature_level
-        self._check_at = min(self._check_at, now + CHECK_MS)
+        self._check_at = min(self._check_at, now + CHECK_INTERVAL_MS)
 
-    def _may_join(self, core: Core, new: Member, now: int) -> bool:
+    def _can_join(self, core: Core, new_member: Member, now: int) -> bool:
         """Whether a node that has authenticated with only the cluster key may become a member.
 
         An admin must have added it, or it must have a member's address. It must also be the node that responds at that
         address. The leader probes no other addresses, because any holder of the cluster key could otherwise keep it
         busy with made-up ones.
         """
-        if new.node_id not in self.invited and new.raft_addr not in [
+        if new_member.node_id not in self.invited and new_member.raft_addr not in [
             member.raft_addr for member in core.configuration.members
         ]:
             return False
-        found = self._lookup.find(new.raft_addr, now)
-        there = None if found is None else found.info
-        return there is not None and (there.node_id, there.key) == (new.node_id, new.key)
+        probe_result = self._prober.find(new_member.raft_addr, now)
+        responder = None if probe_result is None else probe_result.info
+        return responder is not None and (responder.node_id, responder.key) == (new_member.node_id, new_member.key)
 
     def tick(self, core: Core, now: int) -> None:
         """Admit the joining nodes that have caught up."""
         if now < self._check_at:
             return
-        self._check_at = now + CHECK_MS
+        self._check_at = now + CHECK_INTERVAL_MS
         for node_id, node in list(self.joining.items()):
             is_member = core.has_member(node_id)
-            if core.role != "leader" or is_member or now - node.seen_at > JOINING_MS:
+            if core.role != "leader" or is_member or now - node.seen_at > JOIN_TIMEOUT_MS:
                 del self.joining[node_id]
                 if not is_member:
                     core.bring_up(node_id, now, wanted=False)
-            elif awake := self._occupant(core, node, now):
-                if now - node.joined_at > OCCUPIED_MS:
-                    self._obstruct(
+            elif predecessor := self._find_live_predecessor(core, node, now):
+                if now - node.joined_at > ADDRESS_CONFLICT_DELAY_MS:
+                    self._record_obstacle(
                         node,
-                        f"node {awake.node_id} still responds at {awake.raft_addr}: two nodes share an address or run on copies of one "
+                        f"node {predecessor.node_id} still responds at {predecessor.raft_addr}: two nodes share an address or run on copies of one "
                         "data directory; stop one of them, or correct raft_advertise and client_advertise",
                     )
             elif node.feature_level < self.feature_level:
-                self._obstruct(
+                self._record_obstacle(
                     node,
                     f"its version supports feature level {node.feature_level}, but the cluster is at level {self.feature_level}: install the "
                     "version that the other nodes run",
                 )
-            elif node.is_level(core.followers.get(node_id, 0), core.last_index, self._config.election_min_ms, now):
+            elif node.is_caught_up(core.followers.get(node_id, 0), core.last_index, self._config.election_min_ms, now):
                 self._admit(core, node, now)
-        self._connect()
+        self._connect_joining()
         if not self.joining:
             self._check_at = NEVER
 
     def next_timer(self) -> int:
         return self._check_at
 
-    def _connect(self) -> None:
+    def _connect_joining(self) -> None:
         self._nodes.connect_joining({node_id: node.member for node_id, node in self.joining.items()})
 
-    def _occupant(self, core: Core, node: JoiningNode, now: int) -> Member | None:
+    def _find_live_predecessor(self, core: Core, node: JoiningNode, now: int) -> Member | None:
         """Return a member that the joining node would replace but that still responds."""
-        return next((member for member in node.replaced(core) if not self._nodes.is_silent(member.node_id, now)), None)
+        return next(
+            (member for member in node.replaced_members(core) if not self._nodes.is_silent(member.node_id, now)), None
+        )
 
     def _admit(self, core: Core, node: JoiningNode, now: int) -> None:
         """Add a caught-up node to the configuration, in place of any members that it replaces."""
-        new = node.member
-        old = node.replaced(core)
-        if old:
+        new_member = node.member
+        predecessors = node.replaced_members(core)
+        if predecessors:
             if core.is_awaiting_first_acks(now):
                 return  # followers send each other nothing, so every member may seem silent to a new leader
-            new = new._replace(kind=old[0].kind)
-        members = tuple([member for member in core.configuration.members if member not in old])
-        reason = f"in place of node {old[0].node_id}" if old else "it joined"
+            new_member = new_member._replace(kind=predecessors[0].kind)
+        members = tuple([member for member in core.configuration.members if member not in predecessors])
+        reason = f"in place of node {predecessors[0].node_id}" if predecessors else "it joined"
         changes = [
-            MemberChangeRecord(0, "removed", member.node_id, member.raft_addr, f"replaced by node {new.node_id}")
-            for member in old
+            MemberChangeRecord(0, "removed", member.node_id, member.raft_addr, f"replaced by node {new_member.node_id}")
+            for member in predecessors
         ]
-        changes.append(MemberChangeRecord(0, "added", new.node_id, new.raft_addr, reason))
+        changes.append(MemberChangeRecord(0, "added", new_member.node_id, new_member.raft_addr, reason))
         try:
-            self.change(core, (*members, new), changes, force=False, now=now)
+            self.start_change(core, (*members, new_member), changes, force=False, now=now)
         except (MembersChanging, NoLeader):
             return
         except Rejected as error:
-            self._obstruct(node, error.message)
+            self._record_obstacle(node, error.message)
 
-    def _obstruct(self, node: JoiningNode, obstacle: str) -> None:
+    def _record_obstacle(self, node: JoiningNode, obstacle: str) -> None:
         if obstacle != node.obstacle:
             node.obstacle = obstacle
             log.warning("%s (node %d) cannot join: %s", node.member.raft_addr, node.member.node_id, obstacle)
 
-    def _move(self, core: Core, old: Member, new: Member, now: int) -> None:
-        if old == new or core.is_changing:
+    def _change_address(self, core: Core, old_member: Member, new_member: Member, now: int) -> None:
+        if old_member == new_member or core.is_changing:
             return
-        members = tuple([new if member == old else member for member in core.configuration.members])
-        change = MemberChangeRecord(0, "moved", new.node_id, new.raft_addr, f"it was {old.raft_addr}")
+        members = tuple([new_member if member == old_member else member for member in core.configuration.members])
+        change = MemberChangeRecord(
+            0, "moved", new_member.node_id, new_member.raft_addr, f"it was {old_member.raft_addr}"
+        )
         with suppress(MembersChanging, NoLeader):  # the node will retry
-            self.change(core, members, [change], force=True, now=now)
+            self.start_change(core, members, [change], force=True, now=now)
 
     # ---------------------------------------------------------------- the change itself
 
-    def change(
+    def start_change(
         self, core: Core, members: tuple[Member, ...], changes: list[MemberChangeRecord], *, force: bool, now: int
     ) -> None:
         """Start a membership change. Raises MembersChanging, NoLeader, or Rejected with the reason."""
@@ -241,9 +247,9 @@ class MemberChanges:
         wall_ms = self._wall_clock_ms()
         changes = [change._replace(wall_ms=wall_ms) for change in changes]
         history = (*core.configuration.history, *changes)[-MAX_MEMBER_HISTORY:]
-        refusal = core.change(Configuration(members, (), history), wall_ms, now)
-        if refusal is not None:
-            raise _error(refusal)
+        rejection = core.change(Configuration(members, (), history), wall_ms, now)
+        if rejection is not None:
+            raise _rejection_error(rejection)
         for change in changes:
             log.info(
                 "membership change: %s (node %d) %s (%s)",
@@ -255,17 +261,17 @@ class MemberChanges:
         """Reject a change after which the reachable voters would not form a quorum."""
         voters = [member for member in members if member.kind == VOTER]
         if not voters:
-            raise _error(Refusal("no-voters", 0))
+            raise _rejection_error(Refusal("no-voters", 0))
         reachable = [member for member in voters if self._is_healthy(core, member.node_id, now)]
-        needed = len(voters) // 2 + 1
-        if len(reachable) < needed:
+        quorum = len(voters) // 2 + 1
+        if len(reachable) < quorum:
             if core.is_awaiting_first_acks(now):
-                raise NoLeader(NEW_LEADER)
-            silent = [self._nodes.name(each.node_id) for each in voters if each not in reachable]
-            do_not, them = ("is not", "it") if len(silent) == 1 else ("are not", "them")
+                raise NoLeader(NEW_LEADER_MESSAGE)
+            unreachable_names = [self._nodes.describe_node(voter.node_id) for voter in voters if voter not in reachable]
+            verb, pronoun = ("is not", "it") if len(unreachable_names) == 1 else ("are not", "them")
             raise Rejected(
-                f"after this change, {needed} of {len(voters)} voters must be reachable, but {' and '.join(silent)} {do_not}. "
-                f"Start {them}, or remove {them} first. With --force the cluster may lose quorum permanently"
+                f"after this change, {quorum} of {len(voters)} voters must be reachable, but {' and '.join(unreachable_names)} {verb}. "
+                f"Start {pronoun}, or remove {pronoun} first. With --force the cluster may lose quorum permanently"
             )
 
     def _is_healthy(self, core: Core, node_id: int, now: int) -> bool:
@@ -277,13 +283,13 @@ class MemberChanges:
         return self._nodes.is_reachable(node_id, now)
 
 
-def _error(refusal: Refusal) -> DanubeRaftError:
-    if refusal.reason == "no-voters":
+def _rejection_error(rejection: Refusal) -> DanubeRaftError:
+    if rejection.reason == "no-voters":
         return Rejected("the last voter cannot be removed or demoted: add another voter or promote a learner first")
-    if refusal.reason == "changing":
+    if rejection.reason == "changing":
         return MembersChanging("another membership change is in progress; try again when it has finished")
-    if refusal.reason == "not-ready":
-        return NoLeader(NEW_LEADER)
-    if refusal.reason == TRANSFERRING:
-        return NoLeader(LEADER_LEAVING)
+    if rejection.reason == "not-ready":
+        return NoLeader(NEW_LEADER_MESSAGE)
+    if rejection.reason == TRANSFERRING:
+        return NoLeader(LEADER_LEAVING_MESSAGE)
     return NoLeader("this node is no longer the leader; try again")

@@ -24,8 +24,8 @@ from danube_raft.errors import (
 )
 from danube_raft.node.boot import Identity
 from danube_raft.node.consensus.known_nodes import KnownNodes, was_removed
-from danube_raft.node.consensus.lookup import RECENT_MS, Lookup, NodeAt
-from danube_raft.node.consensus.member_changes import LEADER_LEAVING, NEW_LEADER, MemberChanges
+from danube_raft.node.consensus.member_changes import LEADER_LEAVING_MESSAGE, NEW_LEADER_MESSAGE, MemberChanges
+from danube_raft.node.consensus.prober import REPLY_MAX_AGE_MS, NodeProber, ProbeResult
 from danube_raft.node.consensus.snapshot_coordinator import SnapshotCoordinator
 from danube_raft.raft.core import Core
 from danube_raft.raft.transfer import TRANSFERRING
@@ -42,9 +42,9 @@ from danube_raft.wire.entry import (
 from danube_raft.wire.operations import OPERATIONS
 from danube_raft.wire.status import MemberChangeProgress
 
-COMMITTING = "waiting for the change to be committed"
-JOINING = "waiting for it to join"
-NO_MEMBER = "{node} is not a member; `danube-raft members` lists the members"
+WAITING_FOR_COMMIT = "waiting for the change to be committed"
+WAITING_FOR_JOIN = "waiting for it to join"
+NOT_A_MEMBER = "{node} is not a member; `danube-raft members` lists the members"
 
 
 @dataclass
@@ -54,16 +54,16 @@ class MemberRequests:
     _config: Config
     _me: Identity
     _nodes: KnownNodes
-    _lookup: Lookup
+    _prober: NodeProber
     _changes: MemberChanges
     _snapshots: SnapshotCoordinator
 
-    def answer(self, core: Core, question: tuple[Any, ...], now: int) -> tuple[int, Any]:
+    def serve(self, core: Core, request: tuple[Any, ...], now: int) -> tuple[int, Any]:
         """Serve a request from any node. Returns (0, result), or an error's code and message."""
         try:
-            name, arguments = _checked(question)
+            name, arguments = _validate_request(request)
             if name == "members":
-                return 0, (self._nodes.rows(core, now), core.role == "leader")
+                return 0, (self._nodes.member_statuses(core, now), core.role == "leader")
             if name == "member_history":
                 return 0, core.committed_configuration[1].history
             if core.role != "leader":
@@ -73,19 +73,19 @@ class MemberRequests:
                 return 0, self._add(core, node, replace, learner=learner, force=force, now=now)
             if action == "transfer":
                 return 0, self._transfer(core, node, now)
-            return 0, self._alter(core, action, node, force=force, now=now)
+            return 0, self._change_member(core, action, node, force=force, now=now)
         except DanubeRaftError as error:
             return error.code, error.message
 
-    def _find(self, core: Core, node: str) -> Member | None:
-        present = [member for member in core.configuration.members if member.kind != LEAVING]
-        return next((member for member in present if _is_named(member, node)), None)
+    def _find_member(self, core: Core, node: str) -> Member | None:
+        members = [member for member in core.configuration.members if member.kind != LEAVING]
+        return next((member for member in members if _is_named(member, node)), None)
 
-    def _alter(self, core: Core, action: str, node: str, *, force: bool, now: int) -> MemberChangeProgress:
+    def _change_member(self, core: Core, action: str, node: str, *, force: bool, now: int) -> MemberChangeProgress:
         """Remove, promote or demote a member."""
-        member = self._find(core, node)
+        member = self._find_member(core, node)
         if member is None:
-            removed = next(
+            removal = next(
                 (
                     change
                     for change in reversed(core.configuration.history)
@@ -93,46 +93,50 @@ class MemberRequests:
                 ),
                 None,
             )
-            if action == "remove" and removed is not None:
-                return _state(removed.node_id, removed.raft_addr, COMMITTING if core.is_changing else "")
-            raise MemberNotFound(NO_MEMBER.format(node=node))
-        wanted = {"promote": VOTER, "demote": LEARNER}.get(action)
-        if member.kind == wanted:
-            return _state(member.node_id, member.raft_addr, COMMITTING if core.is_changing else "")
-        behind = core.last_index - core.followers.get(member.node_id, core.last_index)
-        if action == "promote" and behind > self._config.snapshot_tail_entries:
-            return _state(member.node_id, member.raft_addr, "waiting for it to catch up", behind)
-        others = [each for each in core.configuration.members if each != member]
-        if wanted is not None:
-            others.append(member._replace(kind=wanted))
-        change = MemberChangeRecord(0, _DONE[action], member.node_id, member.raft_addr, "by an operator")
-        self._changes.change(core, tuple(others), [change], force=force, now=now)
-        return _state(member.node_id, member.raft_addr, COMMITTING)
+            if action == "remove" and removal is not None:
+                return _build_response(
+                    removal.node_id, removal.raft_addr, WAITING_FOR_COMMIT if core.is_changing else ""
+                )
+            raise MemberNotFound(NOT_A_MEMBER.format(node=node))
+        target_kind = {"promote": VOTER, "demote": LEARNER}.get(action)
+        if member.kind == target_kind:
+            return _build_response(member.node_id, member.raft_addr, WAITING_FOR_COMMIT if core.is_changing else "")
+        lag_entries = core.last_index - core.followers.get(member.node_id, core.last_index)
+        if action == "promote" and lag_entries > self._config.snapshot_tail_entries:
+            return _build_response(member.node_id, member.raft_addr, "waiting for it to catch up", lag_entries)
+        new_members = [other for other in core.configuration.members if other != member]
+        if target_kind is not None:
+            new_members.append(member._replace(kind=target_kind))
+        change = MemberChangeRecord(0, _PAST_TENSE[action], member.node_id, member.raft_addr, "by an operator")
+        self._changes.start_change(core, tuple(new_members), [change], force=force, now=now)
+        return _build_response(member.node_id, member.raft_addr, WAITING_FOR_COMMIT)
 
     def _transfer(self, core: Core, node: str, now: int) -> MemberChangeProgress:
         """Transfer leadership. If `node` is empty, the leader chooses; the reply names the target for retries."""
         if node:
-            member = self._find(core, node)
+            member = self._find_member(core, node)
             if member is None:
-                raise MemberNotFound(NO_MEMBER.format(node=node))
+                raise MemberNotFound(NOT_A_MEMBER.format(node=node))
             if member.node_id == self._me.node_id:
-                return _state(member.node_id, member.raft_addr, "")
-        refusal = core.transfer(member.node_id if node and member else 0, now)
-        if refusal is not None and refusal.reason == TRANSFERRING:
+                return _build_response(member.node_id, member.raft_addr, "")
+        rejection = core.transfer(member.node_id if node and member else 0, now)
+        if rejection is not None and rejection.reason == TRANSFERRING:
             if self._me.node_id not in core.configuration.voters:
-                raise NoLeader(LEADER_LEAVING)  # its removal or demotion has started that transfer
-            successor = self._nodes.name(refusal.hint)
+                raise NoLeader(LEADER_LEAVING_MESSAGE)  # its removal or demotion has started that transfer
+            successor = self._nodes.describe_node(rejection.hint)
             raise MembersChanging(
                 f"a leadership transfer to {successor} is in progress; try again when it has finished"
             )
-        if refusal is not None:
+        if rejection is not None:
             if core.is_awaiting_first_acks(now):
-                raise NoLeader(NEW_LEADER)
-            who = f"{node} cannot" if node else "no other member can"
+                raise NoLeader(NEW_LEADER_MESSAGE)
+            subject = f"{node} cannot" if node else "no other member can"
             raise Rejected(
-                f"{who} become leader now: the target must be a voter that is reachable and nearly caught up"
+                f"{subject} become leader now: the target must be a voter that is reachable and nearly caught up"
             )
-        return _state(core.successor, self._nodes.addresses.get(core.successor, ""), "waiting for it to become leader")
+        return _build_response(
+            core.successor, self._nodes.addresses.get(core.successor, ""), "waiting for it to become leader"
+        )
 
     # ---------------------------------------------------------------- adding a node
 
@@ -140,48 +144,52 @@ class MemberRequests:
         self, core: Core, address: str, replace: str, *, learner: bool, force: bool, now: int
     ) -> MemberChangeProgress:
         """Invite the node at `address`, and report its progress."""
-        member = self._find(core, address)
+        member = self._find_member(core, address)
         if member is not None:
-            return self._added(core, member, address, replace, learner=learner, force=force, now=now)
+            return self._complete_add(core, member, address, replace, learner=learner, force=force, now=now)
         joining = self._changes.joining.values()
-        node = next((each for each in joining if _is_named(each.member, address)), None)
+        node = next((candidate for candidate in joining if _is_named(candidate.member, address)), None)
         if node is not None:
             node_id = node.member.node_id
-            behind = core.last_index - core.followers.get(node_id, 0)
-            waiting = node.obstacle or "catching up"
-            state = _state(node_id, node.member.raft_addr, waiting, behind)
-            return state | {"bytes": self._snapshots.bytes_left(node_id)}
+            lag_entries = core.last_index - core.followers.get(node_id, 0)
+            wait_reason = node.obstacle or "catching up"
+            response = _build_response(node_id, node.member.raft_addr, wait_reason, lag_entries)
+            return response | {"bytes": self._snapshots.bytes_left(node_id)}
         if not is_address(address):
             raise InvalidArgument(
                 f"{address!r} is not a valid address: use HOST:PORT, as in the new node's raft_advertise"
             )
-        asked = dict.fromkeys([address, *[each.raft_addr for each in core.configuration.members]])
-        asked.pop(self._config.raft_address, None)
-        replies = [(each, self._lookup.find(each, now)) for each in asked]
-        recent = {each: found for each, found in replies if found and now - found.at <= RECENT_MS}
-        if address not in recent:
-            return self._await_response(core, address)
-        info = self._fit(address, recent.pop(address))
-        self._check_seeds(info, recent)
+        addresses = dict.fromkeys([address, *[candidate.raft_addr for candidate in core.configuration.members]])
+        addresses.pop(self._config.raft_address, None)
+        replies = [(candidate, self._prober.find(candidate, now)) for candidate in addresses]
+        recent_results = {
+            candidate: result
+            for candidate, result in replies
+            if result and now - result.received_at <= REPLY_MAX_AGE_MS
+        }
+        if address not in recent_results:
+            return self._respond_for_silent_address(core, address)
+        info = self._validate_candidate(address, recent_results.pop(address))
+        self._check_seeds(info, recent_results)
         self._changes.invited[info.node_id] = address
         if info.cluster_id != self._me.cluster_id:
             configuration = pack_configuration(Configuration(core.configuration.members))
             invitation = peer.Invite(self._me.cluster_id, configuration, LEARNER if learner else VOTER)
-            self._lookup.send(address, info.node_id, invitation)
-        return _state(info.node_id, address, JOINING)
+            self._prober.send(address, info.node_id, invitation)
+        return _build_response(info.node_id, address, WAITING_FOR_JOIN)
 
-    def _await_response(self, core: Core, address: str) -> MemberChangeProgress:
+    def _respond_for_silent_address(self, core: Core, address: str) -> MemberChangeProgress:
         """The reply for a silent address. An invited node is silent while it starts its processes, and then joins."""
-        for node_id, invited_at in reversed(self._changes.invited.items()):
-            if invited_at == address and not was_removed(node_id, core.configuration):
-                return _state(node_id, address, JOINING)
-        return _state(
+        for node_id, invited_address in reversed(self._changes.invited.items()):
+            if invited_address == address and not was_removed(node_id, core.configuration):
+                return _build_response(node_id, address, WAITING_FOR_JOIN)
+        return _build_response(
             0,
             address,
             "waiting for it to respond; it must be running with this Raft address, and with this cluster's addresses as seed nodes",
         )
 
-    def _added(
+    def _complete_add(
         self, core: Core, member: Member, address: str, replace: str, *, learner: bool, force: bool, now: int
     ) -> MemberChangeProgress:
         """Complete an add request for an existing member: promote it, or remove the member that it replaces."""
@@ -190,16 +198,16 @@ class MemberRequests:
                 f"{address} is the client address of {member.raft_addr} (node {member.node_id}), which is already a member"
             )
         if core.is_changing:
-            return _state(member.node_id, member.raft_addr, COMMITTING)
-        if replace and self._find(core, replace) is not None:
-            return self._alter(core, "remove", replace, force=force, now=now) | {"done": False}
+            return _build_response(member.node_id, member.raft_addr, WAITING_FOR_COMMIT)
+        if replace and self._find_member(core, replace) is not None:
+            return self._change_member(core, "remove", replace, force=force, now=now) | {"done": False}
         if member.kind == LEARNER and not learner:
-            return self._alter(core, "promote", address, force=force, now=now)
-        return _state(member.node_id, member.raft_addr, "") | {"kind": member.kind}
+            return self._change_member(core, "promote", address, force=force, now=now)
+        return _build_response(member.node_id, member.raft_addr, "") | {"kind": member.kind}
 
-    def _fit(self, address: str, found: NodeAt) -> peer.NodeInfo:
+    def _validate_candidate(self, address: str, result: ProbeResult) -> peer.NodeInfo:
         """The node at `address`, if it can be added."""
-        info = found.info
+        info = result.info
         if info is None:
             raise InvalidArgument(
                 f"the listener at {address} is not a Raft port; if it is a node's client port, use that node's "
@@ -212,44 +220,46 @@ class MemberRequests:
             )
         return info
 
-    def _check_seeds(self, new: peer.NodeInfo, members: dict[str, NodeAt]) -> None:
+    def _check_seeds(self, new_node: peer.NodeInfo, members: dict[str, ProbeResult]) -> None:
         """Raise Rejected if a node has no seed but itself: with an empty disk it would bootstrap its own cluster."""
-        seeds = {self._config.raft_address: self._config.seed_nodes, new.raft_addr: new.seed_nodes}
-        seeds |= {address: found.info.seed_nodes for address, found in members.items() if found.info}
-        for address, names in seeds.items():
-            if not set(names) - {address}:
+        seeds = {self._config.raft_address: self._config.seed_nodes, new_node.raft_addr: new_node.seed_nodes}
+        seeds |= {address: result.info.seed_nodes for address, result in members.items() if result.info}
+        for address, seed_addresses in seeds.items():
+            if not set(seed_addresses) - {address}:
                 raise Rejected(
                     f"{address} was started without seed nodes: if it lost its disk, it would bootstrap a separate cluster. Restart "
                     "it with --seed-nodes and the addresses of all nodes, then add the new node"
                 )
 
 
-def _checked(question: tuple[Any, ...]) -> tuple[str, tuple[Any, ...]]:
+def _validate_request(request: tuple[Any, ...]) -> tuple[str, tuple[Any, ...]]:
     """Validate a request, possibly from another version, and return its name and arguments. Raises InvalidArgument."""
-    name, *given = question
+    name, *supplied = request
     if name not in ("members", "member_history", "change_members"):
         raise InvalidArgument("the leader does not support this request; it may be running an older version")
     operation = OPERATIONS[name]
-    arguments = (*given[: len(operation.arguments)], *operation.defaults[len(given) :])
+    arguments = (*supplied[: len(operation.arguments)], *operation.defaults[len(supplied) :])
     for argument, value in zip(operation.arguments, arguments, strict=True):
         argument.check(argument.name, value)
     return name, arguments
 
 
-_DONE = {"remove": "removed", "promote": "promoted", "demote": "demoted"}
+_PAST_TENSE = {"remove": "removed", "promote": "promoted", "demote": "demoted"}
 
 
 def _is_named(member: Member, text: str) -> bool:
     return text in (member.raft_addr, member.client_addr, str(member.node_id))
 
 
-def _state(node_id: int, address: str, waiting: str, entries: int | None = None) -> MemberChangeProgress:
-    """Build the reply to a request. The request is done if `waiting` is empty."""
+def _build_response(
+    node_id: int, address: str, wait_reason: str, lag_entries: int | None = None
+) -> MemberChangeProgress:
+    """Build the reply to a request. The request is done if `wait_reason` is empty."""
     return {
         "node_id": node_id,
         "raft_addr": address,
-        "done": not waiting,
-        "waiting": waiting,
-        "entries": entries,
+        "done": not wait_reason,
+        "waiting": wait_reason,
+        "entries": lag_entries,
         "bytes": None,
     }

@@ -33,8 +33,8 @@ from danube_raft.wire import local, peer
 from danube_raft.wire.entry import Entry, entry_bytes, pack_configuration
 from danube_raft.wire.local import SnapshotDone
 
-ASK_MS = 1_000
-DIVERGED_ALONE = (
+REQUEST_INTERVAL_MS = 1_000
+SOLE_VOTER_DIVERGED = (
     "the state of this node diverged at or before entry {index}. This node is the only voter, so no other node has "
     "the correct state: restore a backup into a new cluster (`danube-raft node recover`)"
 )
@@ -45,8 +45,8 @@ log = logging.getLogger("danube_raft.snapshots")
 class SnapshotCoordinator:
     """Routes all snapshot messages within the consensus process.
 
-    `outbox` is the consensus outbox. `send` sends a message to a peer in the current term. `name` returns a peer's
-    display name.
+    `outbox` is the consensus outbox. `send` sends a message to a peer in the current term. `describe_node` returns a
+    peer's display name.
     """
 
     def __init__(
@@ -54,26 +54,26 @@ class SnapshotCoordinator:
         config: Config,
         outbox: list[tuple[str, Any]],
         send: Callable[[int, peer.Message], None],
-        name: Callable[[int], str],
+        describe_node: Callable[[int], str],
     ) -> None:
         self._outbox = outbox
         self._send = send
         self._retention = Retention(config)
-        self.committed = self._retention.committed
-        self._sender = SnapshotSender(config, outbox, send, name)
+        self.record_committed = self._retention.record_committed
+        self._sender = SnapshotSender(config, outbox, send, describe_node)
         self.bytes_left = self._sender.bytes_left
-        self.unsent = self._sender.unsent
-        self._receiver = SnapshotReceiver(name)
-        self.leader_changed = self._receiver.abandon
+        self.on_send_failed = self._sender.on_send_failed
+        self._receiver = SnapshotReceiver(describe_node)
+        self.on_leader_change = self._receiver.abandon
         self._has_state = True
         """Whether the kv-server has a state, or a snapshot to load."""
         self._diverged_index = 0
-        self._ask_at = 0
-        self._kv_reported = False
-        self._found: local.SnapshotsFound | None = None
-        self._chosen: tuple[int, int] | None = None
-        self._may_purge = False
-        self._pinned: int | None = None
+        self._request_at = 0
+        self._has_kv_reported = False
+        self._local_snapshots: local.SnapshotsFound | None = None
+        self._chosen_point: tuple[int, int] | None = None
+        self._should_purge = False
+        self._pinned_index: int | None = None
 
     @property
     def newest_index(self) -> int:
@@ -88,77 +88,77 @@ class SnapshotCoordinator:
 
     def tick(self, core: Core, kv_loaded: bool, leader_term_starts: bytes, now: int) -> None:
         """Act on the messages received. The caller must already have taken and dispatched the core's output."""
-        self._choose(core)
+        self._choose_snapshot(core)
         if not self._has_state:
             self._request_state(core, now)
         point = self._receiver.install(core, now) if kv_loaded or not self._has_state else None
         if point is not None:
             self._outbox.append((LOG, point._replace(term_starts=leader_term_starts)))
         self._sender.tick(core.progress, core.followers, self._retention.newest, core.purged_index, now)
-        pinned = self._sender.pinned(now)
-        if self._may_purge or pinned != self._pinned:
-            self._pinned = pinned
-            self._purge(core, pinned, now)
+        pinned_index = self._sender.pinned_index(now)
+        if self._should_purge or pinned_index != self._pinned_index:
+            self._pinned_index = pinned_index
+            self._purge(core, pinned_index, now)
 
     def is_idle(self, core: Core) -> bool:
         """Whether `tick` has nothing to do."""
         return not (
             core.needs_snapshot
-            or self._may_purge
-            or self._pinned is not None
-            or self._found is not None
+            or self._should_purge
+            or self._pinned_index is not None
+            or self._local_snapshots is not None
             or not self._has_state
-            or self._receiver.is_whole
+            or self._receiver.is_complete
             or self._sender.is_busy
         )
 
     def next_timer(self, core: Core) -> int:
-        return self._sender.next_timer() if self._has_state or not _can_ask(core) else self._ask_at
+        return self._sender.next_timer() if self._has_state or not _can_request_snapshot(core) else self._request_at
 
     # ---------------------------------------------------------------- kv-server
 
-    def from_kv(self, core: Core | None, message: local.Message) -> None:
+    def on_kv_message(self, core: Core | None, message: local.Message) -> None:
         if isinstance(message, local.SnapshotsFound):
-            self._kv_reported = True
-            self._found = message
+            self._has_kv_reported = True
+            self._local_snapshots = message
         elif isinstance(message, local.SnapshotDone):
             assert core is not None, "the kv-server loads a snapshot first"
             # A snapshot from before an installation is stale, because the log now starts after it.
-            if message.index >= core.purged_index and self._retention.done(message):
-                self._may_purge = True
+            if message.index >= core.purged_index and self._retention.add_snapshot(message):
+                self._should_purge = True
         elif isinstance(message, local.SnapshotUnusable):
-            self._retention.unusable(message.index, message.term)
-            self._sender.unusable(message.index, message.term)
+            self._retention.discard_snapshot(message.index, message.term)
+            self._sender.discard_snapshot(message.index, message.term)
         elif isinstance(message, local.GetChain):
             assert core is not None, "the kv-server has applied that entry"
             if not core.installing and message.index >= core.purged_index:
                 self._outbox.append((LOG, local.GetChain(message.index)))
 
-    def _choose(self, core: Core) -> None:
+    def _choose_snapshot(self, core: Core) -> None:
         """Choose the snapshot for the kv-server to load, if it is waiting for that decision.
 
         If the log is purged and no snapshot matches it, raises DiskFailed if a snapshot was unreadable, NewerFormat if
         one was written by a later version, and Corrupt if there is no other voter.
         """
-        found, self._found = self._found, None
-        if found is None:
+        local_snapshots, self._local_snapshots = self._local_snapshots, None
+        if local_snapshots is None:
             return
-        if found.diverged_index:
+        if local_snapshots.diverged_index:
             if core.is_alone:
-                raise Corrupt(DIVERGED_ALONE.format(index=found.diverged_index))
+                raise Corrupt(SOLE_VOTER_DIVERGED.format(index=local_snapshots.diverged_index))
             log.warning(
                 "the state of this node diverged at or before entry %d: this node serves no clients until it has "
                 "loaded a snapshot from the leader",
-                found.diverged_index,
+                local_snapshots.diverged_index,
             )
-            self._has_state, self._diverged_index = False, found.diverged_index
+            self._has_state, self._diverged_index = False, local_snapshots.diverged_index
             return
-        fit = next((point for point in found.points if core.has(*point)), None)
-        if fit is None and core.purged_index:
-            if found.unreadable:
-                raise DiskFailed(UNREADABLE_IS_LEFT.format(index=core.purged_index, name=found.unreadable))
-            if found.newer:
-                raise NewerFormat(NEWER_IS_LEFT.format(index=core.purged_index, newer=found.newer))
+        matching_point = next((point for point in local_snapshots.points if core.has(*point)), None)
+        if matching_point is None and core.purged_index:
+            if local_snapshots.unreadable:
+                raise DiskFailed(UNREADABLE_IS_LEFT.format(index=core.purged_index, name=local_snapshots.unreadable))
+            if local_snapshots.newer:
+                raise NewerFormat(NEWER_IS_LEFT.format(index=core.purged_index, newer=local_snapshots.newer))
             if core.is_alone:
                 raise Corrupt(NONE_FITS.format(index=core.purged_index))
             log.warning(
@@ -168,105 +168,105 @@ class SnapshotCoordinator:
             )
             self._has_state = False
             return
-        if self._chosen is not None:
-            older = "the whole log" if fit is None else f"the older snapshot at index {fit[0]}"
-            log.warning("the snapshot at index %d cannot be used: recovering from %s", self._chosen[0], older)
-        self._chosen = fit
-        self._outbox.append((KV, local.LoadSnapshot(*(fit or (0, 0)))))
+        if self._chosen_point is not None:
+            fallback = "the whole log" if matching_point is None else f"the older snapshot at index {matching_point[0]}"
+            log.warning("the snapshot at index %d cannot be used: recovering from %s", self._chosen_point[0], fallback)
+        self._chosen_point = matching_point
+        self._outbox.append((KV, local.LoadSnapshot(*(matching_point or (0, 0)))))
 
     def _request_state(self, core: Core, now: int) -> None:
         """Load the leader's snapshot if it has arrived and ends with an entry of this log. If not, request it."""
-        whole = self._receiver.take_matching(core)
-        if whole is not None:
-            self._begin_with(local.SnapshotInstalled(whole.index, whole.term))
-        elif _can_ask(core) and now >= self._ask_at:
-            self._ask_at = now + ASK_MS
-            self._send(core.leader_id, peer.AskSnapshot(self._wanted_index(core)))
+        snapshot = self._receiver.take_matching(core)
+        if snapshot is not None:
+            self._load_first_state(local.SnapshotInstalled(snapshot.index, snapshot.term))
+        elif _can_request_snapshot(core) and now >= self._request_at:
+            self._request_at = now + REQUEST_INTERVAL_MS
+            self._send(core.leader_id, peer.AskSnapshot(self._required_index(core)))
 
-    def _wanted_index(self, core: Core) -> int:
+    def _required_index(self, core: Core) -> int:
         """The index that the leader's snapshot must reach, for a node without a state."""
         return max(core.purged_index, self._diverged_index)
 
-    def _begin_with(self, snapshot: local.SnapshotInstalled) -> None:
+    def _load_first_state(self, snapshot: local.SnapshotInstalled) -> None:
         self._has_state = True
         self._outbox.append((KV, snapshot))
 
     # ---------------------------------------------------------------- log-writer
 
-    def from_log(self, core: Core, message: local.Message, now: int) -> None:
+    def on_log_message(self, core: Core, message: local.Message, now: int) -> None:
         if isinstance(message, local.Chain):
             self._outbox.append((KV, message))
         elif isinstance(message, local.Chunk):
-            self._sender.chunk_read(message, now)
+            self._sender.on_chunk_read(message, now)
         elif isinstance(message, local.Staged):
-            self._answer(core, self._receiver.staged(message))
+            self._reply_to_leader(core, self._receiver.on_staged(message))
 
-    def durable(self, core: Core) -> local.SnapshotInstalled | None:
+    def on_durable(self, core: Core) -> local.SnapshotInstalled | None:
         """Handle a durable write. If it installed a snapshot, return the message that makes the kv-server load it.
 
         The kv-server must receive that message after the entries committed before it, and before all later entries. A
         kv-server without a state receives no entries yet, so the message is sent to it directly.
         """
-        reply = self._receiver.installed(core)
+        reply = self._receiver.finish_install(core)
         if reply is None:
             return None
-        self._retention.installed(reply.index)
-        self._answer(core, reply)
+        self._retention.record_install(reply.index)
+        self._reply_to_leader(core, reply)
         installed = local.SnapshotInstalled(reply.index, reply.last_term)
         if self._has_state:
             return installed
-        self._begin_with(installed)
+        self._load_first_state(installed)
         return None
 
-    def _answer(self, core: Core, reply: peer.SnapshotChunkReply | None) -> None:
+    def _reply_to_leader(self, core: Core, reply: peer.SnapshotChunkReply | None) -> None:
         if reply is not None and core.leader_id and core.role == "follower":
             self._send(core.leader_id, reply)
 
-    def _purge(self, core: Core, pinned: int | None, now: int) -> None:
+    def _purge(self, core: Core, pinned_index: int | None, now: int) -> None:
         if core.passive:
             return
-        wanted = self._retention.purge_to(pinned)
-        index = min(wanted, core.applied_index)
+        target_index = self._retention.purge_target(pinned_index)
+        index = min(target_index, core.applied_index)
         # The kv-server may report a snapshot before it reports the matching applied index. Purge the rest later.
-        self._may_purge = index < wanted
+        self._should_purge = index < target_index
         if index <= core.purged_index:
             return
         configuration = pack_configuration(core.configuration_at(index))
         self._outbox.append((LOG, local.Purge(index, self._retention.stamp_at(index), configuration)))
         core.purge(index, now)
-        self._retention.forgotten(index)
+        self._retention.record_purge(index)
 
     # ---------------------------------------------------------------- peers
 
-    def from_peer(self, core: Core, header: peer.Header, message: peer.Message, now: int) -> bool:
+    def on_peer_message(self, core: Core, header: peer.Header, message: peer.Message, now: int) -> bool:
         """Process a chunk, a chunk reply or a snapshot request. Returns False if the message was rejected."""
-        if header.term != core.term or not self._kv_reported:
+        if header.term != core.term or not self._has_kv_reported:
             return False
         if isinstance(message, peer.SnapshotChunkReply):
-            self._sender.replied(header, message, now)
+            self._sender.on_reply(header, message, now)
             return True
         if isinstance(message, peer.AskSnapshot):
             if core.role == "leader":
-                self._sender.asked(header.sender, message.index, now)
+                self._sender.record_request(header.sender, message.index, now)
                 if self.newest_index < message.index:
                     self._outbox.append((KV, local.RequestSnapshot(message.index)))
             return True
         assert isinstance(message, peer.SnapshotChunk)
-        wanted = None if self._has_state else self._wanted_index(core)
-        todo = self._receiver.chunk(core, header.sender, message, now, wanted)
-        if isinstance(todo, local.StageChunk):
-            self._outbox.append((LOG, todo))
+        wanted = None if self._has_state else self._required_index(core)
+        action = self._receiver.on_chunk(core, header.sender, message, now, wanted)
+        if isinstance(action, local.StageChunk):
+            self._outbox.append((LOG, action))
         else:
-            self._answer(core, todo)
-        return todo is not None
+            self._reply_to_leader(core, action)
+        return action is not None
 
 
-def _can_ask(core: Core) -> bool:
+def _can_request_snapshot(core: Core) -> bool:
     """Whether there is a leader, and disk space for its snapshot."""
     return core.leader_id != 0 and not core.passive
 
 
-GRAINS = 64
+TAIL_CHECKPOINTS = 64
 
 
 class Retention:
@@ -290,55 +290,60 @@ class Retention:
         self._config = config
         self.newest: SnapshotDone | None = None
         self.older: SnapshotDone | None = None
-        self._grain = max(config.snapshot_tail_bytes // GRAINS, 1)
-        self._bytes = 0
-        self._marks: deque[tuple[int, int]] = deque()
+        self._checkpoint_bytes = max(config.snapshot_tail_bytes // TAIL_CHECKPOINTS, 1)
+        self._committed_bytes = 0
+        self._checkpoints: deque[tuple[int, int]] = deque()
         """(index, bytes of the log up to there), for the entries committed in this boot."""
 
-    def committed(self, entries: tuple[Entry, ...]) -> None:
+    def record_committed(self, entries: tuple[Entry, ...]) -> None:
         """Add the sizes of `entries`, which were committed in this order."""
-        if not self._marks:
-            self._marks.append((entries[0].index - 1, 0))
-        self._bytes += sum(map(entry_bytes, entries))
-        if self._bytes - self._marks[-1][1] >= self._grain:
-            self._marks.append((entries[-1].index, self._bytes))
+        if not self._checkpoints:
+            self._checkpoints.append((entries[0].index - 1, 0))
+        self._committed_bytes += sum(map(entry_bytes, entries))
+        if self._committed_bytes - self._checkpoints[-1][1] >= self._checkpoint_bytes:
+            self._checkpoints.append((entries[-1].index, self._committed_bytes))
 
-    def done(self, snapshot: SnapshotDone) -> bool:
+    def add_snapshot(self, snapshot: SnapshotDone) -> bool:
         """Add a durable snapshot. False: it is stale, because a newer one exists."""
         if self.newest is not None and snapshot.index <= self.newest.index:
             return False
         self.older, self.newest = self.newest, snapshot
         return True
 
-    def unusable(self, index: int, term: int) -> None:
+    def discard_snapshot(self, index: int, term: int) -> None:
         """Forget a snapshot that is corrupt or unreadable."""
-        kept = [each for each in (self.newest, self.older) if each is not None and each[:2] != (index, term)]
-        self.newest, self.older = (*kept, None, None)[:2]
+        remaining = [
+            snapshot for snapshot in (self.newest, self.older) if snapshot is not None and snapshot[:2] != (index, term)
+        ]
+        self.newest, self.older = (*remaining, None, None)[:2]
 
-    def installed(self, index: int) -> None:
+    def record_install(self, index: int) -> None:
         """An installed snapshot has replaced the log up to `index`, and all earlier snapshots.
 
         The kv-server will report the installed one.
         """
         self.newest = self.older = None
-        self.forgotten(index)
+        self.record_purge(index)
 
-    def forgotten(self, index: int) -> None:
+    def record_purge(self, index: int) -> None:
         """Record that the log was purged up to `index`."""
-        while len(self._marks) > 1 and self._marks[1][0] <= index:
-            self._marks.popleft()
+        while len(self._checkpoints) > 1 and self._checkpoints[1][0] <= index:
+            self._checkpoints.popleft()
 
-    def purge_to(self, pinned: int | None) -> int:
+    def purge_target(self, pinned_index: int | None) -> int:
         """The index up to which the log is no longer needed; 0: all of it is needed.
 
-        `pinned`: the last index of the oldest snapshot that is being sent.
+        `pinned_index`: the last index of the oldest snapshot that is being sent.
         """
         if self.newest is None or self.older is None:
             return 0
-        upto = min(self.older.index, self._tail_begins(self.newest.index))
-        if pinned is not None and self._bytes - self._bytes_at(pinned) <= self._config.snapshot_pin_bytes:
-            upto = min(upto, pinned)
-        return max(upto, 0)
+        target_index = min(self.older.index, self._tail_start(self.newest.index))
+        if (
+            pinned_index is not None
+            and self._committed_bytes - self._bytes_at(pinned_index) <= self._config.snapshot_pin_bytes
+        ):
+            target_index = min(target_index, pinned_index)
+        return max(target_index, 0)
 
     def stamp_at(self, index: int) -> int:
         """A cluster time that the log had reached at `index`, to which it is purged; 0: unknown.
@@ -348,12 +353,16 @@ class Retention:
         older = self.older
         return older.stamp_ms if older is not None and older.index <= index else 0
 
-    def _tail_begins(self, index: int) -> int:
-        first = index - self._config.snapshot_tail_entries
-        at_end = self._bytes_at(index)
-        enough = [at for at, size in self._marks if at_end - size >= self._config.snapshot_tail_bytes and at <= index]
-        return max(first, enough[-1]) if enough else first
+    def _tail_start(self, index: int) -> int:
+        start_by_count = index - self._config.snapshot_tail_entries
+        end_bytes = self._bytes_at(index)
+        starts_by_size = [
+            checkpoint_index
+            for checkpoint_index, size in self._checkpoints
+            if end_bytes - size >= self._config.snapshot_tail_bytes and checkpoint_index <= index
+        ]
+        return max(start_by_count, starts_by_size[-1]) if starts_by_size else start_by_count
 
     def _bytes_at(self, index: int) -> int:
         """Bytes of the log up to `index`, or up to the last mark before it."""
-        return max((size for at, size in self._marks if at <= index), default=0)
+        return max((size for checkpoint_index, size in self._checkpoints if checkpoint_index <= index), default=0)

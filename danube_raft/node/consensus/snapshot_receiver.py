@@ -2,8 +2,8 @@
 
 - Only chunks from the leader of the current term are accepted. They do not reset the election timeout; heartbeats do.
 - A snapshot whose last entry is committed locally is not needed. The follower reports it as installed once that entry
-  is durable. A node without a state accepts such a snapshot anyway (`wanted`): it has nothing to install in the log,
-  but needs the state (`take_matching`).
+  is durable. A node without a state accepts such a snapshot anyway (`required_index`): it has nothing to install in the
+  log, but needs the state (`take_matching`).
 - The core installs a complete snapshot as a single write, ordered with all other writes. The log must not be replaced
   while the kv-server is loading a state, so loading must finish first. Once the write is durable, the kv-server
   receives SnapshotInstalled, after the entries committed before it and before all later entries. A crash before that
@@ -31,61 +31,61 @@ log = logging.getLogger("danube_raft.snapshots")
 class SnapshotReceiver:
     """The snapshot that is arriving and the one that is being installed; at most one of each."""
 
-    def __init__(self, name: Callable[[int], str]) -> None:
-        self._name = name
+    def __init__(self, describe_node: Callable[[int], str]) -> None:
+        self._describe_node = describe_node
         self._arriving: SnapshotDone | None = None
         """The leader's snapshot, as each of its chunks describes it."""
-        self.is_whole = False
+        self.is_complete = False
         """Whether `_arriving` is complete, verified and on disk, and waits to be installed."""
         self._installing: SnapshotDone | None = None
-        self._began_at = 0
+        self._started_at = 0
 
     @property
     def arriving_index(self) -> int:
         """Last index of the snapshot that is arriving or being installed; 0: none."""
-        known = self._installing or self._arriving
-        return 0 if known is None else known.index
+        snapshot = self._installing or self._arriving
+        return 0 if snapshot is None else snapshot.index
 
-    def chunk(
-        self, core: Core, sender: int, chunk: peer.SnapshotChunk, now: int, wanted: int | None = None
+    def on_chunk(
+        self, core: Core, sender: int, chunk: peer.SnapshotChunk, now: int, required_index: int | None = None
     ) -> local.StageChunk | peer.SnapshotChunkReply | None:
         """Process a chunk. Returns a job for the log-writer or a reply to the leader; None: ignored.
 
-        `wanted`: accept a snapshot that reaches this index, even if its last entry is committed here.
+        `required_index`: accept a snapshot that reaches this index, even if its last entry is committed here.
         """
-        if core.role != "follower" or core.leader_id != sender or _configuration(chunk) is None:
+        if core.role != "follower" or core.leader_id != sender or _parse_configuration(chunk) is None:
             return None
         if core.passive:
             # The disk is full, and a reply would imply that the snapshot has been written to it.
             return None
-        if chunk.index <= core.commit_index and (wanted is None or chunk.index < wanted):
+        if chunk.index <= core.commit_index and (required_index is None or chunk.index < required_index):
             if chunk.index > core.durable_index:
                 # Its last entry is committed, but not durable here yet. The ack of that entry follows.
                 return None
             return peer.SnapshotChunkReply(chunk.index, chunk.last_term, chunk.size_bytes, installed=True)
         if core.installing:
             return None
-        announced = SnapshotDone(*chunk[:7])
-        if announced != self._arriving:
-            self._arriving, self.is_whole, self._began_at = announced, False, now
+        snapshot = SnapshotDone(*chunk[:7])
+        if snapshot != self._arriving:
+            self._arriving, self.is_complete, self._started_at = snapshot, False, now
             log.info(
                 "receiving the snapshot at index %d (%d bytes) from %s",
                 chunk.index,
                 chunk.size_bytes,
-                self._name(sender),
+                self._describe_node(sender),
             )
         return local.StageChunk(*chunk[:5], chunk.offset, chunk.data)
 
     def abandon(self) -> None:
         """Stop receiving, because the next leader may have another history. The staged file stays available to it."""
-        self._arriving, self.is_whole = None, False
+        self._arriving, self.is_complete = None, False
 
-    def staged(self, staged: local.Staged) -> peer.SnapshotChunkReply | None:
+    def on_staged(self, staged: local.Staged) -> peer.SnapshotChunkReply | None:
         """Process the log-writer's report of how much has arrived. Returns the reply to the leader."""
         arriving = self._arriving
         if arriving is None or (staged.index, staged.term) != arriving[:2]:
             return None
-        self.is_whole = staged.complete
+        self.is_complete = staged.complete
         return peer.SnapshotChunkReply(staged.index, staged.term, staged.offset, installed=False)
 
     def take_matching(self, core: Core) -> SnapshotDone | None:
@@ -93,38 +93,40 @@ class SnapshotReceiver:
 
         There is nothing to install in the log then.
         """
-        whole = self._arriving
-        if whole is None or not self.is_whole or core.installing or not core.has(whole.index, whole.term):
+        snapshot = self._arriving
+        if snapshot is None or not self.is_complete or core.installing or not core.has(snapshot.index, snapshot.term):
             return None
-        self._arriving, self.is_whole = None, False
-        return whole
+        self._arriving, self.is_complete = None, False
+        return snapshot
 
     def install(self, core: Core, now: int) -> local.InstallPoint | None:
         """Install a complete snapshot if it is still needed. The caller has taken the core's output."""
-        whole = self._arriving
-        if whole is None or not self.is_whole or core.installing:
+        snapshot = self._arriving
+        if snapshot is None or not self.is_complete or core.installing:
             return None
-        self._arriving, self.is_whole = None, False
-        configuration = unpack_configuration(whole.configuration)
-        seq = core.install(whole.index, whole.term, configuration, whole.stamp_ms, now)
+        self._arriving, self.is_complete = None, False
+        configuration = unpack_configuration(snapshot.configuration)
+        seq = core.install(snapshot.index, snapshot.term, configuration, snapshot.stamp_ms, now)
         if seq is None:
-            log.info("the snapshot at index %d is no longer needed", whole.index)
+            log.info("the snapshot at index %d is no longer needed", snapshot.index)
             return None
-        self._installing = whole
-        log.info("installing the snapshot at index %d, received in %d ms", whole.index, now - self._began_at)
-        return local.InstallPoint(seq, whole.index, whole.term, whole.chain, whole.stamp_ms, whole.configuration)
+        self._installing = snapshot
+        log.info("installing the snapshot at index %d, received in %d ms", snapshot.index, now - self._started_at)
+        return local.InstallPoint(
+            seq, snapshot.index, snapshot.term, snapshot.chain, snapshot.stamp_ms, snapshot.configuration
+        )
 
-    def installed(self, core: Core) -> peer.SnapshotChunkReply | None:
+    def finish_install(self, core: Core) -> peer.SnapshotChunkReply | None:
         """Handle a durable write. Returns the reply to the leader if that write installed the snapshot."""
-        done = self._installing
-        if done is None or core.installing:
+        snapshot = self._installing
+        if snapshot is None or core.installing:
             return None
         self._installing = None
-        log.info("installed the snapshot at index %d: the log now starts after that index", done.index)
-        return peer.SnapshotChunkReply(done.index, done.term, done.size_bytes, installed=True)
+        log.info("installed the snapshot at index %d: the log now starts after that index", snapshot.index)
+        return peer.SnapshotChunkReply(snapshot.index, snapshot.term, snapshot.size_bytes, installed=True)
 
 
-def _configuration(chunk: peer.SnapshotChunk) -> Configuration | None:
+def _parse_configuration(chunk: peer.SnapshotChunk) -> Configuration | None:
     """The configuration that the chunk carries; None: the chunk is invalid."""
     if len(chunk.chain) != CHAIN_BYTES or min(chunk.index, chunk.last_term, chunk.stamp_ms, chunk.offset) < 0:
         return None

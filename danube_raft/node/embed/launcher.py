@@ -22,7 +22,7 @@ STOP_EXTRA_MS = 1_000
 """Time for the supervisor itself to exit, in addition to the `stop_timeout_ms` of its processes."""
 
 
-class Launched:
+class SupervisorProcess:
     """One running supervisor. It logs to `stderr`, or to this process's standard error if that is None."""
 
     def __init__(self, config: Config, stderr: IO[bytes] | None = None) -> None:
@@ -40,12 +40,12 @@ class Launched:
         assert self._process.stdout is not None, "the node reports on standard output"
         self._stdin: IO[bytes] = self._process.stdin
         self.stdout: IO[bytes] = self._process.stdout
-        # A broken pipe means that the supervisor has already exited, which `news` reports.
+        # A broken pipe means that the supervisor has already exited, which `read_status` reports.
         with contextlib.suppress(BrokenPipeError):
             self._stdin.write(config.to_json().encode() + b"\n")
             self._stdin.flush()
 
-    def news(self) -> str:
+    def read_status(self) -> str:
         """Wait for the next status line. Returns a progress message, or an empty string when the node is ready.
 
         Raises the error that prevented the node from starting.

@@ -25,7 +25,7 @@ import yaml
 
 from danube_raft import errors
 from danube_raft.config import Config, load
-from danube_raft.node.embed.launcher import Launched
+from danube_raft.node.embed.launcher import SupervisorProcess
 
 HOST = "127.0.0.1"
 
@@ -44,35 +44,35 @@ def has_data(directory: Path) -> bool:
     return any(directory.glob("node*/log"))
 
 
-def settle_plan(directory: Path, nodes: int | None, base_port: int | None, default: ClusterPlan) -> ClusterPlan:
+def load_or_create_plan(directory: Path, nodes: int | None, base_port: int | None, default: ClusterPlan) -> ClusterPlan:
     """Return the plan of an existing directory, or write and return the plan of a new directory.
 
     Raises ConfigInvalid if `nodes` or `base_port` conflict with a directory that already has data.
     """
     path = directory / "cluster.json"
     try:
-        found = json.loads(path.read_text())
-        kept = ClusterPlan(found["nodes"], found["base_port"])
+        stored = json.loads(path.read_text())
+        previous_plan = ClusterPlan(stored["nodes"], stored["base_port"])
     except FileNotFoundError:
-        kept = default
+        previous_plan = default
     except (OSError, ValueError, KeyError, TypeError) as error:
         raise errors.ConfigInvalid(f"{path} cannot be read: {error}") from None
-    plan = ClusterPlan(nodes or kept.nodes, base_port or kept.base_port)
-    ports = PORTS_PER_NODE * plan.nodes
-    if plan.base_port + ports > 65_536:
+    plan = ClusterPlan(nodes or previous_plan.nodes, base_port or previous_plan.base_port)
+    port_count = PORTS_PER_NODE * plan.nodes
+    if plan.base_port + port_count > 65_536:
         raise errors.ConfigInvalid(
-            f"--base-port {plan.base_port}: the cluster needs {ports} ports, and the last port is 65535"
+            f"--base-port {plan.base_port}: the cluster needs {port_count} ports, and the last port is 65535"
         )
-    if plan != kept and has_data(directory):
+    if plan != previous_plan and has_data(directory):
         raise errors.ConfigInvalid(
-            f"{directory} contains a cluster that was created with --nodes {kept.nodes} --base-port {kept.base_port}: omit these "
+            f"{directory} contains a cluster that was created with --nodes {previous_plan.nodes} --base-port {previous_plan.base_port}: omit these "
             "options, or choose another directory"
         )
     try:
         directory.mkdir(parents=True, exist_ok=True)
-        fresh = path.with_suffix(".tmp")
-        fresh.write_text(json.dumps(plan._asdict()) + "\n")
-        fresh.replace(path)
+        temporary_path = path.with_suffix(".tmp")
+        temporary_path.write_text(json.dumps(plan._asdict()) + "\n")
+        temporary_path.replace(path)
     except OSError as error:
         raise errors.ConfigInvalid(f"--data-dir {directory}: {error.strerror or error}") from None
     return plan
@@ -93,32 +93,32 @@ class LocalNode:
         self.number = number
         self.log_path = directory / f"node{number}.log"
         self.config_path = directory / f"node{number}.yaml"
-        raft = [f"{HOST}:{plan.base_port + plan.nodes + place}" for place in range(plan.nodes)]
+        raft_addresses = [f"{HOST}:{plan.base_port + plan.nodes + index}" for index in range(plan.nodes)]
         self.settings = {
             "data_dir": str(directory / f"node{number}"),
             "client_listen": f"{HOST}:{plan.base_port + number - 1}",
-            "raft_listen": raft[number - 1],
+            "raft_listen": raft_addresses[number - 1],
             "health_listen": f"{HOST}:{plan.base_port + 2 * plan.nodes + number - 1}",
             # A single node without seeds is a cluster of its own.
-            "seed_nodes": raft if plan.nodes > 1 else [],
+            "seed_nodes": raft_addresses if plan.nodes > 1 else [],
             **({"etcd_listen": f"{HOST}:{plan.base_port + 3 * plan.nodes + number - 1}"} if etcd else {}),
             **(settings or {}),
         }
         self.config: Config = load(None, {**self.settings, "cluster_key_file": cluster_key_file})
         if self.config.cluster_key_file:
             self.settings["cluster_key_file"] = str(Path(self.config.cluster_key_file).absolute())
-        self._launched: Launched | None = None
+        self._supervisor: SupervisorProcess | None = None
 
     @property
     def stdout(self) -> IO[bytes]:
         """The supervisor's output, which is readable when there is a startup status line or the node has exited."""
-        return self._running.stdout
+        return self._started_supervisor.stdout
 
     def start(self) -> None:
         """Start the node without waiting. `news` reports the progress."""
         self.config_path.write_text(yaml.safe_dump(self.settings, sort_keys=False))
         with self.log_path.open("ab") as log:
-            self._launched = Launched(self.config, log)
+            self._supervisor = SupervisorProcess(self.config, log)
 
     def news(self) -> str:
         """Return the next progress message, or an empty string when the node is ready. Raises the startup error.
@@ -126,28 +126,28 @@ class LocalNode:
         Blocks unless `stdout` is readable.
         """
         try:
-            return self._running.news()
+            return self._started_supervisor.read_status()
         except errors.DanubeRaftError as error:
             raise errors.from_wire(error.code, f"node {self.number}: {error.message} (see {self.log_path})") from None
 
     def stop(self) -> None:
         """Request the node to stop, without waiting."""
-        if self._launched is not None:
-            self._launched.stop()
+        if self._supervisor is not None:
+            self._supervisor.stop()
 
     def kill(self) -> None:
         """Kill the node with SIGKILL."""
-        self._running.kill()
+        self._started_supervisor.kill()
 
     def wait(self) -> None:
         """Wait until the node has stopped, and kill it if that takes too long."""
-        if self._launched is not None:
-            self._launched.wait()
+        if self._supervisor is not None:
+            self._supervisor.wait()
 
     @property
-    def _running(self) -> Launched:
-        assert self._launched is not None, "it was started"
-        return self._launched
+    def _started_supervisor(self) -> SupervisorProcess:
+        assert self._supervisor is not None, "it was started"
+        return self._supervisor
 
 
 @contextlib.contextmanager

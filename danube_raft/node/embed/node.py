@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Self
 from danube_raft import errors
 from danube_raft.client.sync.leadership import LeadershipHandle
 from danube_raft.config import Config, load
-from danube_raft.node.embed.launcher import Launched
+from danube_raft.node.embed.launcher import SupervisorProcess
 
 if TYPE_CHECKING:
     from danube_raft.node.embed.threads import ThreadedNode
@@ -52,7 +52,7 @@ class Node:
             from danube_raft.node.embed.threads import ThreadedNode  # noqa: PLC0415
 
             self._threads = ThreadedNode(self.config)
-        self._launched: Launched | None = None
+        self._supervisor: SupervisorProcess | None = None
 
     @property
     def endpoint(self) -> str:
@@ -73,21 +73,21 @@ class Node:
         if self._threads is not None:
             self._threads.start(timeout_s)
             return self
-        assert self._launched is None, "a node is started once"
-        self._launched = Launched(self.config)
+        assert self._supervisor is None, "a node is started once"
+        self._supervisor = SupervisorProcess(self.config)
         try:
-            self._await_ready(self._launched, timeout_s)
+            self._await_ready(self._supervisor, timeout_s)
         except errors.DanubeRaftError:
             self.stop()
             raise
         return self
 
     @staticmethod
-    def _await_ready(launched: Launched, timeout_s: float) -> None:
+    def _await_ready(supervisor: SupervisorProcess, timeout_s: float) -> None:
         with selectors.DefaultSelector() as selector:
-            selector.register(launched.stdout, selectors.EVENT_READ)
+            selector.register(supervisor.stdout, selectors.EVENT_READ)
             while selector.select(timeout_s):
-                if not launched.news():
+                if not supervisor.read_status():
                     return
         raise errors.Timeout(f"the node did not become ready within {timeout_s} s")
 
@@ -106,10 +106,10 @@ class Node:
         if self._threads is not None:
             self._threads.stop()
             return
-        launched, self._launched = self._launched, None
-        if launched is not None:
-            launched.stop()
-            launched.wait()
+        supervisor, self._supervisor = self._supervisor, None
+        if supervisor is not None:
+            supervisor.stop()
+            supervisor.wait()
 
     def __enter__(self) -> Self:
         return self.start()

@@ -23,19 +23,19 @@ import zmq
 
 from danube_raft.config import Config
 from danube_raft.errors import DanubeRaftError, Fatal, PromisesLost, Timeout
-from danube_raft.node.boot import Boot, cluster_keys, next_boot
+from danube_raft.node.boot import Boot, next_boot, read_cluster_keys
 from danube_raft.node.handler import PROCESSES, SUPERVISOR
-from danube_raft.node.rejoin import renew
-from danube_raft.node.start import belongs, held_data_dir
+from danube_raft.node.rejoin import assign_new_id
+from danube_raft.node.start import ensure_cluster, locked_data_dir
 from danube_raft.node.transport.authenticator import check_libzmq
 from danube_raft.node.transport.local_edge import LocalEdge, close_context, inproc_address, open_context
 from danube_raft.node.transport.loop import Endpoint, Loop, drain
-from danube_raft.node.wiring import build
+from danube_raft.node.wiring import build_handler
 from danube_raft.wire.local import Ready, StatusReport, Stop
 from danube_raft.wire.status import ProcessStatus
 
-JOIN_S = 10
-_BUILDING = threading.Lock()
+JOIN_TIMEOUT_S = 10
+_BUILD_LOCK = threading.Lock()
 """Held while a thread imports and builds its handler. pytest rewrites the modules of a package with a plugin on import,
 and some Python 3.11 releases fail if two threads do that concurrently."""
 
@@ -47,10 +47,10 @@ class ThreadedNode:
         self._config = replace(config, data_dir=str(Path(config.data_dir).absolute()))
         self._threads: list[threading.Thread] = []
         self._errors: list[BaseException] = []
-        self._wake, self._woken = socket.socketpair()
-        self._served = threading.Event()
-        self._main: threading.Thread | None = None
-        self._busy_at = 0.0
+        self._stop_writer, self._stop_reader = socket.socketpair()
+        self._startup_finished = threading.Event()
+        self._supervisor_thread: threading.Thread | None = None
+        self._progress_at = 0.0
         """When the node last made progress loading its data."""
 
     def start(self, timeout_s: float) -> None:
@@ -58,11 +58,11 @@ class ThreadedNode:
 
         Raises the node's error, or Timeout after `timeout_s` without progress.
         """
-        self._busy()
-        self._main = threading.Thread(target=self._run, name="danube-raft-supervisor", daemon=True)
-        self._main.start()
-        while not self._served.wait(left_s := self._busy_at + timeout_s - time.monotonic()):
-            if left_s <= 0:
+        self._record_progress()
+        self._supervisor_thread = threading.Thread(target=self._run, name="danube-raft-supervisor", daemon=True)
+        self._supervisor_thread.start()
+        while not self._startup_finished.wait(remaining_s := self._progress_at + timeout_s - time.monotonic()):
+            if remaining_s <= 0:
                 self.stop()
                 raise Timeout(f"the node did not become ready within {timeout_s} s")
         if self._errors:
@@ -70,32 +70,32 @@ class ThreadedNode:
             error = self._errors[0]
             raise error if isinstance(error, DanubeRaftError) else Fatal(f"the node failed: {error!r}")
 
-    def _busy(self) -> None:
-        self._busy_at = time.monotonic()
+    def _record_progress(self) -> None:
+        self._progress_at = time.monotonic()
 
     def stop(self) -> None:
         """Stop the node and wait until all its threads have exited. Idempotent."""
-        if self._main is not None:
-            self._wake.close()
-            self._main.join(JOIN_S)
-            assert not self._main.is_alive(), "the threads of a node end after a stop"
-            self._main = None
-            self._woken.close()
+        if self._supervisor_thread is not None:
+            self._stop_writer.close()
+            self._supervisor_thread.join(JOIN_TIMEOUT_S)
+            assert not self._supervisor_thread.is_alive(), "the threads of a node end after a stop"
+            self._supervisor_thread = None
+            self._stop_reader.close()
 
     def _run(self) -> None:
         try:
             check_libzmq()
-            cluster = cluster_keys(self._config)
-            with held_data_dir(self._config, inheritable=False) as data_dir:
-                if belongs(self._config, data_dir, (self._woken.fileno(),), cluster=cluster):
-                    self._serve(next_boot(self._config, data_dir, cluster))
+            cluster_keys = read_cluster_keys(self._config)
+            with locked_data_dir(self._config, inheritable=False) as data_dir:
+                if ensure_cluster(self._config, data_dir, (self._stop_reader.fileno(),), cluster_keys=cluster_keys):
+                    self._serve(next_boot(self._config, data_dir, cluster_keys))
                     for error in self._errors:
                         if isinstance(error, PromisesLost):
-                            renew(self._config, data_dir, error.message)
+                            assign_new_id(self._config, data_dir, error.message)
         except (DanubeRaftError, OSError) as error:
             self._errors.append(error)
         finally:
-            self._served.set()
+            self._startup_finished.set()
 
     def _serve(self, boot: Boot) -> None:
         context, identity = open_context(), boot.identity
@@ -103,59 +103,61 @@ class ThreadedNode:
         edges = {name: LocalEdge(context, address(SUPERVISOR, name), True, identity.boot_epoch) for name in PROCESSES}
         for name in PROCESSES:
             arguments = (name, boot, context)
-            thread = threading.Thread(target=self._thread, args=arguments, name=f"danube-raft-{name}")
+            thread = threading.Thread(target=self._run_handler, args=arguments, name=f"danube-raft-{name}")
             thread.daemon = True
             thread.start()
             self._threads.append(thread)
-        self._watch(edges)
+        self._monitor(edges)
         for name, thread in zip(reversed(PROCESSES), reversed(self._threads), strict=True):
             # A thread that has exited cannot receive the message, but the others must still be stopped.
             with contextlib.suppress(Fatal):
                 edges[name].send([Stop()])
-            thread.join(JOIN_S)
+            thread.join(JOIN_TIMEOUT_S)
         for edge in edges.values():
             edge.close()
         close_context(context)
 
-    def _watch(self, edges: dict[str, LocalEdge]) -> None:
+    def _monitor(self, edges: dict[str, LocalEdge]) -> None:
         """Wait until the application stops the node or a thread exits."""
         poller = zmq.Poller()
-        poller.register(self._woken.fileno(), zmq.POLLIN)
+        poller.register(self._stop_reader.fileno(), zmq.POLLIN)
         for edge in edges.values():
             poller.register(edge.socket, zmq.POLLIN)
-        missing, applied = set(PROCESSES), 0
+        unready_names, applied_index = set(PROCESSES), 0
         while all(thread.is_alive() for thread in self._threads):
             events = dict(poller.poll(self._config.progress_ms))
             for edge in edges.values():
                 for message in drain(edge):
                     if isinstance(message, Ready):
-                        missing.discard(message.name)
+                        unready_names.discard(message.name)
                     elif isinstance(message, StatusReport):
                         status = cast("ProcessStatus", message.status)
-                        if status.get("applied_index", 0) > applied:
-                            applied = status["applied_index"]
-                            self._busy()
-            if not missing:
-                self._served.set()
-            if self._woken.fileno() in events:
+                        if status.get("applied_index", 0) > applied_index:
+                            applied_index = status["applied_index"]
+                            self._record_progress()
+            if not unready_names:
+                self._startup_finished.set()
+            if self._stop_reader.fileno() in events:
                 return
 
-    def _thread(self, name: str, boot: Boot, context: zmq.Context[Any]) -> None:
+    def _run_handler(self, name: str, boot: Boot, context: zmq.Context[Any]) -> None:
         endpoints: dict[str, Endpoint] = {}
         address = inproc_address(f"node-{boot.identity.node_id}")
-        ports: zmq.Context[Any] = zmq.Context()
+        port_context: zmq.Context[Any] = zmq.Context()
         try:
-            with _BUILDING:
-                handler = build(name, boot, context, ports, address, endpoints, False, busy=self._busy)
+            with _BUILD_LOCK:
+                handler = build_handler(
+                    name, boot, context, port_context, address, endpoints, False, on_progress=self._record_progress
+                )
             with contextlib.closing(handler):
                 Loop(handler, endpoints, self._config).run()
         except Fatal as error:
             self._errors.append(error)
         finally:
-            bug = sys.exception()
-            if bug is not None:
+            unexpected_error = sys.exception()
+            if unexpected_error is not None:
                 # The node reports the error to the application. Python prints the traceback, as for any thread.
-                self._errors.append(bug)
+                self._errors.append(unexpected_error)
             for endpoint in endpoints.values():
                 endpoint.close()
-            close_context(ports)
+            close_context(port_context)

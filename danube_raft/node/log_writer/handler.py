@@ -2,9 +2,10 @@
 
 - Consensus sends Write, InstallPoint, Purge, ReadLog and snapshot jobs. The log-writer executes them in the order in
   which they arrive.
-- Consecutive Writes share one fsync, up to 1/`GROUP_SHARE` of the credit that consensus has for unacknowledged writes.
-  Writes that arrive during an fsync share the next one, so the first group's ack returns credit while the second group
-  is being written. A CommitIndex within a group takes effect after the group's fsync, never before a preceding write.
+- Consecutive Writes share one fsync, up to 1/`GROUPS_PER_CREDIT` of the credit that consensus has for unacknowledged
+  writes. Writes that arrive during an fsync share the next one, so the first group's ack returns credit while the
+  second group is being written. A CommitIndex within a group takes effect after the group's fsync, never before a
+  preceding write.
 - Writes are numbered 1, 2, 3 … within a boot. `Durable(seq)` is sent only after the fsync that covers seq, and after
   the term and vote are also in the durable mark (`storage/mark_keeper.py`).
 - A failed write is never acknowledged and never retried. The error propagates from `tick` and terminates the process.
@@ -28,7 +29,7 @@ from danube_raft.errors import Corrupt, HistoryConflict, PromisesLost
 from danube_raft.node.boot import Boot
 from danube_raft.node.handler import CONSENSUS, LOG, Handler
 from danube_raft.node.histogram import Histogram, Stopwatch, null_stopwatch
-from danube_raft.node.log_writer.snapshot_io import SnapshotStage
+from danube_raft.node.log_writer.snapshot_io import SnapshotIo
 from danube_raft.storage.durable_mark import MarkFile
 from danube_raft.storage.log_store import LogStore
 from danube_raft.storage.mark_keeper import MarkKeeper
@@ -38,18 +39,19 @@ from danube_raft.wire.entry import entry_bytes
 from danube_raft.wire.status import LogStatus
 from danube_raft.wire.term_starts import pack_term_starts, unpack_term_starts
 
-GROUP_SHARE = 4
+GROUPS_PER_CREDIT = 4
 """A group of writes is closed at this fraction (1/n) of `unacked_write_max_bytes`."""
 
-_CHANGES = local.Write | local.InstallPoint | local.Purge | local.StageChunk | local.CommitIndex
-_Job = _CHANGES | local.ReadLog | local.GetChain | local.ReadChunk | local.GetOutline | local.CompareEntry
+_MUTATIONS = local.Write | local.InstallPoint | local.Purge | local.StageChunk | local.CommitIndex
+_Job = _MUTATIONS | local.ReadLog | local.GetChain | local.ReadChunk | local.GetOutline | local.CompareEntry
 
 
 class LogWriter(Handler):
     """Handler of the log-writer process.
 
-    `slots` holds the durable mark of the log in `store`. `stage` reads and writes snapshot chunks. `stopwatch` times
-    the synced writes. `free_bytes` measures the free disk space, which is reported to consensus every `space_check_ms`.
+    `mark_file` holds the durable mark of the log in `store`. `snapshot_io` reads and writes snapshot chunks.
+    `stopwatch` times the synced writes. `free_bytes` measures the free disk space, which is reported to consensus every
+    `space_check_ms`.
     """
 
     name = LOG
@@ -58,26 +60,28 @@ class LogWriter(Handler):
         self,
         boot: Boot,
         store: LogStore,
-        slots: MarkFile,
-        stage: SnapshotStage,
+        mark_file: MarkFile,
+        snapshot_io: SnapshotIo,
         stopwatch: Stopwatch = null_stopwatch,
         free_bytes: Callable[[], int] | None = None,
     ) -> None:
         super().__init__()
         config = boot.config
         self._store = store
-        self._mark = MarkKeeper(slots, store, config.mark_interval_ms, boot.identity.node_id, boot.identity.cluster_id)
+        self._mark = MarkKeeper(
+            mark_file, store, config.mark_interval_ms, boot.identity.node_id, boot.identity.cluster_id
+        )
         self._replaces = boot.replaces
-        self._stage = stage
+        self._snapshot_io = snapshot_io
         self._pid = boot.pid
-        self._group_max_bytes = config.unacked_write_max_bytes // GROUP_SHARE
-        self._waiting: deque[_Job] = deque()
+        self._group_max_bytes = config.unacked_write_max_bytes // GROUPS_PER_CREDIT
+        self._jobs: deque[_Job] = deque()
         self._stopwatch = stopwatch
-        self._syncs = Histogram()
+        self._fsync_durations = Histogram()
         self._free_bytes = free_bytes
         self._read_only = boot.read_only
         self._space_check_ms = config.space_check_ms
-        self._look_at = NEVER
+        self._space_check_at = NEVER
         self._seq = 0
         self._now = 0
         self._ready = False
@@ -90,20 +94,20 @@ class LogWriter(Handler):
     def start(self, now: int) -> None:
         """Recover the log and report it to consensus. Raises PromisesLost, NewerFormat or DiskFailed."""
         self._now = now
-        found = self._mark.open(now, self._replaces, read_only=self._read_only)
-        self._look_at = NEVER if self._free_bytes is None else now
+        recovered = self._mark.open(now, self._replaces, read_only=self._read_only)
+        self._space_check_at = NEVER if self._free_bytes is None else now
         self._ready = True
         self._send(
             local.Recovered(
-                hard_state=found.hard_state,
-                purged_index=found.purged.index,
-                purged_term=found.purged.term,
-                last_index=found.last.index,
-                last_stamp_ms=found.last_stamp_ms,
-                runs=found.runs,
-                configurations=found.configurations,
+                hard_state=recovered.hard_state,
+                purged_index=recovered.purged.index,
+                purged_term=recovered.purged.term,
+                last_index=recovered.last.index,
+                last_stamp_ms=recovered.last_stamp_ms,
+                runs=recovered.runs,
+                configurations=recovered.configurations,
                 pid=self._pid,
-                commit_index=min(self._mark.commit_index, found.last.index),
+                commit_index=min(self._mark.commit_index, recovered.last.index),
             )
         )
 
@@ -111,9 +115,9 @@ class LogWriter(Handler):
         """Queue a message for `tick`, so that writes that arrive together share one fsync."""
         assert edge == CONSENSUS
         assert isinstance(message, _Job), f"the log-writer takes no {type(message).__name__}"
-        assert not (self._read_only and isinstance(message, _CHANGES)), "a passive node changes nothing"
+        assert not (self._read_only and isinstance(message, _MUTATIONS)), "a passive node changes nothing"
         self._now = now
-        self._waiting.append(message)
+        self._jobs.append(message)
 
     def tick(self, now: int) -> None:
         """Execute the queued jobs, up to one full group of writes or the same number of bytes read.
@@ -122,68 +126,68 @@ class LogWriter(Handler):
         """
         self._now = now
         self._mark.keep(now)
-        done_bytes = 0
-        while self._waiting and done_bytes < self._group_max_bytes:
+        processed_bytes = 0
+        while self._jobs and processed_bytes < self._group_max_bytes:
             try:
-                done_bytes += self._do_next(self._group_max_bytes - done_bytes)
+                processed_bytes += self._execute_next(self._group_max_bytes - processed_bytes)
             except HistoryConflict:
                 raise  # this log is intact
             except Corrupt as error:
                 raise PromisesLost(error.message) from None
-        if self._free_bytes is not None and now >= self._look_at:
-            self._look_at = now + self._space_check_ms
-            self._stage.tick(now)
-            self._send(local.FreeSpace(self._free_bytes(), self._syncs.summarize_recent()))
+        if self._free_bytes is not None and now >= self._space_check_at:
+            self._space_check_at = now + self._space_check_ms
+            self._snapshot_io.tick(now)
+            self._send(local.FreeSpace(self._free_bytes(), self._fsync_durations.summarize_recent()))
 
     def next_timer(self) -> int:
         """Now, if jobs are left; else when the durable mark or the measurement of free space is due."""
-        if self._waiting:
+        if self._jobs:
             return self._now
-        return min(self._mark.keep_at, self._look_at)
+        return min(self._mark.keep_at, self._space_check_at)
 
     def report(self, now: int) -> LogStatus:  # noqa: ARG002
-        return {"log_fsync_seconds": self._syncs.report()}
+        return {"log_fsync_seconds": self._fsync_durations.report()}
 
     def close(self) -> None:
-        self._stage.close()
+        self._snapshot_io.close()
         self._mark.close()
         self._store.close()
 
-    def _do_next(self, max_bytes: int) -> int:
+    def _execute_next(self, max_bytes: int) -> int:
         """Execute the first job, or the leading group of writes that can share an fsync. Returns the byte count."""
         group: list[local.Write] = []
-        size = committed = 0
-        while self._waiting and size < max_bytes:
-            job = self._waiting[0]
+        size = commit_index = 0
+        while self._jobs and size < max_bytes:
+            job = self._jobs[0]
             if isinstance(job, local.Write):
-                self._count(job.seq)
+                self._advance_seq(job.seq)
                 group.append(job)
                 size += sum(map(entry_bytes, job.entries))
             elif group and isinstance(job, local.CommitIndex):
-                committed = job.index
+                commit_index = job.index
             else:
                 break
-            self._waiting.popleft()
+            self._jobs.popleft()
         if not group:
-            return self._do(self._waiting.popleft())
+            return self._execute(self._jobs.popleft())
         self._mark.before_write(group)
-        began = self._stopwatch()
+        started_ns = self._stopwatch()
         self._store.write(group)
-        self._syncs.observe(self._stopwatch() - began)
+        self._fsync_durations.observe(self._stopwatch() - started_ns)
         self._mark.wrote(group)
-        if committed:
-            self._mark.committed(committed)
+        if commit_index:
+            self._mark.committed(commit_index)
         self._send(local.Durable(group[-1].seq))
         return size
 
-    def _do(self, job: _Job) -> int:
+    def _execute(self, job: _Job) -> int:
         """Execute one job. Returns the number of bytes read or written."""
         if isinstance(job, local.InstallPoint):
-            self._count(job.seq)
+            self._advance_seq(job.seq)
             self._mark.before_install()
-            beginning = Beginning(job.stamp_ms, job.configuration)
+            log_start = Beginning(job.stamp_ms, job.configuration)
             term_starts = unpack_term_starts(job.term_starts) if job.term_starts else ()
-            self._store.install_point(job.index, job.term, job.chain, beginning, term_starts)
+            self._store.install_point(job.index, job.term, job.chain, log_start, term_starts)
             self._mark.installed()
             self._send(local.Durable(job.seq))
         elif isinstance(job, local.Purge):
@@ -198,13 +202,13 @@ class LogWriter(Handler):
         elif isinstance(job, local.GetOutline | local.CompareEntry):
             self._send(self._inspect(job))
         elif isinstance(job, local.ReadChunk):
-            chunk = self._stage.read(job, self._now)
+            chunk = self._snapshot_io.read(job, self._now)
             self._send(chunk)
             return len(chunk.data)
         elif isinstance(job, local.StageChunk):
             if job.offset == 0:
                 self._store.check_snapshot(job.index, job.term, job.chain)
-            self._send(self._stage.take(job))
+            self._send(self._snapshot_io.write_chunk(job))
             return len(job.data)
         elif isinstance(job, local.ReadLog):
             entries = self._store.read(job.first, job.last, job.max_bytes)
@@ -216,12 +220,12 @@ class LogWriter(Handler):
         """Return what a history check needs from the log."""
         store = self._store
         if isinstance(job, local.CompareEntry):
-            stored = store.read(job.entry.index, job.entry.index, 0)
-            return local.EntryCompared(job.id, stored not in ((), (job.entry,)))
+            stored_entries = store.read(job.entry.index, job.entry.index, 0)
+            return local.EntryCompared(job.id, stored_entries not in ((), (job.entry,)))
         term_starts, chain = pack_term_starts(store.term_starts), store.chain_at(job.index)
         return local.Outline(job.follower_id, job.id, job.index, term_starts, store.last.index, chain)
 
-    def _count(self, seq: int) -> None:
+    def _advance_seq(self, seq: int) -> None:
         assert seq == self._seq + 1, f"write {seq} came after write {self._seq}"
         self._seq = seq
 

@@ -30,20 +30,20 @@ IDLE_MS = 10_000
 log = logging.getLogger("danube_raft.log_writer")
 
 
-class SnapshotStage:
+class SnapshotIo:
     """Reads and receives snapshots in `store`, for a node of cluster `cluster_id`.
 
-    `report` is called repeatedly while a large file is verified.
+    `on_progress` is called repeatedly while a large file is verified.
     """
 
-    def __init__(self, store: SnapshotDir, cluster_id: int, report: Callable[[], None] = lambda: None) -> None:
+    def __init__(self, store: SnapshotDir, cluster_id: int, on_progress: Callable[[], None] = lambda: None) -> None:
         self._store = store
         self._cluster_id = cluster_id
-        self._report = report
-        self._sending: dict[SnapshotMeta, tuple[Chunks, int]] = {}
+        self._on_progress = on_progress
+        self._open_snapshots: dict[SnapshotMeta, tuple[Chunks, int]] = {}
         """The snapshots that are being sent: the open file, and when it was last read."""
-        self._receiver: IncomingSnapshot | None = None
-        self._finished: SnapshotMeta | None = None
+        self._incoming: IncomingSnapshot | None = None
+        self._last_completed: SnapshotMeta | None = None
 
     def read(self, job: local.ReadChunk, now: int) -> local.Chunk:
         """Read a chunk of a local snapshot. The chunk is empty if the snapshot cannot be read."""
@@ -52,70 +52,70 @@ class SnapshotStage:
             data = self._read(meta, job, now)
         except DiskFailed as error:
             log.warning("snapshot %s cannot be sent: %s", meta.name, error.message)
-            self._let_go(meta)
+            self._close_snapshot(meta)
             data = b""
         return local.Chunk(job.index, job.term, job.offset, data)
 
     def _read(self, meta: SnapshotMeta, job: local.ReadChunk, now: int) -> bytes:
-        held, _ = self._sending.get(meta, (None, 0))
-        if held is None or job.offset == 0:
+        reader, _ = self._open_snapshots.get(meta, (None, 0))
+        if reader is None or job.offset == 0:
             try:
-                chunks = self._store.chunks(meta)
+                new_reader = self._store.chunks(meta)
             except DiskFailed:
-                if held is None:
+                if reader is None:
                     raise
             else:
-                self._let_go(meta)
-                held = chunks
-        self._sending[meta] = (held, now)
-        data = held.read(job.offset, job.max_bytes)
+                self._close_snapshot(meta)
+                reader = new_reader
+        self._open_snapshots[meta] = (reader, now)
+        data = reader.read(job.offset, job.max_bytes)
         if not data:
             raise DiskFailed(f"the file ends before byte {job.offset}")
         return data
 
     def tick(self, now: int) -> None:
         """Close the snapshots that are no longer being sent."""
-        for meta in [meta for meta, (_, read_at) in self._sending.items() if now - read_at >= IDLE_MS]:
-            self._let_go(meta)
+        for meta in [meta for meta, (_, read_at) in self._open_snapshots.items() if now - read_at >= IDLE_MS]:
+            self._close_snapshot(meta)
 
-    def _let_go(self, meta: SnapshotMeta) -> None:
-        held = self._sending.pop(meta, None)
-        if held is not None:
-            held[0].close()
+    def _close_snapshot(self, meta: SnapshotMeta) -> None:
+        reader = self._open_snapshots.pop(meta, None)
+        if reader is not None:
+            reader[0].close()
 
-    def take(self, job: local.StageChunk) -> local.Staged:
+    def write_chunk(self, job: local.StageChunk) -> local.Staged:
         """Add a received chunk to its snapshot. Raises DiskFailed."""
         meta = SnapshotMeta(job.index, job.term, self._cluster_id, job.chain, job.size_bytes, job.sha256)
-        if meta == self._finished:
+        if meta == self._last_completed:
             return local.Staged(meta.index, meta.term, meta.size, complete=True)
         try:
-            receiver = self._receiver_of(meta)
-            wanted = receiver.receive(job.offset, job.data)
-            if not receiver.complete:
-                return local.Staged(meta.index, meta.term, wanted, complete=False)
-            self._finished = receiver.finish(self._report)
+            incoming = self._open_incoming(meta)
+            next_offset = incoming.receive(job.offset, job.data)
+            if not incoming.complete:
+                return local.Staged(meta.index, meta.term, next_offset, complete=False)
+            self._last_completed = incoming.finish(self._on_progress)
         except (Corrupt, NewerFormat) as error:
             log.warning(
                 "the snapshot received from the leader is unusable: %s; discarding it and requesting it again",
                 error.message,
             )
-            self._receiver = None
+            self._incoming = None
             return local.Staged(meta.index, meta.term, 0, complete=False)
-        self._receiver = None
+        self._incoming = None
         return local.Staged(meta.index, meta.term, meta.size, complete=True)
 
     def close(self) -> None:
         """Close all files. The next start deletes an unfinished snapshot."""
-        if self._receiver is not None:
-            self._receiver.release()
-            self._receiver = None
-        for meta in list(self._sending):
-            self._let_go(meta)
+        if self._incoming is not None:
+            self._incoming.release()
+            self._incoming = None
+        for meta in list(self._open_snapshots):
+            self._close_snapshot(meta)
 
-    def _receiver_of(self, meta: SnapshotMeta) -> IncomingSnapshot:
-        if self._receiver is not None and self._receiver.meta != meta:
-            self._receiver.abort()
-            self._receiver = None
-        if self._receiver is None:
-            self._receiver = self._store.incoming(meta)
-        return self._receiver
+    def _open_incoming(self, meta: SnapshotMeta) -> IncomingSnapshot:
+        if self._incoming is not None and self._incoming.meta != meta:
+            self._incoming.abort()
+            self._incoming = None
+        if self._incoming is None:
+            self._incoming = self._store.incoming(meta)
+        return self._incoming

@@ -2,8 +2,8 @@
 
 - A backup is due when the latest backup in the directory is `backup_ms` old, according to its file name. The schedule
   therefore survives restarts, and nodes that share a directory share the work.
-- Only the node that holds the lease `LEASE` takes a backup. If the store cannot grant the lease, because it is full or
-  at feature level 1, a node takes its backup without the lease.
+- Only the node that holds the lease `BACKUP_LEASE_ID` takes a backup. If the store cannot grant the lease, because it
+  is full or at feature level 1, a node takes its backup without the lease.
 - A backup contains every write that was acknowledged before the backup started.
 - A file gets its final name only after it is durable and has been read back and verified. Only then are old backups
   deleted, and only backups of this cluster.
@@ -37,55 +37,57 @@ from danube_raft.wire import client
 from danube_raft.wire.limits import MAX_INTEGER
 from danube_raft.wire.status import BackupStatus, NodeStatus
 
-LEASE = MAX_INTEGER
+BACKUP_LEASE_ID = MAX_INTEGER
 """The ID of the backup lease. 0.1.0 clients do not see it, and the store never assigns it to another lease."""
-LEASE_MS = 60_000
+LEASE_TTL_MS = 60_000
 """The TTL of the backup lease: how long the other nodes wait if a node dies during a backup."""
-REQUEST_MS = 5_000
-LOOK_S = 5.0
+REQUEST_TIMEOUT_MS = 5_000
+CHECK_INTERVAL_S = 5.0
 """The interval between checks of the directory, unless backups are due more often."""
-AGAIN_S = 60.0
+RETRY_DELAY_S = 60.0
 """The delay before retrying a failed backup, unless backups are due more often."""
 POLL_S = 0.2
 """The polling interval while waiting for the snapshot."""
 ABANDONED_S = 86_400
 """An unfinished file that has not been modified for this long was left by a node that crashed and never returned."""
-_TIME = "%Y%m%dT%H%M%SZ"
+_TIME_FORMAT = "%Y%m%dT%H%M%SZ"
 
 log = logging.getLogger("danube_raft.backups")
 
 
-def name_of(cluster_id: int, at: float) -> str:
-    """Return the file name of a backup that started at the Unix time `at`."""
-    return f"danube-raft-{cluster_id}-{time.strftime(_TIME, time.gmtime(at))}.snap"
+def backup_name(cluster_id: int, started_at: float) -> str:
+    """Return the file name of a backup that started at the Unix time `started_at`."""
+    return f"danube-raft-{cluster_id}-{time.strftime(_TIME_FORMAT, time.gmtime(started_at))}.snap"
 
 
-def backups_in(directory: Path, cluster_id: int) -> list[tuple[float, Path]]:
+def list_backups(directory: Path, cluster_id: int) -> list[tuple[float, Path]]:
     """Return the time and path of each backup of this cluster, oldest first. Raises OSError."""
-    found = []
+    backups = []
     for path in directory.iterdir():
-        if named := re.fullmatch(rf"danube-raft-{cluster_id}-(\d{{8}}T\d{{6}}Z)\.snap", path.name):
+        if match := re.fullmatch(rf"danube-raft-{cluster_id}-(\d{{8}}T\d{{6}}Z)\.snap", path.name):
             with suppress(ValueError):
-                found.append((datetime.strptime(named[1], _TIME).replace(tzinfo=UTC).timestamp(), path))
-    return sorted(found)
+                backups.append((datetime.strptime(match[1], _TIME_FORMAT).replace(tzinfo=UTC).timestamp(), path))
+    return sorted(backups)
 
 
 class _Stopped(Exception):
     """The node is shutting down."""
 
 
-class Backups:
+class BackupScheduler:
     """Takes one node's scheduled backups until `close` is called, and keeps `view.backup` up to date."""
 
     def __init__(self, config: Config, view: NodeView) -> None:
         self._config = config
         self._view = view
         self._directory = Path(config.backup_dir)
-        self._port = LoopbackClient(config.client_listen)
+        self._client = LoopbackClient(config.client_listen)
         self._closing = threading.Event()
         self._renew_at: float | None = None
         """When to renew the lease; None if this node does not hold it."""
-        self._tell(backup_ms=config.backup_ms, backup_at_ms=0, backup_bytes=0, backups_failed=0, backup_error="")
+        self._update_status(
+            backup_ms=config.backup_ms, backup_at_ms=0, backup_bytes=0, backups_failed=0, backup_error=""
+        )
         self._thread = threading.Thread(target=self._run, name="danube-raft-backups", daemon=True)
         self._thread.start()
 
@@ -94,32 +96,32 @@ class Backups:
         self._closing.set()
         self._thread.join(1.0)
         if not self._thread.is_alive():
-            self._port.close()
+            self._client.close()
 
-    def _tell(self, **news: Unpack[BackupStatus]) -> None:
-        self._view.backup = self._view.backup | news
+    def _update_status(self, **changes: Unpack[BackupStatus]) -> None:
+        self._view.backup = self._view.backup | changes
 
     def _run(self) -> None:
-        pause_s = POLL_S
+        delay_s = POLL_S
         with suppress(_Stopped):
-            while not self._closing.wait(min(pause_s, self._config.backup_ms / 4_000)):
-                pause_s = self._look() if self._view.report(KV).get("serves") else POLL_S
+            while not self._closing.wait(min(delay_s, self._config.backup_ms / 4_000)):
+                delay_s = self._back_up_if_due() if self._view.report(KV).get("serves") else POLL_S
 
-    def _look(self) -> float:
+    def _back_up_if_due(self) -> float:
         """Take a backup if one is due. Returns the delay in seconds until the next check."""
         try:
             if self._is_due():
-                with self._turn():
+                with self._hold_lease():
                     # Another node may have just taken the backup.
                     if self._is_due():
-                        self._make()
+                        self._take_backup()
         except errors.LeaseExists:
             pass
         except errors.DanubeRaftError as error:
             log.warning("backup failed: %s", error.message)
-            self._tell(backups_failed=self._view.backup["backups_failed"] + 1, backup_error=error.message)
-            return AGAIN_S
-        return LOOK_S
+            self._update_status(backups_failed=self._view.backup["backups_failed"] + 1, backup_error=error.message)
+            return RETRY_DELAY_S
+        return CHECK_INTERVAL_S
 
     def _is_due(self) -> bool:
         now, interval_s = time.time(), self._config.backup_ms / 1_000
@@ -130,36 +132,38 @@ class Backups:
                     f"cannot use backup_dir {self._directory}: no such directory; create it or mount its volume"
                 )
             # Ignore files dated far in the future, so that an earlier clock error cannot block backups.
-            found = [
-                each
-                for each in backups_in(self._directory, self._view.identity.cluster_id)
-                if each[0] < now + interval_s
+            backups = [
+                backup
+                for backup in list_backups(self._directory, self._view.identity.cluster_id)
+                if backup[0] < now + interval_s
             ]
-            at, size = (found[-1][0], found[-1][1].stat().st_size) if found else (0.0, 0)
-        self._tell(backup_at_ms=int(at * 1_000), backup_bytes=size)
-        if now - at < interval_s:
-            self._tell(backup_error="")
-        return now - at >= interval_s
+            latest_at, size = (backups[-1][0], backups[-1][1].stat().st_size) if backups else (0.0, 0)
+        self._update_status(backup_at_ms=int(latest_at * 1_000), backup_bytes=size)
+        if now - latest_at < interval_s:
+            self._update_status(backup_error="")
+        return now - latest_at >= interval_s
 
     # ---------------------------------------------------------------- the node
 
-    def _ask(self, op: str, *arguments: Any, consistency: str | None = None) -> tuple[Any, ...]:
+    def _request(self, op: str, *arguments: Any, consistency: str | None = None) -> tuple[Any, ...]:
         """Send a request to this node and return the result, or raise the error in the response."""
-        body = client.pack_request(op, 1, *arguments, timeout_ms=REQUEST_MS, consistency=consistency)
-        (reply,) = client.unpack_replies(self._port.request(body, 2 * REQUEST_MS, self._view.keys, as_admin=True))
+        body = client.pack_request(op, 1, *arguments, timeout_ms=REQUEST_TIMEOUT_MS, consistency=consistency)
+        (reply,) = client.unpack_replies(
+            self._client.request(body, 2 * REQUEST_TIMEOUT_MS, self._view.keys, as_admin=True)
+        )
         if reply[client.R_STATUS]:
             raise errors.from_wire(reply[client.R_STATUS], reply[client.R_RESULT])
         return reply[client.R_RESULT :]
 
     @contextmanager
-    def _turn(self) -> Iterator[None]:
+    def _hold_lease(self) -> Iterator[None]:
         """Hold the backup lease for the duration of the block. Raises LeaseExists if another node holds it."""
         # Feature level 1 rejects a lease with a chosen ID, and the rejection would count as a request error.
-        status: NodeStatus = self._ask("status")[0]
+        status: NodeStatus = self._request("status")[0]
         if status["feature_level"] > 1:
             with suppress(errors.NoSpace):
-                self._ask("lease_grant", LEASE_MS, LEASE)
-                self._renew_at = time.monotonic() + LEASE_MS / 4_000
+                self._request("lease_grant", LEASE_TTL_MS, BACKUP_LEASE_ID)
+                self._renew_at = time.monotonic() + LEASE_TTL_MS / 4_000
         try:
             yield
         finally:
@@ -167,70 +171,74 @@ class Backups:
                 self._renew_at = None
                 # If the revoke fails, the lease expires.
                 with suppress(errors.DanubeRaftError):
-                    self._ask("lease_revoke", LEASE)
+                    self._request("lease_revoke", BACKUP_LEASE_ID)
 
-    def _go_on(self) -> None:
+    def _keep_alive(self) -> None:
         """Renew the lease when due, and raise _Stopped on shutdown. Must be called frequently during a backup."""
         if self._closing.is_set():
             raise _Stopped
         if self._renew_at is not None and time.monotonic() >= self._renew_at:
-            self._renew_at = time.monotonic() + LEASE_MS / 4_000
+            self._renew_at = time.monotonic() + LEASE_TTL_MS / 4_000
             with suppress(errors.DanubeRaftError):
-                self._ask("lease_keep_alive", (LEASE,))
+                self._request("lease_keep_alive", (BACKUP_LEASE_ID,))
 
-    def _snapshot(self) -> SnapshotMeta:
+    def _take_snapshot(self) -> SnapshotMeta:
         """Return a snapshot of this node that contains every write acknowledged so far."""
         op, arguments = client.EMPTY_READ
-        self._ask(op, *arguments, consistency=client.LINEARIZABLE)
-        until = time.monotonic() + self._config.snapshot_max_ms / 1_000
-        index, found = self._ask("snapshot_take")
-        while found is None:
-            if time.monotonic() > until:
+        self._request(op, *arguments, consistency=client.LINEARIZABLE)
+        deadline = time.monotonic() + self._config.snapshot_max_ms / 1_000
+        index, snapshot = self._request("snapshot_take")
+        while snapshot is None:
+            if time.monotonic() > deadline:
                 raise errors.Timeout("timed out waiting for a snapshot; see the node's log for the cause")
             self._closing.wait(POLL_S)
-            self._go_on()
-            _, found = self._ask("snapshot_take", index)
-        return SnapshotMeta(found[0], found[1], self._view.identity.cluster_id, size=found[2], sha256=found[3])
+            self._keep_alive()
+            _, snapshot = self._request("snapshot_take", index)
+        return SnapshotMeta(
+            snapshot[0], snapshot[1], self._view.identity.cluster_id, size=snapshot[2], sha256=snapshot[3]
+        )
 
     # ---------------------------------------------------------------- the files
 
-    def _make(self) -> None:
-        began, identity = time.time(), self._view.identity
-        meta = self._snapshot()
-        path = self._directory / name_of(identity.cluster_id, began)
+    def _take_backup(self) -> None:
+        started_at, identity = time.time(), self._view.identity
+        meta = self._take_snapshot()
+        path = self._directory / backup_name(identity.cluster_id, started_at)
         # The name is fixed per node, so the next backup overwrites a file left by a crash.
-        unfinished = self._directory / f"danube-raft-{identity.cluster_id}-node-{identity.node_id}{UNFINISHED_SUFFIX}"
+        temporary_path = (
+            self._directory / f"danube-raft-{identity.cluster_id}-node-{identity.node_id}{UNFINISHED_SUFFIX}"
+        )
         try:
             with guarded(path, "write"):
-                self._copy(Path(self._config.data_dir) / SNAPSHOTS_DIR / meta.name, unfinished)
-                if verify(unfinished, identity.cluster_id, self._go_on).sha256 != meta.sha256:
+                self._copy(Path(self._config.data_dir) / SNAPSHOTS_DIR / meta.name, temporary_path)
+                if verify(temporary_path, identity.cluster_id, self._keep_alive).sha256 != meta.sha256:
                     raise errors.Corrupt(
-                        f"checksum mismatch: {unfinished} differs from the source snapshot; check the backup disk"
+                        f"checksum mismatch: {temporary_path} differs from the source snapshot; check the backup disk"
                     )
-                DISK.rename(unfinished, path)
+                DISK.rename(temporary_path, path)
         finally:
             with suppress(OSError):
-                unfinished.unlink()
+                temporary_path.unlink()
         log.info(
-            "backup %s written and verified: %d bytes in %.1f s", path, meta.size, time.time() - began,
+            "backup %s written and verified: %d bytes in %.1f s", path, meta.size, time.time() - started_at,
             extra={"fields": {"file": str(path), "index": meta.index, "size_bytes": meta.size}},
         )  # fmt: skip
-        self._tell(backup_at_ms=int(began) * 1_000, backup_bytes=meta.size, backup_error="")
+        self._update_status(backup_at_ms=int(started_at) * 1_000, backup_bytes=meta.size, backup_error="")
         try:
             with guarded(self._directory, "delete old backups in"):
-                self._delete_before(path, identity.cluster_id)
+                self._delete_old_backups(path, identity.cluster_id)
         except errors.DiskFailed as error:
             log.warning("%s", error.message)
 
-    def _delete_before(self, newest: Path, cluster_id: int) -> None:
-        older = [each for _, each in backups_in(self._directory, cluster_id) if each.name < newest.name]
-        for each in older[: max(0, len(older) + 1 - self._config.backup_keep)]:
-            each.unlink(missing_ok=True)
-        unfinished = re.compile(rf"danube-raft-{cluster_id}-node-\d+{re.escape(UNFINISHED_SUFFIX)}")
-        for each in self._directory.iterdir():
+    def _delete_old_backups(self, newest: Path, cluster_id: int) -> None:
+        older = [path for _, path in list_backups(self._directory, cluster_id) if path.name < newest.name]
+        for path in older[: max(0, len(older) + 1 - self._config.backup_keep)]:
+            path.unlink(missing_ok=True)
+        temporary_pattern = re.compile(rf"danube-raft-{cluster_id}-node-\d+{re.escape(UNFINISHED_SUFFIX)}")
+        for path in self._directory.iterdir():
             with suppress(FileNotFoundError):
-                if unfinished.fullmatch(each.name) and each.stat().st_mtime < time.time() - ABANDONED_S:
-                    each.unlink()
+                if temporary_pattern.fullmatch(path.name) and path.stat().st_mtime < time.time() - ABANDONED_S:
+                    path.unlink()
 
     def _copy(self, source: Path, target: Path) -> None:
         # Always create a new file, because an existing file may have other permissions or be a link.
@@ -239,9 +247,9 @@ class Backups:
             closing(Chunks(source)) as original,
             open(target, "xb", opener=partial(os.open, mode=0o600)) as copy,
         ):
-            while part := original.read(copy.tell(), SYNC_BYTES):
-                self._go_on()
-                copy.write(part)
+            while chunk := original.read(copy.tell(), SYNC_BYTES):
+                self._keep_alive()
+                copy.write(chunk)
                 copy.flush()
                 # Fsync each chunk, so that log writes on the same disk are not stalled for long.
                 os.fsync(copy.fileno())

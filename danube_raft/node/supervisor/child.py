@@ -19,9 +19,9 @@ from danube_raft.errors import DanubeRaftError, Fatal
 from danube_raft.node.supervisor.view import ProcessView
 from danube_raft.node.transport.local_edge import LocalEdge
 
-ENDING_S = 0.5
+EXIT_CODE_WAIT_S = 0.5
 """How long to wait for the exit code, which becomes available shortly after the child's stdin closes."""
-CAUSE_MS = 500
+ERROR_REPORT_WAIT_MS = 500
 """How long to wait for the error report that explains why a process exited."""
 
 
@@ -42,25 +42,25 @@ class Child:
     def await_exit_code(self) -> None:
         """Wait briefly for the exit code of a process whose stdin has closed."""
         with contextlib.suppress(subprocess.TimeoutExpired):
-            self.process.wait(ENDING_S)
+            self.process.wait(EXIT_CODE_WAIT_S)
 
-    def ended(self) -> str | None:
+    def describe_exit(self) -> str | None:
         """Describe how the process exited, or return None if it is still running."""
-        code = self.process.poll()
-        if code is None:
+        exit_code = self.process.poll()
+        if exit_code is None:
             return None
-        how = f"killed by {signal.Signals(-code).name}" if code < 0 else f"exit code {code}"
-        why = "" if self.error is None else f": {self.error.message}"
-        return f"{self.name} (pid {self.process.pid}) terminated: {how}{why}"
+        exit_status = f"killed by {signal.Signals(-exit_code).name}" if exit_code < 0 else f"exit code {exit_code}"
+        detail = "" if self.error is None else f": {self.error.message}"
+        return f"{self.name} (pid {self.process.pid}) terminated: {exit_status}{detail}"
 
-    def failure(self) -> str:
-        """Return `Restart.cause` for a process that has exited or is stuck."""
-        code = self.process.returncode
-        if code is None:
+    def failure_cause(self) -> str:
+        """Return `Restart.find_root_cause` for a process that has exited or is stuck."""
+        exit_code = self.process.returncode
+        if exit_code is None:
             return "stuck"
         if self.error is not None:
             return type(self.error).__name__
-        return signal.Signals(-code).name if code < 0 else "crash" if code else "exit"
+        return signal.Signals(-exit_code).name if exit_code < 0 else "crash" if exit_code else "exit"
 
     def stop(self) -> None:
         """Request a graceful shutdown."""
@@ -76,21 +76,21 @@ class Child:
         self.edge.close()
 
 
-def is_cause(error: DanubeRaftError | None) -> bool:
+def is_root_cause(error: DanubeRaftError | None) -> bool:
     """Whether the error is a root cause. A lost connection, which is only a consequence, is a plain Fatal."""
     return error is not None and type(error) is not Fatal
 
 
-def cause(children: Sequence[Child]) -> Child | None:
+def find_root_cause(children: Sequence[Child]) -> Child | None:
     """Return the process that caused the others to exit: it reported a root cause, was killed, or exited on request.
 
     Returns None if no such process has exited yet, or its error report has not arrived.
     """
-    ended = [child for child in children if child.ended()]
-    failed = (child for child in ended if is_cause(child.error))
-    return next(failed, next((child for child in ended if child.process.returncode <= 0), None))
+    exited = [child for child in children if child.describe_exit()]
+    failed = (child for child in exited if is_root_cause(child.error))
+    return next(failed, next((child for child in exited if child.process.returncode <= 0), None))
 
 
-def crashed(children: Sequence[Child]) -> Child | None:
+def find_crashed(children: Sequence[Child]) -> Child | None:
     """Return a process that exited without an error report, which indicates a bug."""
-    return next((child for child in children if child.ended() and child.error is None), None)
+    return next((child for child in children if child.describe_exit() and child.error is None), None)

@@ -38,7 +38,7 @@ ALIASES: tuple[tuple[str, str, Mapping[str, str]], ...] = (
 )
 """Each row has etcd's name, the native name without its prefix, and the extra labels that etcd's metric carries."""
 
-CODES = {
+GRPC_CODES = {
     "NoLeader": "Unavailable", "Timeout": "Unavailable", "Uncertain": "Unavailable", "Overloaded": "ResourceExhausted",
     "NoSpace": "ResourceExhausted", "PermissionDenied": "PermissionDenied", "Unauthenticated": "Unauthenticated",
     "Compacted": "OutOfRange", "FutureRevision": "OutOfRange",
@@ -46,11 +46,11 @@ CODES = {
 """The gRPC status code for each error class. All other errors map to InvalidArgument."""
 
 
-def aliases(own: Mapping[str, Metric]) -> Iterator[Metric]:
-    """Derive etcd's metrics from the native metrics in `own`, which is keyed by name without the prefix."""
-    for name, ours, labels in ALIASES:
-        if ours in own:
-            original = own[ours]
+def etcd_aliases(native_metrics: Mapping[str, Metric]) -> Iterator[Metric]:
+    """Derive etcd's metrics from the native metrics in `native_metrics`, which is keyed by name without the prefix."""
+    for name, native_name, labels in ALIASES:
+        if native_name in native_metrics:
+            original = native_metrics[native_name]
             alias = Metric(name, f"etcd-compatible alias of {original.name}.", original.type)
             for sample in original.samples:
                 alias.add_sample(
@@ -58,52 +58,60 @@ def aliases(own: Mapping[str, Metric]) -> Iterator[Metric]:
                 )
             yield alias
 
-    def values(name: str, label: str = "") -> dict[str, float]:
-        return {sample.labels.get(label, ""): sample.value for sample in own[name].samples} if name in own else {}
+    def values_by_label(name: str, label: str = "") -> dict[str, float]:
+        return (
+            {sample.labels.get(label, ""): sample.value for sample in native_metrics[name].samples}
+            if name in native_metrics
+            else {}
+        )
 
-    yield _one("etcd_server_quota_backend_bytes", "gauge", "Size quota of the store, in bytes.", MAX_STATE_BYTES)
-    unsent = values("refused", "kind").get(PEER_MESSAGES_UNSENT, 0)
-    yield _one(
+    yield _single_value_metric(
+        "etcd_server_quota_backend_bytes", "gauge", "Size quota of the store, in bytes.", MAX_STATE_BYTES
+    )
+    send_failures = values_by_label("refused", "kind").get(PEER_MESSAGES_UNSENT, 0)
+    yield _single_value_metric(
         "etcd_network_peer_sent_failures",
         "counter",
         "Number of messages that could not be sent to peers.",
-        unsent,
+        send_failures,
     )
-    memory = values("process_resident_memory_bytes", "process")
+    memory = values_by_label("process_resident_memory_bytes", "process")
     # The forked snapshot and digest processes share most of their memory with the kv-server.
-    resident = sum(size for process, size in memory.items() if process not in ("snapshot", "digest"))
-    yield _one(
+    resident_bytes = sum(size for process, size in memory.items() if process not in ("snapshot", "digest"))
+    yield _single_value_metric(
         "process_resident_memory_bytes",
         "gauge",
         "Resident memory of the node's processes, excluding forked snapshot and digest jobs, in bytes.",
-        resident,
+        resident_bytes,
     )
-    if "requests" in own:
-        requests, answers, opened, ended = (
-            values(name)[""] for name in ("requests", "answers", "watches_opened", "watches_ended")
+    if "requests" in native_metrics:
+        requests, responses, watches_opened, watches_closed = (
+            values_by_label(name)[""] for name in ("requests", "answers", "watches_opened", "watches_ended")
         )
-        yield from _calls(requests, answers, values("request_errors", "error"), opened, ended)
+        yield from _grpc_metrics(
+            requests, responses, values_by_label("request_errors", "error"), watches_opened, watches_closed
+        )
 
 
-def _one(name: str, kind: str, what: str, value: float) -> Metric:
-    metric = Metric(name, what, kind)
+def _single_value_metric(name: str, kind: str, help_text: str, value: float) -> Metric:
+    metric = Metric(name, help_text, kind)
     metric.add_sample(f"{name}_total" if kind == "counter" else name, {}, value)
     return metric
 
 
-def _calls(
-    requests: float, answers: float, errors: Mapping[str, float], opened: float, ended: float
+def _grpc_metrics(
+    requests: float, responses: float, errors: Mapping[str, float], watches_opened: float, watches_closed: float
 ) -> Iterator[Metric]:
     started = Metric(
         "grpc_server_started",
         "Number of requests received and watches opened, over all client protocols.",
         "counter",
     )
-    for labels, count in ((UNARY, requests), (WATCH, opened), (LEASE, 0)):
+    for labels, count in ((UNARY, requests), (WATCH, watches_opened), (LEASE, 0)):
         started.add_sample("grpc_server_started_total", labels, count)
-    by_code = {"OK": answers, "Unavailable": 0.0}
+    by_code = {"OK": responses, "Unavailable": 0.0}
     for error, count in errors.items():
-        code = CODES.get(error, "InvalidArgument")
+        code = GRPC_CODES.get(error, "InvalidArgument")
         by_code[code] = by_code.get(code, 0) + count
     handled = Metric(
         "grpc_server_handled",
@@ -112,6 +120,6 @@ def _calls(
     )
     for code, count in by_code.items():
         handled.add_sample("grpc_server_handled_total", UNARY | {"grpc_code": code}, count)
-    for labels, count in ((WATCH, ended), (LEASE, 0)):
+    for labels, count in ((WATCH, watches_closed), (LEASE, 0)):
         handled.add_sample("grpc_server_handled_total", labels | {"grpc_code": "Canceled"}, count)
     yield from (started, handled)

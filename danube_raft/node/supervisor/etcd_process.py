@@ -19,7 +19,7 @@ from typing import cast
 from danube_raft import errors
 from danube_raft.node.boot import Boot
 from danube_raft.node.handler import ETCD, ETCD_LEVEL
-from danube_raft.node.supervisor.child import CAUSE_MS, Child
+from danube_raft.node.supervisor.child import ERROR_REPORT_WAIT_MS, Child
 from danube_raft.node.supervisor.view import ProcessView, Restart
 from danube_raft.node.transport.local_edge import LocalEdge
 from danube_raft.node.transport.loop import drain
@@ -33,10 +33,10 @@ from danube_raft.wire.local import (
 )
 from danube_raft.wire.status import ProcessStatus
 
-PAUSE_MIN_MS = 200
-PAUSE_MAX_MS = 10_000
+RESTART_DELAY_MIN_MS = 200
+RESTART_DELAY_MAX_MS = 10_000
 """The maximum restart delay. The delay doubles after each failure, and resets once the process was ready this long."""
-STUCK_MS = 10_000
+WATCHDOG_TIMEOUT_MS = 10_000
 
 log = logging.getLogger("danube_raft.supervisor")
 
@@ -44,14 +44,14 @@ log = logging.getLogger("danube_raft.supervisor")
 class EtcdProcess:
     """Starts, monitors and stops the etcd process."""
 
-    def __init__(self, url: str, metrics: Callable[[], bytes]) -> None:
-        self._metrics = metrics
+    def __init__(self, url: str, render_metrics: Callable[[], bytes]) -> None:
+        self._render_metrics = render_metrics
         self.failure = ""
         """Why the process last exited; empty once its port listens."""
         self._url = url
         self._child: Child | None = None
         self._start_at = 0
-        self._pause_ms = PAUSE_MIN_MS
+        self._restart_delay_ms = RESTART_DELAY_MIN_MS
         self._ready_at = 0
         self.boot: Boot | None = None
         """The boot parameters for the process; None until the core processes have been started."""
@@ -63,10 +63,10 @@ class EtcdProcess:
 
     @property
     def edges(self) -> tuple[LocalEdge, ...]:
-        """The edges that `watch` reads."""
+        """The edges that `monitor` reads."""
         return () if self._child is None else (self._child.edge,)
 
-    def unready(self, feature_level: int) -> str:
+    def unready_reason(self, feature_level: int) -> str:
         """Why the port keeps the node from being ready; empty if it does not."""
         if not self._url or self._ready_at:
             return ""
@@ -76,7 +76,7 @@ class EtcdProcess:
             return f"the etcd port is not listening: {self.failure}"
         return "the etcd port is not listening yet" if feature_level >= ETCD_LEVEL else ""
 
-    def watch(self, now: int, start: Callable[[str, Boot, int], Child]) -> Restart | None:
+    def monitor(self, now: int, start: Callable[[str, Boot, int], Child]) -> Restart | None:
         """Start the process if it is not running, and check it for failure. Called about once a second.
 
         `start` spawns a process, given its name, its boot parameters and its watchdog timeout in ms.
@@ -87,36 +87,36 @@ class EtcdProcess:
         child = self._child
         if child is None:
             if now >= self._start_at:
-                self._child = start(ETCD, self.boot, STUCK_MS)
+                self._child = start(ETCD, self.boot, WATCHDOG_TIMEOUT_MS)
             return None
-        has_exited = child.ended() is not None
+        has_exited = child.describe_exit() is not None
         self._receive(child, now)
         # The exit can be visible before the error report arrives.
         if has_exited and child.process.returncode > 0 and child.error is None:
-            child.edge.socket.poll(CAUSE_MS)
+            child.edge.socket.poll(ERROR_REPORT_WAIT_MS)
             self._receive(child, now)
-        why = child.ended() if has_exited else None
-        if why is None and child.view.is_stuck(now):
-            why = f"{ETCD} (pid {child.process.pid}) made no progress for {now - child.view.progress_at} ms"
-        if why is None:
+        reason = child.describe_exit() if has_exited else None
+        if reason is None and child.view.is_stuck(now):
+            reason = f"{ETCD} (pid {child.process.pid}) made no progress for {now - child.view.progress_at} ms"
+        if reason is None:
             return None
-        restart = Restart(why, process=ETCD, cause=child.failure())
-        self._end(child, why, now)
+        restart = Restart(reason, process=ETCD, cause=child.failure_cause())
+        self._schedule_restart(child, reason, now)
         return restart
 
-    def _end(self, child: Child, why: str, now: int) -> None:
-        if self._ready_at and now - self._ready_at > PAUSE_MAX_MS:
-            self._pause_ms = PAUSE_MIN_MS
-        log.warning("%s; restarting it in %d ms", why, self._pause_ms)
-        self.failure = why
-        self._start_at, self._ready_at = now + self._pause_ms, 0
-        self._pause_ms = min(2 * self._pause_ms, PAUSE_MAX_MS)
+    def _schedule_restart(self, child: Child, reason: str, now: int) -> None:
+        if self._ready_at and now - self._ready_at > RESTART_DELAY_MAX_MS:
+            self._restart_delay_ms = RESTART_DELAY_MIN_MS
+        log.warning("%s; restarting it in %d ms", reason, self._restart_delay_ms)
+        self.failure = reason
+        self._start_at, self._ready_at = now + self._restart_delay_ms, 0
+        self._restart_delay_ms = min(2 * self._restart_delay_ms, RESTART_DELAY_MAX_MS)
         self._close(child)
 
     def _receive(self, child: Child, now: int) -> None:
         for message in drain(child.edge):
             if isinstance(message, ProgressReport):
-                child.view.progressed(now)
+                child.view.record_progress(now)
             elif isinstance(message, StatusReport):
                 child.view.report = cast("ProcessStatus", message.status)
             elif isinstance(message, Ready):
@@ -124,9 +124,9 @@ class EtcdProcess:
                 self.failure = ""
                 log.info("serving the etcd API at %s", self._url)
             elif isinstance(message, MetricsRequest):
-                # If the process has exited, `watch` determines the cause.
+                # If the process has exited, `monitor` determines the cause.
                 with contextlib.suppress(errors.Fatal):
-                    child.edge.send([MetricsReply(self._metrics())])
+                    child.edge.send([MetricsReply(self._render_metrics())])
             elif isinstance(message, FailureReport):
                 child.error = errors.from_wire(message.code, message.message)
 

@@ -19,81 +19,81 @@ from typing import Any
 from danube_raft.errors import Overloaded, Rejected
 from danube_raft.node.handler import CONSENSUS, KV
 from danube_raft.node.readiness import fault_reasons, missing_member_reasons
-from danube_raft.node.supervisor.view import DOWN, FORMING, STOPPING, NodeView
+from danube_raft.node.supervisor.view import BOOTSTRAPPING, DOWN, STOPPING, NodeView
 from danube_raft.node.transport.client_port import LoopbackClient
 from danube_raft.wire import client
 from danube_raft.wire.credentials import NodeKeys
 
-READ_MS = 800
+READ_DEADLINE_MS = 800
 """The deadline of the readiness read. It is below the default `slow_request_ms`, so that probing a leaderless node
 does not flood its log with slow requests."""
-ANSWER_MS = 1_500
+RESPONSE_TIMEOUT_MS = 1_500
 """How long to wait for the response. A working node responds by the read's deadline at the latest."""
 
 
-def unhealthy(view: NodeView, now: int) -> list[str]:
+def unhealthy_reasons(view: NodeView, now: int) -> list[str]:
     """Reasons why the node is not healthy."""
-    if view.phase == FORMING:
+    if view.phase == BOOTSTRAPPING:
         return []
     if view.phase == STOPPING:
         return ["the node is shutting down"]
     if view.phase == DOWN or not view.processes:
-        return [f"{view.trouble}; the node is about to restart its core processes"]
-    restarting = view.trouble and not any(process.ready for process in view.processes)
-    reasons = [f"{view.trouble}; the node is restarting its core processes"] if restarting else []
+        return [f"{view.exit_reason}; the node is about to restart its core processes"]
+    is_restarting = view.exit_reason and not any(process.ready for process in view.processes)
+    reasons = [f"{view.exit_reason}; the node is restarting its core processes"] if is_restarting else []
     reasons += [
         f"{process.name} (pid {process.pid}) has made no progress for {now - process.progress_at} ms (limit: "
-        f"{process.allowed_ms} ms); the node is about to restart its core processes"
+        f"{process.watchdog_timeout_ms} ms); the node is about to restart its core processes"
         for process in view.processes
         if process.is_stuck(now)
     ]
     return reasons
 
 
-def unready(view: NodeView, now: int, port: LoopbackClient) -> list[str]:
-    """Reasons why the node is not ready; may take up to `ANSWER_MS`."""
-    if view.phase == FORMING:
-        return [view.waits_for() or "the node is starting"]
-    reasons = unhealthy(view, now) or _starting(view) or _refused_read(port, view.keys)
+def unready_reasons(view: NodeView, now: int, loopback: LoopbackClient) -> list[str]:
+    """Reasons why the node is not ready; may take up to `RESPONSE_TIMEOUT_MS`."""
+    if view.phase == BOOTSTRAPPING:
+        return [view.wait_reason() or "the node is starting"]
+    reasons = unhealthy_reasons(view, now) or _startup_reasons(view) or _check_read(loopback, view.keys)
     # The consensus report may be a second old. A successful read shows that there is a leader, so it takes precedence.
     status = view.report(CONSENSUS) | view.report(KV)
     if reasons:
         reasons += missing_member_reasons(status)
-    elif etcd := view.etcd_unready:
-        reasons = [etcd]
+    elif etcd_reason := view.etcd_unready:
+        reasons = [etcd_reason]
     return reasons + fault_reasons(status)
 
 
-def _starting(view: NodeView) -> list[str]:
+def _startup_reasons(view: NodeView) -> list[str]:
     """Describe the processes that are still starting, or are loading a snapshot from the leader."""
-    doing = view.long_work()
+    activities = view.long_operations()
     return [
-        f"{process.name} is {doing.get(process.name, 'still starting')}"
+        f"{process.name} is {activities.get(process.name, 'still starting')}"
         for process in view.processes
-        if process.name in doing or not process.ready
+        if process.name in activities or not process.ready
     ]
 
 
-def _refused_read(port: LoopbackClient, keys: NodeKeys | None) -> list[str]:
+def _check_read(loopback: LoopbackClient, keys: NodeKeys | None) -> list[str]:
     """Return why the readiness read failed. An overloaded node counts as ready, because it is serving at capacity."""
     op, arguments = client.EMPTY_READ
-    read = client.pack_request(op, 1, *arguments, timeout_ms=READ_MS, consistency=client.LINEARIZABLE)
+    read = client.pack_request(op, 1, *arguments, timeout_ms=READ_DEADLINE_MS, consistency=client.LINEARIZABLE)
     try:
-        (reply,) = client.unpack_replies(port.request(read, ANSWER_MS, keys))
+        (reply,) = client.unpack_replies(loopback.request(read, RESPONSE_TIMEOUT_MS, keys))
     except Rejected as error:
         return [error.message]
-    served = reply[client.R_STATUS] in (client.STATUS_OK, Overloaded.code)
-    return [] if served else [reply[client.R_RESULT]]
+    is_serving = reply[client.R_STATUS] in (client.STATUS_OK, Overloaded.code)
+    return [] if is_serving else [reply[client.R_RESULT]]
 
 
-def health(view: NodeView, now: int) -> dict[str, Any]:
+def check_health(view: NodeView, now: int) -> dict[str, Any]:
     """The body of /health; its status is "ok", "forming" or "failing"."""
-    reasons = unhealthy(view, now)
-    status = "failing" if reasons else "forming" if view.phase == FORMING else "ok"
+    reasons = unhealthy_reasons(view, now)
+    status = "failing" if reasons else "forming" if view.phase == BOOTSTRAPPING else "ok"
     return {"status": status, "reasons": reasons}
 
 
-def readiness(view: NodeView, now: int, port: LoopbackClient) -> dict[str, Any]:
-    """The body of /ready; its status is "ready" or "not ready". May take up to `ANSWER_MS`."""
-    reasons = unready(view, now, port)
+def check_readiness(view: NodeView, now: int, loopback: LoopbackClient) -> dict[str, Any]:
+    """The body of /ready; its status is "ready" or "not ready". May take up to `RESPONSE_TIMEOUT_MS`."""
+    reasons = unready_reasons(view, now, loopback)
     return {"status": "not ready" if reasons else "ready", "reasons": reasons}

@@ -3,8 +3,8 @@
 The endpoints respond in every state of the child processes, using their latest reports. No client can block the
 supervisor or exhaust its memory:
 
-- A client must send its request line and headers within `HEAD_S` and `HEAD_MAX_BYTES`, and read the response within
-  `HEAD_S`. The server reads no request body and closes the connection after each response.
+- A client must send its request line and headers within `IO_TIMEOUT_S` and `HEAD_MAX_BYTES`, and read the response
+  within `IO_TIMEOUT_S`. The server reads no request body and closes the connection after each response.
 - At most `CONNECTIONS_MAX` connections are served at a time; `socketserver` has no such limit. A new connection evicts
   the oldest connection whose request has not arrived, so idle connections cannot lock out probes.
 - Only GET and HEAD on the three paths are supported.
@@ -30,17 +30,17 @@ from typing import Any
 from danube_raft.config import Config, is_loopback, split_address
 from danube_raft.errors import PortInUse
 from danube_raft.net import resolve_for_bind
-from danube_raft.node.supervisor.health import health, readiness
+from danube_raft.node.supervisor.health import check_health, check_readiness
 from danube_raft.node.supervisor.view import NodeView
 from danube_raft.node.transport.client_port import LoopbackClient
 from danube_raft.node.transport.loop import monotonic_ms
 
-HEAD_S = 2.0
+IO_TIMEOUT_S = 2.0
 HEAD_MAX_BYTES = 8_192
 CONNECTIONS_MAX = 8
-PLACE_S = 0.5
+SLOT_WAIT_S = 0.5
 """How long to wait for an evicted connection to release its slot."""
-ACCEPT_PAUSE_S = 0.1
+ACCEPT_RETRY_S = 0.1
 
 
 class HealthPort(ThreadingMixIn, TCPServer):
@@ -53,22 +53,22 @@ class HealthPort(ThreadingMixIn, TCPServer):
     def __init__(self, config: Config, view: NodeView) -> None:
         """Raises PortInUse."""
         self.view = view
-        self._places = threading.BoundedSemaphore(CONNECTIONS_MAX)
-        self._silent: OrderedDict[socket.socket, None] = OrderedDict()
+        self._slots = threading.BoundedSemaphore(CONNECTIONS_MAX)
+        self._idle_connections: OrderedDict[socket.socket, None] = OrderedDict()
         """Connections whose requests have not arrived, oldest first. Several threads modify it, always atomically."""
         self._closing = threading.Event()
         address = config.health_listen
         host, port = split_address("health_listen", address)
-        self.tells_all = config.health_open or is_loopback(host)
+        self.shows_details = config.health_open or is_loopback(host)
         try:
-            self.address_family, end = resolve_for_bind(host, port)
-            super().__init__(end, _Request)
+            self.address_family, sockaddr = resolve_for_bind(host, port)
+            super().__init__(sockaddr, _RequestHandler)
         except OSError as error:
             raise PortInUse(
                 f"cannot listen on {address} (health_listen): {error.strerror or error}; give each node on this host "
                 'its own address, or set health_listen to "" to disable the HTTP port'
             ) from None
-        self.own_port = LoopbackClient(config.client_listen)
+        self.loopback = LoopbackClient(config.client_listen)
         self._thread = threading.Thread(target=self._accept, name="danube-raft-health", daemon=True)
         self._thread.start()
 
@@ -82,38 +82,38 @@ class HealthPort(ThreadingMixIn, TCPServer):
         except OSError:
             # Usually the process is out of file descriptors. The connection is still queued, so retrying at once would
             # spin.
-            self._closing.wait(ACCEPT_PAUSE_S)
+            self._closing.wait(ACCEPT_RETRY_S)
             raise
 
     def verify_request(self, request: Any, client_address: Any) -> bool:  # noqa: ARG002 -- the signature of the base class
         """Acquire a slot for a new connection, evicting the oldest idle connection if none is free."""
-        if not self._places.acquire(blocking=False):
+        if not self._slots.acquire(blocking=False):
             with contextlib.suppress(KeyError, OSError):
-                self._silent.popitem(last=False)[0].shutdown(socket.SHUT_RDWR)
-            if not self._places.acquire(timeout=PLACE_S):
+                self._idle_connections.popitem(last=False)[0].shutdown(socket.SHUT_RDWR)
+            if not self._slots.acquire(timeout=SLOT_WAIT_S):
                 return False
-        self._silent[request] = None
+        self._idle_connections[request] = None
         return True
 
-    def has_spoken(self, request: socket.socket) -> None:
+    def protect_from_eviction(self, request: socket.socket) -> None:
         """Protect a connection from eviction, because it has sent its request or closed."""
-        self._silent.pop(request, None)
+        self._idle_connections.pop(request, None)
 
     def process_request(self, request: Any, client_address: Any) -> None:
         try:
             super().process_request(request, client_address)
         except RuntimeError:
             # The system cannot start another thread. The base class closes the connection.
-            self.has_spoken(request)
-            self._places.release()
+            self.protect_from_eviction(request)
+            self._slots.release()
             raise
 
     def process_request_thread(self, request: Any, client_address: Any) -> None:
         try:
             super().process_request_thread(request, client_address)
         finally:
-            self.has_spoken(request)
-            self._places.release()
+            self.protect_from_eviction(request)
+            self._slots.release()
 
     def handle_error(self, request: Any, client_address: Any) -> None:
         """Ignore clients that disconnected or timed out. Any other error is a bug."""
@@ -125,79 +125,79 @@ class HealthPort(ThreadingMixIn, TCPServer):
         # This wakes the accept thread. The only expected error is that the socket is not connected.
         with contextlib.suppress(OSError):
             self.socket.shutdown(socket.SHUT_RDWR)
-        self._thread.join(HEAD_S)
+        self._thread.join(IO_TIMEOUT_S)
         self.server_close()
-        self.own_port.close()
+        self.loopback.close()
 
 
-class _Request(BaseHTTPRequestHandler):
+class _RequestHandler(BaseHTTPRequestHandler):
     """One request."""
 
     server: HealthPort
     server_version = "danube-raft"
     sys_version = ""
     protocol_version = "HTTP/1.0"
-    timeout = HEAD_S
+    timeout = IO_TIMEOUT_S
 
     def setup(self) -> None:
         super().setup()
         # The base class applies `timeout` to each read, so a client that trickles bytes could stay connected forever.
         self.rfile.close()
-        self.rfile = BytesIO(self._head())
+        self.rfile = BytesIO(self._read_head())
 
-    def _head(self) -> bytes:
-        deadline = time.monotonic() + HEAD_S
+    def _read_head(self) -> bytes:
+        deadline = time.monotonic() + IO_TIMEOUT_S
         head = b""
         while b"\r\n\r\n" not in head and len(head) < HEAD_MAX_BYTES:
-            left = deadline - time.monotonic()
-            if left <= 0:
+            remaining_s = deadline - time.monotonic()
+            if remaining_s <= 0:
                 raise TimeoutError("the request did not arrive in time")
-            self.connection.settimeout(left)
-            received = self.connection.recv(HEAD_MAX_BYTES - len(head))
-            if not received:
+            self.connection.settimeout(remaining_s)
+            chunk = self.connection.recv(HEAD_MAX_BYTES - len(head))
+            if not chunk:
                 break
-            head += received
-        self.server.has_spoken(self.connection)
-        self.connection.settimeout(HEAD_S)
+            head += chunk
+        self.server.protect_from_eviction(self.connection)
+        self.connection.settimeout(IO_TIMEOUT_S)
         return head
 
     def do_GET(self) -> None:
         view, path = self.server.view, self.path.partition("?")[0]
         if path == "/health":
-            self._answer_json(health(view, monotonic_ms()), ("ok", "forming"))
+            self._respond_json(check_health(view, monotonic_ms()), ("ok", "forming"))
         elif path == "/ready":
-            found = readiness(view, monotonic_ms(), self.server.own_port)
-            self._answer_json(found, ("ready",))
-        elif path == "/metrics" and not self.server.tells_all:
+            readiness = check_readiness(view, monotonic_ms(), self.server.loopback)
+            self._respond_json(readiness, ("ready",))
+        elif path == "/metrics" and not self.server.shows_details:
             body = b'{"status": "forbidden", "reasons": ["remote access to metrics requires health_open: true"]}\n'
-            self._answer(HTTPStatus.FORBIDDEN, "application/json", body)
+            self._respond(HTTPStatus.FORBIDDEN, "application/json", body)
         elif path == "/metrics":
             # Imported lazily, because loading it would slow down node startup.
             from danube_raft.node.supervisor import metrics  # noqa: PLC0415
 
-            self._answer(HTTPStatus.OK, metrics.CONTENT_TYPE, metrics.text(view, os.getpid()))
+            self._respond(HTTPStatus.OK, metrics.CONTENT_TYPE, metrics.render(view, os.getpid()))
         else:
             body = b'{"status": "not found", "reasons": ["use /health, /ready or /metrics"]}\n'
-            self._answer(HTTPStatus.NOT_FOUND, "application/json", body)
+            self._respond(HTTPStatus.NOT_FOUND, "application/json", body)
 
     do_HEAD = do_GET  # noqa: N815 -- the name in the base class
 
-    def _not_allowed(self) -> None:
+    def _reject_method(self) -> None:
         body = b'{"status": "method not allowed", "reasons": ["use GET or HEAD"]}\n'
-        self._answer(HTTPStatus.METHOD_NOT_ALLOWED, "application/json", body, ("Allow", "GET, HEAD"))
+        self._respond(HTTPStatus.METHOD_NOT_ALLOWED, "application/json", body, ("Allow", "GET, HEAD"))
 
-    do_POST = do_PUT = do_DELETE = do_PATCH = do_OPTIONS = do_TRACE = do_CONNECT = _not_allowed  # noqa: N815
+    do_POST = do_PUT = do_DELETE = do_PATCH = do_OPTIONS = do_TRACE = do_CONNECT = _reject_method  # noqa: N815
 
-    def _answer_json(self, body: dict[str, Any], fine: tuple[str, ...]) -> None:
-        code = HTTPStatus.OK if body["status"] in fine else HTTPStatus.SERVICE_UNAVAILABLE
-        if not self.server.tells_all:
+    def _respond_json(self, body: dict[str, Any], ok_statuses: tuple[str, ...]) -> None:
+        code = HTTPStatus.OK if body["status"] in ok_statuses else HTTPStatus.SERVICE_UNAVAILABLE
+        if not self.server.shows_details:
             body = {"status": body["status"]}
-        self._answer(code, "application/json", json.dumps(body).encode() + b"\n")
+        self._respond(code, "application/json", json.dumps(body).encode() + b"\n")
 
-    def _answer(self, code: HTTPStatus, kind: str, body: bytes, *headers: tuple[str, str]) -> None:
+    def _respond(self, code: HTTPStatus, content_type: str, body: bytes, *headers: tuple[str, str]) -> None:
         self.send_response(code)
         for name, value in (
-            ("Content-Type", kind),
+            ("Content-Type", content_type),
             ("Content-Length", str(len(body))),
             ("Cache-Control", "no-store"),
             *headers,

@@ -24,7 +24,7 @@ from prometheus_client.registry import Collector
 
 from danube_raft.node.handler import CONSENSUS, ETCD, KV, LOG, SUPERVISOR
 from danube_raft.node.histogram import BOUNDS_S
-from danube_raft.node.supervisor.etcd_metrics import aliases
+from danube_raft.node.supervisor.etcd_metrics import etcd_aliases
 from danube_raft.node.supervisor.view import NodeView
 from danube_raft.version import __version__
 from danube_raft.wire.status import CLIENT_CONNECTIONS, HistogramCounts, ProcessStatus
@@ -71,7 +71,7 @@ GAUGES = {
 }
 """For each process, the help text by metric name. The name is also the key in the process's report."""
 
-_HELPERS: Final[Mapping[str, Literal["snapshot_pid", "digest_pid"]]] = {
+_FORKED_JOBS: Final[Mapping[str, Literal["snapshot_pid", "digest_pid"]]] = {
     "snapshot": "snapshot_pid",
     "digest": "digest_pid",
 }
@@ -127,37 +127,37 @@ class NodeCollector(Collector):
         self._supervisor_pid = supervisor_pid
 
     def collect(self) -> Iterable[Metric]:
-        own = {metric.name.removeprefix(PREFIX): metric for metric in self._own()}
-        return [*own.values(), *aliases(own)]
+        native_metrics = {metric.name.removeprefix(PREFIX): metric for metric in self._native_metrics()}
+        return [*native_metrics.values(), *etcd_aliases(native_metrics)]
 
-    def _backups(self) -> dict[str, object]:
+    def _backup_report(self) -> dict[str, object]:
         """The supervisor's own report: the backup status, and the metrics derived from it."""
-        found = self._view.backup
-        if not found:
+        status = self._view.backup
+        if not status:
             return {}
-        since_s = found["backup_at_ms"] / 1_000 or psutil.Process(self._supervisor_pid).create_time()
+        since_s = status["backup_at_ms"] / 1_000 or psutil.Process(self._supervisor_pid).create_time()
         return {
-            **found,
+            **status,
             "backup_age_seconds": max(0, round(time.time() - since_s)),
-            "backup_interval_seconds": found["backup_ms"] / 1_000,
+            "backup_interval_seconds": status["backup_ms"] / 1_000,
         }
 
-    def _own(self) -> Iterator[Metric]:
+    def _native_metrics(self) -> Iterator[Metric]:
         # Read the process list once, so that a concurrent restart cannot mix two boot epochs.
         reports = {process.name: process.report for process in (*self._view.processes, *self._view.etcd)}
-        yield from self._leadership(reports.get(CONSENSUS, {}))
-        differs = "1 if the last digest comparison found that replicas have diverged, otherwise 0."
+        yield from self._leadership_metrics(reports.get(CONSENSUS, {}))
+        differs_help = "1 if the last digest comparison found that replicas have diverged, otherwise 0."
         difference = reports.get(KV, {}).get("digest_difference")
-        yield GaugeMetricFamily(PREFIX + "digest_differs", differs, value=int(bool(difference)))
-        yield _alarms(reports.get(KV, {}))
-        values: dict[str, Mapping[str, Any]] = {**reports, SUPERVISOR: self._backups()}
-        for make, metrics in ((_gauge, GAUGES), (_counter, COUNTERS), (_histogram, HISTOGRAMS)):
-            for process, texts in metrics.items():
+        yield GaugeMetricFamily(PREFIX + "digest_differs", differs_help, value=int(bool(difference)))
+        yield _alarm_metric(reports.get(KV, {}))
+        values: dict[str, Mapping[str, Any]] = {**reports, SUPERVISOR: self._backup_report()}
+        for build_metric, metrics in ((_gauge, GAUGES), (_counter, COUNTERS), (_histogram, HISTOGRAMS)):
+            for process, help_texts in metrics.items():
                 report = values.get(process, {})
-                for name, what in texts.items():
+                for name, help_text in help_texts.items():
                     if report.get(name) is not None:
-                        yield make(name, what, report[name])
-        yield from _counted(reports)
+                        yield build_metric(name, help_text, report[name])
+        yield from _counter_metrics(reports)
         errors = CounterMetricFamily(
             PREFIX + "request_errors",
             "Number of client requests that failed, by error class.",
@@ -166,9 +166,9 @@ class NodeCollector(Collector):
         for name, count in reports.get(KV, {}).get("request_errors", {}).items():
             errors.add_metric([name], count)
         yield errors
-        yield from self._processes()
+        yield from self._process_metrics()
 
-    def _leadership(self, report: ProcessStatus) -> Iterator[Metric]:
+    def _leadership_metrics(self, report: ProcessStatus) -> Iterator[Metric]:
         identity = self._view.identity
         node = InfoMetricFamily(
             PREFIX + "node", "Node ID, cluster ID, boot epoch and public key of this node, as labels."
@@ -190,14 +190,14 @@ class NodeCollector(Collector):
                 lag.add_metric([str(member["node_id"])], member["lag_entries"])
         yield lag
 
-    def _processes(self) -> Iterator[Metric]:
-        restarts = "Number of restarts of the node's core processes (counted together) or of its etcd process."
-        yield CounterMetricFamily(PREFIX + "restarts", restarts, value=self._view.restarts)
-        last = self._view.last_restart
+    def _process_metrics(self) -> Iterator[Metric]:
+        restarts_help = "Number of restarts of the node's core processes (counted together) or of its etcd process."
+        yield CounterMetricFamily(PREFIX + "restarts", restarts_help, value=self._view.restarts)
+        last_restart = self._view.last_restart
         yield InfoMetricFamily(
             PREFIX + "last_restart",
             "Process that caused the last restart, and the cause (error class, signal, stuck, crash or exit), as labels.",
-            {"process": last.process, "cause": last.cause},
+            {"process": last_restart.process, "cause": last_restart.cause},
         )
         up = GaugeMetricFamily(
             PREFIX + "process_up", "1 if the process is running and ready, otherwise 0.", labels=["process"]
@@ -207,57 +207,57 @@ class NodeCollector(Collector):
             "Resident memory of each process, in bytes.",
             labels=["process"],
         )
-        seconds = CounterMetricFamily(
+        cpu_seconds = CounterMetricFamily(
             PREFIX + "process_cpu_seconds",
             "User and system CPU time of each process, in seconds.",
             labels=["process"],
         )
-        known = {process.name: process for process in (*self._view.processes, *self._view.etcd)}
+        process_views = {process.name: process for process in (*self._view.processes, *self._view.etcd)}
         for name in (LOG, CONSENSUS, KV, ETCD) if self._view.has_etcd_port else (LOG, CONSENSUS, KV):
-            up.add_metric([name], int(name in known and known[name].ready))
-        helpers = known[KV].report if KV in known else {}
-        pids = {SUPERVISOR: self._supervisor_pid, **{name: view.pid for name, view in known.items()}}
-        pids.update({name: helpers[field] for name, field in _HELPERS.items() if helpers.get(field)})
+            up.add_metric([name], int(name in process_views and process_views[name].ready))
+        kv_report = process_views[KV].report if KV in process_views else {}
+        pids = {SUPERVISOR: self._supervisor_pid, **{name: view.pid for name, view in process_views.items()}}
+        pids.update({name: kv_report[field] for name, field in _FORKED_JOBS.items() if kv_report.get(field)})
         for name, pid in pids.items():
             try:
                 process = psutil.Process(pid)
-                resident, times = process.memory_info().rss, process.cpu_times()
+                resident_bytes, times = process.memory_info().rss, process.cpu_times()
             except psutil.Error:
                 continue
-            memory.add_metric([name], resident)
-            seconds.add_metric([name], times.user + times.system)
-        yield from (up, memory, seconds)
+            memory.add_metric([name], resident_bytes)
+            cpu_seconds.add_metric([name], times.user + times.system)
+        yield from (up, memory, cpu_seconds)
 
 
-def _alarms(report: ProcessStatus) -> Metric:
+def _alarm_metric(report: ProcessStatus) -> Metric:
     family = GaugeMetricFamily(
         PREFIX + "alarm_active",
         "1 if the alarm is active, otherwise 0. Writes fail until the alarm is disarmed.",
         labels=["alarm"],
     )
-    active = {alarm for _, alarm in report.get("alarms", ())}
+    active_alarms = {alarm for _, alarm in report.get("alarms", ())}
     for alarm in ("nospace", "corrupt"):
-        family.add_metric([alarm], int(alarm in active))
+        family.add_metric([alarm], int(alarm in active_alarms))
     return family
 
 
-def _gauge(name: str, what: str, value: float) -> Metric:
-    return GaugeMetricFamily(PREFIX + name, what, value=value)
+def _gauge(name: str, help_text: str, value: float) -> Metric:
+    return GaugeMetricFamily(PREFIX + name, help_text, value=value)
 
 
-def _counter(name: str, what: str, value: float) -> Metric:
-    return CounterMetricFamily(PREFIX + name, what, value=value)
+def _counter(name: str, help_text: str, value: float) -> Metric:
+    return CounterMetricFamily(PREFIX + name, help_text, value=value)
 
 
-def _histogram(name: str, what: str, found: HistogramCounts) -> Metric:
+def _histogram(name: str, help_text: str, histogram: HistogramCounts) -> Metric:
     buckets, total = [], 0
-    for bound, count in zip((*map(str, BOUNDS_S), "+Inf"), found["counts"], strict=True):
+    for bound, count in zip((*map(str, BOUNDS_S), "+Inf"), histogram["counts"], strict=True):
         total += count
         buckets.append((bound, total))
-    return HistogramMetricFamily(PREFIX + name, what, buckets=buckets, sum_value=found["sum_s"])
+    return HistogramMetricFamily(PREFIX + name, help_text, buckets=buckets, sum_value=histogram["sum_s"])
 
 
-def _counted(reports: Mapping[str, ProcessStatus]) -> Iterator[Metric]:
+def _counter_metrics(reports: Mapping[str, ProcessStatus]) -> Iterator[Metric]:
     family = CounterMetricFamily(
         PREFIX + "refused",
         "Number of messages that this node rejected or dropped, by kind. `danube-raft node status -o simple` shows the same counters.",
@@ -274,7 +274,7 @@ def _counted(reports: Mapping[str, ProcessStatus]) -> Iterator[Metric]:
     yield family
 
 
-def text(view: NodeView, supervisor_pid: int) -> bytes:
+def render(view: NodeView, supervisor_pid: int) -> bytes:
     """Render /metrics. prometheus_client's default metrics are omitted, because they describe only the supervisor."""
     registry = CollectorRegistry()
     registry.register(NodeCollector(view, supervisor_pid))

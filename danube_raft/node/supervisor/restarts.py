@@ -4,11 +4,12 @@
   removed from the cluster. Until it has served once, it also exits if a port is in use or a process cannot be started,
   so that the user sees the error.
 - Other failures cause a restart. The first restart is immediate; later restarts back off exponentially from
-  `RESTART_PAUSE_MS` to `RESTART_PAUSE_MAX_MS`.
-- A stable boot resets the failure count. A boot is stable if it was ready for `LASTED_MS`, or ran for
-  `UNREADY_LASTED_MS` without becoming ready, as happens during quorum loss.
-- More than `UNREADY_MAX` consecutive failures before becoming ready, or more than `FAILURES_MAX` in total, are a crash
-  loop, and the node exits. The second limit is higher because a node that serves between failures is still useful.
+  `RESTART_DELAY_MS` to `RESTART_DELAY_MAX_MS`.
+- A stable boot resets the failure count. A boot is stable if it was ready for `STABLE_MS`, or ran for
+  `UNREADY_STABLE_MS` without becoming ready, as happens during quorum loss.
+- More than `UNREADY_FAILURES_MAX` consecutive failures before becoming ready, or more than `FAILURES_MAX` in total, are
+  a crash loop, and the node exits. The second limit is higher because a node that serves between failures is still
+  useful.
 - An I/O error gets one restart, which verifies the whole log. If the disk fails again within `disk_stable_ms`, the node
   stays down even if it served in between, because such a disk eventually loses data and the other nodes have replicas.
 - Two kinds of restart do not count as failures: rejoining with a new node ID after the disk lost a vote or acknowledged
@@ -27,52 +28,52 @@ from danube_raft import errors
 from danube_raft.config import Config
 from danube_raft.storage.disk_space import Ballast, free_bytes
 
-RESTART_PAUSE_MS = 50
-RESTART_PAUSE_MAX_MS = 5_000
-LASTED_MS = 60_000
+RESTART_DELAY_MS = 50
+RESTART_DELAY_MAX_MS = 5_000
+STABLE_MS = 60_000
 """A boot that was ready for longer than this resets the failure count."""
-UNREADY_LASTED_MS = 3_600_000
+UNREADY_STABLE_MS = 3_600_000
 """A boot that ran for longer than this without becoming ready also resets the failure count."""
-UNREADY_MAX = 10
+UNREADY_FAILURES_MAX = 10
 """Boots that fail immediately reach this limit within 20 s, most of which is backoff."""
 FAILURES_MAX = 50
 """The backoff delays up to this limit total four minutes."""
 
-ROOM_AGAIN = "disk space is available again"
+SPACE_AVAILABLE = "disk space is available again"
 """The reason for restarting a read-only node that can accept writes again."""
-SOON_MS = 60_000
-HOLD_MS = 1_000
-HOLD_MAX_MS = 300_000
-NO_ROOM_MS = 5_000
+FULL_AGAIN_WINDOW_MS = 60_000
+READ_ONLY_HOLD_MS = 1_000
+READ_ONLY_HOLD_MAX_MS = 300_000
+NO_SPACE_RETRY_MS = 5_000
 """The delay between starts while the disk is too full even for a read-only node."""
 
-_NO_RESTART = (errors.Corrupt, errors.NewerFormat, errors.ConfigInvalid, errors.RemovedFromCluster)
+_PERMANENT_ERRORS = (errors.Corrupt, errors.NewerFormat, errors.ConfigInvalid, errors.RemovedFromCluster)
 
 log = logging.getLogger("danube_raft.supervisor")
 
 
 @dataclass(frozen=True, slots=True)
-class Ending:
+class BootOutcome:
     """How one boot ended. Times are monotonic ms."""
 
     reason: str
     error: errors.DanubeRaftError | None
     """The error that a process reported before it exited, or that prevented the supervisor from starting it."""
-    began_at: int
+    started_at: int
     ready_at: int
     """When the node became ready; 0 if it never did."""
     ended_at: int
-    started: bool = True
+    has_spawned: bool = True
     """Whether the supervisor could start all processes."""
-    served_before: bool = True
+    has_served: bool = True
     """Whether the node was ready in this boot or an earlier one, since its supervisor started."""
 
     @property
-    def lasted(self) -> bool:
+    def was_stable(self) -> bool:
         """Whether the boot ran long enough to reset the failure count."""
         if self.ready_at:
-            return self.ended_at - self.ready_at > LASTED_MS
-        return self.ended_at - self.began_at > UNREADY_LASTED_MS
+            return self.ended_at - self.ready_at > STABLE_MS
+        return self.ended_at - self.started_at > UNREADY_STABLE_MS
 
 
 class FullDisk:
@@ -80,11 +81,12 @@ class FullDisk:
 
     When a write fails for lack of space, the node deletes its ballast file and restarts read-only. It restarts normally
     as soon as there is space for writes and a new ballast file. Even a read-only node writes a little at startup, so if
-    another program has used the space of the ballast file, the node retries every `NO_ROOM_MS`.
+    another program has used the space of the ballast file, the node retries every `NO_SPACE_RETRY_MS`.
 
     The free space that a file system reports may be unusable: inodes may be exhausted, the user may be over quota, or a
-    single file may need more than is free. If the disk is full again within `SOON_MS`, the node therefore stays
-    read-only regardless of the reported space: for `HOLD_MS` at first, doubling each time up to `HOLD_MAX_MS`.
+    single file may need more than is free. If the disk is full again within `FULL_AGAIN_WINDOW_MS`, the node therefore
+    stays read-only regardless of the reported space: for `READ_ONLY_HOLD_MS` at first, doubling each time up to
+    `READ_ONLY_HOLD_MAX_MS`.
     """
 
     def __init__(self, config: Config, data_dir: Path) -> None:
@@ -94,43 +96,43 @@ class FullDisk:
         self.read_only = False
         self._hold_ms = 0
         self._held_until = 0
-        self._over_at: int | None = None
+        self._recovered_at: int | None = None
 
     def prepare(self) -> None:
         """Create the ballast file before a start, unless the node is read-only."""
         if not self.read_only:
             self._ballast.take(self._config.low_space_bytes)
 
-    def found(self, now: int) -> int:
+    def enter_read_only(self, now: int) -> int:
         """Handle a write that failed for lack of space. Returns the delay in ms before the read-only restart."""
         if self.read_only:
-            return NO_ROOM_MS
+            return NO_SPACE_RETRY_MS
         self.read_only = True
         self._ballast.give_up()
-        soon = self._over_at is not None and now - self._over_at < SOON_MS
-        self._hold_ms = min(max(2 * self._hold_ms, HOLD_MS), HOLD_MAX_MS) if soon else 0
+        is_full_again = self._recovered_at is not None and now - self._recovered_at < FULL_AGAIN_WINDOW_MS
+        self._hold_ms = min(max(2 * self._hold_ms, READ_ONLY_HOLD_MS), READ_ONLY_HOLD_MAX_MS) if is_full_again else 0
         self._held_until = now + self._hold_ms
-        at_least = f" (for at least {self._hold_ms // 1_000} s)" if self._hold_ms else ""
+        hold_note = f" (for at least {self._hold_ms // 1_000} s)" if self._hold_ms else ""
         log.warning(
             "the disk that holds %s is full; the node is read-only%s until you free up space",
             self._path,
-            at_least,
+            hold_note,
         )
         return 0
 
-    def has_room_again(self, now: int) -> bool:
+    def has_space_again(self, now: int) -> bool:
         """Whether the node is read-only and could write again."""
         if not self.read_only or now < self._held_until:
             return False
         return free_bytes(self._path) >= self._config.low_space_bytes + 2 * self._config.ballast_bytes
 
-    def over(self, now: int) -> None:
+    def leave_read_only(self, now: int) -> None:
         """Leave read-only mode at the next start, because space is available again."""
-        self._over_at = now
+        self._recovered_at = now
         self.read_only = False
 
 
-class Restarts:
+class RestartPolicy:
     """Counts one node's failures and applies the restart policy."""
 
     def __init__(self, config: Config, full_disk: FullDisk) -> None:
@@ -138,48 +140,48 @@ class Restarts:
         self._full_disk = full_disk
         self._disk_failed_at: int | None = None
         self.failures = 0
-        self._unready = 0
+        self._unready_failures = 0
 
-    def after(self, ending: Ending) -> int:
+    def next_delay_ms(self, outcome: BootOutcome) -> int:
         """Return the delay in ms before the next start. Raises Fatal if the node must stay down."""
-        error = ending.error
-        if ending.reason == ROOM_AGAIN:
-            self._full_disk.over(ending.ended_at)
+        error = outcome.error
+        if outcome.reason == SPACE_AVAILABLE:
+            self._full_disk.leave_read_only(outcome.ended_at)
             return 0
         if isinstance(error, errors.DiskFull):
-            return self._full_disk.found(ending.ended_at)
-        if error is not None and _is_final(error, ending):
+            return self._full_disk.enter_read_only(outcome.ended_at)
+        if error is not None and _is_permanent(error, outcome):
             raise error
         if isinstance(error, errors.PromisesLost):
-            self.failures = self._unready = 0
+            self.failures = self._unready_failures = 0
             return 0
         if isinstance(error, errors.DiskFailed):
-            self._disk_failed(error, ending.ended_at)
-        if ending.lasted:
-            self.failures = self._unready = 0
+            self._record_disk_failure(error, outcome.ended_at)
+        if outcome.was_stable:
+            self.failures = self._unready_failures = 0
         self.failures += 1
-        self._unready = 0 if ending.ready_at else self._unready + 1
-        self._end_crash_loop(ending.reason)
-        return 0 if self.failures == 1 else min(RESTART_PAUSE_MS << (self.failures - 2), RESTART_PAUSE_MAX_MS)
+        self._unready_failures = 0 if outcome.ready_at else self._unready_failures + 1
+        self._check_crash_loop(outcome.reason)
+        return 0 if self.failures == 1 else min(RESTART_DELAY_MS << (self.failures - 2), RESTART_DELAY_MAX_MS)
 
-    def _end_crash_loop(self, reason: str) -> None:
-        if self._unready > UNREADY_MAX:
-            how = f"{self._unready} times in a row before becoming ready"
+    def _check_crash_loop(self, reason: str) -> None:
+        if self._unready_failures > UNREADY_FAILURES_MAX:
+            detail = f"{self._unready_failures} times in a row before becoming ready"
         elif self.failures > FAILURES_MAX:
-            how = f"{self.failures} times in a row without staying ready for {LASTED_MS // 1_000} s"
+            detail = f"{self.failures} times in a row without staying ready for {STABLE_MS // 1_000} s"
         else:
             return
-        raise errors.CrashLoop(f"{reason}; the node failed {how}, giving up")
+        raise errors.CrashLoop(f"{reason}; the node failed {detail}, giving up")
 
-    def _disk_failed(self, error: errors.DiskFailed, now: int) -> None:
-        before, self._disk_failed_at = self._disk_failed_at, now
-        if before is not None and now - before < self._disk_stable_ms:
+    def _record_disk_failure(self, error: errors.DiskFailed, now: int) -> None:
+        previous_failure_at, self._disk_failed_at = self._disk_failed_at, now
+        if previous_failure_at is not None and now - previous_failure_at < self._disk_stable_ms:
             raise type(error)(
-                f"{error.message}; the disk also failed {(now - before) // 1_000} s earlier, so the node stays down"
+                f"{error.message}; the disk also failed {(now - previous_failure_at) // 1_000} s earlier, so the node stays down"
             )
 
 
-def _is_final(error: errors.DanubeRaftError, ending: Ending) -> bool:
-    if isinstance(error, _NO_RESTART):
+def _is_permanent(error: errors.DanubeRaftError, outcome: BootOutcome) -> bool:
+    if isinstance(error, _PERMANENT_ERRORS):
         return True
-    return not ending.served_before and (not ending.started or isinstance(error, errors.PortInUse))
+    return not outcome.has_served and (not outcome.has_spawned or isinstance(error, errors.PortInUse))

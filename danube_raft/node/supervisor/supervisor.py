@@ -30,10 +30,10 @@ from danube_raft.config import Config
 from danube_raft.node.boot import Boot, next_boot
 from danube_raft.node.handler import CONSENSUS, KV, LOG, PROCESSES, SUPERVISOR
 from danube_raft.node.readiness import fault_reasons, missing_member_reasons
-from danube_raft.node.rejoin import renew
-from danube_raft.node.supervisor.child import CAUSE_MS, Child, cause, crashed, is_cause
+from danube_raft.node.rejoin import assign_new_id
+from danube_raft.node.supervisor.child import ERROR_REPORT_WAIT_MS, Child, find_crashed, find_root_cause, is_root_cause
 from danube_raft.node.supervisor.etcd_process import EtcdProcess
-from danube_raft.node.supervisor.restarts import ROOM_AGAIN, Ending, FullDisk, Restarts
+from danube_raft.node.supervisor.restarts import SPACE_AVAILABLE, BootOutcome, FullDisk, RestartPolicy
 from danube_raft.node.supervisor.systemd import Systemd
 from danube_raft.node.supervisor.view import NodeView, ProcessView
 from danube_raft.node.transport.local_edge import RUN_DIR, LocalEdge, ipc_address, open_context
@@ -44,13 +44,13 @@ from danube_raft.wire.credentials import ClusterKey
 from danube_raft.wire.local import FailureReport, ProgressReport, Ready, StatusReport, SupervisorReport
 from danube_raft.wire.status import ProcessStatus, SupervisorDiagnostics
 
-OWN_PAUSE_MS = 1_000
+PAUSE_THRESHOLD_MS = 1_000
 """If an event-loop iteration is this late, the supervisor itself was paused."""
 STACK_DUMP_MS = 200
 """Time for a stuck process to print its stacks before it is killed."""
-LONG_WORK_LOG_MS = 5_000
+PROGRESS_LOG_INTERVAL_MS = 5_000
 """The interval between progress log lines during a long operation."""
-LONG_WORK_MS = 2_000
+PROGRESS_LOG_DELAY_MS = 2_000
 """Operations shorter than this are not logged."""
 
 log = logging.getLogger("danube_raft.supervisor")
@@ -76,7 +76,7 @@ class Supervisor:
         data_dir: DataDir,
         stop_descriptors: tuple[int, ...],
         view: NodeView,
-        cluster: tuple[ClusterKey, ...] = (),
+        cluster_keys: tuple[ClusterKey, ...] = (),
         embedded: bool = False,
         systemd: Systemd | None = None,
     ) -> None:
@@ -84,28 +84,28 @@ class Supervisor:
         self._config = config
         self._embedded = embedded
         self._systemd = systemd or Systemd()
-        self._told: SupervisorDiagnostics = {}
+        self._sent_diagnostics: SupervisorDiagnostics = {}
         """The `view.diagnostics` last sent to the kv-server."""
-        self._cluster = cluster
+        self._cluster_keys = cluster_keys
         self._view = view
         self._data_dir = data_dir
         self._context = open_context(io_threads=1)
         self._stop_descriptors = stop_descriptors
         self._children: list[Child] = []
-        self._failed: errors.DanubeRaftError | None = None
+        self._error: errors.DanubeRaftError | None = None
         self._culprit = ("", "")
         """The process that ended this boot epoch, and the cause, as in `Restart`."""
-        self._lost = ""
+        self._loss_reason = ""
         """Describes the vote or entries that the disk has lost. If set, the next start assigns a new node ID."""
         self._first_ready_at = 0
         """When the core processes first served; 0 if they never have."""
         self._printed_ready = self._notified_ready = False
         self._ready_at = 0
         self._log_at = 0
-        self._etcd = EtcdProcess(config.etcd_url, self._metrics)
+        self._etcd = EtcdProcess(config.etcd_url, self._render_metrics)
         view.has_etcd_port = bool(config.etcd_url)
         self._full_disk = FullDisk(config, data_dir.path)
-        self._restarts = Restarts(config, self._full_disk)
+        self._restart_policy = RestartPolicy(config, self._full_disk)
         self._stuck_ms = {
             LOG: config.log_stuck_ms,
             CONSENSUS: config.consensus_stuck_ms,
@@ -115,25 +115,25 @@ class Supervisor:
     def run(self) -> int:
         """Run successive boot epochs until shutdown. Returns the exit code; raises Fatal."""
         try:
-            while (ending := self._boot()) is not None:
-                self._view.ended(ending.reason, _wall_ms(), *self._culprit)
-                self._systemd.status(f"restarting: {ending.reason}")
+            while (outcome := self._run_boot()) is not None:
+                self._view.record_exit(outcome.reason, _wall_ms(), *self._culprit)
+                self._systemd.notify_status(f"restarting: {outcome.reason}")
                 self._kill()
-                if isinstance(ending.error, errors.PromisesLost):
-                    self._lost = ending.error.message
-                pause = self._restarts.after(ending)
-                fields = {"reason": ending.reason, "pause_ms": pause, "failures": self._restarts.failures}
+                if isinstance(outcome.error, errors.PromisesLost):
+                    self._loss_reason = outcome.error.message
+                delay_ms = self._restart_policy.next_delay_ms(outcome)
+                fields = {"reason": outcome.reason, "pause_ms": delay_ms, "failures": self._restart_policy.failures}
                 log.warning(
                     "%s; restarting the core processes in %d ms",
-                    ending.reason,
-                    pause,
+                    outcome.reason,
+                    delay_ms,
                     extra={"fields": fields},
                 )
                 # All children have exited, so only a shutdown request can interrupt this delay.
-                if self._await_event(pause, self._stop_descriptors):
+                if self._await_event(delay_ms, self._stop_descriptors):
                     return 0
-            self._view.stopping()
-            self._systemd.stopping()
+            self._view.mark_stopping()
+            self._systemd.notify_stopping()
             self._etcd.stop(self._config.stop_timeout_ms)
             self._stop_in_order()
             return 0
@@ -145,38 +145,40 @@ class Supervisor:
 
     # ---------------------------------------------------------------- start
 
-    def _boot(self) -> Ending | None:
+    def _run_boot(self) -> BootOutcome | None:
         """Start and monitor the processes. Returns how the boot failed, or None on a shutdown request."""
-        began, started = monotonic_ms(), False
-        self._failed = None
+        started_at, has_spawned = monotonic_ms(), False
+        self._error = None
         self._culprit = ("", "")
         self._ready_at = 0
-        self._told = {}
+        self._sent_diagnostics = {}
         try:
             self._full_disk.prepare()
-            if self._lost:
-                renew(self._config, self._data_dir, self._lost)
-                self._lost = ""
+            if self._loss_reason:
+                assign_new_id(self._config, self._data_dir, self._loss_reason)
+                self._loss_reason = ""
             self._start()
-            started = True
-            reason = self._watch()
+            has_spawned = True
+            reason = self._monitor()
         except errors.Fatal as error:
-            self._failed = error
+            self._error = error
             self._culprit = (SUPERVISOR, type(error).__name__)
             reason = error.message
         if reason is None:
             return None
-        return Ending(reason, self._failed, began, self._ready_at, monotonic_ms(), started, bool(self._first_ready_at))
+        return BootOutcome(
+            reason, self._error, started_at, self._ready_at, monotonic_ms(), has_spawned, bool(self._first_ready_at)
+        )
 
     def _start(self) -> None:
-        boot = next_boot(self._config, self._data_dir, self._cluster, read_only=self._full_disk.read_only)
+        boot = next_boot(self._config, self._data_dir, self._cluster_keys, read_only=self._full_disk.read_only)
         identity = boot.identity
         clear_run_dir(self._data_dir.path / RUN_DIR)
         boot = boot._replace(sockets=choose_socket_dir(Path(RUN_DIR)))
         self._etcd.boot = boot
         for name in PROCESSES:
             self._children.append(self._start_child(name, boot, self._stuck_ms[name]))
-        self._view.started(identity, tuple(child.view for child in self._children), boot.keys)
+        self._view.record_start(identity, tuple(child.view for child in self._children), boot.keys)
 
     def _start_child(self, name: str, boot: Boot, stuck_ms: int) -> Child:
         epoch = boot.identity.boot_epoch
@@ -187,7 +189,7 @@ class Supervisor:
             edge.close()
             raise errors.Fatal(f"cannot start the {name}: {error.strerror or error}") from None
         child = Child(process, edge, ProcessView(name, process.pid, stuck_ms, monotonic_ms()))
-        # A broken pipe means that the child has already exited. `_watch` determines the cause.
+        # A broken pipe means that the child has already exited. `_monitor` determines the cause.
         with contextlib.suppress(BrokenPipeError):
             child.stdin.write(boot.to_line())
             child.stdin.flush()
@@ -205,53 +207,53 @@ class Supervisor:
 
     # ---------------------------------------------------------------- watch
 
-    def _watch(self) -> str | None:
+    def _monitor(self) -> str | None:
         """Monitor the processes. Returns the reason for a restart, or None on a shutdown request."""
-        last = monotonic_ms()
+        previous = monotonic_ms()
         while True:
-            stopped = self._await_event(self._config.progress_ms, self._stop_descriptors, self._etcd.edges)
+            is_stop_requested = self._await_event(self._config.progress_ms, self._stop_descriptors, self._etcd.edges)
             now = monotonic_ms()
             for child in self._children:
                 self._receive(child, now)
-            self._log_long_work(now)
-            self._tell()
-            if stopped:
+            self._log_long_operations(now)
+            self._publish_status()
+            if is_stop_requested:
                 return None
-            if now - last > OWN_PAUSE_MS + self._config.progress_ms:
+            if now - previous > PAUSE_THRESHOLD_MS + self._config.progress_ms:
                 # The supervisor itself was paused, so missing progress reports do not show that a child is stuck.
                 for view in (*(child.view for child in self._children), *self._etcd.view):
                     view.progress_at = now
-            last = now
-            if restart := self._etcd.watch(now, self._start_child):
+            previous = now
+            if restart := self._etcd.monitor(now, self._start_child):
                 self._view.count_restart(restart._replace(wall_ms=_wall_ms()))
             self._view.etcd = self._etcd.view
-            self._announce()
-            dead = next((child for child in self._children if child.ended()), None)
-            if dead is not None:
-                return self._why_ended(dead)
-            if self._full_disk.has_room_again(now):
-                return ROOM_AGAIN
-            stuck = next((child for child in self._children if child.view.is_stuck(now)), None)
-            if stuck is not None:
-                self._culprit = (stuck.name, stuck.failure())
-                return self._dump_stacks(stuck, now)
+            self._announce_ready()
+            exited_child = next((child for child in self._children if child.describe_exit()), None)
+            if exited_child is not None:
+                return self._explain_exit(exited_child)
+            if self._full_disk.has_space_again(now):
+                return SPACE_AVAILABLE
+            stuck_child = next((child for child in self._children if child.view.is_stuck(now)), None)
+            if stuck_child is not None:
+                self._culprit = (stuck_child.name, stuck_child.failure_cause())
+                return self._dump_stacks(stuck_child, now)
 
-    def _why_ended(self, dead: Child) -> str:
+    def _explain_exit(self, exited_child: Child) -> str:
         """Describe the exit that caused the others.
 
         Waits briefly, because the error report of that process determines the restart policy and may arrive last.
         """
-        deadline = monotonic_ms() + CAUSE_MS
+        deadline = monotonic_ms() + ERROR_REPORT_WAIT_MS
         while True:
             for child in self._children:
                 self._receive(child, monotonic_ms())
-            found = cause(self._children)
-            left = deadline - monotonic_ms()
-            if found is not None or left <= 0:
-                culprit = found or crashed(self._children) or dead
-                self._culprit = (culprit.name, culprit.failure())
-                return f"{culprit.ended()}"
-            self._await_event(left)
+            root_cause = find_root_cause(self._children)
+            remaining_ms = deadline - monotonic_ms()
+            if root_cause is not None or remaining_ms <= 0:
+                culprit = root_cause or find_crashed(self._children) or exited_child
+                self._culprit = (culprit.name, culprit.failure_cause())
+                return f"{culprit.describe_exit()}"
+            self._await_event(remaining_ms)
 
     def _await_event(
         self,
@@ -260,13 +262,13 @@ class Supervisor:
         edges: tuple[LocalEdge, ...] = (),
     ) -> bool:
         """Wait until a message arrives, a process exits, or one of `stop_descriptors` is readable (returns True)."""
-        self._systemd.alive(monotonic_ms())
+        self._systemd.ping_watchdog(monotonic_ms())
         poller = zmq.Poller()
         for child in self._children:
             poller.register(child.edge.socket, zmq.POLLIN)
         for source in (*stop_descriptors, *(edge.socket for edge in edges)):
             poller.register(source, zmq.POLLIN)
-        # Do not call `ended()`, which would reap a process whose exit the caller has not seen yet.
+        # Do not call `describe_exit()`, which would reap a process whose exit the caller has not seen yet.
         running = {child.stdin.fileno(): child for child in self._children if child.process.returncode is None}
         for descriptor in running:
             poller.register(descriptor, zmq.POLLERR)
@@ -278,67 +280,67 @@ class Supervisor:
     def _receive(self, child: Child, now: int) -> None:
         for message in drain(child.edge):
             if isinstance(message, ProgressReport):
-                child.view.progressed(now, message.activity)
+                child.view.record_progress(now, message.activity)
             elif isinstance(message, StatusReport):
-                self._view.reported(child.view, cast("ProcessStatus", message.status), _wall_ms())
+                self._view.record_report(child.view, cast("ProcessStatus", message.status), _wall_ms())
             elif isinstance(message, Ready):
                 child.view.ready = True
-                child.view.progressed(now)
+                child.view.record_progress(now)
                 if all(other.view.ready for other in self._children):
-                    self._serving(now)
+                    self._mark_ready(now)
             elif isinstance(message, FailureReport):
                 child.error = errors.from_wire(message.code, message.message)
-                self._failed = self._failed if is_cause(self._failed) else child.error
+                self._error = self._error if is_root_cause(self._error) else child.error
 
-    def _tell(self) -> None:
+    def _publish_status(self) -> None:
         """Send status changes to systemd and the kv-server."""
         view = self._view
         status = view.report(CONSENSUS) | view.report(KV)
-        work = [f"{name} is {doing}" for name, doing in view.long_work().items()]
-        reasons = work + missing_member_reasons(status) + fault_reasons(status)
-        self._systemd.status("; ".join(reasons) or view.etcd_unready or status.get("role", "starting"))
+        activities = [f"{name} is {activity}" for name, activity in view.long_operations().items()]
+        reasons = activities + missing_member_reasons(status) + fault_reasons(status)
+        self._systemd.notify_status("; ".join(reasons) or view.etcd_unready or status.get("role", "starting"))
         # This end of the edge can send only after it has received a message.
-        if view.report(KV) and self._told != (news := view.diagnostics()):
-            self._told = news
-            # If the process has exited, `_watch` determines the cause.
+        if view.report(KV) and self._sent_diagnostics != (diagnostics := view.diagnostics()):
+            self._sent_diagnostics = diagnostics
+            # If the process has exited, `_monitor` determines the cause.
             with contextlib.suppress(errors.Fatal):
-                self._children[PROCESSES.index(KV)].edge.send([SupervisorReport(news)])
+                self._children[PROCESSES.index(KV)].edge.send([SupervisorReport(diagnostics)])
 
-    def _log_long_work(self, now: int) -> None:
+    def _log_long_operations(self, now: int) -> None:
         """Log the progress of long operations, such as loading a large state."""
-        work = self._view.long_work()
-        if not work:
-            self._log_at = max(self._log_at, now + LONG_WORK_MS)
+        activities = self._view.long_operations()
+        if not activities:
+            self._log_at = max(self._log_at, now + PROGRESS_LOG_DELAY_MS)
         elif now >= self._log_at:
-            self._log_at = now + LONG_WORK_LOG_MS
-            text = "; ".join(f"{name} is {doing}" for name, doing in work.items())
+            self._log_at = now + PROGRESS_LOG_INTERVAL_MS
+            text = "; ".join(f"{name} is {activity}" for name, activity in activities.items())
             log.info("%s", text)
             if self._embedded and not self._printed_ready:
                 _print_line(text)
 
-    def _metrics(self) -> bytes:
+    def _render_metrics(self) -> bytes:
         from danube_raft.node.supervisor import metrics  # noqa: PLC0415 -- its library would slow down every start
 
-        return metrics.text(self._view, os.getpid())
+        return metrics.render(self._view, os.getpid())
 
-    def _serving(self, now: int) -> None:
+    def _mark_ready(self, now: int) -> None:
         self._ready_at = now
         self._first_ready_at = self._first_ready_at or now
         pids = {child.name: child.process.pid for child in self._children}
         text = " ".join(f"{name}={pid}" for name, pid in pids.items())
         log.info("ready %s", text, extra={"fields": {"pids": pids}})
 
-    def _announce(self) -> None:
+    def _announce_ready(self) -> None:
         """Announce readiness once, when the core processes are serving and the etcd port is listening."""
         level = self._view.report(KV).get("feature_level", 1)
-        waits = self._view.etcd_unready = self._etcd.unready(level)
+        unready_reason = self._view.etcd_unready = self._etcd.unready_reason(level)
         if not self._ready_at:
             return
-        if not waits and not self._notified_ready:
+        if not unready_reason and not self._notified_ready:
             self._notified_ready = True
-            self._systemd.ready()
+            self._systemd.notify_ready()
         # A script that waits for this line has no other way to learn that the port failed, and would wait forever.
-        if (not waits or self._etcd.failure) and not self._printed_ready:
+        if (not unready_reason or self._etcd.failure) and not self._printed_ready:
             self._printed_ready = True
             config = self._config
             _print_line(

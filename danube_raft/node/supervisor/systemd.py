@@ -19,33 +19,33 @@ class Systemd:
     """
 
     def __init__(self, *, embedded: bool = False) -> None:
-        inherited = os.environ.pop("NOTIFY_SOCKET", "")
-        address = "" if embedded else inherited
+        notify_socket = os.environ.pop("NOTIFY_SOCKET", "")
+        address = "" if embedded else notify_socket
         self._address = "\0" + address[1:] if address.startswith("@") else address
-        self._is_watched = os.environ.pop("WATCHDOG_USEC", "").isdigit()
+        self._has_watchdog = os.environ.pop("WATCHDOG_USEC", "").isdigit()
         os.environ.pop("WATCHDOG_PID", None)
         self._status = ""
-        self._alive_at = 0
-        self._owes_ready = False
+        self._ping_at = 0
+        self._must_retry_ready = False
         """Whether READY=1 must be retried because systemd's queue was full. systemd would otherwise wait forever."""
 
-    def ready(self) -> None:
+    def notify_ready(self) -> None:
         """Report that the node is serving."""
-        self._owes_ready = not self._send("READY=1")
+        self._must_retry_ready = not self._send("READY=1")
 
-    def stopping(self) -> None:
+    def notify_stopping(self) -> None:
         """Report that the node is shutting down."""
         self._send("STOPPING=1")
 
-    def alive(self, now: int) -> None:
+    def ping_watchdog(self, now: int) -> None:
         """Send a watchdog keep-alive. Must be called at least once a second."""
-        if self._owes_ready:
-            self.ready()
-        if self._is_watched and now >= self._alive_at:
-            self._alive_at = now + 200
+        if self._must_retry_ready:
+            self.notify_ready()
+        if self._has_watchdog and now >= self._ping_at:
+            self._ping_at = now + 200
             self._send("WATCHDOG=1")
 
-    def status(self, text: str) -> None:
+    def notify_status(self, text: str) -> None:
         """Set the status line that `systemctl status` shows."""
         if text != self._status and self._send(f"STATUS={' '.join(text.split())}"):
             self._status = text

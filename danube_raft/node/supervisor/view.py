@@ -20,14 +20,14 @@ from danube_raft.wire.status import (
     SupervisorDiagnostics,
 )
 
-FORMING = "forming"
+BOOTSTRAPPING = "forming"
 """The node is bootstrapping: it does not belong to a cluster yet and has no child processes."""
 RUNNING = "running"
 DOWN = "down"
 """The core processes have exited, and the supervisor is about to restart them."""
 STOPPING = "stopping"
 
-LOADING_MS = 20_000
+IMPORT_TIMEOUT_MS = 20_000
 """The watchdog timeout while a process imports its modules and cannot report progress. The imports need about 0.25 s
 of CPU time, but can take more than 5 s on an overloaded host."""
 
@@ -50,32 +50,32 @@ class ProcessView:
     def __init__(self, name: str, pid: int, stuck_ms: int, now: int) -> None:
         self.name = name
         self.pid = pid
-        self.allowed_ms = max(stuck_ms, LOADING_MS)
+        self.watchdog_timeout_ms = max(stuck_ms, IMPORT_TIMEOUT_MS)
         """The watchdog kills the process after this long without progress."""
         self._stuck_ms = stuck_ms
         self.ready = False
         self.progress_at = now
         self.report: ProcessStatus = {}
         """The latest status report from the process."""
-        self.doing = ""
+        self.activity = ""
         """A human-readable description of the current long operation and its progress, if any."""
 
-    def progressed(self, now: int, doing: str = "") -> None:
+    def record_progress(self, now: int, activity: str = "") -> None:
         """Record a progress report. The first report shows that the process has imported its modules."""
         self.progress_at = now
-        self.doing = doing
-        self.allowed_ms = self._stuck_ms
+        self.activity = activity
+        self.watchdog_timeout_ms = self._stuck_ms
 
     def is_stuck(self, now: int) -> bool:
         """Whether the process has made no progress for longer than the watchdog allows."""
-        return now - self.progress_at > self.allowed_ms
+        return now - self.progress_at > self.watchdog_timeout_ms
 
 
 class NodeView:
     """The node as a whole, through all its boot epochs."""
 
     def __init__(self) -> None:
-        self.phase = FORMING
+        self.phase = BOOTSTRAPPING
         self.identity = Identity(0, 0, 0)
         self.keys: NodeKeys | None = None
         """The credentials that the supervisor uses on the node's client port."""
@@ -88,24 +88,26 @@ class NodeView:
         self.restarts = 0
         """The number of restarts of the core processes and of the etcd process."""
         self.last_restart = Restart()
-        self.trouble = ""
+        self.exit_reason = ""
         """Why the core processes last exited."""
         self._jobs_failed_at: JobFailures = {}
         self.backup: BackupStatus = {}
         """Backup statistics; empty if scheduled backups are disabled."""
-        self.waits_for: Callable[[], str] = str
+        self.wait_reason: Callable[[], str] = str
         """Returns a human-readable description of what a bootstrapping node is waiting for."""
 
-    def started(self, identity: Identity, processes: tuple[ProcessView, ...], keys: NodeKeys | None = None) -> None:
+    def record_start(
+        self, identity: Identity, processes: tuple[ProcessView, ...], keys: NodeKeys | None = None
+    ) -> None:
         self.identity = identity
         self.keys = keys
         self.processes = processes
         self.phase = RUNNING
 
-    def ended(self, why: str, wall_ms: int = 0, process: str = "", cause: str = "") -> None:
+    def record_exit(self, reason: str, wall_ms: int = 0, process: str = "", cause: str = "") -> None:
         """Record that the core processes have exited and will be restarted."""
-        self.trouble = why
-        self.count_restart(Restart(why, wall_ms, process, cause))
+        self.exit_reason = reason
+        self.count_restart(Restart(reason, wall_ms, process, cause))
         self.phase = DOWN
         self.processes = ()
 
@@ -113,7 +115,7 @@ class NodeView:
         self.last_restart = restart
         self.restarts += 1
 
-    def reported(self, process: ProcessView, report: ProcessStatus, wall_ms: int) -> None:
+    def record_report(self, process: ProcessView, report: ProcessStatus, wall_ms: int) -> None:
         """Store the newest status of a process, and the time if it shows that a forked job has failed."""
         if report.get("snapshots_failed", 0) > process.report.get("snapshots_failed", 0):
             self._jobs_failed_at = self._jobs_failed_at | {"snapshots_failed_at_ms": wall_ms}
@@ -121,23 +123,23 @@ class NodeView:
             self._jobs_failed_at = self._jobs_failed_at | {"digests_failed_at_ms": wall_ms}
         process.report = report
 
-    def stopping(self) -> None:
+    def mark_stopping(self) -> None:
         self.phase = STOPPING
 
-    def long_work(self) -> dict[str, str]:
+    def long_operations(self) -> dict[str, str]:
         """For each process, describe the long operation that keeps it from serving, with its progress."""
-        found = {process.name: process.doing or self._replay(process) for process in self.processes}
-        return {name: doing for name, doing in found.items() if doing}
+        activities = {process.name: process.activity or self._describe_startup(process) for process in self.processes}
+        return {name: activity for name, activity in activities.items() if activity}
 
-    def _replay(self, process: ProcessView) -> str:
+    def _describe_startup(self, process: ProcessView) -> str:
         """Describe the log replay progress of a starting kv-server, or its wait for the feature level."""
-        applied = self.report(KV).get("applied_index", 0)
-        committed = self.report(CONSENSUS).get("commit_index", 0)
+        applied_index = self.report(KV).get("applied_index", 0)
+        commit_index = self.report(CONSENSUS).get("commit_index", 0)
         if process.name != KV or process.ready:
             return ""
-        if awaited := self.report(KV).get("level_awaits"):
-            return f"waiting for the feature level of {awaited}"
-        return f"applying the log: entry {applied} of {committed}" if applied < committed else ""
+        if awaited_nodes := self.report(KV).get("level_awaits"):
+            return f"waiting for the feature level of {awaited_nodes}"
+        return f"applying the log: entry {applied_index} of {commit_index}" if applied_index < commit_index else ""
 
     def diagnostics(self) -> SupervisorDiagnostics:
         """The supervisor's part of the `diagnostics` response."""
@@ -153,14 +155,14 @@ class NodeView:
 
     def _certificates(self) -> CertificateStatus:
         """The certificate keys of the etcd process's report that have a value."""
-        found: CertificateStatus = {}
+        status: CertificateStatus = {}
         for process in self.etcd:
             for name in ("etcd_certificate_expiry_seconds", "etcd_client_ca_expiry_seconds"):
                 if expiry := process.report.get(name):
-                    found[name] = expiry
+                    status[name] = expiry
             if error := process.report.get("etcd_reload_error"):
-                found["etcd_reload_error"] = error
-        return found
+                status["etcd_reload_error"] = error
+        return status
 
     def report(self, process: str) -> ProcessStatus:
         """The latest status report of a process; empty if it has sent none in this boot epoch."""

@@ -14,8 +14,8 @@ from bootstrap_world import CrashError, World
 
 from danube_raft import net
 from danube_raft.config import Config
-from danube_raft.node.boot import Identity, answer_prepare_init
-from danube_raft.node.bootstrap.handler import Forming
+from danube_raft.node.boot import Identity, reply_to_prepare_init
+from danube_raft.node.bootstrap.handler import Bootstrap
 from danube_raft.node.bootstrap.seeds import Seeds
 from danube_raft.node.handler import PEERS, FromPeer
 from danube_raft.wire import peer
@@ -530,7 +530,7 @@ GOOD = pack_configuration(Configuration((ME, OTHER)))
 
 
 def forming(ledger):
-    node = Forming(CONFIG, ledger, random.Random(1).randrange, lambda: 5)
+    node = Bootstrap(CONFIG, ledger, random.Random(1).randrange, lambda: 5)
     node.start(0)
     node.tick(0)
     node.outbox.clear()
@@ -606,7 +606,7 @@ def test_a_promise_is_given_once_repeated_and_never_to_another():
 
 def test_an_answer_to_a_question_from_before_the_promise_does_not_release_it():
     """The initialiser may have been bound to another cluster at that time, and to this one since."""
-    node = Forming(CONFIG, MemoryLedger(10), random.Random(1).randrange, lambda: 5)
+    node = Bootstrap(CONFIG, MemoryLedger(10), random.Random(1).randrange, lambda: 5)
     node.tick(0)
     ((edge, asked),) = node.outbox
     node.outbox.clear()
@@ -639,7 +639,7 @@ def test_an_answer_to_a_question_of_an_earlier_start_releases_nothing():
     ledger = MemoryLedger(10)
     ledger.promise(FoundingRecord(77, 20, GOOD, 1))
     chance = random.Random(1)
-    earlier, later = (Forming(CONFIG, ledger, chance.randrange, lambda: 5) for _ in range(2))
+    earlier, later = (Bootstrap(CONFIG, ledger, chance.randrange, lambda: 5) for _ in range(2))
     old, new = asks(earlier, 0), asks(later, 0)
     for nonce, released in ((old, False), (new, True)):
         info = peer.NodeInfo(20, 66, "h2:1", "h2:2", CONFIG.seed_nodes, False, 20, nonce)
@@ -660,7 +660,7 @@ def hears(node, nonce, cluster_id, *, initialised=False, node_id=20):
 def test_an_initialiser_that_is_bound_to_nothing_or_something_else_releases_the_promise(cluster_id):
     ledger = MemoryLedger(10)
     ledger.promise(FoundingRecord(77, 20, GOOD, 1))
-    node = Forming(CONFIG, ledger, random.Random(1).randrange, lambda: 5)
+    node = Bootstrap(CONFIG, ledger, random.Random(1).randrange, lambda: 5)
     hears(node, asks(node, 0), 77)
     assert not prepare(node, 20, peer.PrepareInit(78, GOOD, 1)).promised
     hears(node, asks(node, 300), cluster_id)
@@ -676,11 +676,11 @@ def test_an_initialiser_that_is_bound_to_nothing_or_something_else_releases_the_
 def test_only_the_promised_cluster_is_joined_and_only_once_it_runs():
     ledger = MemoryLedger(10)
     ledger.promise(FoundingRecord(77, 20, GOOD, 1))
-    node = Forming(CONFIG, ledger, random.Random(1).randrange, lambda: 5)
+    node = Bootstrap(CONFIG, ledger, random.Random(1).randrange, lambda: 5)
     for step, (cluster_id, initialised, node_id) in enumerate([(66, True, 30), (77, False, 20), (77, False, 30)]):
         hears(node, asks(node, 300 * step), cluster_id, initialised=initialised, node_id=node_id)
         assert not node.done
-        assert node.waiting.startswith("waiting for h2:1 (node 20) to bootstrap the cluster")
+        assert node.wait_reason.startswith("waiting for h2:1 (node 20) to bootstrap the cluster")
         assert not prepare(node, 20, peer.PrepareInit(78, GOOD, 1)).promised
     hears(node, asks(node, 900), 77, initialised=True, node_id=30)
     assert node.done
@@ -689,7 +689,7 @@ def test_only_the_promised_cluster_is_joined_and_only_once_it_runs():
 
 def test_promises_count_for_one_plan_and_one_member():
     ledger = MemoryLedger(10)
-    node = Forming(CONFIG, ledger, random.Random(1).randrange, lambda: 5)
+    node = Bootstrap(CONFIG, ledger, random.Random(1).randrange, lambda: 5)
     hears(node, asks(node, 0), 0)
     plan = ledger.founding()
     ((edge, asked),) = node.outbox
@@ -703,9 +703,9 @@ def test_promises_count_for_one_plan_and_one_member():
 
     replies(20, True, plan.cluster_id + 1)
     replies(30, True, plan.cluster_id)
-    assert (node.done, node.waiting) == (False, "waiting for h2:1 (node 20) to agree to join")
+    assert (node.done, node.wait_reason) == (False, "waiting for h2:1 (node 20) to agree to join")
     replies(20, False, plan.cluster_id)
-    assert (node.done, node.waiting) == (False, "waiting for h2:1 (node 20) to agree to join (not today)")
+    assert (node.done, node.wait_reason) == (False, "waiting for h2:1 (node 20) to agree to join (not today)")
     replies(20, True, plan.cluster_id)
     assert node.done
     assert ledger.identity().cluster_id == plan.cluster_id
@@ -715,13 +715,13 @@ def test_a_node_that_belongs_to_a_cluster_repeats_its_promise_and_gives_no_other
     founding = FoundingRecord(77, 20, GOOD, 1)
     identity = Identity(10, 77, 3)
     message, header = peer.PrepareInit(77, GOOD, 1), peer.Header(0, 20, 10, 0, 0)
-    assert answer_prepare_init(identity, founding, header, message) == peer.PrepareInitReply(True, "", 77)
+    assert reply_to_prepare_init(identity, founding, header, message) == peer.PrepareInitReply(True, "", 77)
     for wrong in (
-        answer_prepare_init(identity, None, header, message),
-        answer_prepare_init(identity, founding, header._replace(sender=30), message),
-        answer_prepare_init(identity, founding, header, message._replace(cluster_id=78)),
-        answer_prepare_init(identity, founding, header, message._replace(configuration=b"")),
-        answer_prepare_init(identity._replace(cluster_id=5), founding, header, message),
+        reply_to_prepare_init(identity, None, header, message),
+        reply_to_prepare_init(identity, founding, header._replace(sender=30), message),
+        reply_to_prepare_init(identity, founding, header, message._replace(cluster_id=78)),
+        reply_to_prepare_init(identity, founding, header, message._replace(configuration=b"")),
+        reply_to_prepare_init(identity._replace(cluster_id=5), founding, header, message),
     ):
         assert not wrong.promised
         assert "node 10 already belongs to cluster" in wrong.reason

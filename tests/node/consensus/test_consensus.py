@@ -9,8 +9,8 @@ from stepped_consensus import CLUSTER, EMPTY, FOUNDING, SteppedConsensus, led
 
 from danube_raft.config import Config
 from danube_raft.node.boot import Boot, Identity
-from danube_raft.node.consensus.handler import APPLY_MS, Consensus
-from danube_raft.node.consensus.known_nodes import FIRST_LINE_MS
+from danube_raft.node.consensus.handler import APPLY_DELAY_MS, Consensus
+from danube_raft.node.consensus.known_nodes import FIRST_LOG_DELAY_MS
 from danube_raft.node.handler import KV, LINKS, LinkDown, SendFailed, SetPeers
 from danube_raft.wire import local, peer
 from danube_raft.wire.entry import KIND_BATCH, Entry
@@ -176,7 +176,7 @@ def test_only_the_initialiser_begins_the_log():
     (write, *_) = first.take(local.Write)
     assert [(entry.index, entry.payload) for entry in write.entries] == [(1, FOUNDING.configuration)]
     assert second.take(local.Write) == []
-    second.advance(FIRST_LINE_MS)
+    second.advance(FIRST_LOG_DELAY_MS)
     assert second.to_peers(peer.RequestPreVote) == [], "it knows no configuration"
 
 
@@ -288,7 +288,7 @@ def entry(index, node_id):
 def test_entries_that_nothing_here_waits_for_are_handed_over_together():
     node = led()
     node.hear(1, peer.AppendEntries(20, 2, 21, 0, (entry(21, 1),)))
-    node.advance(APPLY_MS - 1)
+    node.advance(APPLY_DELAY_MS - 1)
     node.hear(1, peer.AppendEntries(21, 2, 22, 0, (entry(22, 3),)))
     assert node.take(local.Committed) == []
     node.advance(1)

@@ -32,7 +32,7 @@ from stepped_consensus import (
 from danube_raft.config import NEVER
 from danube_raft.errors import DiskFailed, NewerFormat
 from danube_raft.node.boot import Boot, Identity
-from danube_raft.node.consensus.handler import APPLY_MS, Consensus
+from danube_raft.node.consensus.handler import APPLY_DELAY_MS, Consensus
 from danube_raft.node.handler import KV, LINKS, LOG, SendFailed, ToPeer
 from danube_raft.wire import local, peer
 from danube_raft.wire.entry import NO_ORIGIN, Entry
@@ -81,7 +81,7 @@ def test_a_damaged_snapshot_is_passed_over_with_a_warning(caplog):
     node.follow(1)
     node.hear(1, peer.AppendEntries(9, 1, 9, 0, ()))
     node.receive(LOG, local.LogChunk(5, entries(5, 9, 1)))
-    node.advance(APPLY_MS)
+    node.advance(APPLY_DELAY_MS)
     committed = [entry.index for message in node.take(local.Committed) for entry in message.entries]
     assert committed == [5, 6, 7, 8, 9]
 
@@ -421,7 +421,7 @@ def test_a_whole_snapshot_is_installed_between_what_came_before_and_what_comes_a
     """The kv-server sees a single history, and the leader is notified once the snapshot is installed."""
     node = led()
     node.hear(1, peer.AppendEntries(20, 2, 22, 0, entries(21, 22)))
-    node.advance(APPLY_MS)
+    node.advance(APPLY_DELAY_MS)
     point = whole(node)
     assert point[1:6] == (30, 2, CHAIN, 300, OTHERS)
     assert (node.take(local.SnapshotInstalled), replies(node)) == (
@@ -432,7 +432,7 @@ def test_a_whole_snapshot_is_installed_between_what_came_before_and_what_comes_a
     node.receive(LOG, local.Durable(point.seq))
     assert replies(node) == [(1, peer.SnapshotChunkReply(30, 2, 100, True))]
     node.hear(1, peer.AppendEntries(30, 2, 31, 0, entries(31, 31)))
-    node.advance(APPLY_MS)
+    node.advance(APPLY_DELAY_MS)
     told = [message for edge, message in node.sent if edge == KV]
     kinds = [type(message) for message in told]
     assert kinds == [local.SnapshotInstalled, local.Committed]
@@ -452,7 +452,7 @@ def test_nothing_is_handed_over_of_a_log_that_is_about_to_be_replaced():
     node.hear(1, peer.Heartbeat(0, 35, 0))
     assert node.take(local.Committed) == []
     node.receive(LOG, local.Durable(point.seq))
-    node.advance(APPLY_MS)
+    node.advance(APPLY_DELAY_MS)
     told = [message for edge, message in node.sent if edge == KV]
     assert [type(message) for message in told] == [local.SnapshotInstalled, local.Committed]
     assert [entry.index for entry in told[1].entries] == [31, 32, 33, 34, 35]
@@ -472,7 +472,7 @@ def test_the_log_begins_anew_only_when_the_kv_server_has_loaded_its_own_snapshot
 def test_chunks_wait_until_the_kv_server_has_tidied_up():
     """The kv-server deletes the previous boot's unfinished files by name."""
     node = SteppedConsensus(recovered=recovered(), load=False)
-    node.handler._snapshots._kv_reported = False
+    node.handler._snapshots._has_kv_reported = False
     node.follow(1)
     node.hear(1, chunk())
     assert node.take(local.StageChunk) == []

@@ -12,7 +12,7 @@ from stepped_kv import NEVER_DUE, SteppedKv, grown, puts
 from danube_raft.config import Config
 from danube_raft.errors import DiskFailed
 from danube_raft.node.handler import KV
-from danube_raft.node.log_writer.snapshot_io import SnapshotStage
+from danube_raft.node.log_writer.snapshot_io import SnapshotIo
 from danube_raft.wire import local, peer
 from tests.simulator.memory_files import MemoryFolder, MemorySnapshots
 
@@ -251,7 +251,7 @@ def test_one_that_has_been_cut_short_cannot_be_sent(tmp_path, caplog):
     meta = add(store, 9)
     with store.path(meta).open("r+b") as file:
         file.truncate(80)
-    stage = SnapshotStage(store, CLUSTER)
+    stage = SnapshotIo(store, CLUSTER)
     found = [stage.read(local.ReadChunk(9, 1, offset, 50), 1_000).data for offset in (0, 50, 80)]
     stage.close()
     assert list(map(len, found)) == [50, 30, 0]
@@ -267,7 +267,7 @@ def test_who_begins_gets_the_one_that_was_made_in_place_of_another(tmp_path, mem
         folder.flip(meta.name, 70)
     else:
         spoil(store.path(meta), 70)
-    stage = SnapshotStage(store, CLUSTER)
+    stage = SnapshotIo(store, CLUSTER)
     ask = local.ReadChunk(9, 1, 0, 1 << 20)
     assert stage.read(ask, 1_000).data != good
     assert add(store, 9) == meta

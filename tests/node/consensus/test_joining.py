@@ -5,7 +5,7 @@ from stepped_consensus import CLUSTER, FIRST, MEMBERS, SteppedConsensus
 
 from danube_raft.config import Config
 from danube_raft.errors import RemovedFromCluster
-from danube_raft.node.consensus.discovery import ASK_MS, JOIN_MS
+from danube_raft.node.consensus.discovery import JOIN_INTERVAL_MS, PROBE_INTERVAL_MS
 from danube_raft.node.handler import PROBES, FromPeer, PeerProbe, SetPeers
 from danube_raft.wire import local, peer
 from danube_raft.wire.entry import (
@@ -37,13 +37,13 @@ def test_a_node_that_joins_finds_a_leader_that_has_moved_meanwhile():
         (one.raft_addr, 1, one),
         (ELSEWHERE, 3, three._replace(raft_addr=ELSEWHERE)),
     ):
-        node.advance(ASK_MS)
+        node.advance(PROBE_INTERVAL_MS)
         assert asked in {question.address for question in node.take(PeerProbe)}
         info = peer.NodeInfo(sender, CLUSTER, member.raft_addr, member.client_addr, (), True, 3, 1, members, 20)
         header = peer.Header(CLUSTER, sender, 4, 1, 1)
         node.receive(PROBES, FromPeer((asked.encode(),), header, info))
     node.take(PeerProbe)
-    node.advance(JOIN_MS)
+    node.advance(JOIN_INTERVAL_MS)
     joins = {each.address for each in node.take(PeerProbe) if isinstance(each.message, peer.Join)}
     assert ELSEWHERE in joins
 
@@ -142,12 +142,12 @@ def test_a_node_joins_again_if_the_configuration_that_had_it_is_lost():
     added = pack_configuration(Configuration(MEMBERS))
     entry = Entry(2, 2, KIND_CONFIGURATION, 0, 0, NO_ORIGIN, added)
     node.hear(1, peer.AppendEntries(1, 1, 1, 0, (entry,)))
-    node.wait(2 * JOIN_MS)
+    node.wait(2 * JOIN_INTERVAL_MS)
     joins = [question for question in node.take(PeerProbe) if isinstance(question.message, peer.Join)]
     assert {join.header.receiver for join in joins} == {1, 2, 3}
     node.hear(1, peer.AppendEntries(2, 2, 2, 0, ()))
     node.sent.clear()
-    node.wait(2 * JOIN_MS)
+    node.wait(2 * JOIN_INTERVAL_MS)
     assert not node.to_peers(peer.Join)
 
 

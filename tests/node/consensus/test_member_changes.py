@@ -7,9 +7,9 @@ from stepped_consensus import CLUSTER, FIRST, MEMBERS, SteppedConsensus
 
 from danube_raft.config import Config
 from danube_raft.errors import InvalidArgument, MemberNotFound, MembersChanging, NoLeader, Rejected
-from danube_raft.node.consensus.discovery import JOIN_MS
-from danube_raft.node.consensus.lookup import RECENT_MS
-from danube_raft.node.consensus.member_changes import CHECK_MS, JOINING_MAX
+from danube_raft.node.consensus.discovery import JOIN_INTERVAL_MS
+from danube_raft.node.consensus.member_changes import CHECK_INTERVAL_MS, JOINING_MAX
+from danube_raft.node.consensus.prober import REPLY_MAX_AGE_MS
 from danube_raft.node.handler import KV, LINKS, PROBES, FromPeer, LinkDown, SetPeers
 from danube_raft.wire import local, peer
 from danube_raft.wire.codec import pack, unpack
@@ -81,7 +81,7 @@ def test_invited_node_that_falls_silent_is_still_reported():
     info = peer.NodeInfo(4, 0, new.raft_addr, new.client_addr, ("a:1",), False, 0, 1)
     node.receive(PROBES, FromPeer((new.raft_addr.encode(),), peer.Header(0, 4, 2, 0, 0), info))
     assert add() == 4
-    node.wait(RECENT_MS + 1, match=2)
+    node.wait(REPLY_MAX_AGE_MS + 1, match=2)
     assert add() == 4
 
 
@@ -94,7 +94,7 @@ def test_a_leader_that_returned_under_another_address_writes_it_into_the_configu
     node = SteppedConsensus(config=replace(Config(), raft_advertise="moved:2"))
     node.lead()
     node.hear(1, peer.AppendReply(True, 2, 0, 0, True))
-    node.wait(JOIN_MS)
+    node.wait(JOIN_INTERVAL_MS)
     assert addresses(node) == [MEMBERS[0].raft_addr, "moved:2", MEMBERS[2].raft_addr]
 
 
@@ -154,7 +154,7 @@ def test_a_node_whose_version_lacks_the_feature_level_does_not_become_a_member(l
     new = MEMBERS[3]
     node.hear(4, peer.Join(VOTER, new.raft_addr, new.client_addr, (), feature_level=level))
     node.hear(4, peer.AppendReply(True, 2, 0, 0, True))
-    node.wait(CHECK_MS)
+    node.wait(CHECK_INTERVAL_MS)
     assert (new.raft_addr in addresses(node)) == joins
     assert ("install the version that the other nodes run" in caplog.text) != joins
 
@@ -287,11 +287,11 @@ def test_new_leader_delays_joining_node_without_warning(caplog):
     node.lead()
     node.hear(4, peer.Join(VOTER, new.raft_addr, new.client_addr, ()))
     acknowledge_log(node, 4)
-    node.wait(CHECK_MS, match=0)
+    node.wait(CHECK_INTERVAL_MS, match=0)
     assert new.raft_addr not in addresses(node)
     assert "cannot join" not in caplog.text
     acknowledge_log(node, 1)
-    node.wait(CHECK_MS, match=2)
+    node.wait(CHECK_INTERVAL_MS, match=2)
     assert new.raft_addr in addresses(node)
 
 
@@ -314,7 +314,7 @@ def test_new_leader_does_not_replace_member_before_its_first_ack():
     acknowledge_log(node, 3)
     node.hear(4, peer.Join(VOTER, new.raft_addr, new.client_addr, (1,)))
     acknowledge_log(node, 4)
-    node.advance(CHECK_MS)
+    node.advance(CHECK_INTERVAL_MS)
     assert new.raft_addr not in addresses(node)
 
 

@@ -13,7 +13,7 @@ from stepped_consensus import CLUSTER, FIRST, MEMBERS, SteppedConsensus
 from wire_samples import PEER
 
 from danube_raft.config import Config
-from danube_raft.node.consensus.discovery import ASK_MS
+from danube_raft.node.consensus.discovery import PROBE_INTERVAL_MS
 from danube_raft.node.consensus.known_nodes import TERM_STEP_MAX
 from danube_raft.node.handler import KV, LINKS, PEERS, PROBES, FromPeer, PeerProbe, SetPeers, ToPeer
 from danube_raft.node.transport.authenticator import Authenticator
@@ -81,7 +81,7 @@ class Port:
         self._address = f"127.0.0.1:{free_ports(1)[0]}"
         self._context = zmq.Context()
         counters = Counter()
-        self._authenticator = Authenticator(self._context, counters, node.handler.knows)
+        self._authenticator = Authenticator(self._context, counters, node.handler.is_known_key)
         own = NodeKeys((keys.cluster,), SECRETS[2])
         self._port = PeerPort(self._context, Config(raft_listen=self._address), counters, own)
         self._clients = []
@@ -343,7 +343,7 @@ def test_a_leader_seems_to_have_moved_until_it_answers_at_home(node):
     assert link(node, 3) == elsewhere
     # The first reply is lost. In the meantime, client requests go to the wrong address.
     for _ in range(2):
-        for _ in range(ASK_MS // 200):
+        for _ in range(PROBE_INTERVAL_MS // 200):
             node.hear(3, BEAT)
             node.advance(200)
         assert home in [question.address for question in node.take(PeerProbe)]
@@ -358,4 +358,4 @@ def test_only_members_tell_who_the_members_are(node):
         info = peer.NodeInfo(1, CLUSTER, address, "127.0.0.1:99", (), True, 1, 1, everyone, 9, KEYED[0].key)
         header = peer.Header(CLUSTER, 1, 2, 1, 1)
         node.receive(PROBES, FromPeer((address.encode(),), header, info))
-        assert node.handler.knows(KEYED[3].key) == (address == KEYED[0].raft_addr)
+        assert node.handler.is_known_key(KEYED[3].key) == (address == KEYED[0].raft_addr)

@@ -9,10 +9,10 @@ from stepped_consensus import FOUNDING, SteppedConsensus
 from danube_raft.config import MIB, Config
 from danube_raft.errors import NoSpace
 from danube_raft.node.boot import Boot, Identity
-from danube_raft.node.consensus.disk_space import HAND_OVER_MS, TRY_AGAIN_MS, DiskSpace
+from danube_raft.node.consensus.disk_space import TRANSFER_INTERVAL_MS, TRANSFER_RETRY_MS, DiskSpace
 from danube_raft.node.handler import CONSENSUS, KV, LOG
 from danube_raft.node.log_writer.handler import LogWriter
-from danube_raft.node.log_writer.snapshot_io import SnapshotStage
+from danube_raft.node.log_writer.snapshot_io import SnapshotIo
 from danube_raft.wire import local, peer
 from tests.simulator.memory_files import MemoryFolder, MemoryMark, MemorySnapshots
 from tests.simulator.memory_log import MemoryLog
@@ -26,7 +26,7 @@ ROOM = local.FreeSpace(10_000 * MIB)
 
 def test_the_log_writer_looks_now_and_then_and_sleeps_in_between():
     free = [3 * MIB, 2 * MIB, 1 * MIB]
-    stage = SnapshotStage(MemorySnapshots(MemoryFolder(), 7), 7)
+    stage = SnapshotIo(MemorySnapshots(MemoryFolder(), 7), 7)
     writer = LogWriter(Boot(Config(), Identity(1, 7, 1)), MemoryLog(), MemoryMark(), stage, free_bytes=lambda: free[0])
     writer.start(1_000)
     writer.tick(1_000)
@@ -48,8 +48,8 @@ def test_low_begins_at_the_limit_and_ends_an_eighth_above():
     seen = space()
     states = []
     for free in (800, 799, 800, 899, 900, 800):
-        seen.measured(free)
-        states.append(seen.low)
+        seen.record_free_space(free)
+        states.append(seen.is_low)
     assert states == [False, True, True, True, False, False]
 
 
@@ -57,10 +57,10 @@ def test_room_for_two_more_snapshots_is_wanted():
     """The next snapshot is written before the oldest is deleted."""
     seen = space()
     seen.snapshot_bytes = 500
-    seen.measured(999)
-    assert seen.low
-    seen.measured(1_125)
-    assert not seen.low
+    seen.record_free_space(999)
+    assert seen.is_low
+    seen.record_free_space(1_125)
+    assert not seen.is_low
 
 
 def test_consensus_knows_how_large_the_last_snapshot_is():
@@ -74,8 +74,8 @@ def test_consensus_knows_how_large_the_last_snapshot_is():
 
 def test_the_limit_is_a_setting_and_zero_is_none():
     seen = space(0)
-    seen.measured(0)
-    assert not seen.low
+    seen.record_free_space(0)
+    assert not seen.is_low
 
 
 # ---------------------------------------------------------------- consensus
@@ -123,7 +123,7 @@ def test_a_leader_hands_over_to_a_member_with_room_and_once_a_minute():
     assert handed_to(node) == [1]
     beat(node, 11)
     node.sent.clear()
-    beat(node, HAND_OVER_MS // 100 - 12)
+    beat(node, TRANSFER_INTERVAL_MS // 100 - 12)
     assert handed_to(node) == []
     beat(node, 2)
     assert set(handed_to(node)) == {1}
@@ -137,7 +137,7 @@ def test_a_fresh_leader_waits_for_what_the_others_say_of_their_disks():
     node.now += Config().heartbeat_ms
     node.tick()
     assert [message.low_space for _, message in node.to_peers(peer.Heartbeat)] == [False, False]
-    beat(node, TRY_AGAIN_MS // 100)
+    beat(node, TRANSFER_RETRY_MS // 100)
     assert set(handed_to(node)) == {1}
 
 
@@ -153,7 +153,7 @@ def test_a_leader_that_finds_nobody_keeps_leading_and_says_so_in_its_heartbeats(
     assert [message.low_space for _, message in node.to_peers(peer.Heartbeat)] == [True, True]
     node.sent.clear()
     node.hear(1, peer.HeartbeatReply(0, 2, 2, True))
-    node.now += TRY_AGAIN_MS
+    node.now += TRANSFER_RETRY_MS
     node.hear(1, peer.HeartbeatReply(0, 2, 2, True))
     assert handed_to(node) == [1]
 

@@ -19,9 +19,9 @@ from stepped_consensus import (
 )
 
 from danube_raft.errors import Corrupt
-from danube_raft.node.consensus.handler import APPLY_MS
-from danube_raft.node.consensus.snapshot_coordinator import ASK_MS
-from danube_raft.node.consensus.snapshot_sender import ASKED_MS
+from danube_raft.node.consensus.handler import APPLY_DELAY_MS
+from danube_raft.node.consensus.snapshot_coordinator import REQUEST_INTERVAL_MS
+from danube_raft.node.consensus.snapshot_sender import REQUEST_TTL_MS
 from danube_raft.node.handler import KV, LOG
 from danube_raft.wire import local, peer
 from danube_raft.wire.entry import Configuration, pack_configuration
@@ -56,7 +56,7 @@ def led_without_state():
 def test_it_requests_a_snapshot_again_and_again():
     """The snapshot must reach this log's purged index."""
     node = led_without_state()
-    node.now += ASK_MS - 1
+    node.now += REQUEST_INTERVAL_MS - 1
     node.tick()
     assert asked(node) == []
     assert node.handler.next_timer() == node.now + 1
@@ -96,13 +96,13 @@ def test_a_snapshot_of_an_entry_that_it_has_is_loaded_and_the_log_goes_on_behind
     node.receive(KV, done(15), local.Applied(15))
     for job in node.take(local.ReadLog):
         node.receive(LOG, local.LogChunk(job.first, entries(job.first, 20)))
-    node.advance(APPLY_MS)
+    node.advance(APPLY_DELAY_MS)
     handed = [entry.index for message in node.take(local.Committed) for entry in message.entries]
     assert handed == [16, 17, 18, 19, 20]
     node.hear(1, chunk(15))
     assert node.take(local.StageChunk) == []
     assert node.to_peers(peer.SnapshotChunkReply)[-1] == (1, peer.SnapshotChunkReply(15, 2, 100, True))
-    node.now += ASK_MS
+    node.now += REQUEST_INTERVAL_MS
     node.tick()
     assert asked(node) == []
 
@@ -132,7 +132,7 @@ def test_a_node_with_a_state_takes_nothing_that_it_has():
 def test_on_a_full_disk_it_requests_nothing():
     node = without_state(read_only=True)
     node.follow(1)
-    node.now += ASK_MS
+    node.now += REQUEST_INTERVAL_MS
     node.tick()
     assert asked(node) == []
     assert node.handler.next_timer() > node.now, "it spins"
@@ -182,7 +182,7 @@ def test_who_asks_no_more_gets_no_more():
     node.hear(1, peer.AskSnapshot(12))
     sender = node.handler._snapshots._sender
     assert 1 in sender._transfers
-    node.wait(ASKED_MS + 100)
+    node.wait(REQUEST_TTL_MS + 100)
     assert 1 not in sender._transfers
 
 

@@ -13,7 +13,7 @@ import pytest
 from danube_raft import Node, errors
 from danube_raft.config import Config
 from danube_raft.node.embed import threads
-from danube_raft.node.embed.launcher import Launched
+from danube_raft.node.embed.launcher import SupervisorProcess
 from danube_raft.node.embed.local_cluster import ClusterPlan, LocalNode
 from danube_raft.node.embed.threads import ThreadedNode
 from danube_raft_cli.commands import cluster
@@ -35,7 +35,7 @@ def said():
                 os.close(writable)
             else:
                 stack.callback(os.close, writable)
-            found = object.__new__(Launched)
+            found = object.__new__(SupervisorProcess)
             found.stdout = stack.enter_context(os.fdopen(readable, "rb", buffering=0))
             return found
 
@@ -56,7 +56,7 @@ def test_cluster_start_shows_how_far_its_nodes_are(said, tmp_path, capsys):
     nodes = [LocalNode(tmp_path, number, ClusterPlan(2, 20_000)) for number in (1, 2)]
     with selectors.DefaultSelector() as selector:
         for node, lines in zip(nodes, ((READY,), (BUSY, READY)), strict=True):
-            node._launched = said(*lines, ended=True)
+            node._supervisor = said(*lines, ended=True)
             selector.register(node.stdout, selectors.EVENT_READ, node)
         assert cluster._attend(selector, nodes, "data") == FAILED
     out, err = capsys.readouterr()
@@ -75,12 +75,12 @@ def test_a_node_in_threads_gets_more_time_with_each_progress(monkeypatch):
         nonlocal now
         if now < 3 * 29:
             now += left_s - 1
-            node._busy()
+            node._record_progress()
         else:
             now += max(left_s, 0)
         return False
 
-    monkeypatch.setattr(node, "_served", SimpleNamespace(wait=wait))
+    monkeypatch.setattr(node, "_startup_finished", SimpleNamespace(wait=wait))
     with pytest.raises(errors.Timeout):
         node.start(30)
     assert now == 3 * 29 + 30

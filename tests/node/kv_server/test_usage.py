@@ -12,7 +12,7 @@ from danube_raft.kv import limits
 from danube_raft.node.handler import CLIENTS, SUPERUSER, Credentials, FromClient, pack_caller
 from danube_raft.node.kv_server import usage
 from danube_raft.node.kv_server.admin import LOOKING_MS
-from danube_raft.node.supervisor.backups import LEASE
+from danube_raft.node.supervisor.backups import BACKUP_LEASE_ID
 from danube_raft.wire.client import pack_request
 
 
@@ -141,7 +141,7 @@ def test_losing_the_race_for_the_backup_lease_is_not_an_error(node):
     node.machine.feature_level = limits.FEATURE_LEVEL
     scheduler = b"backups", pack_caller(SUPERUSER), b""
     for envelope in (scheduler, scheduler, host("client")):
-        node.send("lease_grant", 60_000, LEASE, envelope=envelope)
+        node.send("lease_grant", 60_000, BACKUP_LEASE_ID, envelope=envelope)
     node.settle()
     assert [reply[2] for reply in node.replies[scheduler]] == [0, LeaseExists.code]
     assert node.kv.report(node.now)["request_errors"] == {"LeaseExists": 1}

@@ -10,8 +10,8 @@ from danube_raft.config import NEVER, Config
 from danube_raft.errors import DiskFailed, HistoryConflict, PromisesLost
 from danube_raft.node.boot import Boot, Identity
 from danube_raft.node.handler import CONSENSUS, KV
-from danube_raft.node.log_writer.handler import GROUP_SHARE, LogWriter
-from danube_raft.node.log_writer.snapshot_io import IDLE_MS, SnapshotStage
+from danube_raft.node.log_writer.handler import GROUPS_PER_CREDIT, LogWriter
+from danube_raft.node.log_writer.snapshot_io import IDLE_MS, SnapshotIo
 from danube_raft.storage.durable_mark import Mark
 from danube_raft.storage.snapshot_store import SnapshotDir
 from danube_raft.wire.entry import KIND_CONFIGURATION, Entry, HardState
@@ -72,7 +72,7 @@ def boot(config=None, pid=42, read_only=False):
 
 
 def stage(snapshots=None):
-    return SnapshotStage(snapshots or MemorySnapshots(MemoryFolder(), CLUSTER), CLUSTER)
+    return SnapshotIo(snapshots or MemorySnapshots(MemoryFolder(), CLUSTER), CLUSTER)
 
 
 def over(log, snapshots=None, config=None, pid=42):
@@ -184,7 +184,7 @@ def test_nothing_is_written_before_the_turn(log):
 
 def test_a_group_is_closed_at_its_byte_bound_and_the_rest_follows_at_once(log):
     """One group per iteration, so that its ack is sent while the next group is written."""
-    writer = started(log, Config(unacked_write_max_bytes=GROUP_SHARE * MIB))
+    writer = started(log, Config(unacked_write_max_bytes=GROUPS_PER_CREDIT * MIB))
     half = bytes(MIB // 2)
     writes = [write(1, entry(1, payload=half), hard_state=HardState(1, 5))]
     writes += [write(seq, entry(seq, payload=half)) for seq in range(2, 6)]
@@ -197,7 +197,7 @@ def test_a_group_is_closed_at_its_byte_bound_and_the_rest_follows_at_once(log):
 
 
 def test_a_write_above_the_bound_goes_alone(log):
-    writer = started(log, Config(unacked_write_max_bytes=GROUP_SHARE * MIB))
+    writer = started(log, Config(unacked_write_max_bytes=GROUPS_PER_CREDIT * MIB))
     big = write(1, entry(1, payload=bytes(3 * MIB)), hard_state=HardState(1, 5))
     assert turn(writer, big, write(2, entry(2))) == [Durable(1)]
     assert turn(writer) == [Durable(2)]
@@ -232,7 +232,7 @@ def test_reading_what_is_purged_or_not_there_yet_gives_an_empty_chunk(log):
 
 
 def test_reads_end_a_turn_at_the_byte_bound_too(log):
-    writer = started(log, Config(unacked_write_max_bytes=GROUP_SHARE * MIB))
+    writer = started(log, Config(unacked_write_max_bytes=GROUPS_PER_CREDIT * MIB))
     turn(writer, write(1, entry(1, payload=bytes(MIB)), hard_state=HardState(1, 5)))
     assert len(turn(writer, *[ReadLog(1, 1, ALL)] * 3)) == 1
     assert writer.next_timer() != NEVER
@@ -465,7 +465,7 @@ def test_a_snapshot_that_is_being_sent_is_read_to_its_end_though_it_is_deleted(l
         store = MemorySnapshots(MemoryFolder(), CLUSTER)
         add(store, 9)
     whole = store.read_chunk(source[1], 0, 1 << 20)
-    stage_ = SnapshotStage(store, CLUSTER)
+    stage_ = SnapshotIo(store, CLUSTER)
     writer = LogWriter(boot(Config(space_check_ms=100)), log, log.mark, stage_, free_bytes=lambda: 1 << 40)
     writer.start(1_000)
     turn(writer, ReadChunk(9, 1, 0, 20), now=1_000)
@@ -540,7 +540,7 @@ def test_proving_a_whole_snapshot_is_progress(log, source, tmp_path):
     """A log-writer that reads a large file for longer than the watchdog timeout must not be considered dead."""
     _, meta, whole = source
     reports = []
-    stage_ = SnapshotStage(opened(tmp_path / "target"), CLUSTER, lambda: reports.append(None))
+    stage_ = SnapshotIo(opened(tmp_path / "target"), CLUSTER, lambda: reports.append(None))
     writer = LogWriter(boot(), log, log.mark, stage_)
     writer.start(1)
     turn(writer, chunk_of(meta, whole, 0, meta.size))

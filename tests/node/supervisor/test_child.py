@@ -10,8 +10,8 @@ import zmq
 
 from danube_raft.config import Config
 from danube_raft.errors import DiskFailed, DiskFull, Fatal
-from danube_raft.node.start import held_data_dir
-from danube_raft.node.supervisor.child import Child, cause
+from danube_raft.node.start import locked_data_dir
+from danube_raft.node.supervisor.child import Child, find_root_cause
 from danube_raft.node.supervisor.supervisor import Supervisor
 from danube_raft.node.supervisor.view import NodeView, ProcessView
 from danube_raft.node.transport.local_edge import LocalEdge
@@ -65,7 +65,7 @@ def family(tmp_path):
 def supervisor(tmp_path):
     """A supervisor that has not started any process."""
     config = replace(Config(), data_dir=str(tmp_path / "data"))
-    with held_data_dir(config, inheritable=False) as data_dir:
+    with locked_data_dir(config, inheritable=False) as data_dir:
         made = Supervisor(config, data_dir, (), NodeView())
         yield made
         made._context.destroy(linger=0)
@@ -79,10 +79,10 @@ def test_a_disk_failure_is_not_taken_for_a_lost_connection(family, supervisor, e
     family.add("kv-server", WITH_FATAL, GONE)
     first.process.wait()
     supervisor._children += family.children
-    said = supervisor._why_ended(first)
+    said = supervisor._explain_exit(first)
     assert said.startswith("log-writer")
     assert said.endswith(f"terminated: exit code 12: {error.message}")
-    assert type(supervisor._failed) is type(error)
+    assert type(supervisor._error) is type(error)
     supervisor._children.clear()
 
 
@@ -91,7 +91,7 @@ def test_the_process_that_was_killed_is_named_and_not_those_that_lost_it(family,
     killed = family.add("kv-server", KILLED, None)
     first.process.wait()
     supervisor._children += family.children
-    assert supervisor._why_ended(first) == (f"kv-server (pid {killed.process.pid}) terminated: killed by SIGKILL")
+    assert supervisor._explain_exit(first) == (f"kv-server (pid {killed.process.pid}) terminated: killed by SIGKILL")
     supervisor._children.clear()
 
 
@@ -103,7 +103,7 @@ def test_a_process_that_crashed_is_named_though_it_reported_no_error(family, sup
     crashed.process.wait()
     follower.process.wait()
     supervisor._children += family.children
-    assert supervisor._why_ended(follower) == f"kv-server (pid {crashed.process.pid}) terminated: exit code 1"
+    assert supervisor._explain_exit(follower) == f"kv-server (pid {crashed.process.pid}) terminated: exit code 1"
     supervisor._children.clear()
 
 
@@ -120,7 +120,7 @@ def test_the_end_of_a_process_ends_the_wait_at_once(family, supervisor, script, 
     if before:
         os.waitid(os.P_PID, child.process.pid, os.WEXITED | os.WNOWAIT)
     assert supervisor._await_event(60_000) is False
-    assert [each.ended() is not None for each in family.children] == [False, True]
+    assert [each.describe_exit() is not None for each in family.children] == [False, True]
     supervisor._children.clear()
 
 
@@ -128,4 +128,4 @@ def test_a_process_that_was_told_to_stop_is_a_cause(family):
     family.add("consensus", RUNS, None)
     child = family.add("kv-server", CLEAN, None)
     child.process.wait()
-    assert cause(family.children) is child
+    assert find_root_cause(family.children) is child

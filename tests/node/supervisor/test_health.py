@@ -16,9 +16,9 @@ from danube_raft.errors import NoLeader, Overloaded, PortInUse, Timeout
 from danube_raft.node.boot import Identity
 from danube_raft.node.handler import CONSENSUS, KV, LOG
 from danube_raft.node.supervisor import http_port as port_module
-from danube_raft.node.supervisor.health import health, readiness
+from danube_raft.node.supervisor.health import check_health, check_readiness
 from danube_raft.node.supervisor.http_port import CONNECTIONS_MAX, HealthPort
-from danube_raft.node.supervisor.view import LOADING_MS, NodeView, ProcessView
+from danube_raft.node.supervisor.view import IMPORT_TIMEOUT_MS, NodeView, ProcessView
 from danube_raft.node.transport.client_port import LoopbackClient
 from danube_raft.node.transport.loop import monotonic_ms
 from danube_raft.wire.client import CONSISTENCY, LINEARIZABLE
@@ -39,14 +39,14 @@ class Seen:
             name: ProcessView(name, pid, STUCK_MS, now) for pid, name in enumerate((LOG, CONSENSUS, KV), 101)
         }
         for process in self.processes.values():
-            process.progressed(now)
+            process.record_progress(now)
             process.ready = True
         self.processes[CONSENSUS].report = dict(LEADING)
-        self.view.started(Identity(1, 2, 3), tuple(self.processes.values()))
+        self.view.record_start(Identity(1, 2, 3), tuple(self.processes.values()))
 
     def reasons(self):
         """Why the node is not ready."""
-        found = readiness(self.view, self.now, self.own_port)
+        found = check_readiness(self.view, self.now, self.own_port)
         assert found["status"] == ("not ready" if found["reasons"] else "ready")
         return found["reasons"]
 
@@ -71,16 +71,16 @@ def seen(node, own_port):
 def test_a_node_that_waits_for_its_seeds_is_healthy_and_not_ready(own_port):
     """A liveness probe that restarted such a node would only delay bootstrapping."""
     view = NodeView()
-    view.waits_for = lambda: "waiting for host2:7650 to answer"
-    assert health(view, 0) == {"status": "forming", "reasons": []}
-    assert readiness(view, 0, own_port)["reasons"] == ["waiting for host2:7650 to answer"]
+    view.wait_reason = lambda: "waiting for host2:7650 to answer"
+    assert check_health(view, 0) == {"status": "forming", "reasons": []}
+    assert check_readiness(view, 0, own_port)["reasons"] == ["waiting for host2:7650 to answer"]
 
 
 def test_three_processes_are_healthy_until_one_makes_no_progress_for_too_long(seen):
-    assert health(seen.view, seen.now + STUCK_MS) == {"status": "ok", "reasons": []}
+    assert check_health(seen.view, seen.now + STUCK_MS) == {"status": "ok", "reasons": []}
     seen.processes[LOG].progress_at += 1
     seen.processes[KV].progress_at += 1
-    found = health(seen.view, seen.now + STUCK_MS + 1)
+    found = check_health(seen.view, seen.now + STUCK_MS + 1)
     assert found["status"] == "failing"
     (reason,) = found["reasons"]
     assert "consensus (pid 102) has made no progress for 5001 ms" in reason
@@ -89,22 +89,22 @@ def test_three_processes_are_healthy_until_one_makes_no_progress_for_too_long(se
 def test_a_process_that_still_loads_its_modules_is_not_stuck(seen):
     """Imports are slow on an overloaded host. Each restart would add load, until the node gave up."""
     process = ProcessView(KV, 104, STUCK_MS, seen.now)
-    assert not process.is_stuck(seen.now + LOADING_MS)
-    assert process.is_stuck(seen.now + LOADING_MS + 1)
-    process.progressed(seen.now)
+    assert not process.is_stuck(seen.now + IMPORT_TIMEOUT_MS)
+    assert process.is_stuck(seen.now + IMPORT_TIMEOUT_MS + 1)
+    process.record_progress(seen.now)
     assert process.is_stuck(seen.now + STUCK_MS + 1)
 
 
 def test_a_node_whose_processes_ended_is_neither_until_they_are_back(seen):
     assert seen.reasons() == []
-    seen.view.ended("kv-server (pid 103) terminated: killed by SIGKILL")
-    assert health(seen.view, seen.now)["status"] == "failing"
+    seen.view.record_exit("kv-server (pid 103) terminated: killed by SIGKILL")
+    assert check_health(seen.view, seen.now)["status"] == "failing"
     assert all("killed by SIGKILL" in reason for reason in seen.reasons())
     fresh = tuple(ProcessView(name, 200, STUCK_MS, seen.now) for name in (LOG, CONSENSUS, KV))
-    seen.view.started(Identity(1, 2, 4), fresh)
-    assert "killed by SIGKILL" in health(seen.view, seen.now)["reasons"][0]
+    seen.view.record_start(Identity(1, 2, 4), fresh)
+    assert "killed by SIGKILL" in check_health(seen.view, seen.now)["reasons"][0]
     fresh[0].ready = True
-    assert health(seen.view, seen.now)["reasons"] == []
+    assert check_health(seen.view, seen.now)["reasons"] == []
     assert seen.reasons() == ["consensus is still starting", "kv-server is still starting"]
     assert len(seen.node.requests) == 1, "the port of a node that starts is not open yet"
     fresh[1].ready = fresh[2].ready = True
@@ -114,12 +114,12 @@ def test_a_node_whose_processes_ended_is_neither_until_they_are_back(seen):
 
 def test_a_node_that_loads_much_data_says_how_far_it_is(seen):
     kv = seen.processes[KV]
-    kv.progressed(seen.now, "reading the snapshot: 40 of 900 MiB")
+    kv.record_progress(seen.now, "reading the snapshot: 40 of 900 MiB")
     assert seen.reasons() == ["kv-server is reading the snapshot: 40 of 900 MiB"], "a leader's, while the node runs"
     kv.ready = False
     assert seen.reasons() == ["kv-server is reading the snapshot: 40 of 900 MiB"]
     assert seen.node.requests == [], "nobody would answer"
-    kv.progressed(seen.now)
+    kv.record_progress(seen.now)
     kv.report = {"applied_index": 300}
     seen.processes[CONSENSUS].report["commit_index"] = 1_000
     assert seen.reasons() == ["kv-server is applying the log: entry 300 of 1000"]
@@ -131,13 +131,13 @@ def test_a_node_that_loads_much_data_says_how_far_it_is(seen):
 
 
 def test_a_node_that_stops_is_not_ready(seen):
-    seen.view.stopping()
+    seen.view.mark_stopping()
     assert seen.reasons() == ["the node is shutting down"]
 
 
 def test_each_probe_is_one_linearizable_read_and_nothing_else_is_sent(seen):
     """A node that is not probed stays idle."""
-    assert health(seen.view, seen.now)["status"] == "ok"
+    assert check_health(seen.view, seen.now)["status"] == "ok"
     assert seen.node.requests == []
     assert seen.reasons() == []
     (read,) = seen.node.requests
@@ -157,7 +157,7 @@ def test_what_a_client_is_told_is_the_reason(seen, error):
 
 
 def test_a_port_that_does_not_answer_in_time_is_not_ready(seen, monkeypatch):
-    monkeypatch.setattr("danube_raft.node.supervisor.health.ANSWER_MS", 50)
+    monkeypatch.setattr("danube_raft.node.supervisor.health.RESPONSE_TIMEOUT_MS", 50)
     seen.node.script.append(LOST)
     assert seen.reasons() == [f"the client port {seen.node.endpoint} did not respond within 50 ms"]
 
@@ -225,7 +225,7 @@ def test_health_and_readiness_are_a_code_and_reasons(asked):
     assert answer.getheader("Content-Type") == "application/json"
     answer, body = asked.ask("GET", "/ready")
     assert (answer.status, json.loads(body)["status"]) == (200, "ready")
-    asked.view.ended("it broke")
+    asked.view.record_exit("it broke")
     for path in ("/health", "/ready"):
         answer, body = asked.ask("GET", path)
         assert answer.status == 503
@@ -268,7 +268,7 @@ def test_what_is_not_http_harms_nothing(asked, sent):
 
 
 def test_a_client_that_sends_a_byte_now_and_then_is_dropped(asked, monkeypatch, capsys):
-    monkeypatch.setattr(port_module, "HEAD_S", 0.3)
+    monkeypatch.setattr(port_module, "IO_TIMEOUT_S", 0.3)
     with asked.connect() as client:
         client.settimeout(0.02)
 
@@ -288,7 +288,7 @@ def test_a_client_that_sends_a_byte_now_and_then_is_dropped(asked, monkeypatch, 
 
 def test_nobody_keeps_probes_out_by_holding_connections_open(asked, monkeypatch):
     """Eight idle connections must not make a healthy node look dead."""
-    monkeypatch.setattr(port_module, "HEAD_S", 30.0)
+    monkeypatch.setattr(port_module, "IO_TIMEOUT_S", 30.0)
     crowd = [asked.connect() for _ in range(2 * CONNECTIONS_MAX)]
     for _ in range(3):
         assert asked.ask("GET", "/health")[0].status == 200
@@ -302,7 +302,7 @@ def test_nobody_keeps_probes_out_by_holding_connections_open(asked, monkeypatch)
 def test_other_hosts_see_whether_a_node_is_well_but_not_why(node, own_port, opened):
     asked = Asked(node, own_port, "0.0.0.0", health_open=opened)
     try:
-        asked.view.ended("host7 broke")
+        asked.view.record_exit("host7 broke")
         for path in ("/health", "/ready"):
             answer, body = asked.ask("GET", path)
             assert answer.status == 503

@@ -11,7 +11,7 @@ from danube_raft.node.boot import Identity
 from danube_raft.node.handler import CONSENSUS, ETCD, KV, LOG
 from danube_raft.node.histogram import BOUNDS_S, Histogram
 from danube_raft.node.supervisor.etcd_metrics import ALIASES
-from danube_raft.node.supervisor.metrics import COUNTERS, GAUGES, HISTOGRAMS, text
+from danube_raft.node.supervisor.metrics import COUNTERS, GAUGES, HISTOGRAMS, render
 from danube_raft.node.supervisor.view import NodeView, ProcessView
 from danube_raft.wire import local
 from danube_raft.wire.status import ConsensusStatus, EtcdStatus, KvStatus, LogStatus
@@ -34,7 +34,7 @@ class Watched:
         self.view = NodeView()
         pid = os.getpid()
         self.processes = [ProcessView(name, pid, 5_000, 0) for name in (LOG, CONSENSUS, KV)]
-        self.view.started(Identity(1, 77, 1), tuple(self.processes))
+        self.view.record_start(Identity(1, 77, 1), tuple(self.processes))
 
     def tell(self):
         """Encode and decode each report, since a status message cannot carry every value."""
@@ -48,7 +48,7 @@ class Watched:
         return {name: value for name, labels, value in self.labelled() if not labels}
 
     def labelled(self):
-        page = text(self.view, os.getpid()).decode()
+        page = render(self.view, os.getpid()).decode()
         found = []
         for family in text_string_to_metric_families(page):
             assert family.documentation
@@ -157,7 +157,7 @@ def test_each_sync_and_each_group_of_commits_is_one_observation(watched):
 
 def test_a_process_that_has_ended_leaves_no_metrics_behind(watched):
     watched.tell()
-    watched.view.ended("it broke")
+    watched.view.record_exit("it broke")
     found = watched.samples()
     assert found["has_leader"] == found["is_leader"] == 0
     assert found["restarts_total"] == 1
@@ -220,6 +220,6 @@ def test_buckets_are_cumulative_on_the_page(watched):
 
 def test_diagnostics_have_the_time_of_the_last_failed_snapshot(watched):
     for wall_ms, failed in enumerate((0, 1, 2, 2), 100):
-        watched.view.reported(watched.processes[2], {"snapshots_failed": failed, "digests_failed": 0}, wall_ms)
+        watched.view.record_report(watched.processes[2], {"snapshots_failed": failed, "digests_failed": 0}, wall_ms)
     assert watched.view.diagnostics()["snapshots_failed_at_ms"] == 102
     assert "digests_failed_at_ms" not in watched.view.diagnostics()

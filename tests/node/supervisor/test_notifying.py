@@ -70,10 +70,10 @@ def test_a_cluster_at_feature_level_1_is_ready_without_the_etcd_port(tmp_path, s
 def test_ready_is_not_lost_in_a_full_queue(systemd):
     sender = Systemd()
     for now in range(0, 1_000_000, 1_000):
-        sender.alive(now)
-    sender.ready()
+        sender.ping_watchdog(now)
+    sender.notify_ready()
     systemd.recv(4_096)
-    sender.alive(0)
+    sender.ping_watchdog(0)
     told(systemd, "READY=1")
 
 

@@ -14,11 +14,11 @@ import zmq
 from danube_raft.config import Config
 from danube_raft.errors import CrashLoop, DiskFailed, DiskFull, Fatal, PromisesLost
 from danube_raft.node.boot import Identity
-from danube_raft.node.start import belongs, held_data_dir
+from danube_raft.node.start import ensure_cluster, locked_data_dir
 from danube_raft.node.supervisor import supervisor
 from danube_raft.node.supervisor.child import Child
-from danube_raft.node.supervisor.restarts import NO_ROOM_MS, UNREADY_MAX
-from danube_raft.node.supervisor.supervisor import LONG_WORK_LOG_MS, LONG_WORK_MS, Supervisor
+from danube_raft.node.supervisor.restarts import NO_SPACE_RETRY_MS, UNREADY_FAILURES_MAX
+from danube_raft.node.supervisor.supervisor import PROGRESS_LOG_DELAY_MS, PROGRESS_LOG_INTERVAL_MS, Supervisor
 from danube_raft.node.supervisor.view import NodeView, ProcessView
 from danube_raft.node.transport.local_edge import LocalEdge
 from danube_raft.storage.data_dir import DataDir
@@ -34,9 +34,9 @@ def test_a_child_that_cannot_be_started_is_one_error_and_no_hang(tmp_path, monke
 
     monkeypatch.setattr(Supervisor, "_spawn", refuse)
     config = replace(Config(), data_dir=str(tmp_path / "data"))
-    with held_data_dir(config, inheritable=False) as data_dir:
+    with locked_data_dir(config, inheritable=False) as data_dir:
         monkeypatch.chdir(config.data_dir)
-        assert belongs(config, data_dir, ())
+        assert ensure_cluster(config, data_dir, ())
         with pytest.raises(Fatal, match="cannot start the log-writer"):
             Supervisor(config, data_dir, (), NodeView()).run()
 
@@ -63,13 +63,13 @@ class Restarted:
 
     def run(self):
         """Run until the node has recovered and is shut down. Returns the exit code and the view; raises Fatal."""
-        with held_data_dir(self._config, inheritable=False) as data_dir:
+        with locked_data_dir(self._config, inheritable=False) as data_dir:
             self._monkeypatch.chdir(self._config.data_dir)
-            assert belongs(self._config, data_dir, ())
+            assert ensure_cluster(self._config, data_dir, ())
             view = NodeView()
             made = Supervisor(self._config, data_dir, (), view)
             self._monkeypatch.setattr(made, "_spawn", self._spawn)
-            self._monkeypatch.setattr(made, "_watch", lambda: self._watch(made))
+            self._monkeypatch.setattr(made, "_monitor", lambda: self._watch(made))
             self._monkeypatch.setattr(made, "_await_event", lambda pause, _: self.pauses.append(pause))
             return made.run(), view
 
@@ -82,7 +82,7 @@ class Restarted:
 
     def _watch(self, supervisor):
         self._boots += 1
-        supervisor._first_ready_at, supervisor._failed = 1, self.error if self._boots == 1 else None
+        supervisor._first_ready_at, supervisor._error = 1, self.error if self._boots == 1 else None
         return KILLED if self._boots == 1 else None
 
 
@@ -100,7 +100,7 @@ def test_a_restart_that_fails_because_the_machine_has_no_processes_left_is_repea
     assert code == 0
     assert restarted.pauses == [0, 50, 100]
     assert len(restarted.made) == 3 + 1 + 3
-    assert (view.restarts, view.trouble) == (
+    assert (view.restarts, view.exit_reason) == (
         3,
         "cannot start the log-writer: Resource temporarily unavailable",
     )
@@ -111,7 +111,7 @@ def test_a_restart_that_fails_for_ever_is_a_crash_loop(restarted):
     with pytest.raises(CrashLoop, match=r"cannot start the log-writer: Resource temporarily unavailable; .*11 times"):
         restarted.run()
     assert restarted.pauses[:5] == [0, 50, 100, 200, 400]
-    assert len(restarted.pauses) == UNREADY_MAX
+    assert len(restarted.pauses) == UNREADY_FAILURES_MAX
 
 
 @pytest.mark.parametrize("failures", [1, 2])
@@ -146,11 +146,11 @@ def test_a_disk_that_is_too_full_for_a_new_id_deletes_the_ballast(restarted, mon
         if len(tried) == 1:
             raise DiskFull("no room for identity.json")
 
-    monkeypatch.setattr(supervisor, "renew", renew)
+    monkeypatch.setattr(supervisor, "assign_new_id", renew)
     restarted.error = PromisesLost("a vote is gone")
     code, view = restarted.run()
     assert (code, tried) == (0, ["a vote is gone"] * 2)
-    assert view.trouble == "no room for identity.json"
+    assert view.exit_reason == "no room for identity.json"
 
 
 @pytest.mark.parametrize("refused", [1, 2])
@@ -174,13 +174,13 @@ def test_a_start_on_a_full_disk_deletes_the_ballast_once(refused, tmp_path, monk
     monkeypatch.setattr(Supervisor, "_spawn", refuse)
     monkeypatch.setattr(Supervisor, "_await_event", lambda _supervisor, pause, _: pauses.append(pause))
     config = replace(Config(), data_dir=str(tmp_path / "data"), ballast_bytes=1 << 20, low_space_bytes=0)
-    with held_data_dir(config, inheritable=False) as data_dir:
+    with locked_data_dir(config, inheritable=False) as data_dir:
         monkeypatch.chdir(config.data_dir)
-        assert belongs(config, data_dir, ())
+        assert ensure_cluster(config, data_dir, ())
         with pytest.raises(Fatal, match="as far as this test goes"):
             Supervisor(config, data_dir, (), NodeView()).run()
     assert had_ballast == [True, False, False][: refused + 1]
-    assert pauses == [0, NO_ROOM_MS][:refused]
+    assert pauses == [0, NO_SPACE_RETRY_MS][:refused]
 
 
 def test_a_child_that_ended_before_it_read_its_setup_is_closed_without_an_error(tmp_path):
@@ -214,9 +214,9 @@ def test_a_failed_cleanup_does_not_hide_why_the_node_ended(tmp_path, monkeypatch
 
     monkeypatch.setattr("danube_raft.node.supervisor.supervisor.clear_run_dir", clear)
     monkeypatch.setattr(Supervisor, "_spawn", refuse)
-    with held_data_dir(config, inheritable=False) as data_dir:
+    with locked_data_dir(config, inheritable=False) as data_dir:
         monkeypatch.chdir(config.data_dir)
-        assert belongs(config, data_dir, ())
+        assert ensure_cluster(config, data_dir, ())
         with pytest.raises(Fatal, match="why it ends"):
             Supervisor(config, data_dir, (), NodeView()).run()
     assert len(cleared) > 1
@@ -244,11 +244,11 @@ def test_a_disk_without_room_for_the_sockets_deletes_the_ballast_once(tmp_path, 
 
     monkeypatch.setattr("danube_raft.node.supervisor.supervisor.LocalEdge", refuse)
     # The user stops the node while it waits for disk space.
-    monkeypatch.setattr(Supervisor, "_await_event", lambda _supervisor, pause, _: pause == NO_ROOM_MS)
+    monkeypatch.setattr(Supervisor, "_await_event", lambda _supervisor, pause, _: pause == NO_SPACE_RETRY_MS)
     config = replace(Config(), data_dir=str(tmp_path / "data"), ballast_bytes=1 << 20, low_space_bytes=0)
-    with held_data_dir(config, inheritable=False) as data_dir:
+    with locked_data_dir(config, inheritable=False) as data_dir:
         monkeypatch.chdir(config.data_dir)
-        assert belongs(config, data_dir, ())
+        assert ensure_cluster(config, data_dir, ())
         assert Supervisor(config, data_dir, (), NodeView()).run() == 0
     assert had_ballast == [True, False]
 
@@ -267,20 +267,20 @@ def test_long_work_is_logged_every_few_seconds_with_how_far_it_is(tmp_path, capl
     """An application that embeds the node receives the same lines, so that it does not time out."""
     caplog.set_level("INFO", "danube_raft")
     view, kv = NodeView(), ProcessView("kv-server", 7, 1_000, 0)
-    view.started(Identity(1, 2, 3), (kv,))
+    view.record_start(Identity(1, 2, 3), (kv,))
     config = replace(Config(), data_dir=str(tmp_path / "data"))
-    with held_data_dir(config, inheritable=False) as data_dir:
+    with locked_data_dir(config, inheritable=False) as data_dir:
         made = Supervisor(config, data_dir, (), view, embedded=True)
-        for now in range(0, LONG_WORK_MS + 2 * LONG_WORK_LOG_MS, 1_000):
-            is_between = now in (0, LONG_WORK_MS + LONG_WORK_LOG_MS - 3_000)
+        for now in range(0, PROGRESS_LOG_DELAY_MS + 2 * PROGRESS_LOG_INTERVAL_MS, 1_000):
+            is_between = now in (0, PROGRESS_LOG_DELAY_MS + PROGRESS_LOG_INTERVAL_MS - 3_000)
             doing = "" if is_between else f"reading the snapshot: {now} of 90000 MiB"
             made._receive(SimpleNamespace(edge=Said(ProgressReport(0, doing)), view=kv), now)
             assert not kv.is_stuck(now + 999)
-            made._log_long_work(now)
+            made._log_long_operations(now)
         made._context.destroy(linger=0)
     lines = [
         f"kv-server is reading the snapshot: {now} of 90000 MiB"
-        for now in (LONG_WORK_MS, LONG_WORK_MS + LONG_WORK_LOG_MS)
+        for now in (PROGRESS_LOG_DELAY_MS, PROGRESS_LOG_DELAY_MS + PROGRESS_LOG_INTERVAL_MS)
     ]
     assert [text for text in caplog.messages if "reading" in text] == lines
     assert capsys.readouterr().out.splitlines() == lines

@@ -71,7 +71,7 @@ class Node:
         self.link.close()
         self._context.destroy(linger=0)
 
-    async def ask(self, *ops):
+    async def request(self, *ops):
         """Send each request in its own event-loop iteration."""
         for op in ops:
             self.link.request(b"", op, (), self._answers.put_nowait)

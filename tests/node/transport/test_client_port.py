@@ -185,7 +185,7 @@ except OSError:
     pass
 for _ in range(5):
     try:
-        own.ask(b"question", 10)
+        own.request(b"question", 10)
     except DanubeRaftError as error:
         print(type(error).__name__)
     os.close(taken.pop())

@@ -73,7 +73,7 @@ async def test_a_request_is_not_sent_between_its_deadline_and_its_reply(address,
         assert [request[ARGS] for request in await node.start(1)] == ["wanted"]
 
 
-@pytest.mark.parametrize(("limit", "value"), [("WAITING_MAX", 2), ("QUEUE_MAX_BYTES", 2_000)])
+@pytest.mark.parametrize(("limit", "value"), [("PENDING_MAX", 2), ("QUEUE_MAX_BYTES", 2_000)])
 async def test_a_full_queue_rejects_clients_but_not_the_process(address, monkeypatch, limit, value):
     monkeypatch.setattr(node_link, limit, value)
     with AbsentNode(address) as node:

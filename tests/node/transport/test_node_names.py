@@ -143,7 +143,7 @@ def listened(listen, address):
 @pytest.mark.parametrize("meanwhile", [[DEAD], []])
 def test_a_node_is_found_although_another_one_got_its_old_address(context, names, listen, monkeypatch, meanwhile, kind):
     """Containers may restart in a different order. For a while, DNS may return the old address or none."""
-    monkeypatch.setattr("danube_raft.node.transport.peers.LOOK_S", 0.05)
+    monkeypatch.setattr("danube_raft.node.transport.peers.RESOLVE_INTERVAL_S", 0.05)
     (number,) = free_ports(1)
     names.addresses["host1"] = [DEAD]
     address, message = f"host1:{number}", ToPeer(HEADER, ASKED)

@@ -12,7 +12,7 @@ from ports import free_ports
 from danube_raft.config import Config
 from danube_raft.errors import ConfigInvalid, PortInUse
 from danube_raft.node.handler import AUTHENTICATOR, PEERS, FromPeer, SendFailed, ToPeer
-from danube_raft.node.start import belongs, held_data_dir
+from danube_raft.node.start import ensure_cluster, locked_data_dir
 from danube_raft.node.transport.peer_probe import probe_seeds
 from danube_raft.node.transport.peers import bootstrap_endpoints
 from danube_raft.wire import peer
@@ -84,7 +84,7 @@ def test_a_seed_that_is_no_address_is_one_error_and_leaves_nothing_open(tmp_path
 
 
 class Waiting:
-    """`belongs` in a thread, as the supervisor runs it."""
+    """`ensure_cluster` in a thread, as the supervisor runs it."""
 
     def __init__(self, config):
         self._stop, self._stopped = socket.socketpair()
@@ -95,8 +95,8 @@ class Waiting:
         self.thread.start()
 
     def _run(self):
-        with held_data_dir(self._config, inheritable=False) as data_dir:
-            self.result = belongs(self._config, data_dir, (self._stopped.fileno(),))
+        with locked_data_dir(self._config, inheritable=False) as data_dir:
+            self.result = ensure_cluster(self._config, data_dir, (self._stopped.fileno(),))
             identity = data_dir.identity()
             self.found = (identity.cluster_id, data_dir.founding())
 
@@ -114,11 +114,11 @@ def test_a_stop_ends_the_wait_at_once_and_a_promise_binds_the_next_start(tmp_pat
     waiting = Waiting(one)
     waiting.end(stop=True)
     assert (waiting.result, waiting.found) == (False, (0, None))
-    with held_data_dir(one, inheritable=False) as data_dir:
+    with locked_data_dir(one, inheritable=False) as data_dir:
         data_dir.promise(FoundingRecord(77, 5, b"\x93\x90\x90\x90", 1))
         alone = replace(one, seed_nodes=())
         with pytest.raises(ConfigInvalid, match="has already agreed to join cluster 77: start it with its seed_nodes"):
-            belongs(alone, data_dir, ())
+            ensure_cluster(alone, data_dir, ())
 
 
 def test_a_node_that_belongs_to_a_cluster_starts_whatever_its_seeds_are(tmp_path):
@@ -128,9 +128,9 @@ def test_a_node_that_belongs_to_a_cluster_starts_whatever_its_seeds_are(tmp_path
     assert waiting.result
     cluster_id, founding = waiting.found
     assert founding.cluster_id == cluster_id > 0
-    with held_data_dir(one, inheritable=False) as data_dir:
+    with locked_data_dir(one, inheritable=False) as data_dir:
         for seeds in ((), ("a:1",)):
-            assert belongs(replace(one, seed_nodes=seeds), data_dir, ())
+            assert ensure_cluster(replace(one, seed_nodes=seeds), data_dir, ())
         identity = data_dir.identity()
         assert identity.cluster_id == cluster_id
 

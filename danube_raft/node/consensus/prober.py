@@ -12,29 +12,29 @@ from danube_raft.node.boot import Identity
 from danube_raft.node.handler import PROBES, NotRaftPort, PeerProbe
 from danube_raft.wire import peer
 
-ASK_MS = 400
-RECENT_MS = 2_000
+PROBE_INTERVAL_MS = 400
+REPLY_MAX_AGE_MS = 2_000
 """The maximum age of a reply on which a decision may be based."""
 ADDRESSES_MAX = 64
 
 
-class NodeAt(NamedTuple):
-    """The result of a probe. `info` is None if the listener is not a node. `at` is the time of the reply."""
+class ProbeResult(NamedTuple):
+    """The result of a probe. `info` is None if the listener is not a node. `received_at` is the time of the reply."""
 
-    at: int
+    received_at: int
     info: peer.NodeInfo | None
 
 
-class Lookup:
+class NodeProber:
     """Sends probes, and caches the last reply from each address passed to `find`."""
 
     def __init__(self, identity: Identity, outbox: list[tuple[str, Any]]) -> None:
         self._me = identity
         self._outbox = outbox
-        self._asked_at: dict[str, int] = {}
-        self._found: dict[str, NodeAt] = {}
+        self._probed_at: dict[str, int] = {}
+        self._results: dict[str, ProbeResult] = {}
 
-    def ask(self, address: str) -> None:
+    def probe(self, address: str) -> None:
         self.send(address, 0, peer.GetNodeInfo(1))
 
     def send(self, address: str, receiver: int, message: peer.Message) -> None:
@@ -42,16 +42,16 @@ class Lookup:
         header = peer.Header(self._me.cluster_id, self._me.node_id, receiver, 0, self._me.boot_epoch)
         self._outbox.append((PROBES, PeerProbe(address, header, message)))
 
-    def find(self, address: str, now: int) -> NodeAt | None:
-        """Return the last reply from `address`, however old, and probe again, at most once per `ASK_MS`."""
-        if len(self._asked_at) > ADDRESSES_MAX:
-            self._asked_at.clear()
-            self._found.clear()
-        if now - self._asked_at.get(address, -ASK_MS) >= ASK_MS:
-            self._asked_at[address] = now
-            self.ask(address)
-        return self._found.get(address)
+    def find(self, address: str, now: int) -> ProbeResult | None:
+        """Return the last reply from `address`, however old, and probe again, at most once per `PROBE_INTERVAL_MS`."""
+        if len(self._probed_at) > ADDRESSES_MAX:
+            self._probed_at.clear()
+            self._results.clear()
+        if now - self._probed_at.get(address, -PROBE_INTERVAL_MS) >= PROBE_INTERVAL_MS:
+            self._probed_at[address] = now
+            self.probe(address)
+        return self._results.get(address)
 
-    def replied(self, address: str, info: peer.NodeInfo | NotRaftPort, now: int) -> None:
-        if address in self._asked_at:
-            self._found[address] = NodeAt(now, None if isinstance(info, NotRaftPort) else info)
+    def record_reply(self, address: str, info: peer.NodeInfo | NotRaftPort, now: int) -> None:
+        if address in self._probed_at:
+            self._results[address] = ProbeResult(now, None if isinstance(info, NotRaftPort) else info)
